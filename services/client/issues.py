@@ -35,8 +35,10 @@ class Issues:
         ...     print(need.severity, need.text, need.mend)
         """
         listed = (await self._connection.call(NEEDS, NeedsRequest(stale=stale))).needs
-        if not with_logs:
-            return listed
+        return await self.add_logs(listed) if with_logs else listed
+
+    async def add_logs(self, listed: tuple[Need, ...]) -> tuple[Need, ...]:
+        """Return the issues with the last log lines of their failed tasks."""
         unknown = [need.task for need in listed if need.task and need.task not in self._log_cache][:LOG_FETCHES_MAX]
         await lazy_event_loop.ensure_started()
         found = await asyncio.gather(*(last_log_lines(self._connection, task) for task in unknown))

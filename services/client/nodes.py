@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from swarmbus.client.connection import ControlConnection
 from swarmbus.client.crud import Kind
 from swarmbus.kit.messages import control
+from swarmbus.kit.messages.host_usage import NODE_USAGE, NodeUsage, NodeUsageRequest
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import NodeSpec
@@ -34,6 +35,13 @@ class Nodes:
         """
         request = control.ListRequest(filters=filters, stale=stale)
         return (await self._connection.call(control.LIST_NODES, request)).nodes
+
+    async def list_usage(self) -> tuple[NodeUsage, ...]:
+        """Return the CPU and memory usage of each connected node's host, as of its last heartbeat.
+
+        Nodes of earlier releases are omitted. The result is empty for a user who is limited to certain stacks.
+        """
+        return (await self._connection.call(NODE_USAGE, NodeUsageRequest())).nodes
 
     async def update(self, ref: str, change: Callable[[NodeSpec], NodeSpec], *, force: bool = False) -> Node:
         """Update a node's spec: availability, labels, or desired role.

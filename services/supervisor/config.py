@@ -88,10 +88,13 @@ class NodeSettings(Struct, frozen=True, kw_only=True):
     unlock_key_file: Annotated[str, "file that contains the unlock key, or - for standard input"] = ""
     listen_http: Annotated[
         tuple[str, ...],
-        "serve the Docker Swarm API, dashboard, and metrics over HTTP at unix:///path or host:port; can be repeated",
+        "serve the Docker Swarm API, dashboard, and metrics at unix:///path, host:port, or https://host:port; "
+        "can be repeated",
     ] = ()
     http_tls_dir: Annotated[
-        str, "directory with ca.pem, cert.pem, and key.pem; enables TLS with client certificates for HTTP over TCP"
+        str,
+        "directory with cert.pem and key.pem for HTTPS on all TCP addresses of --listen-http; if it also has ca.pem, "
+        "client certificates from that CA get full access",
     ] = ""
     http_token_file: Annotated[
         str, "file with a token that lets HTTP clients without a certificate view values and logs, and make changes"

@@ -9,13 +9,13 @@ from swarmbus.kit.lifecycle.settings import ProcessSettings
 
 class WebSettings(ProcessSettings, frozen=True, kw_only=True):
     listen_http: str = ""
-    """Comma-separated listen addresses, each ``unix:///path`` or ``host:port``."""
+    """Comma-separated listen addresses, each ``unix:///path``, ``host:port``, or ``https://host:port``."""
     listen_control_api: str = ""
     """The node's control socket. Defaults to ``control.sock`` in the state directory."""
     http_tls_dir: str = ""
-    """Directory with ca.pem, cert.pem, and key.pem.
+    """Directory with cert.pem, key.pem, and optionally ca.pem.
 
-    If set, TCP listeners use TLS and trust client certificates from that CA.
+    If set, TCP listeners use TLS. Client certificates from the CA in ca.pem grant full access.
     """
     http_token_file: str = ""
     """File with a token that lets TCP clients without a certificate view values and make changes."""

@@ -210,7 +210,7 @@ def test_screen_reader_finds_landmarks_status_and_issues(dashboard: Dashboard, b
         - link "Users"
       - button "Sign in"
       - main:
-        - heading /services are healthy, 3 issues need attention/ [level=1]
+        - heading /3 issues need attention/ [level=1]
         - region "Needs attention":
           - heading "Needs attention" [level=2]
           - list:

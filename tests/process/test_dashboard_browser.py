@@ -35,7 +35,14 @@ from tests.support.page_browser import (
     sign_in,
 )
 from tests.support.ports import free_remote_api
-from tests.support.sample_cluster import MANY, sample_cluster, served, with_details, with_website_and_jobs
+from tests.support.sample_cluster import (
+    MANY,
+    sample_cluster,
+    served,
+    with_details,
+    with_image_store,
+    with_website_and_jobs,
+)
 from tests.support.swarm import Swarm
 from tests.support.waiting import scaled, wait_until
 
@@ -77,7 +84,7 @@ def test_dashboard_updates_live(dashboard: Dashboard, browser: Browser) -> None:
     assert page.title().startswith("✗ 1 of 2 services is failing")
     expect(page.locator(".issue.bad")).to_contain_text("runs 4 of 5 tasks: <b>exit status 3</b>")
     expect(page.locator(".issue.bad .remedy code")).to_have_text("swarmctl why web")
-    expect(page.locator(".issue.warn")).to_contain_text("a disk of node alpha runs full")
+    expect(page.locator(".issue.warn")).to_contain_text(["a disk of node alpha runs full", "insufficient memory"])
     expect(page.locator(".service", has_text="web")).to_contain_text("4 of 5")
     expect(page.locator(".side")).to_contain_text("cache.4 is pending")
     assert not console_messages
@@ -96,7 +103,7 @@ def add_issues(server: ControlServer) -> None:
 def test_dashboard_filter_matches_all_terms(browser: Browser) -> None:
     with served({"/ui/pictures": sample_cluster(MANY, failing=True).dashboard_state()}) as address:
         page = opened(browser, address)
-        expect(page.locator("h1")).to_have_text("2 of 55 services are failing, 1 of 4 nodes is down")
+        expect(page.locator("h1")).to_have_text("1 of 4 nodes is down, 2 of 55 services are failing")
         expect(page.locator(".issue")).to_have_count(3)
         shop = page.locator("details", has_text="shop")
         expect(shop.locator("summary")).to_contain_text("all 10 running")
@@ -262,7 +269,7 @@ def _is_served(address: str) -> bool:
 @pytest.mark.skipif("SWARMBUS_SCREENSHOTS" not in os.environ, reason="screenshots were not requested")
 def test_dashboard_screenshots_are_generated(browser: Browser) -> None:
     directory = Path(os.environ["SWARMBUS_SCREENSHOTS"])
-    swarm = with_website_and_jobs(sample_cluster(failing=True))
+    swarm = with_image_store(with_website_and_jobs(sample_cluster(failing=True)))
     service = next(each.id for each in swarm.services if each.spec.annotations.name == "shop_db")
     with served(with_details(swarm, service)) as address:
         opened(browser, address, size=DESKTOP).screenshot(path=directory / "page-light.png")

@@ -33,6 +33,7 @@ from swarmbus.kit.messages import (
     control,
     diagnosis,
     extensions,
+    host_usage,
     idempotency,
     identity,
     images,
@@ -340,6 +341,7 @@ REQUESTS: dict[str, Callable[[Outside], list[Any]]] = {
     diagnosis.WHY.name: lambda outside: [
         diagnosis.WhyRequest(ref=ref) for kind in ("service", "task", "node") for ref in outside.refs(kind)
     ],
+    host_usage.NODE_USAGE.name: lambda _: [host_usage.NodeUsageRequest()],
     issues.NEEDS.name: lambda _: [issues.NeedsRequest()],
     logs.SUBSCRIBE.name: lambda outside: [
         *about("service", lambda r, o: logs.SubscribeLogs(selector=logs.LogSelector(service_ids=(r,))))(outside),

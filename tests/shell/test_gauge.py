@@ -71,9 +71,9 @@ def test_dashboard_viewers_share_one_task_stats_stream_until_last_disconnects() 
                 await settled()
             assert inside.started == {"n-1": 1}
             gauge.record_node_usage_history()
-            assert gauge.use.to_json() == {"tasks": {"n-1": [0.5, 20]}, "nodes": {"n": [[0.5, 20]]}}
+            assert gauge.use.to_json() == {"tasks": {"n-1": [0.5, 20]}, "nodes": {"n": [[0.5, 20]]}, "hosts": {}}
         assert inside.open == set()
-        assert gauge.use.to_json() == {"tasks": {}, "nodes": {}}
+        assert gauge.use.to_json() == {"tasks": {}, "nodes": {}, "hosts": {}}
 
     asyncio.run(scenario())
 

@@ -101,6 +101,8 @@ class ControlServer:
         self.findings: tuple[diagnosis.Finding, ...] = ()
         """The findings that ``why`` returns."""
         self.needs: tuple[issues.Need, ...] = ()
+        self.leader_needs: tuple[issues.Need, ...] = ()
+        """Issues that only the leader knows, which a stale read lacks."""
         self.registry: dict[str, RegistryImage] | None = None
         """Images by name, for managers that resolve images."""
         self._unlock_keys = 1
@@ -160,7 +162,11 @@ class ControlServer:
             lambda _, request: idempotency.OutcomeReply(is_done=request.order_id in self._done),
         )
         self.register(table, diagnosis.WHY, self._why)
-        self.register(table, issues.NEEDS, lambda context, request: issues.NeedsReply(needs=self.needs))
+        self.register(
+            table,
+            issues.NEEDS,
+            lambda context, request: issues.NeedsReply(needs=self.needs + (() if request.stale else self.leader_needs)),
+        )
         self.register(table, RESOLVE, self._resolve_image)
         self.register(table, diagnosis.HISTORY, lambda context, request: diagnosis.HistoryReply())
         self.register(table, identity.UNLOCK_KEY, self._unlock_key)

@@ -21,9 +21,13 @@ from swarmbus import service_spec
 from swarmbus.client import parsing as text
 from swarmbus.kit.messages.control import ServiceStatus
 from swarmbus.kit.messages.exec import Measured
-from swarmbus.kit.model.ids import NodeId, SecretId, ServiceId, TaskId, build_spec_version_id
+from swarmbus.kit.messages.host_usage import HostUsage, NodeUsage
+from swarmbus.kit.messages.volumes import LocalVolumeEntry
+from swarmbus.kit.model.ids import LocalVolumeId, NodeId, SecretId, ServiceId, TaskId, build_spec_version_id
+from swarmbus.kit.model.languages.image_names import SERVE_IMAGES
 from swarmbus.kit.model.objects import (
     EngineDescription,
+    LocalVolume,
     ManagerStatus,
     Meta,
     Node,
@@ -48,6 +52,7 @@ from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import NodeState, Reachability, Role, TaskState
 from swarmbus.kit.model.status.health_summary import BAD, PENDING
 from swarmbus.kit.model.status.issues import Need
+from swarmbus.kit.model.storage.local_volumes import HeldVolume
 from swarmbus.web.core.activity_feed import ActivityFeed
 from swarmbus.web.core.dashboard_state import build_dashboard_state
 from swarmbus.web.core.issues import build_dashboard_issue_fields
@@ -101,6 +106,15 @@ class SampleCluster:
                 memory = (40 + 20 * (number % 7) + moment % 9) << 20
                 use.add(task, Measured(at=NOW + 5 * moment, cpu_s=spent[task], memory_bytes=memory))
             use.record_node_usage({task: node for task, node in running.items() if node})
+        use.hosts = tuple(
+            NodeUsage(
+                node_id=node.id,
+                host=HostUsage(
+                    cpus=8, busy_millicpus=5200 - 1500 * at, memory_bytes=16 << 30, used_memory_bytes=(9 - 2 * at) << 30
+                ),
+            )
+            for at, node in enumerate(self.nodes[:3])
+        )
         return use.to_json()
 
 
@@ -146,6 +160,12 @@ LOG_LINES = ("INFO opening the database", "WARNING no cache yet", "ERROR cannot 
 
 def _issues(state: dict[str, Any]) -> Iterator[Need]:
     """Yield the issues that the leader would report for failing services and nodes."""
+    for node in state["nodes"]:
+        if node["standing"] == BAD:
+            text = f"node {node['name']} is down ({node['message']})"
+            remedy = f"start it again; `swarmctl node rm {node['name']}` if it is permanently lost"
+            need = {"kind": "node", "id": node["id"], "name": node["name"], "severity": BAD}
+            yield Need(**need, since=node["since"], text=text, mend=remedy)
     for service in state["services"]:
         if service["standing"] == BAD:
             text = (
@@ -154,12 +174,6 @@ def _issues(state: dict[str, Any]) -> Iterator[Need]:
             last_line = LOG_LINES[-1] if "exit code" in service["why"] else ""
             need = {"kind": "service", "id": service["id"], "name": service["name"], "severity": BAD}
             yield Need(**need, since=NOW - 700, text=text, words=last_line)
-    for node in state["nodes"]:
-        if node["standing"] == BAD:
-            text = f"node {node['name']} is down ({node['message']})"
-            remedy = f"start it again; `swarmctl node rm {node['name']}` if it is permanently lost"
-            need = {"kind": "node", "id": node["id"], "name": node["name"], "severity": BAD}
-            yield Need(**need, since=node["since"], text=text, mend=remedy)
 
 
 def with_website_and_jobs(swarm: SampleCluster) -> SampleCluster:
@@ -177,6 +191,19 @@ def with_website_and_jobs(swarm: SampleCluster) -> SampleCluster:
         service = Service(id=ServiceId(name), spec=replace(spec, mode=job))
         swarm.services.append(service)
         swarm.statuses.append(ServiceStatus(service_id=service.id, desired=1, running=0, completed=1))
+    return swarm
+
+
+def with_image_store(swarm: SampleCluster) -> SampleCluster:
+    """Add the image store, which is a system service, and its volume on the first node."""
+    service = Service(id=ServiceId("images"), spec=service_spec("images", command=SERVE_IMAGES))
+    swarm.services.append(service)
+    swarm.tasks += _healthy(service, 1, 0)
+    swarm.statuses.append(ServiceStatus(service_id=service.id, desired=1, running=1))
+    volume = LocalVolume(
+        id=LocalVolumeId("v"), node_id=NodeId("n0"), held=HeldVolume(name="images", size_bytes=1 << 28)
+    )
+    swarm.data = replace(swarm.data, local=(*swarm.data.local, LocalVolumeEntry(volume=volume, used_by=("images",))))
     return swarm
 
 

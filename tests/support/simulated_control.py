@@ -20,6 +20,7 @@ from swarmbus.dispatcher.shell.watches import WatchStreams
 from swarmbus.kit.bus.api import Bus
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.lifecycle.app import AppDependencies
+from swarmbus.kit.messages.host_usage import HostUsage
 from swarmbus.kit.messages.idempotency import Identity
 from swarmbus.kit.messages.routes import PortProblem
 from swarmbus.kit.messages.session import DiskUsage
@@ -106,6 +107,10 @@ class _Leader:
 
     def rejected_writes(self) -> Mapping[Key, RejectedWrite]:
         """Return no rejections, because the store accepts every write."""
+        return {}
+
+    def host_usage(self) -> Mapping[NodeId, HostUsage]:
+        """Return no usage, because none is measured."""
         return {}
 
     def disks(self) -> Mapping[NodeId, Sequence[DiskUsage]]:

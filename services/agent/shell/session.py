@@ -37,6 +37,7 @@ from swarmbus.agent.core.session import (
 )
 from swarmbus.agent.core.status_reports import RETRY_DELAY_S
 from swarmbus.agent.shell.exec_relay import ExecRelay
+from swarmbus.agent.shell.host_usage import HostUsageMeter
 from swarmbus.agent.shell.images import ImageDigestResolver
 from swarmbus.agent.shell.local_volumes import LocalVolumeTracker
 from swarmbus.agent.shell.logs import TaskLogPublisher
@@ -108,6 +109,7 @@ class DispatcherSession:
         self._credentials = credentials
         self._describe = describe
         self._disks = disks
+        self._host_usage = HostUsageMeter()
         self._addr = addr
         self._local_addr = local_addr
         self._log = Log("session")
@@ -426,8 +428,8 @@ class _SessionAttempt:
 
     async def _send_heartbeat(self, session_id: SessionId) -> None:
         assert self._connection is not None, "a registered session has a connection"
-        at = self._session._runtime.clock.wall()
-        request = messages.Heartbeat(session_id=session_id, disks=self._session._disks(), at=at)
+        at, host = self._session._runtime.clock.wall(), self._session._host_usage.measure()
+        request = messages.Heartbeat(session_id=session_id, disks=self._session._disks(), at=at, host=host)
         reply = await self._connection.call(messages.HEARTBEAT, request, timeout_s=HEARTBEAT_TIMEOUT_S)
         self._enqueue_event(HeartbeatAcknowledged(reply.period_s))
 

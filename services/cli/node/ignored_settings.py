@@ -14,6 +14,9 @@ def find_ignored_settings(settings: NodeSettings, flags: Container[str]) -> Iter
     """
     is_restart = settings.has_joined_cluster
     has_tcp_listener = any(not each.startswith("unix://") for each in settings.listen_http)
+    has_plain_listener = not settings.http_tls_dir and any(
+        not each.startswith(("unix://", "https://")) for each in settings.listen_http
+    )
     for names, is_ignored, reason in (
         (
             ("--autolock", "--default-addr-pool", "--external-ca"),
@@ -24,6 +27,7 @@ def find_ignored_settings(settings: NodeSettings, flags: Container[str]) -> Iter
         (("--unlock-key", "--unlock-key-file"), not is_restart, "on a new node"),
         (("--force-new-cluster",), not is_restart and not settings.join_addr, "on a new node"),
         (("--http-token-file",), not settings.listen_http, "without --listen-http"),
+        (("--http-token-file",), has_tcp_listener and not has_plain_listener, "with HTTPS: sign in as a user"),
         (("--http-tls-dir",), not has_tcp_listener, "without --listen-http HOST:PORT"),
         (("--log-file-size", "--log-file-age", "--log-files"), not settings.log_file, "without --log-file"),
     ):

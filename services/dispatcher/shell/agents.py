@@ -20,6 +20,7 @@ from swarmbus.dispatcher.shell.stream_signals import StreamSignal, StreamSignalG
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError
 from swarmbus.kit.messages.exec import ExecRequest
+from swarmbus.kit.messages.host_usage import HostUsage
 from swarmbus.kit.messages.images import ImageQuestion
 from swarmbus.kit.messages.logs import LogRequest
 from swarmbus.kit.messages.session import (
@@ -136,6 +137,8 @@ class AgentStreams:
         self.wake_ups = StreamSignalGroup()
         self.disks: dict[NodeId, tuple[DiskUsage, ...]] = {}
         """The disk space that each node last reported."""
+        self.host_usage: dict[NodeId, HostUsage] = {}
+        """The CPU and memory usage that each connected node last reported."""
         self._sessions: dict[NodeId, _SessionStream] = {}
         self._registered = ChangeNotifier()
         self._builders: dict[NodeId, dict[StreamSignal, AssignmentsBuilder]] = {}
@@ -202,7 +205,10 @@ class AgentStreams:
     async def handle_heartbeat(self, context: Context, request: Heartbeat) -> HeartbeatReply:
         node, now = NodeId(context.caller.node_id), self._clock.wall()
         period_s = self._rules.record_heartbeat(node, request.session_id, now)
-        self.disks[node] = request.disks
+        if request.disks:  # The heartbeats that confirm task starts contain no measurements.
+            self.disks[node] = request.disks
+        if request.host is not None:
+            self.host_usage[node] = request.host
         if request.at:
             self._watcher.record_clock_skew(node, request.at - now)
         known = self._state.nodes.get(node)
@@ -318,6 +324,7 @@ class AgentStreams:
     def _close_node_streams(self, node: NodeId, error: SwarmError) -> None:
         """Close the streams of the node's current session."""
         self.disks.pop(node, None)
+        self.host_usage.pop(node, None)
         stream = self._sessions.pop(node, None)
         if stream is not None:
             stream.wake_up.fail(error)

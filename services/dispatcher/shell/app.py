@@ -46,6 +46,7 @@ from swarmbus.kit.errors import Details, Unavailable
 from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages import exec as exec_messages
 from swarmbus.kit.messages import images, logs, overlay, routes, session
+from swarmbus.kit.messages.host_usage import HostUsage
 from swarmbus.kit.messages.routes import PortProblem
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import NodeId
@@ -220,6 +221,10 @@ class DispatcherApp:
     def rejected_writes(self) -> Mapping[Key, RejectedWrite]:
         """Return the writes that the store rejected, with the reasons. Only the leader has them."""
         return {} if self._term is None else self._term.planning.rejections.get_unexpired(self._clock.wall())
+
+    def host_usage(self) -> Mapping[NodeId, HostUsage]:
+        """Return the CPU and memory usage of the nodes' hosts. Only the leader has it."""
+        return {} if self._term is None else self._term.agents.host_usage
 
     def disks(self) -> Mapping[NodeId, Sequence[session.DiskUsage]]:
         """Return the nodes' disk space. Only the leader has it."""

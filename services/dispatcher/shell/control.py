@@ -47,6 +47,7 @@ from swarmbus.kit.messages import quotas as quota_messages
 from swarmbus.kit.messages import rebalance as moves
 from swarmbus.kit.messages import secrets_configs as payload_messages
 from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT
+from swarmbus.kit.messages.host_usage import NODE_USAGE, NodeUsage, NodeUsageList, NodeUsageRequest
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import (
@@ -97,6 +98,7 @@ class ControlApi:
         table.on_call(diagnosis.HISTORY, self._get_object_history)
         self._requests.read(diagnosis.WHY, self._diagnose_object)
         self._requests.list(issues.NEEDS, self._list_issues)
+        self._requests.read(NODE_USAGE, self._list_node_usage)
 
     def _register_cluster_methods(self) -> None:
         on, state, leader = self._requests, self._state, self._requests.leader
@@ -455,6 +457,10 @@ class ControlApi:
         leader = self._requests.leader
         gateways, rejections = leader.port_problems(), leader.rejected_writes()
         return why(view, request.ref, self._requests.now(), scheduler, gateways, rejections, traffic=leader.traffic())
+
+    def _list_node_usage(self, request: NodeUsageRequest) -> NodeUsageList:
+        reported = self._requests.leader.host_usage()
+        return NodeUsageList(nodes=tuple(NodeUsage(node_id=node, host=reported[node]) for node in sorted(reported)))
 
     def _list_issues(self, request: issues.NeedsRequest) -> Iterator[issues.NeedsReply]:
         leader = self._requests.leader

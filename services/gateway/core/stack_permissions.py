@@ -38,6 +38,7 @@ from swarmbus.kit.messages import (
     deployments,
     diagnosis,
     extensions,
+    host_usage,
     idempotency,
     identity,
     images,
@@ -364,6 +365,7 @@ RULES: dict[str, StackAccessRule | None] = {
     # The user can see the cluster's identity, and the names and states of its nodes.
     control.GET_CLUSTER.name: StackAccessRule(reads=()),
     control.UPDATE_CLUSTER.name: None,
+    host_usage.NODE_USAGE.name: StackAccessRule(reads=()),  # The reply is emptied, like the other metrics of nodes.
     control.LIST_NODES.name: StackAccessRule(reads=()),
     control.GET_NODE.name: StackAccessRule(reads=()),
     control.UPDATE_NODE.name: None,

@@ -8,6 +8,7 @@ session ID.
 from __future__ import annotations
 
 from swarmbus.kit.messages.exec import ExecRequest
+from swarmbus.kit.messages.host_usage import HostUsage
 from swarmbus.kit.messages.images import ImageQuestion
 from swarmbus.kit.messages.logs import LogRequest
 from swarmbus.kit.messages.method import (
@@ -95,6 +96,8 @@ class Heartbeat(Value, frozen=True, kw_only=True):
     """The disks on which the node and its drivers store files. Empty until they have been measured."""
     at: float = 0.0
     """The node's current time, in seconds since the epoch, or 0 if it isn't reported."""
+    host: HostUsage | None = None
+    """The host's CPU and memory usage, or None if it isn't reported."""
 
 
 class HeartbeatReply(Value, frozen=True, kw_only=True):

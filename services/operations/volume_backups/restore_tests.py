@@ -40,7 +40,12 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.states import MountType, RestartCondition, TaskState
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL, VolumeKey, get_volume_reference_names
 from swarmbus.kit.model.storage.volume_backups import RESTORE_TEST_LABEL, build_shell_command
-from swarmbus.kit.model.workloads.system_tasks import TESTED_VOLUME, Restore, classify_system_task
+from swarmbus.kit.model.workloads.system_tasks import (
+    RESTORE_TEST_JOB_LABEL,
+    TESTED_VOLUME,
+    Restore,
+    classify_system_task,
+)
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 from swarmbus.operations.context import Context
 from swarmbus.operations.volume_backups.backup import get_backup_job
@@ -67,8 +72,6 @@ CONTAINED: Final = frozenset({"docker", "oci"})
 """Drivers whose tasks can run with only a loopback interface."""
 STABLE_S = 3.0
 """How long a service without a health check must keep running."""
-JOB_LABEL = "swarmbus.restore-test"
-"""The label that marks a restore test's service and network. Its value is the ID of the test's restore job."""
 NAME_PREFIX_MAX = 36
 MESSAGE_CHARACTERS_MAX = 500
 
@@ -158,7 +161,7 @@ class _RestoreTest:
         self._clock = context.clock
         self._key = key
         self._job = job
-        self._annotations = Annotations(name=key.name, labels={JOB_LABEL: job.id})
+        self._annotations = Annotations(name=key.name, labels={RESTORE_TEST_JOB_LABEL: job.id})
         self._node: NodeId | None = None
 
     async def restore_backup(self, request: BackupSelection) -> str:
@@ -198,14 +201,14 @@ class _RestoreTest:
         """Remove everything that the test created, the restore job last."""
         client = self._client
         for service in await client.services.list():
-            if service.spec.annotations.labels.get(JOB_LABEL) == self._job.id:
+            if service.spec.annotations.labels.get(RESTORE_TEST_JOB_LABEL) == self._job.id:
                 with suppress(NotFound):
                     await client.services.remove(service.id)
         for volume in await list_reported_volume_copies(self._context, self._key):
             remove = partial(client.volumes.remove_local, get_volume_reference_names(self._key)[1], volume.node_id)
             await remove_when_unused(self._context, remove)
         for network in await client.networks.list():
-            if network.spec.annotations.labels.get(JOB_LABEL) == self._job.id:
+            if network.spec.annotations.labels.get(RESTORE_TEST_JOB_LABEL) == self._job.id:
                 await remove_when_unused(self._context, partial(client.networks.remove, network.id))
         with suppress(NotFound):
             await client.services.remove(self._job.id)

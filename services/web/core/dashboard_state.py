@@ -20,6 +20,7 @@ from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import Reachability
 from swarmbus.kit.model.status import health_summary, node_status_messages
 from swarmbus.kit.model.status.display_text import format_status_message
+from swarmbus.kit.model.workloads.system_tasks import is_system_service
 from swarmbus.spec.json import Json
 from swarmbus.web.core import jobs, storage_view
 from swarmbus.web.core.cluster_health import summarize_cluster_health
@@ -144,6 +145,7 @@ def _node_to_json(node: Node, name: str, reserved: Mapping[str, int]) -> Json:
         "standing": health_summary.compute_node_health(node),
         "role": node.role.value,
         "leader": node.manager_status is not None and node.manager_status.leader,
+        "unreachable": node.manager_status is not None and not _is_reachable_manager(node),
         "state": "away" if node.status.archived else node_status_messages.format_node_state(node).lower(),
         "availability": node.spec.availability.value,
         "addr": node.status.addr,
@@ -182,6 +184,7 @@ def _service_to_json(
         "id": service.id,
         "name": spec.annotations.name,
         "stack": spec.annotations.labels.get(STACK_LABEL, ""),
+        "system": is_system_service(spec),
         "standing": health,
         "why": format_status_message(why),
         "mode": get_service_mode_name(spec),

@@ -1,4 +1,4 @@
-"""Computes CPU and memory usage from task counters: the current usage per task, and a few minutes of history per node."""
+"""Computes CPU and memory usage: per task, summed over each node's tasks for a few minutes, and per whole host."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections import Counter, deque
 from collections.abc import Iterable, Mapping
 
 from swarmbus.kit.messages.exec import Measured
+from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.spec.json import Json
 
@@ -18,6 +19,7 @@ class ResourceUsage:
         self._last: dict[TaskId, Measured] = {}
         self._cpus: dict[TaskId, float] = {}
         self._nodes: dict[NodeId, deque[tuple[float, int]]] = {}
+        self.hosts: tuple[NodeUsage, ...] = ()
 
     def add(self, task: TaskId, measured: Measured) -> None:
         """Record a measurement. CPU usage is available from the second measurement on."""
@@ -46,9 +48,19 @@ class ResourceUsage:
 
     def to_json(self) -> Json:
         """Return the usage as JSON: ``[CPUs, bytes]`` for each task, and a list of such pairs, oldest first, for each
-        node.
+        node's tasks. ``hosts`` has the usage of whole hosts, and omits the nodes whose usage is unknown.
         """
         return {
             "tasks": {task: [round(cpus, 3), self._last[task].memory_bytes] for task, cpus in self._cpus.items()},
             "nodes": {node: list(map(list, history)) for node, history in self._nodes.items()},
+            "hosts": {
+                each.node_id: {
+                    "cpus": each.host.cpus,
+                    "cpus_used": each.host.busy_millicpus / 1000,
+                    "memory": each.host.memory_bytes,
+                    "memory_used": each.host.used_memory_bytes,
+                }
+                for each in self.hosts
+                if each.host.cpus > 0 and each.host.memory_bytes > 0
+            },
         }

@@ -21,7 +21,7 @@ from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.status.alerts import ADDRESS_OF
 from swarmbus.kit.model.status.health_summary import BAD, DONE, GOOD, RANKS, WAIT, WARN
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key
-from swarmbus.kit.model.workloads.system_tasks import Backup, classify_system_task
+from swarmbus.kit.model.workloads.system_tasks import Backup, classify_system_task, find_system_volume, is_system_volume
 from swarmbus.spec.json import Json
 from swarmbus.web.core.times import sanitize_timestamp
 
@@ -77,10 +77,13 @@ def build_storage_view(
     secrets_of_users = (each for each in storage.secrets if ADDRESS_OF not in each.spec.annotations.labels)
     present = (each for each in secrets_of_users if not each.superseded_by)
     configs = (each for each in storage.configs if not each.superseded_by)
+    system_volumes = {find_system_volume(service.spec) for service in services}
     return {
         "volumes": [
             *_sort_unhealthy_first(
-                _local_volume_to_json(each, storage.problems, jobs, service_rows, names) for each in storage.local
+                _local_volume_to_json(each, storage.problems, jobs, service_rows, names)
+                | {"system": is_system_volume(each.volume, system_volumes)}
+                for each in storage.local
             ),
             *_sort_unhealthy_first(
                 _cluster_volume_to_json(each, used["volume", each.name.lower()]) for each in storage.cluster_volumes
@@ -183,6 +186,7 @@ def _cluster_volume_to_json(volume: Volume, used_by: Sequence[str]) -> Json:
         "node_name": "",
         "size": 0 if volume.info is None else volume.info.capacity_bytes,
         "kept": False,
+        "system": False,
         "driver": driver,
         "used_by": list(used_by),
         "standing": WARN if volume.message else DONE if is_created else WAIT,

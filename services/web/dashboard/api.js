@@ -29,7 +29,7 @@ export async function request(method, path, body) {
 export async function* events(path, signal) {
   const response = await fetch(path, { headers: headers(), signal }).catch(() => null);
   if (!response) return;
-  if (!response.ok) throw new Error(stripRpcPrefix((await response.json()).message));
+  if (!response.ok) throw new Error(stripRpcPrefix((await response.json()).message), { cause: response.status });
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let buffer = "";
   while (true) {

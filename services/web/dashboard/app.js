@@ -2,6 +2,7 @@
 
 import { button, byId, icon, el, statusIcon, patch, withInlineCode } from "./dom.js";
 import { create } from "./create.js";
+import { title } from "./lists.js";
 import { overview } from "./overview.js";
 import * as panel from "./panel.js";
 import { usersPage } from "./users_alerts.js";
@@ -16,6 +17,8 @@ const PAGES = {
   nodes: ["nodes", "Nodes", nodes],
   people: ["people", "Users", usersPage],
 };
+const NODE_TOKEN_HINT = ", or the token from `--http-token-file`";
+const SIGN_IN_HINT = "Select Sign in, and paste the credential that an admin created for you.";
 const PRESS_MS = 2000;
 const RETRY_MS = 2000;
 const STREAM_TIMEOUT_MS = 20_000; // the node sends an event every five seconds
@@ -34,7 +37,7 @@ const worstStatus = (items) => ["bad", "warn"].find((status) => items.some((entr
 function renderNav(page) {
   const { services, volumes, nodes: allNodes } = state;
   const statuses = {
-    "": worstStatus(services.filter((entry) => !entry.schedule)),
+    "": worstStatus(services.filter((entry) => !entry.schedule || entry.system)),
     jobs: worstStatus(services.filter((entry) => entry.schedule)),
     data: worstStatus(volumes),
     nodes: worstStatus(allNodes.filter((entry) => entry.standing === "bad")),
@@ -156,8 +159,8 @@ function signIn() {
       "p",
       {},
       withInlineCode(
-        "To make changes or to view values and logs, enter your user token or the token from `--http-token-file`. " +
-          "The token is stored only for this tab.",
+        `Paste the contents of your credential file${location.protocol === "https:" ? "" : NODE_TOKEN_HINT}. ` +
+          "Only its token is sent, and it is stored only for this tab.",
       ),
     ),
     el("label", {}, "Token", token),
@@ -190,7 +193,7 @@ async function signOut() {
   api.signOut();
   await api.loadCurrentUser().catch(() => {}); // fails on a listener that rejects anonymous requests
   reloadAll();
-  toast("Signed out. You can view status, but not values or logs");
+  toast("Signed out");
 }
 
 function reloadAll() {
@@ -209,6 +212,19 @@ function showConnectionError(text) {
   banner.textContent = text && state ? `${text} Showing the last known state.` : text;
   banner.hidden = !text;
   if (text && !state) byId("place").replaceChildren();
+}
+
+// Removes the cluster's state from the page, because the user has signed out or their credential is no longer valid.
+function showSignInPrompt(reason) {
+  state = null;
+  currentPage = null;
+  panel.close();
+  document.body.classList.remove("beside");
+  document.title = "Sign in – swarmbus";
+  byId("health-status").textContent = "";
+  byId("places").replaceChildren();
+  showConnectionError(api.isSignedIn() ? reason : "");
+  byId("place").replaceChildren(title("", "Sign in to view this cluster", SIGN_IN_HINT));
 }
 
 async function listen() {
@@ -232,10 +248,12 @@ async function listen() {
       if (signal.aborted) continue;
       showConnectionError("The node is not responding. Reconnecting…");
     } catch (error) {
-      showConnectionError(error.message); // the node is a worker, or the cluster is unavailable
+      if (error.cause === 401) showSignInPrompt(error.message);
+      else showConnectionError(error.message); // the node is a worker, or the cluster is unavailable
     }
     await new Promise((done) => {
       setTimeout(done, RETRY_MS);
+      signal.addEventListener("abort", done); // the user has signed in
     });
   }
 }

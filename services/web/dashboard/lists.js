@@ -46,6 +46,10 @@ export function formatUsage(service, state) {
   return cpus === undefined ? "" : `${cpus.toFixed(2)} CPU · ${bytes(memory)}`;
 }
 
+// The usage of a node's whole host. It is undefined for nodes of earlier releases, while the cluster has no leader, and
+// for users who are limited to certain stacks.
+export const hostUsage = (node, state) => state.use.hosts[node.id];
+
 // Strips the stack prefix, because the heading already shows the stack name.
 export const shortName = ({ name, stack }) =>
   stack && name.startsWith(`${stack}_`) ? name.slice(stack.length + 1) : name;

@@ -4,6 +4,7 @@ import { icon, el, statusIcon, withInlineCode } from "./dom.js";
 import {
   copyBox,
   count,
+  hostUsage,
   requestRender,
   matchesAll,
   group,
@@ -18,16 +19,17 @@ import {
   formatUsage,
 } from "./lists.js";
 import { hasRole } from "./api.js";
-import { percent, sentence, formatShortTime, formatDuration } from "./format.js";
+import { formatSchedule, percent, pluralize, sentence, formatShortTime, formatDuration } from "./format.js";
 
 const MAX_ISSUES = 6; // more would push the services off the screen
 const MAX_EVENTS = 8;
+const SHORT_NODE_NAME_MAX = 6; // a longer name doesn't fit next to the usage bars
 
 function issueRow(entry, now) {
   const text = `${entry.text}${entry.since ? `; ongoing for ${formatDuration(now - entry.since)}` : ""}`;
   return el(
     "li",
-    { class: `row issue ${entry.severity}` },
+    { class: `row issue ${entry.severity}${entry.effect ? " effect" : ""}` },
     statusIcon(entry.severity),
     entry.kind
       ? link(entry.kind, entry.id, entry.name, { id: `issue-${entry.key}` })
@@ -35,7 +37,12 @@ function issueRow(entry, now) {
     el(
       "div",
       {},
-      el("p", {}, withInlineCode(/[.!?…]$/.test(text) ? text : `${text}.`)),
+      el(
+        "p",
+        {},
+        entry.effect && el("span", { class: "faint" }, "As a result: "),
+        withInlineCode(/[.!?…]$/.test(text) ? text : `${text}.`),
+      ),
       entry.words && el("code", { class: "words" }, entry.words.split("\n").at(-1)),
       entry.mend && el("p", { class: "remedy" }, withInlineCode(sentence(entry.mend))),
     ),
@@ -63,8 +70,8 @@ export const row = (service, state) =>
     { class: "row service" },
     statusIcon(service.standing),
     link("service", service.id, shortName(service)),
-    count(service),
-    el("span", { class: "place" }, endpoints(service, state)),
+    service.schedule ? el("span", { class: "count faint" }, "job") : count(service),
+    el("span", { class: "place" }, service.schedule ? formatSchedule(service.schedule) : endpoints(service, state)),
     el("span", { class: "used" }, formatUsage(service, state)),
     service.standing === "wait" &&
       (service.why || service.update) &&
@@ -130,13 +137,30 @@ function expandedStack(name, members, state, isShort) {
   return section;
 }
 
-function stacks(state, terms) {
-  const matches = (service) => !terms.length || matchesAll(terms, ...searchTerms(service, state));
-  const found = state.services.filter((service) => !service.schedule && matches(service));
+// The services that swarmbus runs for itself. They are collapsed unless one has a problem or matches the filter.
+function systemGroup(members, state, isFiltered) {
+  if (!members.length) return "";
+  const rows = () => byName(members).map((service) => row(service, state));
+  if (isFiltered || members.some((service) => ["bad", "warn"].includes(service.standing)))
+    return group("System", "", ...rows());
+  const heading = el("h2", {}, "System", el("small", {}, pluralize(members.length, "service")));
+  return collapsible("system", el("summary", { id: "system-services" }, heading), rows, { class: "group" });
+}
+
+function serviceGroups(state, terms) {
+  const found = state.services.filter((service) => !terms.length || matchesAll(terms, ...searchTerms(service, state)));
+  const system = found.filter((service) => service.system),
+    own = found.filter((service) => !service.system && !service.schedule);
+  const none = terms.length ? !system.length && "No services match the filter." : "No services yet.";
+  return [
+    own.length ? stacks(own, state, terms) : none && el("p", { class: "none" }, none),
+    systemGroup(system, state, terms.length > 0),
+  ];
+}
+
+function stacks(found, state, terms) {
   const isShort = terms.length > 0 || state.services.length <= COLLAPSE_THRESHOLD;
   const groups = [...Map.groupBy(found, (service) => service.stack)].sort(([a], [b]) => !a - !b || a.localeCompare(b));
-  if (!groups.length)
-    return el("p", { class: "none" }, terms.length ? "No services match the filter." : "No services yet, only jobs.");
   return groups.map(([name, members]) =>
     !isShort && members.every((service) => service.standing === "good")
       ? collapsedStack(name, members, state)
@@ -148,17 +172,17 @@ const nodes = (state) =>
   state.nodes
     .filter((node) => node.standing !== "done")
     .map((node) => {
-      const [cpus, memory] = state.use.nodes[node.id]?.at(-1) ?? [];
+      const host = hostUsage(node, state);
       const part = (name, used, whole) => meter("", used / whole, percent(used / whole), 0, name);
-      const isKnown = cpus !== undefined && node.cpus && node.memory;
+      const status = node.availability === "active" ? node.state : node.availability;
       return el(
         "li",
-        { class: "row small" },
+        { class: `row small${node.name.length > SHORT_NODE_NAME_MAX ? " stacked" : ""}` },
         statusIcon(node.standing),
         link("node", node.id, node.name, { id: `side-${node.id}` }),
-        isKnown
-          ? [part("CPU", cpus, node.cpus), part("Memory", memory, node.memory)]
-          : el("span", { class: node.standing }, node.availability === "active" ? node.state : node.availability),
+        host && node.standing === "good"
+          ? [part("Host CPU", host.cpus_used, host.cpus), part("Host memory", host.memory_used, host.memory)]
+          : el("span", { class: `state ${node.standing}` }, node.standing === "good" ? "usage unknown" : status),
       );
     });
 
@@ -181,8 +205,8 @@ function sidebar(state) {
         "h2",
         { class: "heads" },
         "Nodes",
-        el("span", { "aria-hidden": "true" }, "CPU"),
-        el("span", { "aria-hidden": "true" }, "Memory"),
+        el("span", { "aria-hidden": "true" }, "Host CPU"),
+        el("span", { "aria-hidden": "true" }, "Host memory"),
       ),
       el("ul", {}, nodes(state)),
     ),
@@ -217,9 +241,10 @@ const empty = () =>
 export function overview(state) {
   const { verdict, services } = state,
     terms = filterTerms(),
+    tools = services.length ? toolbar() : [],
     { standing: status } = verdict;
-  const head = title(services.length ? status : "", verdict.text, verdict.facts, ...(services.length ? toolbar() : []));
+  const head = title(services.length || state.needs.length ? status : "", verdict.text, verdict.facts, ...tools);
   if (!services.length) return [head, issueList(state), empty()];
-  const main = el("div", { class: "first" }, !terms.length && issueList(state), stacks(state, terms));
+  const main = el("div", { class: "first" }, !terms.length && issueList(state), serviceGroups(state, terms));
   return [head, el("div", { class: "both" }, main, sidebar(state))];
 }

@@ -10,8 +10,9 @@ import { ago, bytes, formatRelativeTime, formatSchedule, ZONE } from "./format.j
 
 // -- Volumes
 
-function volumeStatus({ standing: status, why, backup, kept: pinned }, { now }) {
+function volumeStatus({ standing: status, why, backup, kept: pinned, system }, { now }) {
   if (why) return [status, why];
+  if (system && !backup) return [status, "Managed by swarmbus"];
   if (!backup) return [status, pinned ? "No backup" : "Not pinned"];
   const next = backup.next ? `, next backup ${formatRelativeTime(backup.next, now)}` : "";
   return [status, `${backup.last ? `Backed up ${ago(now - backup.last)}` : "Not backed up yet"}${next}`];
@@ -68,7 +69,8 @@ function backupForm({ name }) {
 }
 
 function backups(volume, { now }) {
-  const { backup } = volume;
+  const { backup } = volume,
+    needsBackup = volume.kept && !volume.system;
   return [
     volume.mend &&
       el(
@@ -82,16 +84,16 @@ function backups(volume, { now }) {
           {},
           backup.saved.map((entry) => backupRow(volume, entry, now)),
         )
-      : volume.kept &&
+      : needsBackup &&
         el("p", { class: "none" }, "Without a backup, the data can't be recovered if this volume is lost."),
-    !backup && volume.kept && hasRole("admin") && backupForm(volume),
+    !backup && needsBackup && hasRole("admin") && backupForm(volume),
     el(
       "section",
       {},
       el("h3", {}, "Volume"),
       propertyList(
         ["Size", volume.size ? bytes(volume.size) : ""],
-        ["Used by", volume.used_by.length ? volume.used_by : "no service"],
+        ["Used by", volume.used_by.length ? volume.used_by : volume.system ? "swarmbus" : "no service"],
         ["Node", volume.node_name],
         ["Driver", volume.driver],
         ["Backups", backup && (backup.words === "once" ? "manual" : formatSchedule(backup))],

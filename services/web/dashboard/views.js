@@ -2,7 +2,7 @@
 
 import { el, statusIcon } from "./dom.js";
 import { cachedQuery } from "./query_cache.js";
-import { copyBox, matchesAll, group, link, meter, filterTerms, title, toolbar } from "./lists.js";
+import { copyBox, matchesAll, group, hostUsage, link, meter, filterTerms, title, toolbar } from "./lists.js";
 import { request, hasRole, me } from "./api.js";
 import { ago, bytes, pluralize, day, formatRelativeTime, percent, formatSchedule, formatDuration } from "./format.js";
 
@@ -29,6 +29,22 @@ function when({ next, runs: [last] }, now) {
   return last.standing === "wait" ? "running" : `finished ${ago(now - last.at - last.took)}`;
 }
 
+// The reason for a warning, on its own line below the row.
+const reason = ({ standing: status, why }) =>
+  ["bad", "warn"].includes(status) && why && el("p", { class: `why ${status}` }, why);
+
+const jobRow = (job, now) =>
+  el(
+    "li",
+    { class: "row job" },
+    statusIcon(job.standing),
+    link("service", job.id, job.name),
+    el("span", {}, formatSchedule(job.schedule)),
+    el("span", { class: "when" }, when(job.schedule, now)),
+    runBars(job.schedule.runs),
+    reason(job),
+  );
+
 export function jobs(state) {
   const { now } = state,
     terms = filterTerms(),
@@ -44,6 +60,7 @@ export function jobs(state) {
   const text = failed.length === 1 ? `${failed[0].name} failed` : failed.length ? `${failed.length} jobs failed` : next;
   const legend = "Jobs run to completion. The bars show recent runs, from oldest to newest.";
   const subtitle = failed.length ? `${next}. ${legend}` : legend;
+  const rows = (list) => list.map((job) => jobRow(job, now));
   if (!all.length) {
     return [
       title(
@@ -56,21 +73,8 @@ export function jobs(state) {
   }
   return [
     title(failed.length ? "bad" : "", text, subtitle, ...toolbar()),
-    el(
-      "ul",
-      { class: "group alone" },
-      found.map((job) =>
-        el(
-          "li",
-          { class: "row job" },
-          statusIcon(job.standing),
-          link("service", job.id, job.name),
-          el("span", {}, formatSchedule(job.schedule)),
-          el("span", { class: "when" }, when(job.schedule, now)),
-          runBars(job.schedule.runs),
-        ),
-      ),
-    ),
+    el("ul", { class: "group alone" }, rows(found.filter((job) => !job.system))),
+    found.some((job) => job.system) && group("System", "", ...rows(found.filter((job) => job.system))),
     !found.length && el("p", { class: "none" }, "No jobs match the filter."),
   ];
 }
@@ -81,8 +85,10 @@ const usedBy = (names) => (names.length ? `used by ${names.join(", ")}` : "unuse
 
 function volumeRow(volume, now) {
   const { backup } = volume,
-    unsaved = backup?.unusable ? `backups ${backup.unusable}` : backup ? "not backed up yet" : "no backup",
+    none = volume.system ? "managed by swarmbus" : "no backup",
+    unsaved = backup?.unusable ? `backups ${backup.unusable}` : backup ? "not backed up yet" : none,
     saved = backup?.last ? `backed up ${ago(now - backup.last)}` : unsaved;
+  const users = volume.system && !volume.used_by.length ? "used by swarmbus" : usedBy(volume.used_by);
   const placement = volume.node_name ? `, on ${volume.node_name}` : volume.driver && `, driver ${volume.driver}`;
   return el(
     "li",
@@ -90,15 +96,20 @@ function volumeRow(volume, now) {
     statusIcon(volume.standing, volume.standing === "done" ? "no backup" : undefined),
     link("volume", volume.id, volume.name),
     el("span", { class: `when ${volume.standing === "warn" ? "warn" : ""}` }, saved),
-    el("span", { class: "faint" }, `${usedBy(volume.used_by)}${placement}`),
+    el("span", { class: "faint" }, `${users}${placement}`),
     el("span", { class: "size" }, volume.size ? bytes(volume.size) : ""),
+    reason(volume),
   );
 }
 
 function storageSummary(volumes, secrets, configs) {
-  const [worst] = volumes.filter((volume) => ["bad", "warn"].includes(volume.standing));
-  if (worst) return [worst.standing, worst.why[0].toUpperCase() + worst.why.slice(1)];
-  const pinned = volumes.filter((volume) => volume.kept),
+  const unhealthy = volumes.filter((volume) => ["bad", "warn"].includes(volume.standing));
+  if (unhealthy.length)
+    return [
+      unhealthy.some((volume) => volume.standing === "bad") ? "bad" : "warn",
+      `${pluralize(unhealthy.length, "volume")} ${unhealthy.length === 1 ? "needs" : "need"} attention`,
+    ];
+  const pinned = volumes.filter((volume) => volume.kept && !volume.system),
     saved = pinned.filter((volume) => volume.backup?.last);
   if (pinned.length && saved.length === pinned.length)
     return ["", pinned.length === 1 ? "The volume is backed up" : "All volumes are backed up"];
@@ -116,6 +127,8 @@ function storageSummary(volumes, secrets, configs) {
 export function data(state) {
   const { volumes, secrets, configs, now } = state,
     terms = filterTerms();
+  const system = volumes.filter((volume) => volume.system),
+    own = volumes.filter((volume) => !volume.system);
   const matches = (item) => matchesAll(terms, item.name, ...item.used_by);
   const payload = (kind) => (item) =>
     el(
@@ -135,7 +148,7 @@ export function data(state) {
       "Volumes, backups, secrets, and configs for your services.",
       ...toolbar(),
     ),
-    part("Volumes", volumes, (volume) => volumeRow(volume, now), "A volume is created when a service first mounts it."),
+    part("Volumes", own, (volume) => volumeRow(volume, now), "A volume is created when a service first mounts it."),
     part(
       "Secrets",
       secrets,
@@ -150,6 +163,7 @@ export function data(state) {
       "Configs hold files that tasks read, such as nginx.conf.",
       newLink("config"),
     ),
+    system.length > 0 && part("System", system, (volume) => volumeRow(volume, now)),
   ];
 }
 
@@ -159,17 +173,26 @@ const SERVICES_MAX = 8;
 const RANKS = ["bad", "warn", "wait", "good", "done"];
 
 export function meters(node, state) {
-  const [cpus, memory] = state.use.nodes[node.id]?.at(-1) ?? [0, 0];
+  const host = hostUsage(node, state),
+    [cpus, memory] = state.use.nodes[node.id]?.at(-1) ?? [];
+  const note = (text) => el("p", { class: "faint" }, text);
+  const tasks = cpus !== undefined && note(`Tasks use ${cpus.toFixed(2)} CPU and ${bytes(memory)}.`);
+  if (!host) return [note("Host CPU and memory usage is unknown."), tasks];
+  const cpuShare = host.cpus_used / host.cpus;
   return [
-    node.cpus > 0 &&
-      meter(
-        "CPU",
-        cpus / node.cpus,
-        `${percent(cpus / node.cpus)} of ${pluralize(node.cpus, "core")}`,
-        node.cpus_reserved,
-      ),
-    node.memory > 0 &&
-      meter("Memory", memory / node.memory, `${bytes(memory)} of ${bytes(node.memory)}`, node.memory_reserved),
+    meter(
+      "Host CPU",
+      cpuShare,
+      `${percent(cpuShare)} of ${pluralize(host.cpus, "core")}`,
+      (node.cpus_reserved * node.cpus) / host.cpus,
+    ),
+    meter(
+      "Host memory",
+      host.memory_used / host.memory,
+      `${bytes(host.memory_used)} of ${bytes(host.memory)}`,
+      (node.memory_reserved * node.memory) / host.memory,
+    ),
+    tasks,
   ];
 }
 
@@ -279,7 +302,7 @@ export function nodes(state) {
   );
   const { reachable, managers } = state;
   const reachability = `${reachable} of ${pluralize(managers, "manager")} reachable`;
-  const subtitle = `${reachability}. The marker on each bar shows the reserved amount.`;
+  const subtitle = `${reachability}. Bars include all processes on the host, and markers show reservations.`;
   return [
     title(...nodesSummary(present), subtitle, ...toolbar()),
     el(

@@ -24,8 +24,10 @@ from swarmbus.web.shell.context import HandlerContext, ListenerKind
 from swarmbus.web.shell.engine import EngineProxy
 from swarmbus.web.shell.server import make_app
 from swarmbus.web.shell.standalone_containers import ContainerAttachmentClient
+from swarmbus.web.shell.tls import load_self_signed_certificate, load_tls_directory
 
 UNIX = "unix://"
+HTTPS = "https://"
 LOOPBACK = frozenset({"127.0.0.1", "::1", "localhost"})
 SOCKET_MODE = 0o660
 SHUTDOWN_TIMEOUT_S = 3.0
@@ -62,7 +64,8 @@ class WebApp:
             if address.startswith(UNIX):
                 await self._open_unix_listener(Path(address.removeprefix(UNIX)))
             else:
-                await self._open_tcp_listener(parse_address(address.removeprefix("tcp://"), path="listen_http"), token)
+                host_port = parse_address(address.removeprefix("tcp://").removeprefix(HTTPS), path="listen_http")
+                await self._open_tcp_listener(host_port, self._create_tls_context(address), token)
 
     async def serve(self) -> None:
         await asyncio.Event().wait()
@@ -93,13 +96,20 @@ class WebApp:
         )
         self._log.info("listening for HTTP", addr=f"{UNIX}{path}")
 
-    async def _open_tcp_listener(self, address: HostPort, token: str) -> None:
-        tls = _create_tls_context(self._settings.http_tls_dir)
+    def _create_tls_context(self, address: str) -> ssl.SSLContext | None:
+        """Return the TLS context for a TCP address, or None if it serves plain HTTP."""
+        if self._settings.http_tls_dir:
+            return load_tls_directory(Path(self._settings.http_tls_dir))
+        if address.startswith(HTTPS):
+            return load_self_signed_certificate(self._settings.state_dir, self._runtime.clock.wall())
+        return None
+
+    async def _open_tcp_listener(self, address: HostPort, tls: ssl.SSLContext | None, token: str) -> None:
         if tls is None and address.host not in LOOPBACK:
             raise _make_invalid_address_error(
                 "would be open to everyone without authentication",
                 str(address),
-                "listen on loopback, or set http_tls_dir to require client certificates",
+                f"listen on loopback, or use {HTTPS}{address}, which requires each user to sign in",
             )
         runner = await self._create_app_runner(
             ListenerKind.LOOPBACK if tls is None else ListenerKind.CERTIFICATE, token
@@ -182,25 +192,6 @@ def _read_token_file(path: Path | None) -> str:
     if not token:
         raise InvalidArgument(f"the token file {path} is empty")
     return token
-
-
-def _create_tls_context(directory: str) -> ssl.SSLContext | None:
-    """Return a TLS context that accepts only client certificates from the configured CA, or None if TLS is disabled.
-
-    A client without a certificate must authenticate as a user. See ``HandlerContext.sign_in``.
-    """
-    if not directory:
-        return None
-    path = Path(directory)
-    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    tls.minimum_version = ssl.TLSVersion.TLSv1_2
-    tls.verify_mode = ssl.CERT_OPTIONAL
-    try:
-        tls.load_cert_chain(path / "cert.pem", path / "key.pem")
-        tls.load_verify_locations(path / "ca.pem")
-    except (OSError, ssl.SSLError) as error:
-        raise InvalidArgument(f"cannot read ca.pem, cert.pem, or key.pem in {path}: {error}") from None
-    return tls
 
 
 def _make_invalid_address_error(reason: str, value: str, hint: str) -> InvalidArgument:

@@ -24,6 +24,7 @@ from swarmbus.web.core.spec_changes import build_spec_history, describe_change_e
 from swarmbus.web.core.times import sanitize_timestamp
 from swarmbus.web.shell.context import HandlerContext, get_by_ref, json_response, read_json_body
 from swarmbus.web.shell.dashboard_stream import stream_dashboard_state
+from swarmbus.web.shell.leader_reads import read_from_leader
 from swarmbus.web.shell.services import ServiceHandlers
 from swarmbus.web.shell.stacks import StackHandlers
 from swarmbus.web.shell.stats_collector import StatsCollector
@@ -109,8 +110,8 @@ class DashboardHandlers:
         )
 
     async def why(self, request: web.Request) -> web.StreamResponse:
-        client = self._context.client
-        reply = await client.why(request.match_info["ref"], stale=True)
+        client, ref = self._context.client, request.match_info["ref"]
+        reply = await read_from_leader(client.why(ref)) or await client.why(ref, stale=True)
         findings = [
             {
                 "about": each.about,

@@ -15,12 +15,15 @@ from swarmbus.web.core.activity_feed import ActivityFeed
 from swarmbus.web.core.dashboard_state import TASKS_MAX, build_dashboard_state
 from swarmbus.web.core.issues import build_dashboard_issue_fields
 from swarmbus.web.core.storage_view import StorageObjects
+from swarmbus.web.shell.leader_reads import read_from_leader
 from swarmbus.web.shell.stats_collector import INTERVAL_S, StatsCollector
 
 SETTLE_S = 0.15
 """Changes within this interval of each other are combined into one update."""
 PACE_S = 1.0
 """The maximum interval between updates while changes are continuous."""
+ISSUES_INTERVAL_S = 14.0
+"""How often issues are read while the store doesn't change. A full disk or 5xx responses don't change the store."""
 _TABLES = ("node", "service", "task", "cluster", "secret", "config", "volume")
 """The store tables to watch, limited to those that leaders of every release support.
 
@@ -43,11 +46,15 @@ async def read_dashboard_state(
     )
 
 
-async def _fetch_cluster_issues(client: Client, *, with_logs: bool) -> tuple[Need, ...]:
+async def _fetch_cluster_issues(client: Client, state: Json, *, with_logs: bool) -> tuple[Need, ...]:
+    """Return the leader's issues, or else this manager's, which lack those about disks, ports, and 5xx responses."""
     try:
-        return await client.issues.list(with_logs=with_logs, stale=True)
+        issues = await read_from_leader(client.issues.list()) if state["leader"] else None
+        if issues is None:
+            issues = await client.issues.list(stale=True)
     except Unimplemented:  # A manager of an older release doesn't report issues.
         return ()
+    return await client.issues.add_logs(issues) if with_logs else issues
 
 
 async def _fetch_storage_objects(client: Client) -> StorageObjects:
@@ -67,7 +74,7 @@ async def _fetch_storage_objects(client: Client) -> StorageObjects:
 async def stream_dashboard_state(
     client: Client, clock: Clock, gauge: StatsCollector, *, show_sensitive: bool = True, with_issues: bool = False
 ) -> AsyncGenerator[Json, None]:
-    """Yield the full dashboard state now and after each change. Between changes, yield only resource usage.
+    """Yield the full dashboard state now and after each change. Between changes, yield usage and issues.
 
     A partial update has only the changed keys, and the client merges it into its current state. Raises a SwarmError if
     the cluster stops responding.
@@ -79,9 +86,9 @@ async def stream_dashboard_state(
             now = clock.wall()
             state = await read_dashboard_state(client, now, show_sensitive=show_sensitive, gauge=gauge)
             gauge.record_node_usage_history()
-            issues = (
-                await _fetch_cluster_issues(client, with_logs=show_sensitive and not is_first) if with_issues else ()
-            )
+            await gauge.refresh_host_usage(has_leader=bool(state["leader"]))
+            with_logs, issues_read_at = show_sensitive and not is_first, clock.monotonic()
+            issues = await _fetch_cluster_issues(client, state, with_logs=with_logs) if with_issues else ()
             activity = feed.update_and_list_entries(state, now)
             yield {
                 **state,
@@ -93,11 +100,17 @@ async def stream_dashboard_state(
             # Send the logs of failed tasks separately the first time, so that fetching them doesn't delay the first
             # update.
             if is_first and show_sensitive and issues:
-                yield build_dashboard_issue_fields(await _fetch_cluster_issues(client, with_logs=True), state)
+                yield build_dashboard_issue_fields(await client.issues.add_logs(issues), state)
             is_first = False
             while await changes.next(timeout_s=INTERVAL_S) is None and not state["unsteady"]:
                 gauge.record_node_usage_history()
-                yield {"now": clock.wall(), "use": gauge.use.to_json()}
+                await gauge.refresh_host_usage(has_leader=bool(state["leader"]))
+                update: Json = {"now": clock.wall(), "use": gauge.use.to_json()}
+                if with_issues and clock.monotonic() - issues_read_at >= ISSUES_INTERVAL_S:
+                    issues_read_at = clock.monotonic()
+                    issues = await _fetch_cluster_issues(client, state, with_logs=show_sensitive)
+                    update |= build_dashboard_issue_fields(issues, state)
+                yield update
             latest = clock.monotonic() + PACE_S
             while clock.monotonic() < latest and await changes.next(timeout_s=SETTLE_S) is not None:
                 continue

@@ -7,16 +7,17 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, suppress
 
 from swarmbus.client.client import Client
-from swarmbus.kit.errors import SwarmError
+from swarmbus.kit.errors import PermissionDenied, SwarmError
 from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.web.core.resource_usage import ResourceUsage
+from swarmbus.web.shell.leader_reads import read_from_leader
 
 INTERVAL_S = 5.0
 RETRY_S = 60.0
@@ -42,6 +43,7 @@ class StatsCollector:
         self._crowded: set[NodeId] = set()
         """Nodes with tasks that are waiting to be measured."""
         self._sampled_at = 0.0
+        self._hosts_read_at = -INTERVAL_S
         self.use = ResourceUsage()
 
     @asynccontextmanager
@@ -57,6 +59,7 @@ class StatsCollector:
             if not self._viewers:
                 owner, self._owner = self._owner, None
                 self._task_nodes, self._open, self._failed_at, self.use = {}, {}, {}, ResourceUsage()
+                self._hosts_read_at = -INTERVAL_S
                 await owner.close()
 
     def set_measured_tasks(self, tasks: Iterable[Task]) -> None:
@@ -74,6 +77,16 @@ class StatsCollector:
             self._sampled_at = self._clock.monotonic()
             self.use.record_node_usage(self._task_nodes)
             self._start_measurements()
+
+    async def refresh_host_usage(self, *, has_leader: bool) -> None:
+        """Read the usage of whole hosts, unless another viewer has just done so. Without a leader, it is unknown."""
+        if self._clock.monotonic() - self._hosts_read_at < INTERVAL_S * 0.9:
+            return
+        self._hosts_read_at, found = self._clock.monotonic(), None
+        if has_leader:
+            with suppress(PermissionDenied):  # A manager of an older release denies users the methods that it lacks.
+                found = await read_from_leader(self._client.nodes.list_usage())
+        self.use.hosts = found or ()
 
     def _start_measurements(self) -> None:
         assert self._owner is not None, "there is a viewer"

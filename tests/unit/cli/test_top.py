@@ -21,7 +21,7 @@ HEALTHY, FAILING = sample_cluster().dashboard_state(), sample_cluster(failing=Tr
 def test_plain_text_lists_problems_first() -> None:
     lines = list(view_model.render_as_plain_text(FAILING, width=100))
     assert lines[0].startswith(
-        "2 of 5 services are failing, 1 of 4 nodes is down  alpha is the leader · 3 of 3 managers reachable"
+        "1 of 4 nodes is down, 2 of 5 services are failing  alpha is the leader · 3 of 3 managers reachable"
     )
     assert lines[3].split()[:2] == ["report", "0/4"]
     assert lines[3].endswith("no node can run it: insufficient memory on 3 nodes")

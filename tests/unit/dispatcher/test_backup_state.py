@@ -16,8 +16,9 @@ from swarmbus.kit.messages.control import Filters, RemoveNodeRequest
 from swarmbus.kit.messages.diagnosis import Finding
 from swarmbus.kit.messages.issues import Need
 from swarmbus.kit.messages.session import StatusUpdate
-from swarmbus.kit.model.ids import LocalVolumeId, NodeId
-from swarmbus.kit.model.objects import LocalVolume, SavedVolume
+from swarmbus.kit.model.ids import LocalVolumeId, NodeId, ServiceId
+from swarmbus.kit.model.languages.image_names import SERVE_IMAGES
+from swarmbus.kit.model.objects import LocalVolume, SavedVolume, Service
 from swarmbus.kit.model.specs import (
     ContainerSpec,
     EndpointSpec,
@@ -30,7 +31,9 @@ from swarmbus.kit.model.specs import (
     VolumeCopy,
 )
 from swarmbus.kit.model.states import Availability, NodeState, RestartCondition, TaskState
+from swarmbus.kit.model.storage.local_volumes import HeldVolume
 from swarmbus.kit.model.storage.volume_backups import RESTORE_TEST_LABEL, SAVE, STORE, UNREACHABLE_EXIT_CODE
+from swarmbus.kit.model.workloads.system_tasks import TESTED_VOLUME, find_system_volume, is_system_volume
 from swarmbus.kit.state.transaction import create
 from swarmbus.web.core.storage_view import StorageObjects, build_storage_view
 from tests.support.convergence import a_service_spec
@@ -233,3 +236,26 @@ def test_backups_at_previous_destination_are_not_counted(cluster: Cluster) -> No
     cluster.swarm.become_leader()
     cluster.swarm.settle()
     assert (cluster.columns(), cluster.snapshots_on_dashboard()) == (("never", "-"), [])
+
+
+def test_restore_test_volume_is_not_reported_as_never_backed_up() -> None:
+    swarm, _ = a_database()
+    assert ["never backed up" in each.what for each in find_backup_problems(swarm.state)] == [True]
+    container = ContainerSpec(command=("restore",), env=(f"{TESTED_VOLUME}=original",))
+    task = TaskSpec(driver="process", container=container, copies=VolumeCopy(name="data", is_new=True))
+    swarm.write(create(Service(id=ServiceId("restore"), spec=a_service_spec("restore", task=task))))
+    assert list(find_backup_problems(swarm.state)) == []
+
+
+def test_image_store_volume_is_listed_as_used() -> None:
+    swarm, node = a_database()
+    swarm.write(create(LocalVolume(id=LocalVolumeId("v"), node_id=NodeId(node), held=HeldVolume(name="images"))))
+    task = TaskSpec(driver="process", container=ContainerSpec(command=SERVE_IMAGES))
+    swarm.create_service(a_service_spec("images-2", task=task))
+    entries = list_with_backups(swarm.state, Filters(names=("images",)))
+    [row] = build_rows_by_volume_name(entries, swarm.state.nodes, swarm.now)
+    assert "images-2" in row
+    view = build_storage_view(StorageObjects(local=entries), tuple(swarm.state.services.values()), (), {})
+    assert [each["system"] for each in view["volumes"]] == [True]
+    pinned_by_user = replace(entries[0].volume, kept=True)
+    assert not is_system_volume(pinned_by_user, {find_system_volume(swarm.service("images-2").spec)})

@@ -103,11 +103,11 @@ def test_resource_usage_needs_two_samples_and_is_summed_by_node() -> None:
     for task_id in task_nodes:
         use.add(task_id, Measured(at=10.0, cpu_s=1.0, memory_bytes=100))
     use.record_node_usage(task_nodes)
-    assert use.to_json() == {"tasks": {}, "nodes": {}}
+    assert use.to_json() == {"tasks": {}, "nodes": {}, "hosts": {}}
     use.add(one, Measured(at=12.0, cpu_s=2.0, memory_bytes=200))
     use.add(two, Measured(at=12.0, cpu_s=1.5, memory_bytes=300))
     use.record_node_usage(task_nodes)
-    assert use.to_json() == {"tasks": {"a": [0.5, 200], "b": [0.25, 300]}, "nodes": {"n": [[0.75, 500]]}}
+    assert use.to_json() == {"tasks": {"a": [0.5, 200], "b": [0.25, 300]}, "nodes": {"n": [[0.75, 500]]}, "hosts": {}}
     use.retain_only_tasks([one])
     use.record_node_usage({one: node_id})
-    assert use.to_json() == {"tasks": {"a": [0.5, 200]}, "nodes": {"n": [[0.75, 500], [0.5, 200]]}}
+    assert use.to_json() == {"tasks": {"a": [0.5, 200]}, "nodes": {"n": [[0.75, 500], [0.5, 200]]}, "hosts": {}}

@@ -170,7 +170,7 @@ LEADER = node("a", leads=True)
             [LEADER, node("b", NodeState.DOWN)],
             [SECOND],
             "bad",
-            "1 of 1 service is failing, 1 of 2 nodes is down",
+            "1 of 2 nodes is down, 1 of 1 service is failing",
         ),
         (
             [node("a", leads=False)],

@@ -158,10 +158,10 @@ def test_expiring_certificate_has_warning_status() -> None:
 
 def test_health_summary_mentions_issues_when_no_service_fails() -> None:
     full = Need(kind="disk", id="n:/", name="alpha", severity="bad", text="a disk runs full")
-    state = {**seen(), "verdict": {"standing": "good", "text": "All 2 services are healthy"}}
+    state = {**seen(), "leader": "alpha", "verdict": {"standing": "good", "text": "All 2 services are healthy"}}
     assert build_dashboard_issue_fields((full,), state)["verdict"] == {
         "standing": "bad",
-        "text": "All 2 services are healthy, 1 issue needs attention",
+        "text": "1 issue needs attention",
     }
     state["verdict"] = {"standing": "bad", "text": "1 of 2 services is failing"}
     assert build_dashboard_issue_fields((full,), state)["verdict"] == state["verdict"]

@@ -40,7 +40,7 @@ from swarmbus.kit.model.objects import JobStatus, Service, Task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, get_volume_reference_names
 from swarmbus.kit.model.storage.volume_backups import RESTORE_TEST_LABEL, UNREACHABLE_EXIT_CODE
-from swarmbus.kit.model.workloads.system_tasks import Backup
+from swarmbus.kit.model.workloads.system_tasks import Backup, find_system_volume, is_system_volume
 from swarmbus.kit.state.view import StoreView
 
 LISTED_MAX = 10
@@ -76,7 +76,12 @@ def find_backup_problems(view: StoreView) -> Iterator[VolumeProblem]:
     """Yield backup problems: volumes without a backup, failed backups, and failed restore tests."""
     jobs = backup_jobs_by_volume(view)
     data = [each for each in list_local_volumes(view, Filters()) if each.volume.kept and each.used_by]
-    unprotected = [each for each in data if get_volume_key(each.volume.held) not in jobs]
+    system = {find_system_volume(service.spec) for service in view.services.values()}
+    unprotected = [
+        each
+        for each in data
+        if get_volume_key(each.volume.held) not in jobs and not is_system_volume(each.volume, system)
+    ]
     if unprotected:
         names = [f"{each.volume.name} ({', '.join(each.used_by)})" for each in unprotected[:LISTED_MAX]]
         more = f" and {len(unprotected) - LISTED_MAX} more" if len(unprotected) > LISTED_MAX else ""

@@ -38,6 +38,7 @@ from swarmbus.kit.model.storage.local_volumes import (
     get_volume_key,
     get_volume_reference_names,
 )
+from swarmbus.kit.model.workloads.system_tasks import find_system_volume
 from swarmbus.kit.state.transaction import OPS_MAX, Op, build_remove_op, build_update_op, create
 from swarmbus.kit.state.view import StoreView, get_node_name
 
@@ -67,6 +68,10 @@ def list_local_volumes(view: StoreView, filters: Filters) -> tuple[LocalVolumeEn
         volume_id = build_local_volume_id(use.node.id, use.mounted.key)
         if f"{use.service.name}.{use.task.slot}" not in users.get(volume_id, ()):
             users.get(volume_id, {})[use.service.name] = None
+    owners = {key: each.name for each in view.services.values() if (key := find_system_volume(each.spec))}
+    for volume in volumes:
+        if not users[volume.id] and (owner := owners.get(get_volume_key(volume.held))):
+            users[volume.id][owner] = None
     return tuple(
         LocalVolumeEntry(volume=volume, used_by=tuple(sorted(users[volume.id])))
         for volume in sorted(volumes, key=lambda each: (each.name, each.held.engine, get_node_name(view, each.node_id)))

@@ -10,19 +10,27 @@ release are recognized.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import Final
 
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.languages.image_names import SERVE_IMAGES, SERVE_STACK_IMAGES
+from swarmbus.kit.model.objects import LocalVolume
 from swarmbus.kit.model.specs import ServiceSpec, TaskSpec, VolumeCopy
-from swarmbus.kit.model.storage.local_volumes import VolumeKey
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key
 from swarmbus.kit.model.storage.volume_backups import RECEIVE, SAVE, STORE
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.confinement import is_confined
 
 TESTED_VOLUME: Final = "SWARMBUS_RESTORE_TEST"
 """Environment variable of a restore test's job: the name of the volume whose backup is tested."""
+RESTORE_TEST_JOB_LABEL: Final = "swarmbus.restore-test"
+"""The label that marks a restore test's service and network. Its value is the ID of the test's restore job.
+
+Only admins can set it.
+"""
+_IMAGES_VOLUME: Final = VolumeKey(engine="", name="images")
+"""The image store writes to this volume's directory without mounting it."""
 _ON_NODE: Final = "node.id=="
 
 
@@ -85,6 +93,31 @@ def classify_system_task(spec: ServiceSpec | TaskSpec) -> SystemTask | None:
     """Return the kind of an internal service or task template, or None if it belongs to a user."""
     task = spec.task if isinstance(spec, ServiceSpec) else spec
     return None if task.driver != "process" or is_confined(task) else _classify_native_process(task)
+
+
+def is_system_service(spec: ServiceSpec) -> bool:
+    """Return whether to list a service as internal. This includes the copy of a user's service in a restore test."""
+    return classify_system_task(spec) is not None or RESTORE_TEST_JOB_LABEL in spec.annotations.labels
+
+
+def find_system_volume(spec: ServiceSpec) -> VolumeKey | None:
+    """Return the volume that belongs to an internal service: the image store's, or a restore test's temporary one."""
+    match classify_system_task(spec):
+        case ImageStore():
+            return _IMAGES_VOLUME
+        case Restore(volume=volume, tested=tested) if tested:
+            return volume
+        case _:
+            return None
+
+
+def is_system_volume(volume: LocalVolume, system_volumes: Container[VolumeKey | None]) -> bool:
+    """Return whether a volume has no user data, given the results of ``find_system_volume`` for all services.
+
+    A pinned volume with the image store's name belongs to a user's service, which shares the directory with the store.
+    """
+    key = get_volume_key(volume.held)
+    return key in system_volumes and not (volume.kept and key == _IMAGES_VOLUME)
 
 
 def imitates_system_task(task: TaskSpec) -> bool:

@@ -1,0 +1,41 @@
+"""Messages for the CPU and memory usage of whole hosts, which nodes report in heartbeats and only the leader retains.
+
+Part of the control API.
+"""
+
+from __future__ import annotations
+
+from swarmbus.kit.messages.method import declare_user_list
+from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.value import Value
+
+
+class HostUsage(Value, frozen=True, kw_only=True):
+    """The resource usage of all processes on a host, including those that aren't tasks."""
+
+    cpus: int
+    busy_millicpus: int
+    """The average CPU usage since the previous sample. 1000 is one fully used CPU."""
+    memory_bytes: int
+    used_memory_bytes: int
+    """The memory that isn't available to new processes. Caches that the kernel can reclaim don't count."""
+
+
+class NodeUsage(Value, frozen=True, kw_only=True):
+    """The usage that a node last reported."""
+
+    node_id: NodeId
+    host: HostUsage
+
+
+class NodeUsageRequest(Value, frozen=True, kw_only=True):
+    """Request the CPU and memory usage of each node's host."""
+
+
+class NodeUsageList(Value, frozen=True, kw_only=True):
+    """The usage of each connected node. Nodes of earlier releases report none."""
+
+    nodes: tuple[NodeUsage, ...] = ()
+
+
+NODE_USAGE = declare_user_list("control.node_usage", NodeUsageRequest, NodeUsageList)

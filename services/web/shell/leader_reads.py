@@ -1,0 +1,21 @@
+"""Reads what only the leader knows, without stalling the dashboard while the cluster has no leader."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from typing import TypeVar
+
+from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, Unavailable, Unimplemented
+
+ReplyT = TypeVar("ReplyT")
+LEADER_TIMEOUT_S = 2.0
+
+
+async def read_from_leader(read: Awaitable[ReplyT]) -> ReplyT | None:
+    """Return the result of a read, or None if the leader is unreachable, in safe mode, or too old to support it."""
+    try:
+        async with asyncio.timeout(LEADER_TIMEOUT_S):
+            return await read
+    except (TimeoutError, Unavailable, DeadlineExceeded, FailedPrecondition, Unimplemented):
+        return None

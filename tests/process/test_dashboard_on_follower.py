@@ -1,0 +1,104 @@
+"""Tests the HTTPS dashboard of a real manager that isn't the leader, with the credentials of real users."""
+
+from __future__ import annotations
+
+import json
+import os
+import ssl
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from playwright.sync_api import Browser, expect
+
+from swarmbus import service_spec
+from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.web.shell.tls import SELF_SIGNED_FILE
+from tests.shell.test_web_https import trust_certificate
+from tests.support.page_browser import CHROMIUM
+from tests.support.ports import free_remote_api
+from tests.support.swarm import Swarm
+from tests.support.waiting import scaled, wait_until
+
+pytestmark = pytest.mark.process
+
+
+class UserSession:
+    def __init__(self, address: str, credential: Path, tls: ssl.SSLContext) -> None:
+        self.address, self.credential, self._tls = address, credential.read_text(), tls
+        self._token = json.loads(self.credential)["token"]
+
+    def read_state(self) -> dict[str, Any]:
+        with self._open("GET", "/ui/pictures", {}) as stream:
+            return json.loads(stream.readline().removeprefix(b"data: "))
+
+    def remove_service(self, name: str, **headers: str) -> int:
+        try:
+            with self._open("DELETE", f"/services/{name}", headers) as response:
+                return response.status
+        except urllib.error.HTTPError as error:
+            with error:
+                return error.code
+
+    def _open(self, method: str, path: str, headers: dict[str, str]) -> Any:
+        headers = {"Authorization": f"Bearer {self._token}", **headers}
+        request = urllib.request.Request(self.address + path, headers=headers, method=method)
+        return urllib.request.urlopen(request, timeout=scaled(20), context=self._tls)
+
+
+@pytest.fixture(scope="module")
+def sessions(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[UserSession, ...]]:
+    """Yield the sessions of a viewer, and of an operator who is limited to the stack shop."""
+    tmp_path = tmp_path_factory.mktemp("follower")
+    address = f"https://{free_remote_api()}"
+    with Swarm(tmp_path) as swarm:
+        leader = swarm.start("alpha")
+        follower = swarm.join("beta", "--listen-http", address, role="manager")
+        with leader.client() as client:
+            for stack in ("shop", "blog"):
+                client.services.create(service_spec(f"{stack}_web", image="a", replicas=0, labels={STACK_LABEL: stack}))
+        leader.swarmctl("user", "create", "vera", "--role", "viewer", "--output", str(tmp_path / "vera"))
+        leader.swarmctl("user", "create", "ana", "--role=operator", "--stack=shop", "--output", str(tmp_path / "ana"))
+        follower.wait_log("listening for HTTP")
+        tls = trust_certificate(follower.state_dir / SELF_SIGNED_FILE)
+        yield tuple(UserSession(address, tmp_path / name, tls) for name in ("vera", "ana"))
+
+
+@pytest.mark.skipif(CHROMIUM is None, reason="no browser is installed (Debian: chromium)")
+def test_https_dashboard_shows_cluster_only_while_signed_in(
+    sessions: tuple[UserSession, ...], browser: Browser
+) -> None:
+    with closing(browser.new_page(ignore_https_errors=True)) as page:
+        page.goto(sessions[0].address)
+        expect(page.locator("h1")).to_have_text("Sign in to view this cluster")
+        page.locator("#sign").click()
+        page.locator("#token").fill(sessions[0].credential)
+        page.keyboard.press("Enter")
+        expect(page.locator("#place")).to_contain_text("alpha is the leader")
+        expect(page.locator("#new")).to_have_count(0)
+        page.get_by_role("button", name="vera: user menu").click()
+        page.get_by_role("button", name="Sign out", exact=True).click()
+        expect(page.locator("h1")).to_have_text("Sign in to view this cluster")
+        expect(page.locator("#places a")).to_have_count(0)
+
+
+def test_follower_serves_host_usage_within_role_and_stacks(sessions: tuple[UserSession, ...]) -> None:
+    viewer, operator = sessions
+    wait_until(lambda: len(viewer.read_state()["use"]["hosts"]) == 2, "both nodes have reported their usage")
+    state = viewer.read_state()
+    assert (state["leader"], len(state["services"])) == ("alpha", 2)
+    for host in state["use"]["hosts"].values():
+        assert host["memory"] == os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+        assert 0 < host["memory_used"] < host["memory"], "no task runs, so this must be the host's usage"
+    state = operator.read_state()
+    assert ([each["name"] for each in state["services"]], state["use"]["hosts"]) == (["shop_web"], {})
+    assert state["leader"] == "alpha"
+
+    assert viewer.remove_service("shop_web") == 403
+    assert operator.remove_service("blog_web") == 404
+    assert operator.remove_service("shop_web", Origin="https://other.example") == 403
+    assert operator.remove_service("shop_web") == 200
