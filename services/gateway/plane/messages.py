@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import os.path
 from binascii import crc32
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from swarmbus.gateway.core.http_policy_settings import HttpPolicySettings
@@ -321,7 +322,7 @@ def encode(message: Message) -> bytes:
     return json.dumps([_NAMES[type(message)], *message], separators=(",", ":")).encode() + b"\n"
 
 
-def _decode_settings(fields: list[Any]) -> PortSettings:
+def _decode_settings(fields: Iterable[Any]) -> PortSettings:
     settings = PortSettings(*fields)
     return settings if settings.policy is None else settings._replace(policy=HttpPolicySettings(*settings.policy))
 
