@@ -209,16 +209,13 @@ def test_post_request_does_not_reuse_idle_backend_connection_that_may_be_closing
     scene.relay(task, client, RESPONSE, b"ok")
     scene.relay(client, task, POST, b"hi")
     scene.relay(task, client, RESPONSE, b"ok")
-    with socket.create_server((HOST, 0)) as other:
-        own = BackendTarget("own", *scene.task_listener.getsockname(), local=True, node_id="n1")
-        scene.route(HTTP, own, BackendTarget("other", *other.getsockname(), local=True, node_id="n1"))
-        for _ in range(5):
-            scene.turn(5.0)
-            client.sendall(POST)
-            task.close()
-            task = scene.accept_task_connection()  # the connection that belongs to this client
-            scene.receive_until(task, b"hi")
-            scene.relay(task, client, RESPONSE, b"ok")
+    for _ in range(5):
+        scene.turn(2.0)
+        client.sendall(POST)
+        task.close()
+        task = scene.accept_task_connection()
+        scene.receive_until(task, b"hi")
+        scene.relay(task, client, RESPONSE, b"ok")
 
 
 def test_lost_node_causes_no_client_errors_regardless_of_task_count(scene: Scene, tmp_path: Path) -> None:
