@@ -159,6 +159,7 @@ def test_removed_user_loses_open_http_streams(node: tuple[SwarmNode, str]) -> No
     """The web process shares one gateway connection among all users, so the gateway can't disconnect a single user's
     key.
     """
+    node[0].wait_log("listening for HTTP")  # the web process starts after the node is ready
     with node[0].client() as admin:
         credential = admin.users.create("eve", UserRole.VIEWER, lasts_s=600)
         headers = {"Authorization": f"Bearer {credential.token}"}
