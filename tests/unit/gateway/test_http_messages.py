@@ -163,7 +163,7 @@ def test_http2_client_gets_goaway_frame_with_explanation() -> None:
     assert data[:8] == bytes(7) + b"\x0d", "HTTP_1_1_REQUIRED"
     assert b"unless http2=false is set" in data
     with pytest.raises(BadRequest) as rejected:
-        reader(b"GET / HTTP/1.2\r\nHost: a\r\n\r\n").request()
+        reader(b"GET / HTTP/3.0\r\nHost: a\r\n\r\n").request()
     assert rejected.value.http2_frames == b""
 
 

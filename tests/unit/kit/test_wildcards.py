@@ -124,6 +124,18 @@ def test_duration_and_key_value_parsing_take_linear_time() -> None:
     assert pair("a" + " " * 500_000 + "b", "label")[1] == ""
 
 
+SAFE_VARIABLE_PATTERNS = {
+    "gateway/core/http_policy.py": "inserts only letters, digits, and a fixed character class",
+    "kit/model/languages/image_names.py": "inserts a constant",
+    "kit/model/security/credential_text.py": "iterates over a table of constant patterns",
+    "kit/runtime/line_pattern.py": "compiles a user's pattern only in the client, to validate it",
+    "kit/runtime/line_pattern_worker.py": "runs in a child process with a CPU time limit",
+    "spec/apps/node.py": "inserts constants",
+    "supervisor/log_file.py": "inserts an escaped file name",
+}
+"""The files that build a regular expression at run time, and the reason that a user can't make it slow."""
+
+
 def variable_patterns(source: str) -> Iterator[int]:
     """Yield the lines that import fnmatch, or on which a function passes a variable pattern to ``re``."""
     for scope in ast.walk(ast.parse(source)):
@@ -141,6 +153,7 @@ def test_server_code_compiles_only_constant_patterns() -> None:
     root = Path(swarmbus.__file__).parent
     sources = {path: path.read_text() for package in SERVER_PACKAGES for path in (root / package).rglob("*.py")}
     candidates = {path: text for path, text in sources.items() if "import re\n" in text or "fnmatch" in text}
-    del candidates[root / "kit/model/security/credential_text.py"]  # iterates over a table of constant patterns
+    for path in SAFE_VARIABLE_PATTERNS:
+        assert list(variable_patterns(candidates.pop(root / path))), f"{path} no longer needs an exemption"
     assert candidates
     assert [f"{path}:{line}" for path, text in candidates.items() for line in variable_patterns(text)] == []
