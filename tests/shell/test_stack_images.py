@@ -143,6 +143,22 @@ def test_scoped_operator_can_use_registries_own_images_and_granted_images() -> N
         assert not denial(create(service(image)), service(granted, "site_old"), user=CI)
 
 
+def test_fake_service_does_not_grant_its_image() -> None:
+    foreign = f"127.0.0.1:4252/shop/web:1@{DIGEST}"
+    fake = service(foreign, "site_fake")
+    fake = replace(fake, spec=replace(fake.spec, task=replace(fake.spec.task, driver="fake")))
+    assert not denial(create(fake), user=CI)
+    with pytest.raises(InvalidArgument, match="is not an image of your stacks"):
+        denial(create(service(foreign)), fake, user=CI)
+
+
+@pytest.mark.parametrize("user", [CI, OPERATOR], ids=["scoped", "unscoped"])
+def test_container_does_not_grant_its_image_to_confined_process(user: User) -> None:
+    external = f"127.0.0.1:5000/web:1@{DIGEST}"
+    for process in (confined(external), confined(labels={"swarmbus.versions": f"{OWN_APP} {external}"})):
+        assert "is not an application in one of" in denial(create(process), service(external, "site_old"), user=user)
+
+
 @pytest.mark.parametrize("user", [CI, OPERATOR], ids=["scoped", "unscoped"])
 def test_operator_can_create_native_process_only_if_confined(user: User) -> None:
     assert not denial(create(confined(labels={"swarmbus.versions": OWN_APP})), user=user)

@@ -84,9 +84,14 @@ def list_service_images(spec: ServiceSpec) -> tuple[str, ...]:
     return tuple(filter(None, (spec.task.container.image, *spec.annotations.labels.get(VERSIONS_LABEL, "").split())))
 
 
-def collect_images(services: Iterable[Service]) -> frozenset[str]:
+def collect_images(services: Iterable[Service], *, driver: str = "") -> frozenset[str]:
+    """Return the images that the services already have, optionally only with one driver.
+
+    The fake driver's images are omitted, because they are never checked, so any operator can name any image there.
+    """
     specs = (spec for each in services for spec in (each.spec, each.previous_spec) if spec is not None)
-    return frozenset(image for spec in specs for image in list_service_images(spec))
+    checked = (spec for spec in specs if spec.task.driver != "fake" and driver in {"", spec.task.driver})
+    return frozenset(image for spec in checked for image in list_service_images(spec))
 
 
 def find_foreign_images(user: User, images: Iterable[str], services: Sequence[Service]) -> Iterator[Problem]:
@@ -121,7 +126,7 @@ def find_image_denial(spec: ServiceSpec, old: ServiceSpec | None, services: Sequ
         return f"port {reserved[0]} is reserved for the image stores"
     if not is_confined(spec.task):
         return ""
-    known = collect_images(services)
+    known = collect_images(services, driver="process")  # An operator can give a container any registry's image.
     hosts = {f"127.0.0.1:{port}" for port in _find_cluster_store_ports(services)}
     for image in list_service_images(spec):
         if not find_image_stack(image) and image not in known and parse_registry_host(image) not in hosts:
