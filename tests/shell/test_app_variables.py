@@ -18,7 +18,7 @@ from swarmbus.kit.messages import secrets_configs
 from swarmbus.kit.model.objects import Config
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ConfigSpec, TaskSpec
-from swarmbus.kit.model.workloads.app_variables import ADMIN_RECORD_LABEL, PROGRAM, VARIABLES_LABEL
+from swarmbus.kit.model.workloads.app_variables import ADMIN_RECORD_LABEL, GENERATED_LABEL, PROGRAM, VARIABLES_LABEL
 from swarmbus.kit.state.transaction import build_update_op
 from swarmbus.operations.apps.environment import apply_changes
 from swarmbus.operations.stack.variables_record import fetch_variables, update_variables
@@ -80,6 +80,15 @@ def test_variables_set_before_first_deploy_reach_only_processes_and_survive_prun
     assert effective_env(server) == {"MODE": "file", "KEY": "a=b"}
     assert effective_env(server, "shop_db") == {}
     assert deploy(prune=True).changes == ()
+
+
+def test_generated_secret_survives_deployment_without_app_json(server: ControlServer) -> None:
+    key = "ab" * 32
+    with_secret = STACK.replace("environment: {", f"environment: {{KEY: {key}, OTHER: {key}, ")
+    deploy(with_secret.replace("here}", f"here, {GENERATED_LABEL}: KEY}}"))
+    deploy()
+    assert (effective_env(server), effective_env(server, "shop_db")) == ({"MODE": "file", "KEY": key}, {})
+    assert deploy().changes == ()
 
 
 def test_variable_overrides_stack_file_until_unset(server: ControlServer, capsys: pytest.CaptureFixture[str]) -> None:

@@ -36,7 +36,7 @@ from swarmbus.kit.model.stacks import SHARED_LABEL, STACK_LABEL
 from swarmbus.kit.model.status.alerts import ADDRESS_OF
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL
 from swarmbus.kit.model.storage.volume_backups import RESTORE_TEST_LABEL
-from swarmbus.kit.model.workloads.app_variables import ADMIN_RECORD_LABEL, VARIABLES_LABEL
+from swarmbus.kit.model.workloads.app_variables import ADMIN_RECORD_LABEL, GENERATED_LABEL, VARIABLES_LABEL
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
 from swarmbus.kit.model.workloads.stack_expiry import (
@@ -122,6 +122,7 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
     VOLUMES: LabelPermissions(set_on=(LabeledObjectType.CONFIG,), is_valid=_lists_own_volumes, removable=True),
     FINGERPRINT: LabelPermissions(set_on=(LabeledObjectType.SECRET,), is_valid=_has_valid_fingerprint, removable=True),
     VARIABLES_LABEL: LabelPermissions(set_on=(LabeledObjectType.SERVICE, LabeledObjectType.CONFIG), removable=True),
+    GENERATED_LABEL: _ON_SERVICES,
     ONE_OFF_LABEL: _ON_SERVICES,
     PIN_LABEL: LabelPermissions(set_on=(LabeledObjectType.MOUNT,), removable=True),
     INGRESS_PREFIX: _ON_SERVICES,  # These labels are checked later, as the port options that they set.

@@ -5,20 +5,25 @@ Invariants:
 - The stack file and ``swarmctl env set`` take precedence.
 - As on Heroku, only the first deployment adds variables. A deployed application may already depend on a variable being
   unset, for example because it encrypted data with a fallback key.
-- A generated secret is stored in the service specs, and later deployments reuse it.
+- A generated secret is stored in the service specs, and later deployments retain it, even without ``app.json``.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from secrets import token_hex
 from typing import Final
 
 from msgspec.structs import replace
 
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.workloads.app_variables import escape_template, is_app_process, without_app_variables
+from swarmbus.kit.model.workloads.app_variables import (
+    GENERATED_LABEL,
+    escape_template,
+    is_app_process,
+    without_app_variables,
+)
 from swarmbus.spec.apps.app_json import APP_JSON, AppManifest
 from swarmbus.spec.stack.file import StackFile
 
@@ -47,19 +52,37 @@ def add_declared_variables(
             values[name] = escape_template(default)
         elif is_required and name not in already_set and name not in own:
             missing.append(name)
-    lines = [] if deployed else [f"warning: {each}" for each in manifest.warnings]
+    lines = [f"warning: {each}" for each in manifest.warnings if manifest.is_unreadable or not deployed]
     if not deployed and (added := [name for name in values if name not in own]):
         lines.append(f"setting variables from {APP_JSON}: {', '.join(added)}")
     if missing:
         lines.append(f"warning: {APP_JSON} requires variables that are not set: {', '.join(missing)}")
         lines.append(f"  hint: swarmctl env set {file.name} {' '.join(f'{name}=VALUE' for name in missing)}")
+    generated = [each.name for each in manifest.variables if each.is_generated and each.name in values]
+    services = (_with_values(each, values, generated) if is_app_process(each) else each for each in file.services)
+    return replace(file, services=tuple(services)), lines
 
-    def with_values(spec: ServiceSpec) -> ServiceSpec:
-        container, defined = spec.task.container, _collect_variables([spec])
-        env = (*container.env, *(f"{name}={value}" for name, value in values.items() if name not in defined))
-        return replace(spec, task=replace(spec.task, container=replace(container, env=env)))
 
-    return replace(file, services=tuple(with_values(e) if is_app_process(e) else e for e in file.services)), lines
+def retain_generated_secrets(spec: ServiceSpec, existing: Iterable[ServiceSpec]) -> ServiceSpec:
+    """Return a process's spec with the secrets that earlier deployments generated, of which there is no other copy."""
+    deployed = [without_app_variables(each) for each in existing if GENERATED_LABEL in each.annotations.labels]
+    names = sorted({name for each in deployed for name in _list_generated_names(each)})
+    values = {name: secret for name in names if (secret := _find_generated_secret(deployed, name))}
+    return _with_values(spec, values, values)
+
+
+def _with_values(spec: ServiceSpec, values: Mapping[str, str], generated: Collection[str]) -> ServiceSpec:
+    """Return the spec with the variables that it doesn't define, and with a label that lists the generated ones."""
+    container, defined, labels = spec.task.container, _collect_variables([spec]), spec.annotations.labels
+    env = (*container.env, *(f"{name}={value}" for name, value in values.items() if name not in defined))
+    if generated:
+        labels = {**labels, GENERATED_LABEL: " ".join(sorted({*generated, *_list_generated_names(spec)}))}
+    task = replace(spec.task, container=replace(container, env=env))
+    return replace(spec, annotations=replace(spec.annotations, labels=labels), task=task)
+
+
+def _list_generated_names(spec: ServiceSpec) -> list[str]:
+    return spec.annotations.labels.get(GENERATED_LABEL, "").split()
 
 
 def _find_generated_secret(specs: Sequence[ServiceSpec], name: str) -> str:

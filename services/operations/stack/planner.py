@@ -40,6 +40,7 @@ from swarmbus.operations.stack.apply import (
 from swarmbus.operations.stack.backups import plan_backups
 from swarmbus.operations.stack.build import package_apps, specs_for_plan
 from swarmbus.operations.stack.confinement import check_nodes_can_confine, confine_native_processes
+from swarmbus.operations.stack.declared_variables import retain_generated_secrets
 from swarmbus.operations.stack.drift import find_manual_changes
 from swarmbus.operations.stack.host_names import find_unresolvable_names
 from swarmbus.operations.stack.options import DeployOptions
@@ -172,9 +173,9 @@ class DeploymentPlanner:
     def _plan_services(self, file: StackFile, specs: Iterable[ServiceSpec], *, prune: bool) -> tuple[ServiceStep, ...]:
         ids = {key: each.id for key, each in select_current_versions(self.snapshot.payloads).items()}
         # `stack deploy` doesn't label a service as a process, but keeps the label from an earlier `deploy`.
-        processes = {each.name for each in self.snapshot.services if is_app_process(each.spec)}
+        processes = {each.name: each.spec for each in self.snapshot.services if is_app_process(each.spec)}
         wanted = (
-            add_variables(spec, self.snapshot.variables)
+            add_variables(retain_generated_secrets(spec, processes.values()), self.snapshot.variables)
             if is_app_process(spec) or spec.annotations.name in processes
             else spec
             for spec in resolve_service_references(specs, ids, self.snapshot.networks)

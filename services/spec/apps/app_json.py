@@ -32,6 +32,8 @@ class DeclaredVariable(NamedTuple):
 class AppManifest(NamedTuple):
     variables: tuple[DeclaredVariable, ...] = ()
     warnings: tuple[str, ...] = ()
+    is_unreadable: bool = False
+    """Whether an error hides all of the file's variables."""
 
 
 def read_app_manifest(directory: Path) -> AppManifest:
@@ -39,10 +41,12 @@ def read_app_manifest(directory: Path) -> AppManifest:
     try:
         data = read_json_object(directory / APP_JSON) if (directory / APP_JSON).is_file() else {}
     except InvalidArgument as error:
-        return AppManifest(warnings=(f"{APP_JSON} is ignored: {error}",))
+        return AppManifest(warnings=(f"{APP_JSON} is ignored: {error}",), is_unreadable=True)
     warnings = [f"{APP_JSON}: {key} is ignored; {remedy}" for key, remedy in _UNSUPPORTED.items() if data.get(key)]
     if not isinstance(declared := data.get("env") or {}, dict):
-        return AppManifest(warnings=(*warnings, f"{APP_JSON}: env is ignored, because it is not an object"))
+        return AppManifest(
+            warnings=(*warnings, f"{APP_JSON}: env is ignored, because it is not an object"), is_unreadable=True
+        )
     variables = []
     for name, entry in declared.items():
         fields = entry if isinstance(entry, dict) else {"value": entry}

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from swarmbus.kit.model.workloads.app_variables import with_app_variables
-from swarmbus.operations.stack.declared_variables import add_declared_variables
+from swarmbus.operations.stack.declared_variables import add_declared_variables, retain_generated_secrets
 from swarmbus.spec.apps.app_json import read_app_manifest
 from swarmbus.spec.stack.file import StackFile, parse_stack_files
 
@@ -64,6 +64,17 @@ def test_later_deployment_reuses_generated_secret(tmp_path: Path, stack: StackFi
     assert add_declared_variables(stack, manifest, deployed, {"KEY", "TOKEN"}) == (first, [])
 
 
+def test_broken_app_json_causes_warning_and_retains_generated_secret(tmp_path: Path, stack: StackFile) -> None:
+    first, _ = add_declared_variables(stack, read_app_manifest(tmp_path), (), ())
+    (tmp_path / "app.json").write_text("{")
+    second, (warning,) = add_declared_variables(stack, read_app_manifest(tmp_path), first.services, ())
+    assert warning.startswith("warning: app.json is ignored")
+    (worker,) = (each for each in second.services if each.annotations.name == "shop_worker")
+    assert (
+        retain_generated_secrets(worker, first.services).task.container.env == list_variables(first)["shop_worker"][:1]
+    )
+
+
 def test_deployed_application_gets_warning_instead_of_new_variables(tmp_path: Path, stack: StackFile) -> None:
     file, lines = add_declared_variables(stack, read_app_manifest(tmp_path), stack.services, {"TOKEN"})
     assert list_variables(file)["shop_web"] == ("LEVEL=own",)
@@ -75,5 +86,5 @@ def test_deployed_application_gets_warning_instead_of_new_variables(tmp_path: Pa
 )
 def test_invalid_app_json_causes_warning(tmp_path: Path, text: str) -> None:
     (tmp_path / "app.json").write_text(text)
-    variables, (warning,) = read_app_manifest(tmp_path)
+    variables, (warning,), _ = read_app_manifest(tmp_path)
     assert (variables, "is ignored" in warning) == ((), True)

@@ -24,6 +24,8 @@ VARIABLES_LABEL: Final = "swarmbus.env"
 """The label that lists the names of the variables in a service or a record, separated by spaces."""
 ADMIN_RECORD_LABEL: Final = "swarmbus.env.admin"
 """The label of a record that an admin created. The gateway doesn't let other users set it."""
+GENERATED_LABEL: Final = "swarmbus.env.generated"
+"""The label that lists the names of a service's generated secrets, separated by spaces."""
 _RECORD_NAME: Final = re.compile(r"(?P<app>.+)_swarmbus\.env\.(?P<revision>[1-9][0-9]{0,8})")
 
 
