@@ -44,6 +44,7 @@ class Response(NamedTuple):
 class Site(NamedTuple):
     root: Path
     port: int
+    pid: int
 
     def get(self, path: str, method: str = "GET", **headers: str) -> Response:
         with closing(HTTPConnection("127.0.0.1", self.port, timeout=scaled(10))) as connection:
@@ -52,15 +53,15 @@ class Site(NamedTuple):
             return Response(response.status, response.read(), response.headers)
 
 
-def run_server(scratch: Path, *flags: str) -> Iterator[Site]:
+def run_server(scratch: Path, *flags: str, **env: str) -> Iterator[Site]:
     root = write_files(scratch / "site", FILES)
     (scratch / "outside.txt").write_text("secret")
     (root / "outside.txt").symlink_to("../outside.txt")
     (root / "settings.txt").symlink_to(".env")
     command = (Path(sys.executable).with_name("swarmctl"), "static", root, "--address=127.0.0.1", *flags)
-    with subprocess.Popen(command, env={"PORT": "0"}, stderr=subprocess.PIPE, text=True) as server:
+    with subprocess.Popen(command, env={"PORT": "0", **env}, stderr=subprocess.PIPE, text=True) as server:
         try:
-            yield Site(root, int(re.search(r":(\d+)$", server.stderr.readline())[1]))
+            yield Site(root, int(re.search(r":(\d+)$", server.stderr.readline())[1]), server.pid)
         finally:
             server.terminate()
         assert (server.stderr.read(), server.wait()) == ("", 0)
@@ -68,7 +69,8 @@ def run_server(scratch: Path, *flags: str) -> Iterator[Site]:
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    yield from run_server(tmp_path_factory.mktemp("site"))
+    scratch = tmp_path_factory.mktemp("site")
+    yield from run_server(scratch, SWARMBUS_APP_DIR=str(scratch))
 
 
 @pytest.fixture
@@ -98,6 +100,11 @@ def test_static_site_hides_dotfiles_listings_and_outside_files(site: Site) -> No
     paths = ("/.env", "/%2eenv", "/.git/config", "/.well-known/.hidden", "/.well-known/../.env", "/settings.txt")
     paths += ("/assets/", "/assets", "/outside.txt", "/../outside.txt", "/..%2foutside.txt", "/%00", "/" + "a" * 999)
     assert {path: site.get(path)[:2] for path in paths} == dict.fromkeys(paths, (404, b"missing"))
+
+
+def test_static_server_does_not_run_as_root_in_task(site: Site) -> None:
+    user_ids = re.search(r"Uid:(.*)", Path(f"/proc/{site.pid}/status").read_text())[1].split()
+    assert "0" not in user_ids
 
 
 def test_static_site_serves_ranges(site: Site) -> None:

@@ -11,6 +11,7 @@ import gzip
 import hashlib
 import os
 import signal
+import socket
 from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache, partial
@@ -22,6 +23,7 @@ from urllib.parse import quote
 from aiohttp import hdrs, web
 
 from swarmbus.addons.static_site.files import INDEX, StaticSite, get_content_type, is_hidden
+from swarmbus.addons.static_site.privileges import drop_root_privileges
 
 CHUNK_BYTES: Final = 256 << 10
 COMPRESSED_BYTES: Final = range(1 << 10, 2 << 20)
@@ -49,10 +51,14 @@ async def serve_site(site: StaticSite, address: str, port: int, on_listening: Ca
     """Serve a site until SIGTERM arrives, and then finish the requests in progress. Raises OSError."""
     stopping = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
+    # Listen first, because a port below 1024 requires root.
+    family, _, _, _, endpoint = socket.getaddrinfo(address, port, type=socket.SOCK_STREAM)[0]
+    listener = socket.create_server(endpoint, family=family)
+    site = drop_root_privileges(site, os.environ.get("SWARMBUS_APP_DIR", ""))
     runner = web.ServerRunner(create_server(site), shutdown_timeout=SHUTDOWN_TIMEOUT_S)
     await runner.setup()
     try:
-        await web.TCPSite(runner, address, port, backlog=BACKLOG).start()
+        await web.SockSite(runner, listener, backlog=BACKLOG).start()
         on_listening(runner.addresses[0][1])
         await stopping.wait()
     finally:

@@ -44,13 +44,14 @@ async def _serve_directory(context: Context, flags: argparse.Namespace) -> None:
     site = StaticSite(_resolve_root(flags.directory), f"/{flags.prefix.strip('/')}".rstrip("/"), bool(flags.spa))
     context.output.on_interrupt = "stopped serving"
     await lazy_event_loop.ensure_started()
+
+    def report_listening(number: int) -> None:
+        context.output.print_to_stderr(f"serving {flags.directory} on {address}:{number}")
+        if os.geteuid() == 0 and "SWARMBUS_APP_DIR" in os.environ:
+            context.output.print_to_stderr("warning: the server runs as root; set a user on the service")
+
     try:
-        await serve_site(
-            site,
-            address,
-            int(port),
-            lambda number: context.output.print_to_stderr(f"serving {flags.directory} on {address}:{number}"),
-        )
+        await serve_site(site, address, int(port), report_listening)
     except OSError as error:
         raise UsageError(f"cannot listen on {address}:{port}: {error.strerror}") from error
 
