@@ -57,8 +57,8 @@ def describe_node(
     ordered = sorted(drivers.items())
     engines = [facts.engine for _, facts in ordered if facts.engine is not None]
     engine = engines[0] if engines else BUILTIN_ENGINE
-    if host.glibc and "process" in drivers:
-        engine = replace(engine, labels={**engine.labels, GLIBC_LABEL: host.glibc})
+    if "process" in drivers:
+        engine = replace(engine, labels={**engine.labels, GLIBC_LABEL: host.glibc or "none"})
     plugins = [OVERLAY_PLUGIN] if has_overlay else []
     if has_overlay and any(facts.can_confine for _, facts in ordered):
         plugins.append(CONFINEMENT_PLUGIN)

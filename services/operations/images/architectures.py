@@ -15,8 +15,11 @@ from swarmbus.kit.errors import FailedPrecondition, Problem, reject
 from swarmbus.kit.model.networking.engine_names import GLIBC_LABEL, normalize_architecture
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import ContainerSpec, Placement, Platform, ServiceSpec
+from swarmbus.kit.model.states import Availability, NodeState
+from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
+from swarmbus.spec.apps.static_site import SERVE
 from swarmbus.spec.stack.procfile import extract_shell_line
 
 PLATFORMS: Final = {
@@ -36,6 +39,7 @@ _INCLUDE_HINT: Final = (
     "{{context: ., x-include: [{}]}}"
 )
 _DRIVER: Final = "process"
+_LISTED_NODES_MAX: Final = 5
 
 
 class TargetArchitectures(NamedTuple):
@@ -76,6 +80,33 @@ def choose_architectures(
     services = tuple(spec.annotations.name for spec in specs)
     names = {each: tuple(found[each]) for each in sorted(found.keys() & PLATFORMS)}
     return TargetArchitectures(names, services, {each: min(glibc[each]) for each in names})
+
+
+def check_node_releases(nodes: Sequence[Node], specs: Iterable[ServiceSpec], runtimes: Sequence[Path]) -> None:
+    """Raise FailedPrecondition if a task could be assigned to a node whose release can't run it.
+
+    Earlier releases have no static server, and ignore the application's ``runtimes`` unless they include Python.
+    """
+    has_new_runtime = bool(runtimes) and not any(os.path.lexists(each / "bin" / "python") for each in runtimes)
+    for spec in specs:
+        is_static = SERVE in " ".join((*spec.task.container.command, *spec.task.container.args))
+        # The scheduler already keeps a confined process off earlier releases.
+        if is_confined(spec.task) or not (is_static or has_new_runtime):
+            continue
+        if names := sorted(node.name for node in _eligible_nodes(nodes, (spec,)) if _is_active_and_outdated(node)):
+            needed = f"`{SERVE}`" if is_static else "an uploaded Node.js runtime or Go program"
+            more = f" and {len(names) - _LISTED_NODES_MAX} more" if len(names) > _LISTED_NODES_MAX else ""
+            error = FailedPrecondition(
+                f"cannot deploy {spec.annotations.name}: these nodes have an earlier release, which cannot run "
+                f"{needed}: {', '.join(names[:_LISTED_NODES_MAX])}{more}"
+            )
+            error.add_note("run `swarmctl node upgrade`, or exclude these nodes with a placement constraint")
+            raise error
+
+
+def _is_active_and_outdated(node: Node) -> bool:
+    is_active = node.status.state is not NodeState.DOWN and node.spec.availability is Availability.ACTIVE
+    return is_active and _DRIVER in node.description.drivers and GLIBC_LABEL not in node.description.engine.labels
 
 
 def check_command_executables(

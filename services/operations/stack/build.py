@@ -31,7 +31,11 @@ from swarmbus.kit.runtime import lazy_event_loop
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.operations.context import Context, run_blocking
 from swarmbus.operations.images.app_image import PackedApplication, detect_binary_platforms
-from swarmbus.operations.images.architectures import check_command_executables, choose_architectures
+from swarmbus.operations.images.architectures import (
+    check_command_executables,
+    check_node_releases,
+    choose_architectures,
+)
 from swarmbus.operations.images.build_cache import get_cache_directory
 from swarmbus.operations.images.docker_command import run_docker
 from swarmbus.operations.images.packaging import (
@@ -279,6 +283,8 @@ def _build_image(
         canceled=canceled,
     )
     toolchains = prepare_toolchains(request)
+    runtimes = [path for each in toolchains for paths in each.runtimes.values() for path in paths]
+    check_node_releases(nodes, owners, runtimes)
     built, built_files = build_app_files(request, toolchains)
     check_command_executables(folder, frozenset(built_files), nodes, owners, built)
     return pack_app_files(built, built_files, toolchains), toolchains

@@ -14,7 +14,10 @@ STANDALONE_LABEL: Final = "swarmbus.guest.id"
 ATTACHMENTS_LABEL: Final = "swarmbus.guest.places"
 """The label that describes a standalone container's network attachments."""
 GLIBC_LABEL: Final = "swarmbus.glibc"
-"""The engine label with the version of a node's glibc, which determines the compiled packages that it can run."""
+"""The engine label with the version of a node's glibc, which determines the compiled packages that it can run.
+
+The value is ``none`` with another C library. Only nodes of earlier releases have the process driver without this label.
+"""
 
 _ENGINE_ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
 _ARCHITECTURES: Final = {"amd64": "x86_64", "x64": "x86_64", "arm64": "aarch64", "i386": "i686"}
