@@ -51,6 +51,8 @@ class Command(Struct, frozen=True, kw_only=True):
     """The text after the flags in the usage line."""
     needs_node: bool = True
     """False for a command that doesn't connect to a node."""
+    offline_runs: dict[str, Run] = {}
+    """The implementations to use if the connection to the node fails, by the flag that selects each one."""
 
     @property
     def accepted_names(self) -> tuple[str, ...]:

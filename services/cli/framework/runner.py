@@ -8,6 +8,8 @@ import signal
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 
+from msgspec.structs import replace
+
 from swarmbus.cli.formatting.output import CommandOutput
 from swarmbus.cli.framework.command_context import Context, print_error_with_hints
 from swarmbus.cli.framework.command_registry import Command
@@ -37,8 +39,7 @@ def run(name: str, command: Command, values: argparse.Namespace, output: Command
         # Make Ctrl+C raise KeyboardInterrupt, so that the command can print its status before it exits.
         if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
             signal.signal(signal.SIGINT, signal.default_int_handler)
-        with _open_connection(name, command, values, output) as values.socket:
-            return _run_with_tracing(name, lambda: lazy_event_loop.run(_run_with_client(command, values, output)))
+        return _connect_and_run(name, command, values, output)
     except SocketUnavailable as error:
         from swarmbus.cli.framework.local_nodes import find_starting_or_locked_nodes, has_nodes  # noqa: PLC0415 - loaded only to explain the error
 
@@ -59,6 +60,18 @@ def run(name: str, command: Command, values: argparse.Namespace, output: Command
     except KeyboardInterrupt:
         output.print_to_stderr(output.on_interrupt or "interrupted")
         return CommandExitCode.INTERRUPTED
+
+
+def _connect_and_run(name: str, command: Command, values: argparse.Namespace, output: CommandOutput) -> int:
+    try:
+        with _open_connection(name, command, values, output) as values.socket:
+            return _run_with_tracing(name, lambda: lazy_event_loop.run(_run_with_client(command, values, output)))
+    except SwarmError as error:
+        offline = next((each for flag, each in command.offline_runs.items() if getattr(values, flag)), None)
+        if offline is None:
+            raise
+        output.print_to_stderr(f"warning: continuing without a cluster: {error}")
+    return _connect_and_run(name, replace(command, run=offline, needs_node=False, offline_runs={}), values, output)
 
 
 def _open_connection(

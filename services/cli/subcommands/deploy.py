@@ -121,9 +121,15 @@ async def _deploy_application(context: Context, flags: argparse.Namespace) -> Co
     return get_deploy_exit_code(deployment)
 
 
-async def _print_stack_file(context: Context, name: str) -> None:
+async def _print_without_cluster(context: Context, flags: argparse.Namespace) -> None:
+    _validate_flags(flags)
+    await _print_stack_file(context, flags.name or "", is_offline=True)
+    context.output.print_to_stderr("warning: using 1 replica for each process")
+
+
+async def _print_stack_file(context: Context, name: str, *, is_offline: bool = False) -> None:
     try:
-        found = await find_stack_file(context, Path(), name)
+        found = await find_stack_file(context, Path(), name, is_offline=is_offline)
     except Unavailable as error:
         context.output.print_to_stderr(f"warning: using 1 replica for each process: {error}")
         found = await find_stack_file(context, Path(), name, is_offline=True)
@@ -140,5 +146,6 @@ COMMANDS = (
         summary="deploy the application in this directory from its Procfile or stack.yaml",
         arguments=_add_arguments,
         run=_deploy_application,
+        offline_runs={"print": _print_without_cluster},
     ),
 )
