@@ -28,10 +28,11 @@ from swarmbus.agent.drivers.app_unpack_checks import APP_LIMITS, Limits
 from swarmbus.agent.taskd.records import User
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.operations.images import source_files as sender
-from swarmbus.operations.images.app_image import CHUNK_BYTES_MIN, pack_application, pack_files
+from swarmbus.operations.images.app_image import CHUNK_BYTES_MIN, pack_files
 from tests.support.image_nodes import ImageNode, chunk_boundary_names, served
 from tests.support.python_trees import FOREIGN_ARCH, NATIVE_ARCH, patch_executable
 from tests.support.small_disk import SmallDisk, is_possible
+from tests.support.source_apps import pack_application
 
 UNPRIVILEGED_USER = User(65534, 65534)
 FILES = 20_000

@@ -19,10 +19,11 @@ from swarmbus.agent.shell.image_retention import retain_images
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.tasks import TaskOwner
-from swarmbus.operations.images.app_image import CHUNK_BYTES_MIN, pack_application
+from swarmbus.operations.images.app_image import CHUNK_BYTES_MIN
 from tests.support.image_nodes import ImageNode, ImageNodes, chunk_boundary_names
 from tests.support.replay import ManualClock
 from tests.support.running import run_async
+from tests.support.source_apps import pack_application
 from tests.support.waiting import eventually
 
 PARALLELISM = 4

@@ -6,8 +6,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from swarmbus.kit.runtime.clock import SystemClock
+from swarmbus.operations.images.app_image import PackedApplication, pack_files
 from swarmbus.operations.images.architectures import TargetArchitectures
-from swarmbus.operations.images.source_files import walk_files
+from swarmbus.operations.images.source_files import list_application_files, walk_files
 from swarmbus.operations.images.toolchain import BuildRequest
 
 
@@ -18,6 +19,17 @@ def write_files(directory: Path, files: Mapping[str, str]) -> Path:
         (directory / name).write_text(text)
         (directory / name).chmod(0o755 if text.startswith("#!") else 0o644)
     return directory
+
+
+def pack_application(
+    directory: Path, include: Sequence[str] = (), pythons: Mapping[str, Path] | None = None
+) -> PackedApplication:
+    """Pack a directory as it is, with its Python runtimes, keyed by architecture.
+
+    Raises InvalidArgument for files that can't be uploaded.
+    """
+    runtimes = {architecture: [python] for architecture, python in (pythons or {}).items()}
+    return pack_files(directory, list_application_files(directory, include), runtimes)
 
 
 def create_build_request(

@@ -22,7 +22,7 @@ from typing import IO, Final, Self
 from swarmbus.kit.model.specs import Platform
 from swarmbus.kit.runtime.files import READ_BYTES
 from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
-from swarmbus.operations.images.source_files import list_application_files, walk_files
+from swarmbus.operations.images.source_files import walk_files
 
 CHUNK_BYTES_MIN: Final = 1 << 18
 RUNTIME_CHUNK_BYTES_MIN: Final = 4 << 20
@@ -63,17 +63,6 @@ class PackedApplication:
         """Yield the archive from its start."""
         self._archive.seek(0)
         yield self._archive
-
-
-def pack_application(
-    directory: Path, include: Sequence[str] = (), pythons: Mapping[str, Path] | None = None
-) -> PackedApplication:
-    """Pack a directory as it is, with its Python runtimes, keyed by architecture.
-
-    Raises InvalidArgument for files that can't be uploaded.
-    """
-    runtimes = {architecture: [python] for architecture, python in (pythons or {}).items()}
-    return pack_files(directory, list_application_files(directory, include), runtimes)
 
 
 def pack_files(
