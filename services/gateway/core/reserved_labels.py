@@ -22,6 +22,7 @@ from msgspec import Struct
 from swarmbus.kit.model.ids import ConfigId
 from swarmbus.kit.model.networking.engine_names import (
     ATTACHMENTS_LABEL,
+    GLIBC_LABEL,
     NAME_LABEL,
     NETWORK_LABEL,
     NODE_LABEL,
@@ -138,6 +139,7 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
     ADDRESS_OF: _ADMINS,
     ORDERED_FROM: _ADMINS,
     RESTORE_TEST_LABEL: _ADMINS,
+    GLIBC_LABEL: _ADMINS,
     "swarmbus.backups": _ADMINS,
     "swarmbus.restore-test": _ADMINS,
     # Drivers find their containers and networks by these labels.
