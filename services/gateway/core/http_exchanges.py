@@ -487,9 +487,11 @@ class HttpProxyStateMachine:
         self._is_stopping = True
 
     def close(self) -> None:
-        """Close gracefully: immediately if no request is in progress, otherwise after the response."""
+        """Close gracefully: immediately if no request is in progress, otherwise after the response is sent."""
         self._is_stopping = True
-        if self.request is None:
+        if self.request is None and self.client.outbox and self.state not in TERMINAL_STATES:
+            self.state = CLOSING
+        elif self.request is None:
             self._finish_connection()
 
     def time_out(self) -> None:
@@ -530,8 +532,9 @@ class HttpProxyStateMachine:
             self.state = LINGERING
             self.acts.append(HttpProxyAction.LINGER)
         else:
+            is_truncated = self._is_close_delimited or (self.state is CLOSING and bool(self.client.outbox))
             self.state = CLOSED
-            self.acts.append(HttpProxyAction.RESET_CLIENT if self._is_close_delimited else HttpProxyAction.CLOSE_CLIENT)
+            self.acts.append(HttpProxyAction.RESET_CLIENT if is_truncated else HttpProxyAction.CLOSE_CLIENT)
 
     @property
     def _is_close_delimited(self) -> bool:

@@ -411,6 +411,22 @@ def test_graceful_close_waits_for_in_flight_response(harness: Harness) -> None:
     assert other.state is HttpConnectionState.CLOSED
 
 
+def test_graceful_close_waits_until_buffered_response_is_sent(harness: Harness) -> None:
+    harness.client_sends(GET)
+    harness.task_sends(OK)
+    harness.exchanges.close()
+    assert harness.state not in TERMINAL_STATES
+    assert harness.client_receives() == OK
+    assert harness.take_actions()[-1] is HttpProxyAction.CLOSE_CLIENT
+
+
+def test_client_is_reset_when_end_of_close_delimited_response_is_unsent(harness: Harness) -> None:
+    harness.client_sends(b"GET / HTTP/1.0\r\n\r\n")
+    harness.task_sends(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n")
+    harness.exchanges.abort()
+    assert harness.exchanges.acts[-1] is HttpProxyAction.RESET_CLIENT
+
+
 def test_half_closed_client_still_receives_response(harness: Harness) -> None:
     harness.client_sends(GET)
     harness.client_sends(b"")
