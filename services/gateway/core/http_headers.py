@@ -330,7 +330,8 @@ class ForwardingHeaders:
         forwarding |= {name: received.get(name, own) for name, own in facts.items() if name in received or own}
         before = received.get(b"x-forwarded-for", b"").rpartition(b",")[2].strip()
         claims = {name: value for name, value in received.items() if name not in HOP_BY_HOP}
-        return _serialize_headers({b"x-real-ip": before or self._client, **claims, **forwarding, b"host": host})
+        claims.pop(b"host", None)
+        return _serialize_headers({b"host": host, b"x-real-ip": before or self._client, **claims, **forwarding})
 
 
 def with_hsts(lines: bytes, seconds: int) -> bytes:

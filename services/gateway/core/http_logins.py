@@ -12,10 +12,11 @@ import binascii
 import re
 from collections.abc import Sequence
 
-from swarmbus.gateway.core.http_headers import GatewayResponse, without_headers
+from swarmbus.gateway.core.http_headers import BadRequest, GatewayResponse, without_headers
 from swarmbus.gateway.core.http_hooks import Admission
 from swarmbus.gateway.core.http_messages import Response
 from swarmbus.gateway.core.http_policy import HeaderFilter, get_host_port_suffix, is_https
+from swarmbus.gateway.core.virtual_hosts import has_parent_segment
 
 USER_HEADER = b"x-forwarded-user"
 PASSWORD_BYTES_MAX = 72
@@ -64,8 +65,10 @@ class ForwardAuthRules:
         self._hidden = HeaderFilter(name for name in names if name.lower() not in {b"authorization", b"cookie"})
 
     def build_request(self, admission: Admission) -> bytes:
-        """Return the authorization request for a client's request."""
+        """Return the authorization request for a client's request. Raises BadRequest."""
         request, name = admission.request, admission.host.lower().rstrip(".")
+        if has_parent_segment(request.target):  # A login service that exempts /public would admit /public/../admin.
+            raise BadRequest(400, 'ambiguous path: ".." segments are not allowed on this site')
         host = ((f"[{name}]" if ":" in name else name) + get_host_port_suffix(request)).encode("latin-1")
         client = admission.client_ip.partition("%")[0].encode()
         headers = {

@@ -17,6 +17,9 @@ from typing import Generic, TypeVar
 ANY = "*"
 _ESCAPE = re.compile(r"%([0-9A-Fa-f]{2})")
 _IRREGULAR = re.compile(r"[%\\;]|/[/.]")
+_PARENT_SEGMENT = re.compile(r"[/\\]\.\.(?![^/\\;#])")
+_DISPUTED_SYNTAX = re.compile(r"(?i)[\\;]|//|%(?:2e|2f|3b|5c)")
+_PARAMETERS = re.compile(r";[^/]*")
 OwnerT = TypeVar("OwnerT")
 PathEntries = list[tuple[str, OwnerT]]
 """Pairs of a path prefix and the service that handles it (its owner), with the longest prefix first."""
@@ -73,10 +76,26 @@ def list_path_interpretations(path: str) -> set[str]:
     if not _IRREGULAR.search(path):
         return {path}
     decoded = _decode(path)
-    lenient = re.sub(r";[^/]*", "", decoded.replace("\\", "/"))
+    lenient = _PARAMETERS.sub("", decoded.replace("\\", "/"))
+    without_parameters = _decode(_PARAMETERS.sub("", path))
     with_encoded_slashes = _decode(re.sub(r"(?i)%2f", "%252f", path))
-    found = {_remove_dot_segments(each) for each in (decoded, lenient, with_encoded_slashes)}
+    found = {_remove_dot_segments(each) for each in (decoded, lenient, without_parameters, with_encoded_slashes)}
     return found | {re.sub("//+", "/", decoded)}
+
+
+def has_parent_segment(target: bytes) -> bool:
+    """Return whether the path of a request target has a ``..`` segment in any spelling."""
+    return _PARENT_SEGMENT.search(_decode(target.partition(b"?")[0].decode("latin-1"))) is not None
+
+
+def is_path_unpredictable(target: bytes) -> bool:
+    """Return whether servers resolve a target's path in more ways than ``list_path_interpretations`` returns.
+
+    Some servers treat ``#`` as part of the path. What ``..`` removes depends on the order in which a server decodes,
+    merges slashes, and strips parameters: Node.js resolves ``/x/../admin//../y`` to ``/admin/y``.
+    """
+    path = target.partition(b"?")[0].decode("latin-1")
+    return "#" in path or (_DISPUTED_SYNTAX.search(path) is not None and has_parent_segment(target))
 
 
 def _decode(path: str) -> str:

@@ -19,7 +19,7 @@ from swarmbus.gateway.core.http_headers import (
 from swarmbus.gateway.core.http_hooks import Admission
 from swarmbus.gateway.core.http_messages import Request
 from swarmbus.gateway.core.rate_limit import TABLE_BYTES, ClientRateLimiter
-from swarmbus.gateway.core.virtual_hosts import host_and_path, list_path_interpretations
+from swarmbus.gateway.core.virtual_hosts import host_and_path, is_path_unpredictable, list_path_interpretations
 from swarmbus.gateway.plane.connections import ConnectionTracker
 from swarmbus.gateway.plane.published_port import PublishedPort
 
@@ -43,8 +43,8 @@ def find_service(
     if is_plain and path in connections.static_responses:
         raise GatewayResponse(200, connections.static_responses[path])
     service, *others = {published.virtual_hosts.owner(name, each) for each in list_path_interpretations(path)}
-    if others:
-        raise BadRequest(400, "ambiguous path: it belongs to a different service after normalization")
+    if others or (is_path_unpredictable(request.target) and published.virtual_hosts.has_paths(name)):
+        raise BadRequest(400, "ambiguous path: it can belong to a different service after normalization")
     is_served = service is not None and service.settings.http_head_bytes_max and (is_plain or service.certificate)
     if service is not None and not is_served and request.version == b"2":
         # A browser reuses a connection for every name in its certificate, and reconnects after this status.

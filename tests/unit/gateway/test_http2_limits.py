@@ -54,6 +54,17 @@ def test_http2_flood_ends_connection(name: str) -> None:
     assert len(server.session.streams) <= h2s.STREAMS_MAX
 
 
+def test_late_http2_trailers_are_not_treated_as_new_request() -> None:
+    server = connect()
+    server.session.receive(OPEN, 0.0)
+    server.session.send_message(1, b":status: 403", b"")
+    # The trailers cross the response. Their field still enters the header table, where the next request refers to it.
+    server.session.receive(frame(h2s.HEADERS, 5, 1, GET + b"\x40\x01a\x01b"), 0.0)
+    assert (server.ended, server.session.streams) == ([], {})
+    server.session.receive(frame(h2s.HEADERS, 5, 3, GET + b"\xbe"), 0.0)
+    assert server.heads[3] == server.heads[1] + b"\r\na: b"
+
+
 def test_grpc_ping_after_each_message_is_not_a_flood() -> None:
     session = connect().session
     session.receive(OPEN, 0.0)

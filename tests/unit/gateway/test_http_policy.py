@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from swarmbus.gateway.core.http2_messages import format_request_head
 from swarmbus.gateway.core.http_headers import ForwardingHeaders, GatewayResponse
 from swarmbus.gateway.core.http_hooks import Admission
 from swarmbus.gateway.core.http_logins import ForwardAuthRules, accept_basic_login, parse_basic_credentials
@@ -122,6 +123,21 @@ def test_forward_auth_request_ignores_forwarding_headers_from_trusted_proxy() ->
     assert b"public" not in request
     for line in (b"x-forwarded-host: example.org:81", b"x-forwarded-uri: /admin", b"Authorization: Bearer t"):
         assert b"\r\n%b\r\n" % line in request
+
+
+@pytest.mark.parametrize("target", ["/public/../admin", "/public/%2E%2e%2fadmin", "/public/..;/admin", "/public\\.."])
+def test_forward_auth_rejects_path_with_parent_segment(target: str) -> None:
+    rules = ForwardAuthRules("/verify", [])
+    assert rules.build_request(admit("/public/..a/b..?next=/../c"))
+    with pytest.raises(GatewayResponse, match="ambiguous path"):
+        rules.build_request(admit(target))
+
+
+def test_h2c_request_from_trusted_proxy_has_authority() -> None:
+    admission = admit()
+    lines = format_request_head(admission.request, admission.forwarding_lines)
+    assert b"\r\n:authority: example.org\r\n" in lines
+    assert b"\r\nhost:" not in lines
 
 
 def test_forward_auth_removes_client_headers_that_login_service_does_not_set() -> None:
