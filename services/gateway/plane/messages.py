@@ -11,7 +11,6 @@ import json
 import os.path
 from binascii import crc32
 from collections.abc import Iterable
-from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from swarmbus.gateway.core.http_policy_settings import HttpPolicySettings
