@@ -134,13 +134,13 @@ def check_task_supported(bundle: TaskBundle, no_sandbox: str) -> None:
     ``no_sandbox`` is the reason that this node can't create sandboxes, or empty if it can.
     """
     task, container = bundle.spec.task, bundle.container
+    for problem in find_confinement_problems(task):
+        raise Rejected(f"{problem.path}: {problem.reason}")
     if fields := _find_unsupported_fields(bundle):
         raise Unsupported(DRIVER, tuple(sorted(fields)))
     parse_log_limits(task.driver_options)
     if not (*container.command, *container.args):
         raise Rejected("the process driver needs a command")
-    for problem in find_confinement_problems(task):
-        raise Rejected(f"{problem.path}: {problem.reason}")
     if is_confined(task):
         check_confined_task(bundle, no_sandbox)
     elif is_sandboxed(container):
