@@ -70,6 +70,7 @@ EXTENSION_KEYS: Mapping[str, str] = {
     "x-pin": "a top-level volume",
     "x-keep": "a top-level volume",
     "x-backup": "a top-level volume",
+    "x-command": "the build key of a service with x-driver: process",
     "x-include": "the build key of a service with x-driver: process",
 }
 """The swarmbus extension keys, each with the section of a stack file in which it is valid.
