@@ -89,6 +89,8 @@ def find_problems(task: TaskSpec) -> str:
 def test_setting_that_weakens_confinement_is_rejected_by_leader_and_node(spec: ContainerSpec, reason: str) -> None:
     assert not find_problems(replace(ATTACHED, container=volumes("/var/lib/data", "/cache")))
     assert reason in find_problems(replace(ATTACHED, container=spec))
+    if spec.groups and os.geteuid() != 0:
+        reason = "can run tasks only as its own user"  # Without root, the node rejects groups for any task.
     with pytest.raises(DriverError, match=reason):
         check_task_supported(bundle(spec), "")
 
