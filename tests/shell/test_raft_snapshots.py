@@ -179,7 +179,7 @@ class Owner:
     def member(self) -> Owner:
         return self
 
-    def connection(self, _node_id: NodeId) -> Connection:
+    def get_connection(self, _node_id: NodeId) -> Connection:
         return self.connection_to
 
     def install(self, assembly: SnapshotAssembler) -> bool:
