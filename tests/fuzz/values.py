@@ -99,6 +99,8 @@ def _of(info: inspect.Type) -> Strategy:
             return st.dictionaries(_of(key), _of(value), max_size=ITEMS_MAX)
         case inspect.EnumType(cls=cls):
             return st.sampled_from(list(cls))
+        case inspect.LiteralType(values=values):
+            return st.sampled_from(values)
         case _:
             return PLAIN[type(info)]
 
