@@ -249,6 +249,7 @@ def test_bulk_data_arrives_intact_in_both_directions_concurrently(tmp_path: Path
 
         async with plane(tmp_path) as running, serving(exchange) as task_port:
             await running.show(route(port, backend("a", task_port)))
+            await running.plane.collect_counters()  # The worker receives its listener after it confirms the table.
             before = descriptors(running.pids[0])
             visitor = await PlaneClient.connect(port)
             sending = asyncio.gather(_send_all(visitor.writer, content))

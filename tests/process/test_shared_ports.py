@@ -216,6 +216,7 @@ def test_tls_termination_works_for_non_http_protocol(tmp_path: Path) -> None:
             ingress = IngressConfig(tls_secret="site")
             await running.show(Part("db", task.backend(), ingress, web_certificate("db.example")).on(port))
             (pid,) = running.pids
+            await running.plane.collect_counters()  # The worker receives its listener after it confirms the table.
             before = descriptors(pid)
             for _ in range(5):
                 visitor = await tls_visitor(port, None)
