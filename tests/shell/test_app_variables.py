@@ -17,7 +17,7 @@ from swarmbus.kit.errors import PermissionDenied
 from swarmbus.kit.messages import secrets_configs
 from swarmbus.kit.model.objects import Config
 from swarmbus.kit.model.security.users import UserRole
-from swarmbus.kit.model.specs import ConfigSpec, TaskSpec
+from swarmbus.kit.model.specs import ConfigSpec, SecretSpec, TaskSpec
 from swarmbus.kit.model.workloads.app_variables import ADMIN_RECORD_LABEL, GENERATED_LABEL, PROGRAM, VARIABLES_LABEL
 from swarmbus.kit.state.transaction import build_update_op
 from swarmbus.operations.apps.environment import apply_changes
@@ -162,6 +162,19 @@ def test_process_with_host_access_receives_only_variables_from_admins(server: Co
     assert env("set", "HOOK=3") == 0
     deploy(PRIVILEGED_STACK)
     assert effective_env(server)["HOOK"] == "3"
+
+
+def test_process_with_system_secret_does_not_receive_variable_set_by_operator(server: ControlServer) -> None:
+    stack = STACK.replace("environment:", "secrets: [backup-key], environment:")
+    stack += "secrets: {backup-key: {external: true}}"
+    with_client(lambda client: client.secrets.create(SecretSpec(annotations=named("backup-key"), data=b"key")))
+    with_client(lambda client: store(client, is_admin=False, HOOK="1"))
+    with pytest.raises(PermissionDenied, match=r"uses the system secret backup-key.*unlike HOOK"):
+        deploy(stack)
+    assert not server.state.services
+    assert env("set", "HOOK=2") == 0
+    deploy(stack)
+    assert effective_env(server)["HOOK"] == "2"
 
 
 @pytest.mark.parametrize("user", [OPERATOR, STACK_OPERATOR])

@@ -17,7 +17,6 @@ from swarmbus.gateway.core import operator_permissions
 from swarmbus.gateway.core.reserved_labels import LabeledObjectType
 from swarmbus.gateway.core.stack_permissions import get_stack_access_rule
 from swarmbus.gateway.core.stack_scope import ClusterObjectSnapshot, StackScope
-from swarmbus.gateway.core.system_secrets import SystemSecrets
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.messages import control, networks, secrets_configs
 from swarmbus.kit.messages.deployments import (
@@ -29,6 +28,7 @@ from swarmbus.kit.messages.deployments import (
 from swarmbus.kit.messages.quotas import PlannedService
 from swarmbus.kit.model.ids import ConfigId, NetworkId, SecretId
 from swarmbus.kit.model.objects import Config, Network, Secret, Service
+from swarmbus.kit.model.security.system_secrets import SystemSecrets
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.validation.planned_writes import check_planned_counts, name_rejected_object

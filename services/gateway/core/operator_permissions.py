@@ -22,7 +22,6 @@ from swarmbus.gateway.core.reserved_labels import (
     parse_stack_expiry,
     service_label_denial,
 )
-from swarmbus.gateway.core.system_secrets import BUILT_IN, SystemSecrets
 from swarmbus.kit.errors import Conflict, NotFound, PermissionDenied, reject
 from swarmbus.kit.messages.control import UpdateServiceRequest
 from swarmbus.kit.messages.exec import Act, Measure
@@ -44,6 +43,7 @@ from swarmbus.kit.model.networking.port_policies import (
 )
 from swarmbus.kit.model.objects import Config, Network, Secret, Service
 from swarmbus.kit.model.security.host_access import service_host_access, task_host_access
+from swarmbus.kit.model.security.system_secrets import BUILT_IN, SystemSecrets
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import (
     Annotations,

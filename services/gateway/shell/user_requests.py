@@ -30,7 +30,6 @@ from swarmbus.gateway.core.redaction import (
 from swarmbus.gateway.core.reserved_labels import LabeledObjectType
 from swarmbus.gateway.core.role_permissions import ROLE_IS_ENOUGH
 from swarmbus.gateway.core.stack_permissions import EVERYTHING
-from swarmbus.gateway.core.system_secrets import BUILT_IN, SystemSecrets, find_system_secrets
 from swarmbus.gateway.shell.proxy import ApiProxy, ProxiedApiRequest
 from swarmbus.gateway.shell.stack_requests import QUERY_TIMEOUT_S, StackScopedRequestHandler
 from swarmbus.kit.bus.api import Meta
@@ -41,6 +40,7 @@ from swarmbus.kit.messages.deployments import CheckDeploymentRequest
 from swarmbus.kit.messages.exec import Measure, OpenExec
 from swarmbus.kit.messages.method import Call, Feed
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.security.system_secrets import BUILT_IN, SystemSecrets, find_system_secrets
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.system_tasks import StackImageStore, classify_system_task

@@ -30,6 +30,7 @@ from swarmbus.operations.stack.variables_record import (
     WRITE_ATTEMPTS_MAX,
     AppVariables,
     add_variables,
+    fetch_system_secrets,
     fetch_variables,
     update_variables,
 )
@@ -56,11 +57,12 @@ async def change_variables(deployment: Deployment, app: str, changes: Changes) -
         await _check_name_is_app(context, app)
     is_admin = (await context.client.whoami()).role is UserRole.ADMIN
     store = partial(update_variables, context.client, app, is_admin=is_admin)
+    system_secrets = await fetch_system_secrets(context.client, await fetch_variables(context.client, app))
 
     def change(old: AppVariables) -> AppVariables:
         new = apply_changes(old, changes, unapproved=() if is_admin else changes)
         for process in processes:
-            add_variables(process.spec, new)  # Reject the change before it is stored.
+            add_variables(process.spec, new, system_secrets)  # Reject the change before it is stored.
         return new
 
     working = {each.name for each in processes if await _is_working(context, each)}

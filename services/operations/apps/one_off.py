@@ -29,7 +29,7 @@ from swarmbus.operations.context import Context
 from swarmbus.operations.stack.apply import list_stack_services
 from swarmbus.operations.stack.plan import is_unscheduled_job
 from swarmbus.operations.stack.ttl import list_local_volumes
-from swarmbus.operations.stack.variables_record import add_variables, fetch_variables
+from swarmbus.operations.stack.variables_record import add_variables, fetch_system_secrets, fetch_variables
 from swarmbus.spec.stack.procfile import WEB
 
 PROGRESS_DELAY_S: Final = 3.0
@@ -45,7 +45,9 @@ async def open_one_off_command(
     client = context.client
     source = choose_source_service(app, await list_stack_services(context, app), process)
     if is_app_process(source.spec):
-        source = replace(source, spec=add_variables(source.spec, await fetch_variables(client, app)))
+        variables = await fetch_variables(client, app)
+        spec = add_variables(source.spec, variables, await fetch_system_secrets(client, variables))
+        source = replace(source, spec=spec)
     has_mounts = bool(source.spec.task.container.mounts)
     volumes = await list_local_volumes(client) if has_mounts else ()
     tasks = await client.services.tasks(source.id) if has_mounts else ()

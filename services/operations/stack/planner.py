@@ -21,6 +21,7 @@ from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.deployments import PlannedConfig
 from swarmbus.kit.model.languages.image_names import is_in_builtin_registry
 from swarmbus.kit.model.objects import Config, Network, Node, Secret, Service
+from swarmbus.kit.model.security.system_secrets import SystemSecrets
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
 from swarmbus.kit.model.storage.local_volumes import NO_PIN_OPTION
@@ -54,7 +55,12 @@ from swarmbus.operations.stack.plan import (
     select_networks_to_create,
 )
 from swarmbus.operations.stack.ttl import with_expiry
-from swarmbus.operations.stack.variables_record import AppVariables, add_variables, fetch_variables
+from swarmbus.operations.stack.variables_record import (
+    AppVariables,
+    add_variables,
+    fetch_system_secrets,
+    fetch_variables,
+)
 from swarmbus.spec.registry import add_registry_auth
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.networks import describe_driver_choices, plan_network_changes, select_network_drivers
@@ -69,6 +75,7 @@ class ClusterSnapshot(NamedTuple):
     """All versions of the secrets and configs."""
     networks: Mapping[str, Network]
     variables: AppVariables
+    system_secrets: SystemSecrets
 
     @property
     def service_specs(self) -> dict[str, ServiceSpec]:
@@ -93,7 +100,9 @@ async def read_snapshot(context: Context, file: StackFile) -> ClusterSnapshot:
     payloads, networks = await list_secrets_and_configs(context.client, compared), await fetch_networks_by_name(context)
     has_variables = any(VARIABLES_LABEL in each.spec.annotations.labels for each in payloads)
     variables = await fetch_variables(context.client, file.name) if has_variables else AppVariables()
-    return ClusterSnapshot(services, payloads, networks, variables)
+    return ClusterSnapshot(
+        services, payloads, networks, variables, await fetch_system_secrets(context.client, variables)
+    )
 
 
 class DeploymentPlanner:
@@ -175,7 +184,11 @@ class DeploymentPlanner:
         # `stack deploy` doesn't label a service as a process, but keeps the label from an earlier `deploy`.
         processes = {each.name: each.spec for each in self.snapshot.services if is_app_process(each.spec)}
         wanted = (
-            add_variables(retain_generated_secrets(spec, processes.values()), self.snapshot.variables)
+            add_variables(
+                retain_generated_secrets(spec, processes.values()),
+                self.snapshot.variables,
+                self.snapshot.system_secrets,
+            )
             if is_app_process(spec) or spec.annotations.name in processes
             else spec
             for spec in resolve_service_references(specs, ids, self.snapshot.networks)

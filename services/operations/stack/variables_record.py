@@ -1,12 +1,13 @@
 """Reads and writes an application's variables record. See ``kit/model/workloads/app_variables.py``.
 
-Invariant: a process with host access receives only variables that an admin set. A variable such as ``LD_PRELOAD`` can
-run code, so an operator could otherwise gain host access by setting one before an admin deploys the application.
+Invariant: a process with host access or a system secret receives only variables that an admin set. A variable such as
+``LD_PRELOAD`` can run code, so an operator could otherwise gain that access by setting one before an admin deploys the
+application.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -19,7 +20,9 @@ from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Config
 from swarmbus.kit.model.security.host_access import task_host_access
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
-from swarmbus.kit.model.specs import Annotations, ConfigSpec, ServiceSpec
+from swarmbus.kit.model.security.system_secrets import SystemSecrets, find_system_secrets
+from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.specs import Annotations, ConfigSpec, ServiceSpec, TaskSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.app_variables import (
@@ -42,12 +45,23 @@ class AppVariables(Value, frozen=True, kw_only=True):
     """The names of the variables that a user other than an admin may have set."""
 
 
-def add_variables(spec: ServiceSpec, variables: AppVariables) -> ServiceSpec:
+async def fetch_system_secrets(client: Client, variables: AppVariables) -> SystemSecrets:
+    """Return the system secrets for ``add_variables``. The result is empty if the check isn't needed.
+
+    Only admins need it, because the gateway denies other users any service that mounts a system secret.
+    """
+    if not variables.unapproved or (await client.whoami()).role is not UserRole.ADMIN:
+        return {}
+    cluster, services = await client.clusters.get(), await client.services.list()
+    return find_system_secrets(cluster.spec, services, await client.secrets.list(), await client.volumes.list())
+
+
+def add_variables(spec: ServiceSpec, variables: AppVariables, system_secrets: Container[str] = ()) -> ServiceSpec:
     """Return a process's spec with the variables. Raises PermissionDenied if it must not receive one of them."""
-    if variables.unapproved and (access := task_host_access(spec.task)):
+    if variables.unapproved and (privilege := _describe_privilege(spec.task, system_secrets)):
         app, names = spec.annotations.labels.get(STACK_LABEL, ""), ", ".join(sorted(variables.unapproved))
         error = PermissionDenied(
-            f"service {spec.annotations.name} has host access ({access}), so it can receive only variables that an "
+            f"service {spec.annotations.name} {privilege}, so it can receive only variables that an "
             f"admin set, unlike {names}"
         )
         error.add_note(
@@ -55,6 +69,14 @@ def add_variables(spec: ServiceSpec, variables: AppVariables) -> ServiceSpec:
         )
         raise error
     return with_app_variables(spec, variables.values)
+
+
+def _describe_privilege(task: TaskSpec, system_secrets: Container[str]) -> str:
+    """Return what makes a task admin-only, or an empty string."""
+    if access := task_host_access(task):
+        return f"has host access ({access})"
+    names = (each.secret_name for each in task.container.secrets)
+    return next((f"uses the system secret {name}" for name in names if name.lower() in system_secrets), "")
 
 
 async def fetch_variables(client: Client, app: str) -> AppVariables:

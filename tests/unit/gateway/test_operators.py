@@ -8,7 +8,6 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.gateway.core import operator_permissions
-from swarmbus.gateway.core.system_secrets import find_system_secrets
 from swarmbus.kit.errors import Conflict, NotFound, PermissionDenied
 from swarmbus.kit.messages.control import UpdateServiceRequest
 from swarmbus.kit.messages.exec import Measure, RunCommand
@@ -16,6 +15,7 @@ from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.kit.model.ids import ConfigId, SecretId, ServiceId, VolumeId
 from swarmbus.kit.model.objects import Meta, Secret, Service, Volume
 from swarmbus.kit.model.security.host_access import task_host_access
+from swarmbus.kit.model.security.system_secrets import find_system_secrets
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import (
     Annotations,
