@@ -81,7 +81,8 @@ def run(given: Sequence[str]) -> int:
     """Run a command line and return the exit code. Secrets are removed from this process's arguments."""
     parsed = build_argument_parser().parse_args(given)
     secrets = {name: value for name in SECRETS if (value := getattr(parsed, f"set_{name}", None))}
-    # Secrets cause a restart without their flags, so the warnings about other flags are printed after that restart.
+    # If secrets were passed as flags, the process re-executes itself without those flags. Print only the warnings about
+    # those flags now, because the new process prints the others.
     secret_flags = [f"{setting_name_to_flag(name)} " for name in secrets]
     _print_warnings(each for each in parsed.warnings if not secrets or any(flag in f"{each} " for flag in secret_flags))
     reexec_without_secrets(secrets)

@@ -318,7 +318,8 @@ class Client:
         )
         request = logs.SubscribeLogs(selector=selector, options=options)
         if unknown and options.follow:
-            # Check the references first, because a stream that never finishes can't report that one has no logs.
+            # Check the unknown service and task names with a separate request first. A stream that follows logs never
+            # finishes, so it can't report that a name has no logs.
             check = logs.SubscribeLogs(
                 selector=logs.LogSelector(include_removed=True, removed_refs=tuple(unknown)),
                 options=logs.LogOptions(tail=0),

@@ -358,4 +358,6 @@ class RetryBudget:
         else:
             await self._back_off.wait(max_delay_s=self.left_s)
         if self.is_over:
-            raise error  # Don't retry, because another attempt would time out and leave the outcome unknown.
+            # The time for retries has expired. Another attempt would time out, and the caller wouldn't know whether it
+            # was executed.
+            raise error

@@ -185,7 +185,8 @@ def _fork_process(name: str, supervisor: socket.socket) -> int:
             os.write(pid_write, str(pid).encode())
             os._exit(0)
         os.close(gate_write)
-        # Wait until the fork server has reaped the intermediate process, at which point it closes the pipe.
+        # Wait until the fork server closes the pipe, which it does after it has reaped the intermediate process of this
+        # double fork.
         os.read(gate_read, 1)
         for descriptor in (gate_read, pid_read, pid_write):
             os.close(descriptor)

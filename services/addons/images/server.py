@@ -118,8 +118,9 @@ class ImageServer(LoopbackServer):
         with self._lock:
             in_cooldown = self._cooldown_until.get(digest, 0.0) > clock.monotonic()
             if in_cooldown and failed_attempts >= FAILED_ATTEMPTS_MAX:
-                # The previous recipient is probably gone. Clear all cooldowns so that the peer doesn't wait again for
-                # each other blob that was sent to that recipient.
+                # The peer has waited too many times, so the node that last received this blob is probably gone. Clear
+                # the cooldowns of all blobs, so that the peer doesn't wait again for each other blob that was sent to
+                # that node.
                 self._cooldown_until.clear()
                 in_cooldown = False
             if (in_cooldown or self._uploads[digest] >= limit) and content.size > SMALL_BYTES:

@@ -27,7 +27,8 @@ def drop_root_privileges(site: StaticSite, app_directory: str) -> StaticSite:
     if os.geteuid() or not is_task_copy or not can_switch_users():
         return site
     for name in _LATE_IMPORTS:
-        vars(import_module(name))  # swarmctl defers loading a module until it is used.
+        # Access the module's attributes to force it to load now, because swarmctl otherwise loads modules on first use.
+        vars(import_module(name))
     try:
         os.chroot(site.root)
     except PermissionError:

@@ -51,7 +51,7 @@ async def serve_site(site: StaticSite, address: str, port: int, on_listening: Ca
     """Serve a site until SIGTERM arrives, and then finish the requests in progress. Raises OSError."""
     stopping = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
-    # Listen first, because a port below 1024 requires root.
+    # Open the listening socket before dropping root privileges, because binding a port below 1024 requires root.
     family, _, _, _, endpoint = socket.getaddrinfo(address, port, type=socket.SOCK_STREAM)[0]
     listener = socket.create_server(endpoint, family=family)
     site = drop_root_privileges(site, os.environ.get("SWARMBUS_APP_DIR", ""))
@@ -79,7 +79,8 @@ async def _handle_request(site: StaticSite, request: web.BaseRequest) -> web.Str
         path = path.removeprefix(site.prefix)
     if file := site.find_page(path):
         return await _send_file(request, file, HTTPStatus.OK)
-    # The redirect is temporary, because browsers would cache a permanent one across versions.
+    # Redirect a directory to its URL with a trailing slash. Use a temporary redirect, because browsers would keep a
+    # permanent one cached after a new version of the site is deployed.
     if site.find_file(f"{path}/{INDEX}"):
         raise web.HTTPFound(_format_directory_url(request.path, request))
     is_page = "." not in path.rpartition("/")[2] or "text/html" in request.headers.get(hdrs.ACCEPT, "")

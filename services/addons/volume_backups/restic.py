@@ -347,8 +347,8 @@ class ResticRepository:
             raise self._classify_failure("check", process)
         record = _IntegrityCheckRecord(where=self._where, at=now, passed=not process.code)
         write_atomic(self._check_record, msgspec.json.encode(record))
-        # Ignore a failure to update the damage marker, because the credentials may be read-only. A marker that isn't
-        # deleted only causes another check.
+        # Ignore a failure to add or delete the snapshot that marks the repository as damaged, because the credentials
+        # may be read-only. If that marker isn't deleted, the only cost is another integrity check.
         with suppress(SwarmError):
             if process.code and not self.list_all_snapshots().damage_markers:
                 self._add_marker_snapshot(_DAMAGED)
@@ -419,8 +419,8 @@ def _check_and_prune_repository(
                 ) from None
             yield f"the integrity check did not finish: {error}"
     if listing.is_partial:
-        # Delete nothing. If restic skipped a marker, the backup that it marks as complete would look like an incomplete
-        # snapshot.
+        # Delete no snapshots if restic couldn't load them all. A snapshot that didn't load may be the marker that
+        # records a backup as complete, and without its marker that backup would be deleted as incomplete.
         yield "old snapshots were not deleted: restic cannot load every snapshot"
         return
     try:

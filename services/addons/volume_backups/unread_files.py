@@ -71,6 +71,7 @@ def _find_read_failure_cause(path: Path, volume: Path, started_at: float) -> str
                     pass
     except OSError as error:
         return "" if error.errno in _GONE else error.strerror or unknown
-    # If a readable file changed after the backup started, assume that it was deleted and recreated, like a database
-    # journal. Don't assume this for a directory, because a skipped directory could contain older files.
+    # If a file that restic couldn't read is readable now and changed after the backup started, assume that it was
+    # deleted and recreated, like a database journal. Don't assume this for a directory, because it could contain older
+    # files that the backup missed.
     return "" if status.st_ctime >= started_at and not stat.S_ISDIR(status.st_mode) else unknown

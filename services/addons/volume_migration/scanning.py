@@ -87,8 +87,8 @@ class Inode:
                 if (value := self._read_xattr(attribute)) is not None:
                     attributes[attribute] = value
             if attributes and os.fstat(self.descriptor).st_mode != status.st_mode:
-                # A task changed the mode while the attributes were being read. Drop them, because an ACL could
-                # contradict the recorded mode.
+                # A task changed the file's mode while its extended attributes were being read. Drop the attributes,
+                # because an ACL among them could contradict the recorded mode.
                 attributes = {}
             return VolumeDirectoryEntry(
                 self.depth,

@@ -283,7 +283,7 @@ def _compute_change_fingerprint(inode: Inode) -> bytes:
     """Return a value that changes when a process modifies an entry."""
     status = inode.status
     needed = stat.S_IRUSR | (stat.S_IXUSR if stat.S_ISDIR(status.st_mode) else 0)
-    # Ignore the ctime of an entry that its owner can't read. Reading such an entry requires a chmod, which changes the
-    # ctime.
+    # Ignore the ctime of a file or directory that its owner can't read. The sender must chmod such an entry to read it,
+    # and that chmod changes the ctime even though the data is unchanged.
     ctime_ns = status.st_ctime_ns if status.st_mode & needed == needed else 0
     return repr((inode.path, status.st_mode, status.st_size, status.st_mtime_ns, ctime_ns)).encode()

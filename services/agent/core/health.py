@@ -116,8 +116,9 @@ def find_port(port: str, observed: Observed, node_addr: str) -> TaskPort:
         if known.protocol == Protocol.TCP:
             return TaskPort(known.address or node_addr, known.port)
     if matches:
-        # Only a non-TCP port matches. Try TCP on the same number, because a server may use one number for both
-        # protocols. That TCP port wasn't assigned to the task, however.
+        # The health check names a port that the task has only for a protocol other than TCP. Probe the same number over
+        # TCP, because a server may use one number for both protocols. The TCP port wasn't assigned to the task, so
+        # another process may own it.
         number = matches[0].target_port if observed.address else matches[0].port
     elif port.isdecimal() and len(port) <= len(str(PORT_MAX)) and 0 < int(port) <= PORT_MAX:
         number = int(port)

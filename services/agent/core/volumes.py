@@ -116,7 +116,8 @@ class VolumeStateMachine(Struct):
             if held.given is None:
                 self._mark_unpublished(volume_id)
             else:
-                held.touched = False  # The volume was assigned to this node again while its teardown was running.
+                # Clear the flag, because the volume was assigned to this node again while its teardown was running.
+                held.touched = False
 
     def on_step_failed(self, volume_id: VolumeId, now: float) -> None:
         """Record a failed step, and schedule a retry with increasing backoff."""

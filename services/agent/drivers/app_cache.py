@@ -190,7 +190,8 @@ class AppCache:
 
     def _touch_if_all_cached(self, trees: CachedAppDirectories) -> bool:
         """Return whether all of these trees are cached, and if so, mark them as recently used."""
-        with self._guard:  # Hold the lock so that a concurrent cleanup can't remove the trees during the check.
+        # Hold the lock so that a concurrent cleanup can't remove the unpacked application directories during the check.
+        with self._guard:
             paths = [self._trees / tree for tree in filter(None, (trees.app, trees.python))]
             if not all(path.exists() for path in paths):
                 return False
@@ -322,7 +323,8 @@ class AppCache:
                 )
             check_unpacked_directory(partial_dir, limits, source.display_name)
             (self._trees / tree).with_suffix(".json").write_text(json.dumps(list(map(source.get_cache_key, layers))))
-            # Flush before the rename, so that a tree with its final name is complete even after a power failure.
+            # Flush before the rename, so that an unpacked directory that has its final name is complete even after a
+            # power failure.
             os.sync()
             partial_dir.rename(self._trees / tree)
             sync_directory(self._trees)
@@ -338,7 +340,8 @@ class AppCache:
             source.download_and_verify("blobs", digest, packed, source.sizes[digest] if source.stack else None)
             packed.seek(0)
             try:
-                # A stack's layer must be uncompressed, so that the store's limit also limits the unpacked size.
+                # Accept only an uncompressed layer from a stack's image store, so that the store's size limit also
+                # limits the unpacked size.
                 with tarfile.open(
                     fileobj=packed, mode="r|" if source.stack else "r|*", tarinfo=LimitedTarInfo
                 ) as archive:
@@ -348,8 +351,8 @@ class AppCache:
             except tarfile.TarError as error:
                 raise Rejected(f"{source.display_name} is not a valid application: {error}") from error
         try:
-            # The layer isn't flushed before this rename. At node startup, a layer that belongs to no tree is treated as
-            # incomplete.
+            # The layer's files aren't flushed before this rename. That is safe because, at node startup, a layer that
+            # no cached application uses is treated as incomplete.
             partial_dir.rename(self._layer_path(digest, source))
         except OSError:
             if not self._layer_path(digest, source).exists():

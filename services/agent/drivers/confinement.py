@@ -85,8 +85,8 @@ def check_confined_task(bundle: TaskBundle, no_sandbox: str) -> None:
         raise Rejected("networks: cannot confine the task: it has no network namespace without an overlay network")
     if bundle.devices:
         raise Rejected("resources.reservations: a confined process cannot use devices")
-    # Check the spec again, because templates in mounts are expanded only now. Keep the type of a cluster volume, which
-    # the bundle has as a bind mount.
+    # Check the confinement rules again, because templates in mounts are expanded only now. Use each mount's type from
+    # the original spec, because the expanded spec shows a cluster volume as a bind mount.
     pairs = zip(bundle.spec.task.container.mounts, bundle.container.mounts, strict=True)
     mounts = tuple(replace(expanded, type=written.type) for written, expanded in pairs)
     for problem in find_confinement_problems(
@@ -134,7 +134,8 @@ def build_confined_sandbox_command(
     for path in map(Path, ("/tmp", "/var/tmp")):  # noqa: S108 - these paths are inside the sandbox, not on the host
         args += [*parent_directory_args(path), "--perms", "1777", "--tmpfs", str(path)]
     args += ["--perms", "0755", "--dir", "/run"]
-    for mount in container.mounts:  # Mount these first, because the task's other directories may be inside them.
+    # Add the spec's mounts first, because the task's other directories may be inside those mounts.
+    for mount in container.mounts:
         target = Path(normalize_mount_target(mount))
         if mount.type is MountType.TMPFS:
             args += [*parent_directory_args(target), *build_tmpfs_args(mount, str(target))]

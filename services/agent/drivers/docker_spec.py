@@ -197,7 +197,8 @@ def build_container_config(
         },
     }
     if bundle.attachments:
-        # The other networks are connected before the start, because older engines accept only one network here.
+        # Attach only the first network at creation, because older engines accept only one here. The driver connects the
+        # other networks before it starts the container.
         first = bundle.attachments[0]
         config["NetworkingConfig"] = {
             "EndpointsConfig": {to_engine_network_name(first.network.id): build_endpoint_config(first)}

@@ -179,7 +179,8 @@ class DockerController:
 
     async def ready(self) -> None:
         """Wait for the first passing result of a health check that the image defines."""
-        # The agent runs the spec's health check itself, because it probes sooner than the engine would.
+        # Return unless the engine runs the health check. The agent runs a check from the task's spec itself, because
+        # the agent probes sooner than the engine would.
         if not self._uses_engine_check:
             return
         with self._engine.subscribe_to_container(self._name) as changed:

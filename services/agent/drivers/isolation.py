@@ -62,8 +62,9 @@ def choose_isolation(bundle: TaskBundle, no_sandbox: str, path: str) -> Isolatio
     if container.isolation == CONFINED:
         return IsolationSettings(sandboxed=True, uid=owner_of_data(bundle))
     if not wants_default_isolation(container) or (can_switch_users() and find_setpriv() is None):
-        # In this case, sandbox the task only if it has mounts, because a sandbox could hide paths that the task's own
-        # files reference. If no sandbox is available, mounts that require a sandbox have already been rejected.
+        # The task doesn't get the default isolation, so sandbox it only if it has mounts. An unneeded sandbox could
+        # hide paths that the task's own files reference. If no sandbox is available, mounts that require one have
+        # already been rejected.
         needs_sandbox = bool(container.mounts) and container.isolation not in {NONE, SANDBOX} and not no_sandbox
         return IsolationSettings(sandboxed=True) if needs_sandbox else None
     if not can_switch_users():
@@ -91,8 +92,9 @@ def expose_paths_args(paths: Iterable[Path], hidden: tuple[Path, ...]) -> Iterat
             continue
         opened.add(inaccessible[-1])
         if inaccessible[0] != directory:
-            # Expose the whole top-level directory below the inaccessible one, which is assumed to be the project. If
-            # that directory contains the node's state, expose only the referenced directory.
+            # The task references a path under a directory that its user can't enter. Expose the whole subdirectory that
+            # contains the path, because that subdirectory is probably the project. If it contains the node's state,
+            # expose only the referenced directory.
             top = inaccessible[0] / directory.relative_to(inaccessible[0]).parts[0]
             exposed[directory if any(top in state.parents for state in hidden) else top] = None
         elif directory == TEMPORARY or len(entries := sorted(directory.iterdir())) > ENTRIES_MAX:

@@ -55,8 +55,8 @@ def find_offset_near_end(directory: Path, size: int, line_bytes_max: int) -> Log
             if segment_size > size:
                 return _build_log_offset(directory, segment, segment_size - size, line_bytes_max)
             size -= segment_size
-    # Log rotation deleted the oldest segment during the search. The requested lines start after it, so read from the
-    # start of the remaining log.
+    # Log rotation deleted the oldest log file during the search. Return no offset, so that the caller reads from the
+    # start of the remaining log, which has all of the requested lines that still exist.
     except FileNotFoundError:
         pass
     return None

@@ -76,8 +76,8 @@ class ProcessDriver:
                 ports.reserve(prepared.ports)
             work_dir = each / "work"
             if work_dir.is_dir() and work_dir.stat().st_uid != os.geteuid():
-                # Make the work directory reachable again, because a node resets its state directory's permissions at
-                # startup.
+                # Let the task users traverse the path to the work directory again, because a node resets its state
+                # directory's permissions at startup.
                 make_traversable(work_dir, context.state_dir)
         self._loaded = SharedDriverState(
             directory=directory,

@@ -205,13 +205,14 @@ def _spawn(
         *((os.POSIX_SPAWN_DUP2, pipe, number) for number, pipe in enumerate(pipes)),
     ]
     if terminal:
-        # Open the terminal in the child, which is a session leader. That makes it the controlling terminal, so keyboard
-        # signals work. For a sandbox, pass O_NOCTTY, because a new session inside the sandbox acquires the terminal
-        # instead.
+        # Open the terminal in the child, which is a session leader, so that it becomes the controlling terminal and
+        # Ctrl+C works. For a sandboxed task, prevent that with O_NOCTTY, because a new session inside the sandbox must
+        # acquire the terminal instead.
         flags = os.O_RDWR | (os.O_NOCTTY if start.is_sandboxed else 0)
         actions += [(os.POSIX_SPAWN_OPEN, number, terminal, flags, 0) for number in range(3)]
     if start.owner is not None:
-        # Duplicate this descriptor last, because one of the pipes may currently have the target descriptor number.
+        # Duplicate the user namespace's descriptor last, because one of the pipes may currently have the target
+        # descriptor number.
         actions.append((os.POSIX_SPAWN_DUP2, start.owner, OWNER))
     return os.posix_spawn(
         "/bin/sh",
@@ -228,7 +229,8 @@ def _build_privilege_drop_args(spec: TaskSpec | None = None) -> tuple[str, ...]:
     """Return the arguments that drop a task's privileges and kill the command when its parent exits."""
     if (setpriv := find_setpriv()) is None:
         return ()
-    # setpriv has --pdeathsig since util-linux 2.33. Without it, the command still stops with its task.
+    # Use --pdeathsig only if setpriv supports it (util-linux 2.33 and later). Without the option, the exec command
+    # still stops when its task does.
     options = ("--pdeathsig", "KILL") if supports_option(setpriv, "--pdeathsig") else ()
     return build_privilege_drop_args(spec or TaskSpec("", ()), *options)
 

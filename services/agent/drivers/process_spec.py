@@ -194,7 +194,8 @@ def _check_working_directory(container: ContainerSpec) -> None:
     if not directory.is_absolute():
         raise Rejected(f"container.dir: {container.dir!r} is not absolute")
     mounted = any(Path(mount.target) in {directory, *directory.parents} for mount in container.mounts)
-    # A confined task has its own directories, and its error must not reveal which ones exist on the node.
+    # Skip this check for a confined task. Such a task doesn't see the node's directories, and the error would reveal
+    # which of them exist.
     if container.isolation != CONFINED and not directory.is_dir() and not mounted:
         raise Rejected(f"container.dir: there is no directory {container.dir} on this node")
 
@@ -339,7 +340,8 @@ def _build_environment(
     variables = dict(context.app_env) | {"PATH": DEFAULT_PATH}
     variables |= {name: os.environ[name] for name in INHERITED_ENV if name in os.environ}
     variables["PATH"] += f":{SWARMBUS_BIN_DIR}"
-    # Python buffers output that goes to a pipe, so the logs would be late, and lost if the task is killed.
+    # Disable Python's output buffering. Otherwise, the task's log lines would arrive late, and would be lost if the
+    # task is killed.
     variables["PYTHONUNBUFFERED"] = "1"
     name = container.user.partition(":")[0]
     if name:

@@ -259,9 +259,9 @@ def build_enter_sandbox_command(
     """
     nsenter, setpriv = (_find_executable(program) or program for program in ("nsenter", "setpriv"))
     # Skip the namespaces that the task shares with the agent, because only root may enter a namespace that it is
-    # already in. For example, a task that didn't request a sandbox shares the node's UTS namespace. Pass each namespace
-    # as a file instead of using --target. With --target, nsenter from util-linux 2.41 and later enters them before the
-    # user namespace that owns them.
+    # already in. For example, a task that didn't request a sandbox shares the node's UTS namespace.
+    # Pass each namespace as a file. With --target, nsenter from util-linux 2.41 and later would enter the namespaces in
+    # the wrong order, before the user namespace that owns them.
     args = [nsenter]
     args += [
         f"--{option}=/proc/{pid}/ns/{name}"

@@ -133,7 +133,8 @@ class TaskFileStore(Struct, frozen=True, kw_only=True):
             with _BASE_LOCK:
                 self.base_directory.rmdir()
         except OSError:
-            # The directory still contains other tasks' files, or doesn't exist. Neither is an error.
+            # Ignore the failure to remove the directory, which either still contains other tasks' files or doesn't
+            # exist.
             return
 
 

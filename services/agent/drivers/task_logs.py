@@ -131,8 +131,8 @@ class LogReader:
         later = [number for number in list_segment_numbers(str(self._directory)) if number > self._segment]
         record = self._read_next_index_record()
         if record is None:
-            # If a later segment exists, this one is complete and can be left. That is safe because the segments were
-            # listed before the attempt to read a record.
+            # Move on to the next log segment if there is one. No record is missed: the segments were listed before the
+            # read above, so the current segment was already complete when it was read.
             if not later:
                 return 0
             self._segment, self._records, self._offset = later[0], 0, 0

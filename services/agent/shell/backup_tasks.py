@@ -145,7 +145,8 @@ class VolumeCopyController:
     async def prepare(self) -> None:
         source_dir = await self._copies.volume_path(self._copy)
         make_directory(self._after_marker.parent)
-        # The task is already prepared if the agent restarted during the repository check below.
+        # Ignore AlreadyPrepared, which occurs if an earlier agent process prepared the task and then restarted during
+        # the repository check below.
         with suppress(AlreadyPrepared):
             await self._inner.prepare()
         if self._copy.stop and isinstance(classify_system_task(self._bundle.spec.task), Backup):
@@ -207,7 +208,8 @@ class VolumeCopyController:
         await _remove_directory(top)
         try:
             top.mkdir(mode=0o700)
-        # Skip the clone. If the volume is a symbolic link, its target's parent directory can be read-only or belong to
+        # Back up the volume directly instead of a copy-on-write copy, because the directory for the copy can't be
+        # created. For example, the volume may be a symbolic link into a directory that is read-only or belongs to
         # another user.
         except OSError:
             return source_dir

@@ -87,7 +87,8 @@ class HealthCheckRunner:
         if end is None:
             on_stop()
             end = replace(await _stop_task_and_wait(controller, container), message=f"unhealthy: {reason}")
-            # An unhealthy task has failed, even if it exited cleanly when it was stopped.
+            # Report exit code 1 for a task that was stopped because it was unhealthy. The task has failed, even if it
+            # exited cleanly.
             return replace(end, code=1) if end.ok else end
         return end
 

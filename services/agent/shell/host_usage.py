@@ -41,7 +41,8 @@ class HostUsageMeter:
 def _parse_cpu_ticks(stat: str) -> tuple[int, int, int]:
     """Return the number of CPUs, and their busy and total clock ticks since boot."""
     summary, *each_cpu = (line.split() for line in stat.splitlines() if line.startswith("cpu"))
-    # The fields after these are guest times, which the user times already include.
+    # Read only the first eight CPU times in /proc/stat. The remaining fields are guest times, which the user times
+    # already include.
     user, nice, system, idle, iowait, irq, softirq, steal = map(int, summary[1:9])
     busy = user + nice + system + irq + softirq + steal
     return max(1, len(each_cpu)), busy, busy + idle + iowait

@@ -170,7 +170,8 @@ class LogArchive:
             for line in batch:
                 if line.timestamp <= stored_until:
                     continue
-                # Prefer to end a segment between two timestamps, which is where an interrupted copy resumes.
+                # Prefer to end an archive file where the timestamp changes. An interrupted copy resumes after the last
+                # stored timestamp, so it would miss other lines with that same timestamp.
                 if size >= segment_bytes and (line.timestamp > lines[-1].timestamp or size >= 4 * segment_bytes):
                     await self._write_segment(source, lines)
                     lines, size = [], 0

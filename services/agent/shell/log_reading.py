@@ -38,7 +38,8 @@ async def read_task_log(tasks: TaskRunner, task_id: TaskId, options: LogOptions)
     """
     last_at, count = -1.0, 0
     for read in (tasks.log_archive.read, _make_driver_reader(tasks), tasks.log_archive.read):
-        # Lines that were written together share a timestamp, so they are counted. A tail makes that count unknown.
+        # Resume after the last line sent. Several lines can share its timestamp, so skip as many of them as were
+        # already sent. With the ``tail`` option, that number is unknown, so skip them all.
         read_until, repeated = last_at, count if options.tail < 0 else math.inf
         remainder = options if read_until < 0 else replace(options, tail=-1, since=read_until)
         async with aclosing(read(task_id, remainder)) as batches:

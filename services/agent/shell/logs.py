@@ -149,7 +149,8 @@ class _LogSubscription:
 
     async def _read_listed_task(self, task_id: TaskId, options: LogOptions) -> None:
         archive = self._tasks.log_archive
-        # The request for a new task can arrive before its assignment, which the dispatcher sends on another stream.
+        # Wait briefly for an unknown task. A log request for a new task can arrive before the task's assignment, which
+        # the dispatcher sends on another stream.
         for _ in range(ASSIGNMENT_CHECKS_MAX):
             entry = self._tasks.entries.get(task_id)
             source = archive.find_source(task_id) if entry is None else archive.describe_source(entry.task, entry.spec)

@@ -52,6 +52,7 @@ class ManagedTask(Struct, eq=False):
         self.log_copy_attempts += 1
         may_retry = self.log_copy_attempts <= LOG_COPY_RETRIES_MAX
         if not self.machine.status.state.terminal:
-            with suppress(SwarmError):  # The removal reports the problem if it persists.
+            # Ignore a failure to terminate the task. If the problem persists, removing the task reports it.
+            with suppress(SwarmError):
                 await controller.terminate()
         await archive.save(self.task, self.spec, controller, may_retry=may_retry)

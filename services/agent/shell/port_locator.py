@@ -35,8 +35,8 @@ class PortLocator:
     async def locate(self, port: str, observed: Observed) -> tuple[str, int]:
         """Return the host and number of a port, given by name or number. Raises BadCheck if it isn't the task's."""
         host, number, is_assigned = find_port(port, observed, self._node_addr)
-        # Skip the ownership check if the driver reports no PID, which drivers aren't required to do. Only admins can
-        # use drivers that put tasks on the host's network.
+        # Check that the task itself listens on the port, unless the driver reports no PID (which is optional). Skipping
+        # the check is safe, because only admins can use drivers that put tasks on the host's network.
         if not is_assigned and observed.pid and (observed.pid, number) not in self._verified:
             if not await asyncio.to_thread(_may_be_listening_on_port, observed.pid, number):
                 raise InvalidHealthCheck(f"the task isn't listening on port {number}")
@@ -78,7 +78,8 @@ def _read_process_cgroups(pid: int) -> bytes:
 
 def _is_process_inaccessible(process: Path) -> bool:
     try:
-        # Reading this link requires the same permission as reading the links in /proc/PID/fd, so it serves as a test.
+        # Read /proc/PID/exe to test whether this process may inspect the other one. That link requires the same
+        # permission as the links in /proc/PID/fd.
         os.readlink(process / "exe")
     except OSError as error:
         return isinstance(error, PermissionError)

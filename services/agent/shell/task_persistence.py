@@ -39,8 +39,8 @@ class TaskPersistence:
         try:
             self._store_assignments()
         except sqlite3.OperationalError as error:
-            # The tasks can run while the write is retried. If the agent crashes first, the drivers can still find them,
-            # and no status is reported until everything is stored.
+            # Keep the tasks running while the database write is retried. That is safe: if the agent crashes first, the
+            # drivers can still find the tasks, and no status is reported until the write succeeds.
             self._log.error("failed to save task assignments to disk", reason=str(error))
             self._dirty.set()
 

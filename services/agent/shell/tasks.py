@@ -233,8 +233,8 @@ class TaskRunner:
 
     def _build_overlay_join_request(self, entry: ManagedTask) -> JoinNetworks | None:
         driver = entry.spec.task.driver
-        # If the driver is temporarily unloaded, determine its type from its name, so that its tasks stay on their
-        # networks.
+        # If the driver is temporarily unloaded, use its name to decide whether it uses a container engine, so that its
+        # tasks stay on their networks.
         is_loaded = self._drivers.is_loaded(driver)
         has_engine = self._drivers.find(driver).capabilities().networks if is_loaded else driver not in WITHOUT_ENGINE
         networks = self._worker.get_task_networks(entry.spec)
@@ -282,7 +282,8 @@ class TaskRunner:
             if (
                 entry.machine.status.state is TaskState.RUNNING
                 and entry.spec.task.copies is None
-                and ONE_OFF_LABEL not in entry.spec.annotations.labels  # The application doesn't run in such a task.
+                # Exclude the tasks of `swarmctl run`, because they don't run the application.
+                and ONE_OFF_LABEL not in entry.spec.annotations.labels
                 and target in entry.write_targets
             ):
                 return format_task_name(entry.task, entry.spec), await self._get_or_create_controller(
@@ -308,8 +309,8 @@ class TaskRunner:
                 operations.add(entry.operation)
             operations |= entry.cancelled
         await asyncio.gather(*operations, return_exceptions=True)
-        # A failed write is harmless here. None of these statuses were reported, and the next agent process observes the
-        # same task states.
+        # Save the task statuses one last time. A failure is harmless: unsaved statuses were never reported, and the
+        # next agent process observes the same task states.
         self._persistence.write()
         for entry in self._entries.values():
             await self._close_controller(entry)
@@ -327,7 +328,8 @@ class TaskRunner:
     def _apply_assignment_action(self, action: WorkerAction) -> None:
         match action:
             case AddTask(task, spec):
-                # If the task is still in the table, it is being removed, and ``_stop_tracking_task`` adds it again afterward.
+                # Add the task only if it isn't tracked yet. A task that is still tracked is being removed, and
+                # ``_stop_tracking_task`` adds it again afterward.
                 if task.id not in self._entries:
                     # The driver may have found this task even though it isn't in the agent's database.
                     found = self._orphans.pop(task.id)
@@ -367,7 +369,7 @@ class TaskRunner:
             writes=bool(targets),
             prepares_late=copy is not None
             and copy.is_backup
-            and copy.stop,  # Test the backup destination after any retry delay, not before.
+            and copy.stop,  # Preparing such a task tests the backup destination, so prepare it after any retry delay.
         )
         entry = self._entries[task.id] = ManagedTask(task, spec, machine, status, write_targets=targets)
         entry.was_running = found is not None and found[1].running

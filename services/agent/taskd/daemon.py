@@ -286,8 +286,8 @@ class Daemon:
         if task.ended or task.log_position() > position:
             return {"ended": task.ended}
         if len(task.on_log) >= READERS_MAX:
-            # Make space by responding early to the oldest request. If that reader is still connected, it repeats its
-            # request.
+            # Too many log requests are waiting, so respond to the oldest one now. If its client is still connected, the
+            # client repeats the request.
             task.on_log.pop(0)()
         task.on_log.append(lambda: connection.send_result(request.get("seq"), {"ended": task.ended}))
         return None

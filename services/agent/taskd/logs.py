@@ -132,7 +132,7 @@ class LogWriter:
         return written
 
     def _next_chunk_size(self) -> int:
-        # Use a size of at least 1, because a notice about dropped output may already have filled the segment.
+        # Return at least 1, because a notice about dropped output may already have filled the current log file.
         return max(1, min(_CHUNK_BYTES, self._bytes_max - self._size))
 
     def _discard_from_pipe(self, pipe: int) -> int:
@@ -152,7 +152,8 @@ class LogWriter:
         try:
             os.pwrite(self._records_file, RECORD.pack(now, self._size, stream), self._records * RECORD.size)
         except OSError:
-            # Ignore the failure. The next index record that is written also covers this chunk's bytes.
+            # Ignore the failure to write the index record. The next index record that is written also covers this
+            # chunk's bytes.
             return
         self._records += 1
 

@@ -28,14 +28,16 @@ def fork_subreaper_parent(tasks_dir: str) -> None:
     become_subreaper()
     if os.fork() == 0:
         return
-    # Restore the default SIGCHLD action. If the signal were ignored, the kernel would reap the keeper's children
-    # automatically.
+    # Restore the default SIGCHLD action. If the signal were ignored, the kernel would reap this process's children
+    # automatically, and their exit codes would be lost.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     environment = {"PATH": os.environ.get("PATH", os.defpath), _MARK: tasks_dir}
     try:
         os.execvpe("sleep", ("sleep", _FOREVER_S), environment)  # noqa: S606 - no shell is used, and the arguments are fixed
     finally:
-        os._exit(1)  # This is reached only if `sleep` can't be executed. taskd then runs without a keeper.
+        # This line is reached only if `sleep` can't be executed. taskd then runs without a parent process that adopts
+        # its tasks if it dies.
+        os._exit(1)
 
 
 def find_subreaper_pids(tasks_dir: str) -> list[int]:

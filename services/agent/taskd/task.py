@@ -253,8 +253,8 @@ class Task:
             pidfd = os.pidfd_open(self.pid)
         except ProcessLookupError:
             return -1
-        # Check the start time after opening the pidfd. If the PID was reused at any point before that, the start time
-        # differs.
+        # Compare the process's start time after opening the pidfd, to verify that the pidfd refers to the task. A
+        # process that reused the PID has a different start time.
         stat = read_proc_stat(self.pid)
         if stat is not None and stat.start_time == self._start_time:
             return pidfd

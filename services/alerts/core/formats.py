@@ -257,7 +257,8 @@ def _build_alertmanager_webhook(message: AlertNotification, cluster_name: str, n
             "fingerprint": _compute_alert_fingerprint(issue),
         }
         for status, issues, ends_at in (
-            # This comes first, because the issue that replaces it has the same fingerprint.
+            # List superseded issues before firing ones, because a superseded issue has the same fingerprint as the
+            # issue that replaces it.
             ("resolved", message.superseded, _format_rfc3339(now)),
             ("firing", message.firing, never),
             ("resolved", message.over, _format_rfc3339(now)),

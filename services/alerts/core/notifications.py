@@ -90,7 +90,8 @@ class IssueTracker:
         elif is_new:
             tracked.returns += 1
         if tracked.gone_at is not None:
-            # The wait starts over. In a crash loop, ``since`` still goes back to the first failure, and so does the wait.
+            # The issue has returned, so restart the delay before it triggers an alert. For a crash loop, ``since`` is
+            # still the time of the first failure, so the delay counts from that failure.
             tracked.started_at = now if is_new else min(need.since or now, now)
         if need.severity != BAD:
             tracked.bad_at = None
@@ -155,7 +156,8 @@ def plan_next_notification(
         if each.gone_at is None and issue_matches_alert(alert, each.need)
     }
     due = _select_due_issues(alert, matching, reported, now)
-    # An issue that has become more severe is already recorded, so only the others count toward the limit.
+    # Limit how many new issues are recorded as reported. An issue that is sent again because it became more severe is
+    # already recorded, so it needs no additional capacity.
     capacity = max(0, REPORTED_MAX + len(over) - len(reported))
     admitted = {*reported, *[need.key for need in due if need.key not in reported][:capacity]}
     firing = {need.key: need for need in due if need.key in admitted}

@@ -69,7 +69,8 @@ class NotificationTransport:
         try:
             return await self._attempt_delivery(kind, address, message, cluster_name, mail, password)
         except ContentRejected as rejection:
-            if message is TEST:  # A test must show the rejection instead of hiding it.
+            # For a test notification, raise the error, so that the user sees that the receiver rejected the content.
+            if message is TEST:
                 raise
             Log("alerts").warning("notification rejected, sending a short form", cause=str(rejection))
         short = replace(message, is_short=True)

@@ -71,7 +71,8 @@ def _open_session(server: str, context: ssl.SSLContext, timeout_s: float) -> smt
     """Connect to a server, with TLS if its URL or the server itself provides for it."""
     url = urlsplit(server)
     host, has_user = url.hostname or "", bool(url.username)
-    # Verification protects nothing on the same host, except a password from another program that took over the port.
+    # Skip certificate verification if the URL disables it, or if the server is on this host and needs no login. With a
+    # login, verify even a local server, so that another program on that port can't get the password.
     if url.query == UNVERIFIED_TLS or (is_loopback_host(host) and not has_user):
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     if url.scheme == "smtps" or (url.port == SMTPS_PORT and url.query != NO_TLS):

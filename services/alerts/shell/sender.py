@@ -108,7 +108,8 @@ class AlertSender:
         # The receiver works, so cancel its backoff to let pending notifications be sent immediately.
         self._deliveries.get(name, DeliveryState()).next_at = 0.0
         if alert.problem:
-            # Change nothing else, because a notification may have been delivered and recorded during the test.
+            # Clear only the alert's failure fields, because a notification may have been delivered and recorded during
+            # the test.
             await self._update_stored_alert(name, lambda stored: replace(stored, problem="", failing_since=0.0))
         return response
 
@@ -170,7 +171,8 @@ class AlertSender:
 
         def record_result(stored: Alert) -> Alert:
             updated = replace(stored, told=alert.told, problem=alert.problem, failing_since=alert.failing_since)
-            # If the settings differ, the alert was recreated, and its new receiver hasn't been notified.
+            # Keep the stored alert if its settings differ from the ones used for the delivery. The alert was recreated
+            # in the meantime, and its new receiver hasn't been notified.
             return updated if updated == alert else stored
 
         self._unsaved[alert.name] = alert

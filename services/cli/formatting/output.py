@@ -172,7 +172,7 @@ def run_with_safe_streams(command: Callable[[], int]) -> int:
     try:
         try:
             code = command()
-        # argparse raises SystemExit after printing help. Catch it so that the output is still flushed below.
+        # Catch the SystemExit that argparse raises after printing help, so that the output is still flushed below.
         except SystemExit as exit_request:
             code = exit_request.code if isinstance(exit_request.code, int) else int(exit_request.code is not None)
         sys.stdout.flush()

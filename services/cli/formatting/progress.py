@@ -77,7 +77,8 @@ class PlainTextDisplay:
                 self._printed.add(key)
                 self._output.print_to_stderr(f"{progress.name}: {line}")
                 self._is_job_preparing = progress.job and _DOWNLOADING.search(line) is not None
-        # A job's counts don't change when its task starts, so the download would seem to continue.
+        # Print "running" when a job's task starts after a download. The job's task counts don't change at that point,
+        # so the last line printed would otherwise still show the download.
         if self._is_job_preparing and any(slot.state is TaskState.RUNNING for slot in progress.slots):
             self._output.print_to_stderr(f"{progress.name}: running")
             self._is_job_preparing = False

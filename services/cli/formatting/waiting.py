@@ -63,7 +63,8 @@ async def wait_and_report_convergence(
     except (FailedPrecondition, DeadlineExceeded) as error:
         report_failure(context.output, service.name, error)
         outcome = exit_code_for_error(error)
-    # Don't clear the message in a finally block, because the interrupt handler must still be able to print it.
+    # Clear the Ctrl+C message only on success. A finally block would clear it before the interrupt handler can print
+    # it.
     context.output.on_interrupt = ""
     return outcome
 

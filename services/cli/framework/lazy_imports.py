@@ -38,7 +38,8 @@ def _load_when_used(module: str, **shortcuts: object) -> None:
     placeholder = ModuleType(module)
 
     def load(name: str) -> object:
-        if sys.modules.get(module) is placeholder:  # The placeholder is gone if the real module was loaded earlier.
+        # Remove the lazy placeholder from sys.modules, unless the real module has already replaced it.
+        if sys.modules.get(module) is placeholder:
             del sys.modules[module]
         # Block ssl, which asyncio doesn't need for the local sockets that commands use.
         with _substitute_module("ssl", None):
@@ -53,7 +54,7 @@ def _load_when_used(module: str, **shortcuts: object) -> None:
 for _module in LAZY_MODULES:
     _load_when_used(_module)
 _load_when_used("pickle", DEFAULT_PROTOCOL=4)  # pyzmq reads this constant for send_pyobj, which swarmbus never calls.
-# uuid and pyzmq call these two functions at import time.
+# Provide these two functions without loading the platform module, because uuid and pyzmq call them at import time.
 _load_when_used("platform", system=lambda: os.uname().sysname, python_implementation=lambda: "CPython")
 with _substitute_module("typing_extensions", None):  # Block typing_extensions, because msgspec works without it.
     importlib.import_module("msgspec")

@@ -47,7 +47,7 @@ class _TerminalDeployObserver(DeploymentObserver):
         display = waiting.start_progress_display(self._output, service, quiet=self._quiet)
         if pending:
             self._output.on_interrupt += f" Not updated yet: {', '.join(pending)}. Deploy again to continue"
-        # Print the service's name, because this display doesn't show it.
+        # Print the service's name first, because the terminal progress display doesn't show it.
         if self._is_app and isinstance(display, TerminalDisplay):
             self._output.print_to_stderr(f"{service.name}:")
         return display.show

@@ -154,7 +154,8 @@ def _read_backup_file(flags: argparse.Namespace) -> BackupContent:
     try:
         return assemble_backup_content(decrypt_backup(data, passphrase))
     except FailedPrecondition:
-        # Retry with a byte-order mark, because some backups were encrypted with the passphrase file's mark included.
+        # Retry with a byte-order mark before the passphrase. Some backups were encrypted with a passphrase that
+        # included the mark from the start of the passphrase file.
         if flags.passphrase_file:
             with suppress(FailedPrecondition):
                 return assemble_backup_content(decrypt_backup(data, BYTE_ORDER_MARK + passphrase))

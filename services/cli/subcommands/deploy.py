@@ -105,14 +105,16 @@ async def _deploy_application(context: Context, flags: argparse.Namespace) -> Co
     if flags.plan:
         file, _ = await load_app_directory(context, Path(), options, files)
         return await show_plan(context, flags, file, options, is_app=True)
-    flags.stable = "0s"  # The watch for early crashes replaces the stability check of each service.
+    # Disable each service's stability check, because deploying an application already watches all of its services for
+    # early crashes.
+    flags.stable = "0s"
     deployment = create_deployment(context, flags, options, is_app=True)
     if flags.rollback or flags.to:
         plan = await roll_back(deployment, Path(), flags.to or "")
     else:
         plan = await deployment.run(*await load_app_directory(context, Path(), options, files))
     if not deployment.failures:
-        # Omit the jobs after a rollback, because they still have the newer version.
+        # Omit one-time jobs from the report, because a rollback leaves them at the newer version.
         services = await list_stack_services(context, plan.stack)
         running = [each for each in services if not is_unscheduled_job(each.spec)] or services
         context.output.print_line(

@@ -85,7 +85,8 @@ def format_event_line(change: ObjectChange, nodes: Mapping[NodeId, str], service
     changed = change.object
     parts = (
         str(change.version),
-        # Prefer the change's time, because a removed object's update time predates its removal.
+        # Prefer the time of the event to the object's update time, which for a removed object is earlier than the
+        # removal.
         format_timestamp(change.at or changed.meta.updated_at),
         change.table.value,
         change.action,

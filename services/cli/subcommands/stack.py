@@ -257,7 +257,8 @@ async def _remove_stack(context: Context, stack: str) -> CommandExitCode:
     A preview environment's expiry time is set to now, which makes the cluster remove its volumes too.
     """
     services = await list_stack_services(context, stack, with_one_off=True)
-    # A stack with any service that doesn't expire was redeployed as a permanent stack.
+    # Treat the stack as a preview environment only if all of its services expire. Otherwise, it was redeployed as a
+    # permanent stack.
     is_preview = all(expires_with_stack(each.spec.annotations.labels, stack) for each in services)
     end = (await list_stack_expiries(context)).get(stack) if is_preview else None
     others = sorted(

@@ -51,7 +51,7 @@ def create_control_loops(new_id: NewId, first: tuple[ControlLoop, ...] = ()) -> 
         VolumeMoveLoop(new_id),  # Stops the tasks that use a volume being moved, and records when the move completes.
         VolumeBackupLoop(new_id),  # Stops the tasks that write to a volume being backed up, and records the snapshots.
         RollingUpdateLoop(new_id, scheduler),  # Runs after the orchestrators, so that removed slots aren't updated.
-        RebalanceLoop(new_id, scheduler),  # Runs after Update, so that tasks being updated aren't moved.
+        RebalanceLoop(new_id, scheduler),  # Runs after RollingUpdateLoop, so that tasks being updated aren't moved.
         scheduler,  # Schedules the tasks that the loops above created, in the same write.
         ClusterVolumeLoop(new_id),  # Publishes cluster volumes to the nodes of the tasks that use them.
         TaskReaper(),  # Deletes the tasks that are marked for removal and that no node still runs.

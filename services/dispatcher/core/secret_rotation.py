@@ -106,8 +106,8 @@ def _find_rotation(
         old = next((each for each in earlier if new is not None and each.name.lower() == new.name.lower()), None)
         if new is None or old is None or new.superseded_by is not None or new.number < old.number:
             continue
-        # A rotation writes the new version and the task template in one transaction, and changes nothing else. Check
-        # both.
+        # Check that the update was a secret or config rotation. A rotation writes the new version and the task template
+        # in one transaction, and changes nothing else in the template.
         is_same_transaction = template.meta.created_at == new.meta.created_at
         if is_same_transaction and kind.replace_version_references(failed.spec, {new.id}, old.id).task == before.task:
             return new, old
@@ -128,7 +128,9 @@ def _revert_version(
     annotations = replace(
         old.spec.annotations, labels=with_rejected_fingerprint(old.spec.annotations.labels, new.spec.data, new.id)
     )
-    yield replace(new, superseded_by=old.id)  # Write this first, because only one version can be current at a time.
+    # Mark the new version as superseded before restoring the old one, because only one version can be current at a
+    # time.
+    yield replace(new, superseded_by=old.id)
     yield replace(old, superseded_by=None, spec=replace(old.spec, annotations=annotations))
     if kind.noun == SECRETS.noun:
         yield from (

@@ -149,8 +149,8 @@ class AgentStreams:
         """Register a node and stream changes to it until its session closes."""
         node = NodeId(context.caller.node_id)
         if node not in self._state.nodes:
-            # Catch up with the store first. The node may have just joined, and NotFound would stop it from ever
-            # retrying.
+            # Catch up with the store before rejecting an unknown node. The node may have just joined, and it never
+            # retries after NotFound.
             await self._reads.fresh()
         if node not in self._state.nodes:
             raise NotFound(f"node {node} is not in the cluster")
@@ -205,7 +205,9 @@ class AgentStreams:
     async def handle_heartbeat(self, context: Context, request: Heartbeat) -> HeartbeatReply:
         node, now = NodeId(context.caller.node_id), self._clock.wall()
         period_s = self._rules.record_heartbeat(node, request.session_id, now)
-        if request.disks:  # The heartbeats that confirm task starts contain no measurements.
+        # Keep the previous disk usage if the heartbeat has none, as in the extra heartbeats that confirm a task's
+        # start.
+        if request.disks:
             self.disks[node] = request.disks
         if request.host is not None:
             self.host_usage[node] = request.host

@@ -447,7 +447,8 @@ class ControlApi:
 
     def _diagnose_object(self, request: diagnosis.WhyRequest) -> diagnosis.WhyReply:
         if (safe_mode := self._requests.leader.safe_mode()) is not None:
-            # Report only the safe mode finding, because a full diagnosis would run the code that fails.
+            # In safe mode, report only that safe mode is on, because a full diagnosis would run the code that made the
+            # dispatcher fail.
             obj = find_service_task_or_node(self._state, request.ref)
             name = (
                 object_lookup.format_full_task_name(self._state, obj) if isinstance(obj, Task) else obj.name or obj.id

@@ -117,8 +117,8 @@ class VolumeOperationRunner:
                         await self._update_stored_volume(
                             volume_id, partial(steps.record_operation_failure, step=step, reason=reason)
                         )
-                # Clear the event that recording the error has set, so that only a user's change triggers an immediate
-                # retry.
+                # Recording the error changed the volume, which set ``changed``. Clear it, so that only a change by a
+                # user triggers an immediate retry.
                 changed.clear()
                 try:
                     delay_s = back_off_s(failures + 1, first_s=RETRY_FIRST_S, max_s=RETRY_MAX_S)

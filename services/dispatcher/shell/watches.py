@@ -100,8 +100,8 @@ class WatchStreams:
         tables = _parse_requested_tables(request)
         newest = self._state.version
         if not newest or request.version > newest:
-            # The client saw the requested version on another manager. It retries after this error, and this manager
-            # catches up.
+            # The client saw a newer version on another manager. Raise Unavailable, so that the client retries while
+            # this manager catches up.
             raise Unavailable(
                 f"cannot watch from the requested version: this manager's store has only reached version {newest}"
             )

@@ -75,7 +75,8 @@ class Zone:
         self._ports: dict[tuple[str, str, str], Sequence[Backend]] = {}
         for route in routes:
             service = route.service_name.lower()
-            # An external proxy that connected to these tasks directly would bypass the port's access controls.
+            # Omit the task addresses from DNS if the port has access controls, because an external proxy that connected
+            # to the tasks directly would bypass those controls.
             is_hidden = bool(list_access_controls(route.ingress))
             backends = [backend for backend in route.backends if not (backend.draining or is_hidden)]
             self._services.setdefault(service, {}).update((backend.task_id.lower(), backend) for backend in backends)

@@ -82,10 +82,12 @@ def _parse_fields(authority: bytes | None, lines: bytes) -> ParsedHeaders:
     if _CONNECTION_SPECIFIC.search(lines) or not are_valid_header_lines(lines):
         raise MalformedMessage("invalid header field")
     cookies = _COOKIE.findall(lines)
-    if len(cookies) > 1:  # RFC 9113, section 8.2.3
+    if len(cookies) > 1:  # Join multiple Cookie headers into one for HTTP/1.1 (RFC 9113, section 8.2.3).
         lines = _COOKIE.sub(b"", lines) + b"\r\ncookie: " + b"; ".join(cookies)
     if authority is not None and b"\r\nhost: %b\r" % authority not in lines + b"\r":
-        lines += b"\r\nhost: " + authority  # If Host differs from :authority, the request is rejected for having two.
+        # Add a Host header from :authority. If the request already has a different Host header, it then has two, and
+        # the parser rejects it.
+        lines += b"\r\nhost: " + authority
     return parse_request_headers(b"1.1", lines)
 
 

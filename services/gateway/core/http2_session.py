@@ -262,7 +262,9 @@ class Http2Session:
         if kind == WINDOW_UPDATE:
             self._on_window_update(stream_id, int.from_bytes(payload) & _INT31_MAX)
             return
-        self._charge(1 if kind in {RST_STREAM, SETTINGS, PING} else 0.1)  # Browsers send many priority updates.
+        # Count other control frames at a tenth of the cost toward the flood limit, because browsers send many priority
+        # updates.
+        self._charge(1 if kind in {RST_STREAM, SETTINGS, PING} else 0.1)
         if kind == SETTINGS:
             self._on_settings(flags, payload)
         elif kind == RST_STREAM and self._remove(stream_id):

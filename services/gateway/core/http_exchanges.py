@@ -242,7 +242,8 @@ class HttpProxyStateMachine:
         closes = (
             request is None or request.is_last or self._is_stopping or not (is_routine and client.reader.is_complete)
         )
-        if self.state in {DIALING, AWAITING_RESPONSE}:  # In other states, the request hasn't been routed to the pool.
+        # Count the response in the service's statistics only if the request was already routed to that service.
+        if self.state in {DIALING, AWAITING_RESPONSE}:
             self._pool.count_response(response.status >= 500)
         self._queue_access_log_entry(response.status)
         self._release_task_connection()
@@ -466,7 +467,9 @@ class HttpProxyStateMachine:
         elif self._may_repeat:
             self._may_repeat = False
             self._queue_dial_action(DialBackendAction(is_repeat=True))
-        elif reset_code and self.request.version == b"2":  # gRPC derives the call's status from the reset code.
+        elif reset_code and self.request.version == b"2":
+            # Pass the stream's reset code on to an HTTP/2 client, because gRPC derives the call's status from that
+            # code.
             self._pool.count_response(is_server_error=True)
             self._queue_access_log_entry(502, broke_off=True)
             self.request, self.state = None, CLOSING

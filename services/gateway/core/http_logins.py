@@ -61,13 +61,15 @@ class ForwardAuthRules:
         names = [name.encode() for name in copied_headers]
         self._copied = HeaderFilter(names)
         self._identity = HeaderFilter([*names, USER_HEADER])
-        # The login service needs the client's Authorization and Cookie headers even if it also replaces them.
+        # Don't send the login service the client's values for headers that the login service sets. Authorization and
+        # Cookie are exceptions, because it needs them to authenticate the client.
         self._hidden = HeaderFilter(name for name in names if name.lower() not in {b"authorization", b"cookie"})
 
     def build_request(self, admission: Admission) -> bytes:
         """Return the authorization request for a client's request. Raises BadRequest."""
         request, name = admission.request, admission.host.lower().rstrip(".")
-        if has_parent_segment(request.target):  # A login service that exempts /public would admit /public/../admin.
+        # Reject ".." in the path, because a login service that exempts /public would also admit /public/../admin.
+        if has_parent_segment(request.target):
             raise BadRequest(400, 'ambiguous path: ".." segments are not allowed on this site')
         host = ((f"[{name}]" if ":" in name else name) + get_host_port_suffix(request)).encode("latin-1")
         client = admission.client_ip.partition("%")[0].encode()

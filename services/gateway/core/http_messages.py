@@ -184,7 +184,8 @@ class HttpMessageParser:
         if match is None:
             raise BadRequest(400, "malformed HTTP request")
         method, target, version = match.groups()
-        version = b"1.1" if b"1.1" < version < b"2" else version  # RFC 9110, section 2.5
+        # Treat a higher HTTP/1.x version as 1.1 (RFC 9110, section 2.5).
+        version = b"1.1" if b"1.1" < version < b"2" else version
         raw_head = version, data[end_of_line:end]
         if raw_head != self._previous_head:
             self._parsed = parse_request_headers(*raw_head)

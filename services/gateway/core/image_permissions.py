@@ -63,7 +63,8 @@ def authorize_store_command(user: User, act: Act) -> RunCommand:
         case _:
             raise InvalidArgument.at("act.argv", "is not a valid command for the stack image store")
     check_stack_upload(user, stack)
-    # All stacks that match one of the user's patterns share a limit. Otherwise, each new name would add space.
+    # All stacks that match the same name pattern of the user share one image storage limit. Otherwise, the user could
+    # get more space by deploying under new stack names.
     group = next(
         (each for each in sorted(user.stacks, key=is_stack_name, reverse=True) if matches_any_stack(stack, (each,))),
         stack,
@@ -105,7 +106,9 @@ def find_foreign_images(user: User, images: Iterable[str], services: Sequence[Se
             continue
         host, _, port = parse_registry_host(image).rpartition(":")
         number = int(port) if port.isascii() and port.isdecimal() and len(port) < 256 else 0
-        # Any host name may resolve to the node itself. The stores' tasks also listen on ports of their own.
+        # Reject an image whose registry port belongs to one of the cluster's image stores, whatever the host name,
+        # because any name may resolve to the node itself. On loopback, also reject the ports that are assigned to
+        # tasks, because the stores' tasks listen there too.
         if number in ports or (number in TASK_PORTS and _LOOPBACK.fullmatch(host)):
             hint = "upload it with `swarmctl image push --stack STACK`, and use the name that the command prints"
             yield Problem(path="task.container.image", reason="is not an image of your stacks", value=image, hint=hint)
@@ -126,7 +129,9 @@ def find_image_denial(spec: ServiceSpec, old: ServiceSpec | None, services: Sequ
         return f"port {reserved[0]} is reserved for the image stores"
     if not is_confined(spec.task):
         return ""
-    known = collect_images(services, driver="process")  # An operator can give a container any registry's image.
+    # Trust only the images of process services. A container's image proves nothing, because an operator can set it to
+    # any image.
+    known = collect_images(services, driver="process")
     hosts = {f"127.0.0.1:{port}" for port in _find_cluster_store_ports(services)}
     for image in list_service_images(spec):
         if not find_image_stack(image) and image not in known and parse_registry_host(image) not in hosts:

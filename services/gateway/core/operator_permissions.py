@@ -124,7 +124,8 @@ def _check_spec(
     known = frozenset() if old is None else _served_hosts(old)
     for port, host in sorted(_served_hosts(spec)):
         other = theirs.get((port, host))
-        # Check wildcards too, because a new exact name would take traffic from an admin's wildcard.
+        # Also look for an admin's wildcard host that covers this name, because a new exact name would take traffic from
+        # that wildcard.
         if other is None and (port, host) not in known:
             other = theirs.get((port, WILDCARD + host.partition(".")[2]))
         if other is not None:

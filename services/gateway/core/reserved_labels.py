@@ -108,8 +108,9 @@ _REMOVABLE: Final = LabelPermissions(removable=True)
 _ON_SERVICES: Final = LabelPermissions(set_on=(LabeledObjectType.SERVICE,), removable=True)
 
 LABELS: Final[Mapping[str, LabelPermissions]] = {
-    # An operator can set the expiry label, because the leader removes only objects of the stack that it names. For a
-    # user who is limited to stacks, stack_deployments also checks the stack and the listed volumes.
+    # An operator can set the expiry label, because on expiry the leader removes only objects of the stack that the
+    # label names. For a user who is limited to certain stacks, ``stack_deployments`` also checks that stack and the
+    # volumes that the label lists.
     EXPIRY_LABEL: LabelPermissions(
         set_on=(
             LabeledObjectType.SERVICE,
@@ -126,10 +127,12 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
     GENERATED_LABEL: _ON_SERVICES,
     ONE_OFF_LABEL: _ON_SERVICES,
     PIN_LABEL: LabelPermissions(set_on=(LabeledObjectType.MOUNT,), removable=True),
-    INGRESS_PREFIX: _ON_SERVICES,  # These labels are checked later, as the port options that they set.
+    # Operators can set ingress labels, because the port options that result from them are checked later.
+    INGRESS_PREFIX: _ON_SERVICES,
     "swarmbus.deployed": _ON_SERVICES,
     "swarmbus.program": _ON_SERVICES,
-    # An operator can set these two labels only on a confined process, because a rollback runs the listed versions.
+    # These two labels list the images that a rollback runs, so an operator can set them only on a confined process, for
+    # which those images are checked.
     "swarmbus.versions": _REMOVABLE,
     "swarmbus.platforms": _REMOVABLE,
     LEFT: _REMOVABLE,
@@ -172,7 +175,9 @@ def service_label_denial(new: ServiceSpec, old: ServiceSpec | None) -> str:
     container = new.task.container
     old_mounts = {} if old is None else {mount.target: mount.labels for mount in old.task.container.mounts}
     annotations = new.annotations
-    if is_confined(new.task):  # ``image_permissions`` checks the listed versions.
+    # Let an operator set the version labels on a confined process, because ``image_permissions`` checks the images that
+    # they list.
+    if is_confined(new.task):
         labels = {name: value for name, value in annotations.labels.items() if name not in _VERSION_LABELS}
         annotations = Annotations(name=annotations.name, labels=labels)
     changes = (

@@ -124,11 +124,14 @@ ROLE_IS_ENOUGH = frozenset(
         *(
             method.name for method in _VIEWER_METHODS if method not in (EXEC, quotas.CHECK_QUOTAS)
         ),  # ``redaction`` removes hidden data from the replies to these methods.
-        # Rebalancing can't move system services, which are jobs, global, or pinned to a node.
+        # Operators may rebalance, because rebalancing can't move system services: those are jobs, global, or pinned to
+        # a node.
         rebalance.REBALANCE.name,
         idempotency.OUTCOME.name,
         images.RESOLVE.name,
-        images.OPEN_STACK_STORE.name,  # The request has no fields, and the leader chooses the service's spec.
+        # This method is safe for operators, because its request has no fields and the leader chooses the image store's
+        # spec.
+        images.OPEN_STACK_STORE.name,
         EXEC_INPUT.name,  # The leader accepts exec input only from the user who opened the session.
         *FOR_OPERATORS,
     }

@@ -169,7 +169,8 @@ class _StackIsolationChecker:
         if self._spec.task.driver == "fake":
             return  # The fake driver doesn't pull or run its image.
         bounds = self._bounds
-        # Filter the services, because a previous spec may be from a time when the service belonged to another stack.
+        # Trust only the images that are visible to the user, because a service's previous spec may date from when it
+        # belonged to another stack.
         own = (each for each in map(bounds.filter_object, bounds.own_services.values()) if isinstance(each, Service))
         new = sorted(set(list_service_images(self._spec)) - collect_images(own))
         yield from find_foreign_images(bounds.user, new, bounds.inventory.services)
@@ -267,7 +268,8 @@ class _StackIsolationChecker:
             named = [each for each in objects if each.superseded_by is None and each.name.lower() == name.lower()]
             if (kind, name) not in previous and not (named and all(map(self._may_use_object, named))):
                 yield self._not_found_problem("endpoint.ports", kind, name)
-        # Another stack's service can have a name with this stack's prefix, if an admin created it.
+        # Check that the login service doesn't belong to another stack. Its name can have this stack's prefix even so,
+        # if an admin created it.
         added = get_login_service_names(self._spec) - self._get_previous_spec_values(get_login_service_names)
         for service in self._bounds.others:
             if service.name.lower() in added and self._bounds.is_own_name(service.name):

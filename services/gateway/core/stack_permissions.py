@@ -365,7 +365,8 @@ RULES: dict[str, StackAccessRule | None] = {
     # The user can see the cluster's identity, and the names and states of its nodes.
     control.GET_CLUSTER.name: StackAccessRule(reads=()),
     control.UPDATE_CLUSTER.name: None,
-    host_usage.NODE_USAGE.name: StackAccessRule(reads=()),  # The reply is emptied, like the other metrics of nodes.
+    # The user may call this method, but the node metrics are removed from the reply.
+    host_usage.NODE_USAGE.name: StackAccessRule(reads=()),
     control.LIST_NODES.name: StackAccessRule(reads=()),
     control.GET_NODE.name: StackAccessRule(reads=()),
     control.UPDATE_NODE.name: None,

@@ -121,7 +121,8 @@ class BackendDialer(ABC):
     def _try_queue_client(self) -> bool:
         """Queue the client if a task may be about to become available. Return whether it was queued."""
         if self._only is not None:
-            # Don't queue a relayed connection. The gateway that relayed it waits instead, and may select another task.
+            # Don't queue a connection that another node's gateway relayed here. That gateway waits instead, and may
+            # select another task.
             return False
         if self._waits_since is None:
             self._waits_since = self._connections.loop.now
@@ -221,7 +222,9 @@ class BackendDialer(ABC):
         if not self.published.settings.transparent or not connections.client_mark or not target.local:
             return False
         if self._host != target.addr:
-            return False  # Replies from a loopback address can't be routed to a remote client.
+            # Don't use the client's address as the source when connecting to a loopback address, because the task's
+            # replies couldn't be routed back.
+            return False
         if connections.loop.now < target.own_address_until:
             return False
         return bind_transparent(self._source.host, target, upstream, connections.client_mark)
@@ -313,13 +316,16 @@ class BackendDialer(ABC):
         self._release_target()
         now = self._connections.loop.now
         if self._is_transparent and timed_out:
-            target.own_address_until = now + OWN_ADDRESS_S  # The task may be healthy but unable to reach this client.
+            # Connect from the gateway's own address for a while instead of the client's. The task may be healthy, but
+            # have no route back to the client.
+            target.own_address_until = now + OWN_ADDRESS_S
         else:
             self.published.pool.record_failure(target, now, timed_out=timed_out)
             self._tried = (*self._tried, target)
             if timed_out:
                 self._slow = (*self._slow, target)
-            # Don't report a relayed connection as unserved yet: the relaying gateway has other tasks to try.
+            # Don't record a failure for a connection that another gateway relayed here, unless all tasks are failing.
+            # That gateway has other tasks to try.
             if self._only is None or self.published.pool.all_failing:
                 self.published.record_failure_reason(self._failure_reason(target, timed_out=timed_out), now)
         self._connections.retried += 1

@@ -67,7 +67,9 @@ class ForwardAuthRequest(BackendDialer):
 
     @property
     def _original_destination(self) -> Address:
-        return self._source  # The client never connects to the login service, so no real destination exists.
+        # Use the client's address as a placeholder destination, because the client never connects to the login service
+        # itself.
+        return self._source
 
     def _on_connected(self, events: int) -> None:
         del events

@@ -144,7 +144,9 @@ class H2cConnection(TaskConnection):
     def on_reset(self, stream_id: int, code: int) -> None:
         del stream_id
         self._is_broken = True
-        self.reset_code = 0 if code == HTTP_1_1_REQUIRED else code  # A retry by the client would reach this task again.
+        # Don't pass HTTP_1_1_REQUIRED on to the client. The client would retry over HTTP/1.1, but the gateway would
+        # still use HTTP/2 to reach this task.
+        self.reset_code = 0 if code == HTTP_1_1_REQUIRED else code
 
     def on_writable(self, stream_id: int) -> None:
         """Do nothing, because the owner is notified after every event."""

@@ -100,13 +100,16 @@ class Http1Flow(HttpProxyFlow):
             or not client.read()
         ):
             return False
-        if client.at_eof:  # The general path would miss the end of the stream, which is read only once.
+        # Handle the client's EOF here, because the read above consumed it and ``_relay_data`` wouldn't see it.
+        if client.at_eof:
             exchanges.apply_client_data()
             return False
         try:
             request = client.reader.request()
         except GatewayResponse:
-            return False  # The parser consumed nothing, so the general path gets the same error.
+            # Leave the invalid request to ``_relay_data``. The parser consumed nothing, so it raises the same error
+            # there.
+            return False
         if request is None:
             return False
         exchanges.request = request

@@ -190,7 +190,8 @@ class Http2Flow:
         if len(self._client.outbox) > STOP_READING_BYTES:
             self._was_full = True
             return False
-        # A closed connection is read to its end, which releases its uploads.
+        # Pause reading while too much request data is buffered, unless the client has closed the connection. Reading a
+        # closed connection to its end releases its buffered data.
         if not self.session.unconsumed_bytes or self._record_uploads() or self._client.has_peer_closed:
             return True
         if self._upload_timer is None:
@@ -211,7 +212,8 @@ class Http2Flow:
             self._head_timer = None
 
     def is_output_full(self) -> bool:
-        # Content that the session has framed since the last write isn't in the outbox yet.
+        # Check both the outbox and the content that the HTTP/2 session has framed since the last write, which isn't in
+        # the outbox yet.
         if self.session.content_bytes_sent - self._progress <= UNSENT_BYTES_MAX >= len(self._client.outbox):
             return False
         self._was_full = True
@@ -290,7 +292,8 @@ class Http2Flow:
         if lines is None:
             raise BadRequest(431, "request headers are too large")
         connections, published = self._connections, self.published
-        # A connection can always have one stream, because its second descriptor is already reserved.
+        # Never refuse a connection's only stream for lack of capacity, because a file descriptor for its connection to
+        # the task is already reserved.
         is_full = self._streams and (connections.is_full or published.is_at_stream_limit)
         if is_full or self._open_heads_bytes > OPEN_HEADS_BYTES_MAX:
             self.session.reject(stream_id, REFUSED_STREAM)
@@ -336,7 +339,8 @@ class Http2Flow:
 
     def _allow_more_dials(self) -> None:
         self._dial_timer = None
-        # An attempt that is still in progress keeps its slot, because the task's listen backlog may be full.
+        # A connection attempt that is still in progress keeps counting toward the limit on new connections, because the
+        # task's listen backlog may be full.
         self._dialing = {stream for stream in self._dialing if stream.is_dialing}
         self._resume_dials(list(self._held))
 

@@ -178,7 +178,8 @@ class StreamFlow(HttpProxyFlow):
         self._owner.flush_soon()
 
     def _accept_stream(self, service: PublishedPort, request: Request) -> bool:
-        # NTLM authenticates a connection, so it can't work on a stream.
+        # Make the client retry an NTLM request over HTTP/1.1. NTLM authenticates a whole connection, so it can't work
+        # on an HTTP/2 stream.
         if service.settings.http2 and not (request.binds_connection and _NTLM.search(request.lines)):
             return True
         self.stream.reset_code = HTTP_1_1_REQUIRED
@@ -186,7 +187,9 @@ class StreamFlow(HttpProxyFlow):
         return False
 
     def _dial_backend(self, action: DialBackendAction) -> None:
-        if self._service.settings.h2c:  # An HTTP/2 server expects concurrent requests.
+        # Don't limit simultaneous connection attempts to an HTTP/2 task, because such a server expects concurrent
+        # requests.
+        if self._service.settings.h2c:
             super()._dial_backend(action)
         elif self._owner.may_dial(self):
             self._is_new_connection = True

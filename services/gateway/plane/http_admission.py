@@ -47,7 +47,8 @@ def find_service(
         raise BadRequest(400, "ambiguous path: it can belong to a different service after normalization")
     is_served = service is not None and service.settings.http_head_bytes_max and (is_plain or service.certificate)
     if service is not None and not is_served and request.version == b"2":
-        # A browser reuses a connection for every name in its certificate, and reconnects after this status.
+        # Respond with 421 so that the browser opens a new connection for this host. Browsers otherwise reuse a
+        # connection for every name in its certificate.
         raise BadRequest(421, "this host needs its own connection")
     if service is None or not is_served:
         raise BadRequest(404, "no service matches this host and path")

@@ -168,7 +168,8 @@ class TaskConnection(HttpConnection):
         self.target = target
         self.settings = settings
         """The route's settings when the connection was opened."""
-        # With the PROXY protocol or transparent proxying, the task associates the connection with one client.
+        # Don't share a task connection between clients if it uses the PROXY protocol or transparent proxying, because
+        # the task then associates the connection with one client.
         self.is_shared = settings.proxy_to == "none" and not settings.transparent
 
     @property

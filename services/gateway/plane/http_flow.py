@@ -277,7 +277,8 @@ class HttpProxyFlow(ABC):
             return False
         raw_response = task.reader.read_passthrough_response()
         if not raw_response:
-            if task.at_eof:  # The general path would miss the end of the stream, which is read only once.
+            # Handle the task's EOF here, because the read above consumed it and ``_relay_data`` wouldn't see it.
+            if task.at_eof:
                 self._exchanges.apply_task_data(connections.loop.now)
             return False
         self._exchanges.finish_get(raw_response, task.target, connections.loop.now)

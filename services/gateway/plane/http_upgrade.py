@@ -39,7 +39,8 @@ class UpgradedFlow:
         from_task = self._from_task = RelayEndpoint(task.sock, connections.shared, self, is_raw=is_raw)
         from_client.peer, from_task.peer = from_task, from_client
         for side, connection, waiting in ((from_client, client, task.outbox), (from_task, task, client.outbox)):
-            # Always read until EOF, because epoll won't repeat a close event from before the upgrade.
+            # Assume that the peer may have closed, so that the socket is read until EOF. epoll won't repeat a close
+            # event that it reported before the protocol upgrade.
             side.peer_gone = True
             if buffered := waiting + connection.reader.data:
                 side.queue_initial_bytes(buffered)

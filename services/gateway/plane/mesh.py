@@ -189,7 +189,8 @@ def decode_relay_header(data: bytes) -> RelayHeader:
     fields = (key, task_id, host, to_host)
     if not all(isinstance(field, str) for field in fields) or not all(type(n) is int for n in (port, to_port)):
         raise ValueError("the peer gateway sent an invalid connection header")
-    if key != DATAGRAMS:  # A connection that carries UDP datagrams has only placeholder addresses.
+    # Validate the addresses, except on a connection that carries UDP datagrams, whose header has only placeholders.
+    if key != DATAGRAMS:
         for address in (host, to_host):
             ipaddress.ip_address(address)
         if not (0 <= port <= PORT_MAX and 0 <= to_port <= PORT_MAX):

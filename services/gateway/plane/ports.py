@@ -63,13 +63,15 @@ class PublishedPortTable:
         published = self._get_or_create_port(key)
         before = published.settings
         if settings == before:
-            settings = before  # Pooled connections are valid for as long as the settings object is the same.
+            # Keep the old settings object if nothing changed, because pooled connections are reused only while that
+            # object stays the same.
+            settings = before
         published.configure(settings)
         published.policy = self._build_request_policy(published, targets)
         if settings.tls_ends or published.pool.targets.keys() != {target.task_id for target in targets}:
             published.unserved = ""
         if route_key_to_port_key(key) != key:
-            # A new context would invalidate all session tickets.
+            # Create a new TLS context only if necessary, because a new context invalidates all session tickets.
             if published.certificate is None or _get_tls_settings(before) != _get_tls_settings(settings):
                 published.certificate = self._get_tls_context(published, settings)
             published.join_shared_port(self._get_or_create_port(route_key_to_port_key(key)))

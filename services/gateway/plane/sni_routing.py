@@ -119,7 +119,8 @@ class TlsHandshake:
         service = self.published.virtual_hosts.owner_of_name(name)
         if service is None:
             raise ConnectionRefusedError("no service matches this TLS server name (SNI)")
-        # An HTTP service checks each request instead, because its client can be behind a trusted proxy.
+        # Check the allow list here only for a non-HTTP service. An HTTP service checks each request instead, because
+        # its client can be behind a trusted proxy.
         if not service.settings.http_head_bytes_max and not service.is_client_allowed(self._source.host):
             raise ConnectionRefusedError("the client is not in the service's allow list")
         if not service.settings.tls_ends:

@@ -67,7 +67,8 @@ class TaskConnectionPool:
 
     def take(self, target: BackendTarget, idle_max_s: float = IDLE_S) -> Any:
         """Remove and return the most recently used connection to a task, or None if none is recent enough."""
-        # Only a new connection returns an ejected task to service.
+        # Don't reuse idle connections to a task that was ejected after failures, because only a successful new
+        # connection returns the task to service.
         if not target.idle or target.ejected_until:
             return None
         task, since = target.idle.popitem()

@@ -187,7 +187,8 @@ class TcpProxyFlow(BackendDialer):
             client_side.queue_initial_bytes(header_bytes)
         if self._only is not None:
             upstream_side.queue_initial_bytes(ACCEPTED)
-        # On an HTTP port, this is a relayed connection, and the gateway that relayed it counts every response.
+        # Don't inspect the first response on an HTTP port. There, the connection was relayed by another gateway, which
+        # already counts every response.
         is_sampled = isinstance(upstream, socket.socket) and not self.published.settings.http_head_bytes_max
         on_upstream_event = self._sample_first_response if is_sampled else upstream_side.on_event
         connections.loop.set_handler(upstream.fileno(), on_upstream_event)
@@ -203,7 +204,8 @@ class TcpProxyFlow(BackendDialer):
             return
         if events & READ:
             self._connections.loop.set_handler(upstream.fileno(), side.on_event)
-            # Don't peek after an error, because that would clear the error before the relay can propagate it.
+            # Don't peek at the response after a socket error, because peeking would clear the error before it can be
+            # passed on to the client.
             if not events & select.EPOLLERR and side.bytes_transferred <= 0:
                 self._count_status_line(upstream)
         side.on_event(events)

@@ -91,7 +91,8 @@ class TlsStream(TlsSocket):
         if self._tls_closed:
             return 0
         try:
-            return cast("int", self._sock.read(len(buffer), buffer))  # With a buffer, the result is a count.
+            # The cast is safe, because SSLSocket.read() returns a byte count when it is given a buffer.
+            return cast("int", self._sock.read(len(buffer), buffer))
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
             raise BlockingIOError from None
 

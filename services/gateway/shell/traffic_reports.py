@@ -55,7 +55,9 @@ async def _send_report(connection: Connection, report: TrafficReport) -> float:
     """Send a report, and return the number of seconds until the next one."""
     try:
         reply = await connection.call(REPORT, report)
-    except Unimplemented:  # The leader has an older release. Its successor gets a new connection.
+    except Unimplemented:
+        # The leader runs an older release that doesn't accept traffic reports, so wait the maximum interval. The next
+        # leader is reached on a new connection.
         return INTERVAL_MAX_S
     except SwarmError as error:
         Log("ingress").debug("failed to report traffic to the leader", cause=str(error))

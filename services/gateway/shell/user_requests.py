@@ -125,8 +125,8 @@ class UserRequestHandler:
         """
         if user.role is not UserRole.OPERATOR or kind not in _WITH_SECRETS or not may_have_fingerprints(body):
             return body
-        # Use a new deadline, because a stream outlasts the original one. Allow stale data, because stale reads and
-        # watches must work without a leader.
+        # Give this query its own deadline, because a stream outlasts the deadline of its request. Allow stale data,
+        # because stale reads and watches must work without a leader.
         request = dataclasses.replace(request, deadline=self._clock.monotonic() + QUERY_TIMEOUT_S)
         _, system = await self._load_services_and_system_secrets(request, None, is_stale=True)
         return encode(without_system_fingerprints(decode(kind, body), system))

@@ -193,8 +193,8 @@ class WorkerLink:
                 data_plane_process.kill_worker(self.path, self.pid or data_plane_process.peer_pid(channel.sock))
                 raise WorkerHung("the gateway's proxy worker process stopped responding")
             now = clock()
-            # Don't count the check if it is very late: this process was paused, and the worker may have been paused
-            # too.
+            # Don't count a missed liveness check if the check itself ran very late. This process was paused, so the
+            # worker may have been paused too.
             if now < self._next_check_at + self._check_interval_s:
                 self._missed_checks += 1
             self._next_check_at = now + self._check_interval_s

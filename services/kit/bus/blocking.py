@@ -138,17 +138,17 @@ class BlockingConnection:
         """Connect, verify that the listener runs as a trusted user, and wait for the ZeroMQ handshake."""
         self._socket.setsockopt(zmq.RECONNECT_IVL, _NEVER_MS)
         self._socket.setsockopt(zmq.MAXMSGSIZE, self._limits.frame_bytes_max)
-        # Without a ZAP domain, libzmq would treat any unknown protocol as ZMTP 1.0.
+        # Set a ZAP (authentication) domain, because libzmq would otherwise treat any unknown protocol as ZMTP 1.0.
         self._socket.setsockopt(zmq.ZAP_DOMAIN, b"local")
-        # libzmq treats a leading @ as an abstract socket name.
+        # Prefix a path that starts with @ with "./", because libzmq would treat it as an abstract socket name.
         endpoint = os.fsencode(f"ipc://./{path}" if path[:1] == "@" else f"ipc://{path}")
         with suppress(zmq.ZMQError):  # libzmq raises this error if the path is too long.
             self._socket.connect(endpoint)  # type: ignore[arg-type]  # a path isn't always UTF-8
             event, descriptor = self._next_socket_monitor_event(until)
             if event == zmq.EVENT_CONNECTED:
                 if not (is_trusted := _is_listener_user_trusted(descriptor)):
-                    # The plain connect raises PermissionDenied, unless the trust check failed only because libzmq had
-                    # already closed the descriptor.
+                    # Connect with a plain socket, which raises PermissionDenied if the listener's user is untrusted. If
+                    # it doesn't, the check above failed only because libzmq had already closed the descriptor.
                     connect(path).close()
                 event, _ = self._next_socket_monitor_event(until)
                 if event == zmq.EVENT_HANDSHAKE_SUCCEEDED and is_trusted:
@@ -200,7 +200,7 @@ class BlockingConnection:
     def _wait_until_readable(self, until: float, *sockets: zmq.Socket[bytes]) -> list[zmq.Socket[bytes]]:
         """Return the sockets that are readable, or raise TimeoutError."""
         timeout_s = min(max(0.0, until - self._clock.monotonic()), _NEVER_MS / 1000)
-        # Add 1 ms, because pyzmq rounds down.
+        # Add 1 ms so that the wait doesn't end early, because pyzmq rounds the timeout down to whole milliseconds.
         ready, _, _ = zmq.select(list(sockets), [], [], timeout_s and timeout_s + 0.001)
         if not ready:
             raise TimeoutError

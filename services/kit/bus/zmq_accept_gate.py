@@ -61,8 +61,8 @@ class AcceptGate:
             )
             _bind_router_to_fd(router, os.dup(listening.fileno()))
             return
-        # Bind libzmq to a placeholder socket that is never readable, and then swap in the real one. This prevents
-        # libzmq from accepting a connection before its event is disabled.
+        # Bind libzmq to a placeholder socket that is never readable, and swap in the real socket later. Otherwise,
+        # libzmq could accept a connection before this class has disabled libzmq's epoll event for the socket.
         self._descriptor = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM).detach()
         _bind_router_to_fd(router, self._descriptor)
         self._epoll, self._data = _wait_for_registration(self._descriptor)
@@ -88,7 +88,8 @@ class AcceptGate:
             self._loop.remove_reader(self._listening)
             self._retry = self._loop.call_later(ACCEPT_RETRY_S, self._loop.add_reader, self._listening, self._accept)
             return
-        # Block until libzmq has accepted, so that other callbacks can't use up the spare descriptors in the meantime.
+        # Block until libzmq has accepted the connection, so that other callbacks can't use up the file descriptors that
+        # it needs.
         self._set_epoll_events(_EPOLL_CTL_MOD, select.EPOLLIN)
         self._monitor.wait(ACCEPT_TIMEOUT_MS)
         self._set_epoll_events(_EPOLL_CTL_MOD, 0)

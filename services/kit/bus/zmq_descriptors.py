@@ -54,7 +54,9 @@ def disconnect(descriptor: int, inode: int | None) -> None:
     libzmq has no API for this, so the function calls ``shutdown(2)``. libzmq then reads EOF and removes the connection.
     """
     with suppress(OSError), ExitStack() as opened:
-        duplicate = os.dup(descriptor)  # The duplicate can't be reused for another file after the check below.
+        # Check a duplicate of the descriptor, because libzmq could close the original and its number could be reused
+        # for another file.
+        duplicate = os.dup(descriptor)
         opened.callback(os.close, duplicate)
         if get_inode(duplicate) == inode:
             opened.enter_context(_wrap_fd_as_socket(duplicate)).shutdown(socket.SHUT_RDWR)

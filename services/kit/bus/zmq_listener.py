@@ -264,7 +264,9 @@ class ZmqListener(RouterSocket):
         try:
             self._drained.send(response, routing_id)
         except zmq.ZMQError:
-            return  # This connection is closed. The pending entry belongs to a newer one with the same descriptor.
+            # This message's connection is already closed. Leave the pending entry, which belongs to a newer connection
+            # with the same descriptor number.
+            return
         self._pending.remove(descriptor)
         peer = self._peers[routing_id] = self._by_descriptor[descriptor] = _PeerConnection(self, routing_id, descriptor)
         if caller is None:
@@ -334,8 +336,8 @@ class LocalListener(ZmqListener):
     EVENTS = RouterSocket.EVENTS | zmq.EVENT_ACCEPT_FAILED
 
     def __init__(self, setup: ListenerDependencies, table: Table, *, trusted: bool) -> None:
-        # The ZAP authenticator admits every peer. It is set only because it makes libzmq reject input that it would
-        # otherwise treat as ZMTP 1.0.
+        # Install an authenticator (ZAP) that admits every peer. Its only purpose is a side effect: without one, libzmq
+        # treats input in an unknown protocol as ZMTP 1.0 instead of rejecting it.
         super().__init__(setup, table, {}, lambda _address, _mechanism, _credentials: "local")
         self._trusted = trusted
         for uid in (0, os.geteuid()):

@@ -26,7 +26,8 @@ class LogCursor:
         """Return the options that resume the logs of these tasks, or of all tasks, from their last lines."""
         replayed = {task: last for task, last in self._last.items() if tasks is None or task in tasks}
         self._replayed |= replayed
-        # Without ``follow``, tasks are read one after another, so the unread ones may have lines of any age.
+        # Resume from a later time only when following logs. Otherwise, tasks are read one after another, so a task that
+        # hasn't been read yet may have older lines.
         if not replayed or not options.follow:
             return options
         since = max(options.since, min(time for time, _ in replayed.values()))

@@ -24,7 +24,9 @@ def _read_message() -> list[str] | None:
 
 
 def main(cpu_limit_s: float) -> None:
-    os.nice(5)  # A lower priority would starve harmless searches on a busy host.
+    # Lower the priority only slightly, because at the lowest priority even simple searches would get no CPU time on a
+    # busy host.
+    os.nice(5)
     signal.signal(signal.SIGPROF, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGPROF})
     signal.setitimer(signal.ITIMER_PROF, cpu_limit_s)

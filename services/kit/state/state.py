@@ -282,7 +282,8 @@ class StoreState:
             return self._apply_packed_operation(op, version, at, touched) or self._check_operation_count(
                 len(touched), (op,)
             )
-        # Don't reject the operation, because other managers might have enough memory and all must get the same result.
+        # Let MemoryError propagate instead of rejecting the operation. Another manager might have enough memory to
+        # apply it, and all managers must get the same result.
         except MemoryError:
             raise
         except Exception as error:  # noqa: BLE001 - an uncaught error here would crash every manager
@@ -347,7 +348,9 @@ class StoreState:
     def _is_trivially_valid(self, base: int | None, old: Task | None, new: Task) -> bool:
         """Return whether a packed write is certainly valid. If not, it's checked like a plain write."""
         if new.networks and old is None:
-            return False  # A new task needs the address conflict check. An update never adds addresses.
+            # Don't take the fast path for a new task with networks, because its addresses must be checked for
+            # conflicts. An update never adds addresses.
+            return False
         if base is None or old is None:
             return base is None and old is None and self.spec(new.service_id, new.spec_version) is not None
         forward = new.status.state >= old.status.state and new.desired_state >= old.desired_state

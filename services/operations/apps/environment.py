@@ -176,7 +176,8 @@ async def _update_processes(deployment: Deployment, app: str) -> None:
         await _update_services(deployment, jobs, variables, must_wait=bool(others))
         if not deployment.failures:
             await _update_services(deployment, others, variables, must_wait=False)
-        # If another client changed the variables in the meantime, these updates may have overwritten its updates.
+        # Check that the variables are still the same. If another client changed them in the meantime, the service
+        # updates above may have overwritten that client's updates.
         if deployment.failures or await fetch_variables(context.client, app) == variables:
             return
     raise Conflict(f"the variables of {app} were modified concurrently")

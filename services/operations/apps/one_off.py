@@ -83,7 +83,8 @@ def choose_source_service(app: str, services: Sequence[Service], process: str) -
         names = ", ".join(each.name.removeprefix(f"{app}_") for each in services)
         error.add_note(f"choose one of its services with --process: {names}")
         raise error
-    # Prefer any other process to a one-time job, which keeps its version after a failed deployment or a rollback.
+    # Prefer the web process, and choose a one-time job last, because such a job keeps the failed version after a failed
+    # deployment or a rollback.
     return min(candidates, key=lambda each: (each.name != f"{app}_{WEB}", is_unscheduled_job(each.spec), each.name))
 
 

@@ -57,7 +57,8 @@ def build_one_off_spec(
         health_check=HealthCheck(test=("NONE",)),
         tty=False,
         open_stdin=False,
-        stop_signal="SIGKILL",  # As a container's first process, sleep ignores other signals.
+        # Stop the task with SIGKILL. Its main process is `sleep`, which ignores other signals when it runs as PID 1.
+        stop_signal="SIGKILL",
     )
     constraints = (*placement.constraints, *((f"node.id=={node}",) if node else ()))
     task = replace(

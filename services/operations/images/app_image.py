@@ -95,8 +95,8 @@ def pack_files(
             # Older nodes require bin/python in the layers under "python", and ignore the layers under "runtime".
             has_python = any(os.path.lexists(tree / "bin" / "python") for tree in trees)
             parts[architecture] = {"app": app} | ({"python" if has_python else "runtime": chunks} if chunks else {})
-        # Use a list only for several architectures, because older nodes that support just one don't recognize a config
-        # with a list as an application.
+        # Store a list only if the application has several architectures. Older nodes support just one, and don't
+        # recognize an image as an application if its config has a list.
         per_architecture = [{"architecture": architecture, **part} for architecture, part in parts.items()]
         program = per_architecture if len(parts) > 1 else next(iter(parts.values()), {"app": app})
         description: dict[str, object] = {"program": program, "rootfs": {"type": "layers", "diff_ids": blobs.digests}}

@@ -90,7 +90,7 @@ def check_node_releases(nodes: Sequence[Node], specs: Iterable[ServiceSpec], run
     has_new_runtime = bool(runtimes) and not any(os.path.lexists(each / "bin" / "python") for each in runtimes)
     for spec in specs:
         is_static = SERVE in " ".join((*spec.task.container.command, *spec.task.container.args))
-        # The scheduler already keeps a confined process off earlier releases.
+        # Skip a confined process, because the scheduler never places one on a node that runs an earlier release.
         if is_confined(spec.task) or not (is_static or has_new_runtime):
             continue
         if names := sorted(node.name for node in _eligible_nodes(nodes, (spec,)) if _is_active_and_outdated(node)):

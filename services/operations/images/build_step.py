@@ -105,7 +105,8 @@ def _build_environment(
         *(str(name) for each in toolchains for name in each.build_path),
         host["PATH"],
     ]
-    # These three override the application's values, which describe a node.
+    # Override the application's PATH, HOME, and application directory, because their values are paths on a node and the
+    # build runs on this host.
     return {**host, **env, "PATH": os.pathsep.join(path), "HOME": home, APP_DIR: str(directory)}
 
 

@@ -116,7 +116,7 @@ def build_image_store_spec(name: str = SERVICE) -> ServiceSpec:
     ports = (f'{{{{.Task.Port "{port.name}"}}}}' for port in (ENGINES, NODES))
     command = (*SERVE_IMAGES, *ports, str(NODES.published_port))
     spec = service_spec(name, command=command, replicas=None, ports=(ENGINES, NODES))
-    # Disable isolation, as stored images must outlive tasks.
+    # Disable isolation, because the store must write its images to a directory that outlives the task.
     container = replace(spec.task.container, isolation="none")
     return replace(spec, task=replace(spec.task, container=container))
 
@@ -140,7 +140,7 @@ async def push_image(
 
     If ``stack`` is given, the image belongs to that stack. Raises a SwarmError.
     """
-    # Inspect the image first, so that a missing image doesn't create the service.
+    # Inspect the image first, so that the image store service isn't created if the image doesn't exist.
     described = await run_docker("image", "inspect", "--format", "{{.Id}} {{.Os}} {{.Architecture}}", image)
     image_id, os_name, architecture = described.split()
     image_id = f"sha256:{image_id.removeprefix('sha256:')}"
@@ -168,7 +168,8 @@ async def upload_image(
     """
     target = await (_open_stack_store(context, stack) if stack else _open_cluster_store(context))
     local = None if stack else _find_local_image_store(context.client.socket, target.tasks)
-    # Try the nodes in a stable order, local node first, because the nodes used last time have the unchanged layers.
+    # Try the nodes in a stable order, local node first, so that the upload goes to the same node as last time, which
+    # already has the unchanged layers.
     candidates = sorted(target.tasks, key=lambda each: (local is None or each is not local[0], each.node_id))
     digest = None
     while digest is None:

@@ -108,7 +108,8 @@ def _select_files(directory: Path, include: Sequence[str]) -> tuple[list[str], l
         names = dict(_list_git_files(directory))
     else:
         names = dict.fromkeys(_remove_ignored_files(directory, list(walk_files(directory, "", _TOOL_ARTIFACTS))), False)
-    # A virtual environment can have any name, and works only on this host.
+    # Exclude virtual environments, because they work only on this host. Detect them by their configuration file,
+    # because the directory can have any name.
     environments = tuple(
         name.removesuffix(_VIRTUAL_ENVIRONMENT) for name in names if name.endswith(f"/{_VIRTUAL_ENVIRONMENT}")
     )

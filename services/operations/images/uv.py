@@ -47,7 +47,8 @@ def run_uv(*args: str, env: Mapping[str, str] | None = None, cwd: Path | None = 
         missing.add_note("pip install uv")
         raise missing
     environment = {name: value for name, value in (env or os.environ).items() if name != "VIRTUAL_ENV"} | _ENVIRONMENT
-    if environment.get("UV_OFFLINE", "0").lower() not in {"", "0", "false"}:  # uv rejects this combination.
+    # In offline mode, drop the --refresh flags, because uv rejects the combination.
+    if environment.get("UV_OFFLINE", "0").lower() not in {"", "0", "false"}:
         args = tuple(arg for arg in args if not arg.startswith("--refresh"))
     subcommand = " ".join(takewhile(lambda arg: not arg.startswith("-"), args))
     try:

@@ -44,7 +44,8 @@ class RemoteHost:
         elif done.returncode:
             reason = remote_install.get_last_error_line(done.stderr.decode(errors="replace"))
         else:
-            # A login script's background job may print before or after the response.
+            # Find the response by its prefix, because a background job of the remote login script may print before or
+            # after it.
             response = output.partition(remote_install.RESPONSE_PREFIX.encode())[2].partition(b"\n")[0]
             try:
                 return msgspec.json.decode(response, type=response_type)

@@ -93,8 +93,8 @@ class SshLink:
             self._process.wait()
 
     def _start_ssh(self, argv: list[str]) -> subprocess.Popen[bytes]:
-        # Ctrl+C must not stop ssh, because the command may still need the link to clean up. To prompt, ssh must stay in
-        # the terminal's session.
+        # Keep Ctrl+C from stopping ssh, because the command may still need the connection to clean up. If ssh may
+        # prompt, it must stay in the terminal's session, so make it ignore SIGINT instead of detaching it.
         process = subprocess.Popen(
             [*_IGNORE_INTERRUPTS, *argv] if self._may_prompt else argv,
             stdin=subprocess.PIPE,

@@ -51,10 +51,12 @@ async def admit_plan(
     backups = [each.name for each in plan.backups if each.verb != PlanAction.LEAVE]
     if request == CheckDeploymentRequest(stack=plan.stack) and not backups:
         return plan
-    # Skip the checks that an older manager doesn't have. It still rejects each write.
+    # Skip these advance checks if the manager is too old to support them. The manager still rejects any forbidden write
+    # during the deployment.
     with suppress(Unimplemented):
         user = await client.whoami()
-        if user.role is UserRole.VIEWER:  # A viewer can only show the plan, which another user deploys.
+        # Skip the permission checks for a viewer, who can only display the plan for another user to deploy.
+        if user.role is UserRole.VIEWER:
             return plan
         if backups and user.role is not UserRole.ADMIN:
             raise PermissionDenied(
@@ -86,7 +88,8 @@ def _build_check_request(plan: DeploymentPlan, file: StackFile, expiry: PlannedC
                 spec = ConfigSpec(annotations=config.annotations, templating=config.templating)
                 configs.append(PlannedConfig(action=action, spec=spec))
     networks = [each.spec for each in file.networks if each.spec is not None and (NETWORK, each.name) in verbs]
-    # A service can't be checked without the new objects that it uses.
+    # Check the services only if all new networks, secrets, and configs fit in the request, because a service can't be
+    # checked without the objects that it uses.
     is_complete = max(len(networks), len(secrets), len(configs)) <= CHECKED_OBJECTS_MAX
     return CheckDeploymentRequest(
         stack=plan.stack,

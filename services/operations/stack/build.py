@@ -251,8 +251,8 @@ async def _package_directory(
     version = await asyncio.to_thread(compute_version_name, build.folder, context.clock)
     tag = choose_image_tag(version, program.tag, existing)
     is_deployed = any(split_image(each.task.container.image)[1] == tag for each in existing)
-    # Only confined processes can run from a stack's part of the store. Admins upload them there too, so that the
-    # image's name doesn't depend on the user.
+    # Upload to the stack's own area of the image store only if all of the services are confined, because only confined
+    # processes can run from there. Do so for admins too, so that the image's name doesn't depend on the user.
     stack = owners[0].annotations.labels.get(STACK_LABEL, "") if all(is_confined(each.task) for each in owners) else ""
     return PackagedApp(program, tag, toolchains, is_deployed, stack)
 

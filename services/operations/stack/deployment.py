@@ -73,8 +73,8 @@ class Deployment(ServiceWaiter):
             plan = await planner.refresh_plan(plan, file, exclusive=app is not None)
         for remark in plan.remarks:
             note(f"warning: {remark}")
-        # If the expiry changed, refresh the plan. Until this point, the cluster may have been removing the expired
-        # stack.
+        # If the stack's expiry time changed, refresh the plan. The stack may have expired already, in which case the
+        # cluster was removing its objects until now.
         if await record_expiry(context, file.name, end):
             plan = await planner.refresh_plan(plan, file)
         plan = await apply_stack_resources(context, file, plan)
@@ -84,7 +84,8 @@ class Deployment(ServiceWaiter):
             return plan
         await apply_backup_jobs(context, file.backups, file.services)
         if app is not None and self.failures:
-            return plan  # Prune nothing, because the previous version may need it.
+            # After a failed deployment, remove no unused objects, because the previous version may need them.
+            return plan
         plan = replace(plan, payloads=tuple([await self._prune_resource(step) for step in plan.payloads]))
         # Report a preview environment's ports last, because they are assigned automatically and weren't known earlier.
         if end is not None and app is None and not self.failures:

@@ -35,7 +35,8 @@ def find_unresolvable_names(file: StackFile, changed: Iterable[ServiceSpec]) -> 
     for spec in changed:
         name, container = spec.annotations.name, spec.task.container
         networks = {each.target for each in declared[name].task.networks}
-        # Another stack's service may have the name on an external network, and so may a custom DNS server.
+        # Don't warn about unknown host names if the service uses an external network or custom DNS settings, because
+        # another stack's service or that DNS server may provide the name.
         if not networks.isdisjoint(external) or container.nameservers or container.dns_search:
             continue
         known = {part for entry in container.hosts for part in re.split(r"[\s:=]", entry)}
@@ -62,7 +63,8 @@ def _iter_host_references(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
 
 
 def _find_url_hosts(text: str) -> list[str]:
-    # Replace templates, such as a secret that is the password, because they can contain spaces.
+    # Replace each {{...}} template with a placeholder before searching for URLs, because a template (such as a password
+    # from a secret) can contain spaces.
     return [found[1] or found[2] for found in _URL_HOST.finditer(_TEMPLATE.sub("0", text))]
 
 

@@ -41,7 +41,8 @@ def order_steps(steps: Sequence[ServiceStep], file: StackFile, running: Containe
         if need.condition is DependencyCondition.COMPLETED
     }
     gates = [name for name in specs if name == release or (name in awaited and is_unscheduled_job(specs[name]))]
-    # An update of a backing service that works waits for the release like any other change.
+    # Deploy backing services, such as databases, before the release job. If such a service is already running and the
+    # job doesn't depend on it, update it after the job like any other service.
     backing = _find_backing_services(file, specs, needs, release) if release else ()
     updated = {step.name for step in steps if step.verb is PlanAction.UPDATE and step.name in running}
     backing = [name for name in backing if name in needs[release] or name not in updated]

@@ -172,8 +172,8 @@ class DeploymentPlanner:
             for step in plan.steps
         )
         updated = replace(plan, steps=tuple(steps))
-        # A new image replaces a service's tasks, which lets the service join the default network. Plan again in that
-        # case, because the existing plan may not create that network.
+        # Plan again if the new image makes a service join the default network, because the existing plan may not create
+        # that network. A service joins it only when its tasks are replaced anyway.
         joins_network = updated.default_network_warning != plan.default_network_warning
         if joins_network or before.get_specs_by_id(file.name) != self.snapshot.get_specs_by_id(file.name):
             return await self.build_plan(file)

@@ -167,7 +167,8 @@ class Rollout:
         """Record a failure if a converged service doesn't work. Raises Conflict if its spec was replaced."""
         context, failures = self._context, self._waiter.failures
         context.output.on_interrupt = "interrupted: the services were deployed, but not verified"
-        # A job that has completed has done its work, whatever another deployment does with it afterward.
+        # Exclude one-time jobs from the check for a concurrent deployment, because changing a job after it has
+        # completed doesn't undo its work.
         names = [name for name, each in self._applied.items() if not is_unscheduled_job(each.spec)] or self._applied
         services = await self._check_not_replaced(names)
         if self._is_app:
@@ -175,7 +176,8 @@ class Rollout:
             self.addresses = [address for each in services for address in list_published_addresses(each, nodes)]
         if self._is_app and self._options.wait:
             await lazy_event_loop.ensure_started()
-            # A task without a health check may not listen yet, so it gets its request after the watch period.
+            # Send the HTTP check to services with a health check first. Check the others after the crash watch period,
+            # because they may not be listening yet.
             await self._check_http([each.name for each in services if each.spec.task.container.health_check])
             await self._watch_for_crash(services)
             await self._check_http([each.name for each in services if not each.spec.task.container.health_check])
@@ -301,7 +303,8 @@ class Rollout:
     async def _undo_step(self, service: Service, *, has_previous: bool) -> list[Service]:
         """Roll back an updated service and return it, or remove a process that only the failed version has."""
         step, services = self._steps[service.name], self._context.client.services
-        # A job that has run may rely on the new version of a service that it waited for.
+        # Find out whether another service waited for this one. If so, don't roll this one back unless it was built from
+        # source, because a job that has already run may rely on its new version.
         is_needed = any(
             service.name in (*(need.service for need in each.after), *each.after_backing) for each in self._plan.steps
         )
@@ -309,7 +312,8 @@ class Rollout:
             self._note(f"{'' if service.name in self._waiter.failures else 'also '}rolling back {service.name}")
             return [await services.rollback(service.id)]
         is_new_process = step.verb is PlanAction.CREATE and step.name in self._built
-        # Keep new processes if a service was already removed to make way for them.
+        # Don't remove a newly added process if the deployment already removed another service, because the new process
+        # may be that service's replacement.
         has_removed = any(each.spec is None for each in takewhile(lambda each: each != step, self._plan.steps))
         if is_new_process and has_previous and not has_removed and not is_unscheduled_job(service.spec):
             self._note(f"removing {service.name}, which the previous version does not have")

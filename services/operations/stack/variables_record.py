@@ -99,7 +99,8 @@ async def update_variables(
             created = await client.configs.create(_build_record(app, revision, new, is_admin=is_admin))
         except (AlreadyExists, Conflict):
             continue
-        # Other clients may have created and removed this revision in the meantime. The new record is then outdated.
+        # Remove all but the newest record of the variables. That can include the record just created, if other clients
+        # have written newer ones in the meantime.
         records = await _list_records(client, app)
         for outdated in records[:-1]:
             with suppress(NotFound):
@@ -129,7 +130,8 @@ def _parse_newest_record(records: Sequence[Config]) -> AppVariables:
         error = FailedPrecondition(f"config {record.name} does not contain valid variables: {reason}")
         error.add_note(f"remove it with `swarmctl config rm {record.name}`, and then set the variables again")
         raise error from None
-    # Check the version number too, because rotating a config replaces its data but keeps its labels.
+    # Trust the admin label only on the config's first version, because rotating a config replaces its data but keeps
+    # its labels.
     is_from_admin = ADMIN_RECORD_LABEL in labels and record.number == 1
     return variables if is_from_admin else replace(variables, unapproved=frozenset(variables.values))
 

@@ -231,7 +231,9 @@ class NodeUpgrader:
             )
         running, archive = found[node.id], b""
         if self.needs_recovery(node):
-            running = structs.replace(running, runs="")  # The release that it was last started with doesn't work.
+            # Clear the node's recorded release, because the node is broken and the release that it was last started
+            # with doesn't work.
+            running = structs.replace(running, runs="")
         if not self._is_release_installed(running):
             self._report(f"{get_node_name(node)}: installing swarmbus in {running.home}, and restarting")
             archive = (

@@ -258,7 +258,8 @@ def upgrade(request: dict[str, Any]) -> dict[str, Any]:
         discard(replaced)
         if not is_resumed:
             discard(old)
-        # After an interrupted attempt, the installed release is untested, so it must not replace the previous one.
+        # Keep the current installation as the rollback copy, unless an earlier attempt was interrupted. In that case,
+        # the current installation is untested, so keep the existing rollback copy.
         installer(install_dir, replaced if is_resumed else old, request)
         discard(replaced)
 
@@ -289,7 +290,8 @@ def lock_installation(install_dir: Path) -> None:
     except OSError:  # Continue without a lock if the directory is unreadable, or its file system has no locks.
         pass
     for number in (signal.SIGINT, signal.SIGHUP):
-        signal.signal(number, lambda *_: None)  # The restarted node would inherit SIG_IGN.
+        # Ignore the signal with an empty handler instead of SIG_IGN, which the restarted node would inherit.
+        signal.signal(number, lambda *_: None)
     with suppress(OSError):  # Leave the terminal's process group, so that Ctrl+C doesn't reach dpkg or systemctl.
         os.setsid()
 

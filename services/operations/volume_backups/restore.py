@@ -115,8 +115,8 @@ async def run_restore(context: Context, volume: str, options: RestoreOptions) ->
     nodes: Nodes = {node.id: node for node in await client.nodes.list(Filters(archived=True))}
     check_volume_replaceable(copies, nodes)
     services = await client.services.list()
-    # Take the placement from the services that already mount the new name. If there are none, take it from those that
-    # mount the original volume.
+    # Place the restored volume on a node that suits the services that already mount its name. If there are none, use
+    # the services that mount the original volume.
     mounted = key if jobs.find_volume_consumers(services, key) else original
     drivers = ["process", *(user.service.spec.task.driver for user in jobs.find_volume_consumers(services, mounted))]
     requested = None if options.node is None else await client.nodes.get(options.node)

@@ -43,7 +43,8 @@ def usable_namespace_addresses(
     ``held`` is this node's previous address. If a network's subnet overlaps the range of namespace addresses, the
     network takes precedence and no address is usable.
     """
-    # Default to this node's previous address, because the node may not have registered with a new leader yet.
+    # Default to the address that this node's overlay namespace already has, because the node may not have registered
+    # with a new leader yet.
     addresses = {node_id: held} | {node.id: node.room for node in nodes}
     shared = Counter(addresses.values())
     unique = {node: address for node, address in addresses.items() if address and shared[address] == 1}

@@ -49,12 +49,13 @@ def build_namespace_rules(tunnel: str, plain: str) -> str:
 
 
 _GATEWAY_RULES: Mapping[str, tuple[str, ...]] = {
-    # The ``rooms`` set has the address range of the overlay namespaces, which gateways use as source addresses. Another
-    # node's gateway can reach only this namespace itself, and only that node can use its source address.
+    # Drop a packet from another node's gateway unless it is addressed to this overlay namespace itself, and arrives
+    # from the node that owns its source address. The ``rooms`` set is the address range of the overlay namespaces,
+    # which gateways use as source addresses.
     "honest": ("ip saddr @rooms ip daddr != @rooms drop",),
     "believed": ("ip saddr @rooms fib saddr . iif oif missing drop",),
-    # Nothing listens on the namespace's own address, so a connection to a port that isn't forwarded is rejected
-    # immediately.
+    # Forward gateway connections to tasks by destination port. A connection to any other port is rejected immediately,
+    # because nothing listens on the namespace's own address.
     "choose": ("ip saddr @rooms ip daddr @rooms dnat to tcp dport map @entrances",),
     "hairpin": ("ip saddr @rooms ip daddr != @rooms snat to ip daddr map @routers",),
     "between": ("ip saddr @rooms ct status dnat accept", "ip saddr @rooms drop", "ip daddr @rooms drop"),
@@ -98,8 +99,8 @@ def _build_namespace_table(family: str, kind: str, peer_devices: tuple[str, str]
             f'oifname "{UPLINK}" masquerade',
             *for_gateways["hairpin"],
         ),
-        # The ``turns`` rule lets a packet leave on the network device that it arrived on. Responses take that path if
-        # the container engine's bridge passes packets through the node's rules.
+        # The rule that uses the ``turns`` set lets a packet leave on the network device that it arrived on. Responses
+        # need this if the container engine's bridge passes packets through the node's firewall rules.
         "between": (
             "type filter hook forward priority filter; policy drop;",
             "ct state established,related accept",

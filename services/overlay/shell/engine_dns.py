@@ -41,8 +41,9 @@ async def redirect_engine_dns(request: JoinNetworks) -> None:
     descriptor = os.open(f"/proc/{request.pid}/ns/net", os.O_RDONLY | os.O_CLOEXEC)
     try:
         namespace = f"/proc/{os.getpid()}/fd/{descriptor}"
-        # Send the queries from the task's address, because a loopback address can't leave the namespace. The kernel
-        # rejects this route in any namespace that doesn't have the address.
+        # Send DNS queries from the task's address, because packets with a loopback source can't leave the namespace.
+        # The route can't be added to the wrong namespace, because the kernel rejects a source address that the
+        # namespace doesn't have.
         route = ("local", _ENGINE_SERVER, "dev", "lo", "src", address, "table", "local")
         await run("ip", "route", "replace", *route, namespace=namespace)
         rules = _RULES.format(engine=_ENGINE_SERVER, router=subnet.router)

@@ -112,7 +112,8 @@ def call_in_namespace(path: str, function: Callable[[], ResultT]) -> ResultT:
             os.close(descriptor)
         return function()
 
-    # The thread exits with the pool, so no other code runs in the namespace.
+    # Enter the namespace in a dedicated thread that exits with the pool, so that no other code ever runs in that
+    # namespace.
     with ThreadPoolExecutor(1, thread_name_prefix="namespace") as pool:
         return pool.submit(enter_and_call).result()
 

@@ -87,7 +87,8 @@ async def remove(task: TaskId) -> tuple[str, ...]:
     name, addresses = namespace_name(task), list[str]()
     if namespaces.exists(name):
         output = json.loads(await run("ip", "-n", name, "-j", "addr", "show", "scope", "global"))
-        # Addresses with another scope appear as empty entries.
+        # Skip entries without "local", because `ip` prints an empty entry for each address that the scope filter
+        # excludes.
         addresses = [each["local"] for device in output for each in device.get("addr_info", ()) if "local" in each]
         await namespaces.remove(name)
     await asyncio.to_thread(shutil.rmtree, FILES / name, ignore_errors=True)

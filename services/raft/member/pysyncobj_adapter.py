@@ -313,8 +313,8 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no type annotat
     def receive(self, node_id: NodeId, message: dict[str, Any]) -> None:
         self.transport._onMessageReceived(get_library_node(node_id), message)
         if self.rest_s and message["type"] == "next_node_idx" and self.is_leader:
-            # Credit the idle period to the follower's last response time, because a follower only responds to
-            # heartbeats.
+            # Add the idle heartbeat interval to the follower's last response time. A follower responds only to
+            # heartbeats, so pysyncobj would otherwise treat it as unresponsive while the cluster is idle.
             self._SyncObj__lastResponseTime[get_library_node(node_id)] += self.rest_s
         self.refresh_members()
 

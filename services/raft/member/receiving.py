@@ -52,8 +52,8 @@ class IncomingMessageHandler:
         if isinstance(message, messages.Hello):
             if member.peers.record_hello(sender, message, now):
                 member.outbox.reset_inflight(sender)
-                # Request a reply to detect duplicates: if the peer's previous process also responds, it's still running
-                # on another host.
+                # Request a reply to detect two hosts that run as the same node. If the peer's previous process also
+                # responds, that process is still running on another host.
                 member.send_hello(sender, wants_reply=True)
             member.agreement.record_peer_version(sender, message.applied_index, message.version)
             self._stale_state.receive_hello(sender, message, now)

@@ -147,7 +147,8 @@ class RaftApp:
             raise DataLoss(lost_log_message(self._directory, recovered.snapshot_index))
         if incarnation.log_is_lost:
             self._log.warning("Raft log is lost, starting with a new log", snapshot=recovered.snapshot_index)
-            # Store the new incarnation ID first. Otherwise, the new log could be mistaken for the lost one.
+            # Store this member's new incarnation ID before creating the new log. Otherwise, after a crash, the new log
+            # could be mistaken for the log that was lost.
             incarnation.store(self._disk)
             recovered.reset_log_to_snapshot()
         if fresh and not others:

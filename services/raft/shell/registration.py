@@ -139,9 +139,9 @@ class MemberRegistration:
             return
         link = ManagerLink(self._runtime.bus, (), rng=self._runtime.rng)
         back_off, last_reason = BackOff(first_s=0.05), ""
-        # Alternate between the supervisor's addresses and the log's, because either may have the old address of a
-        # manager that moved. A non-member receives no log updates, and the supervisor learns about managers only from
-        # those that it can reach.
+        # Alternate between the manager addresses from the supervisor and those in the Raft log, because either list may
+        # be outdated if a manager moved. The log isn't updated until this node is a member, and the supervisor learns
+        # addresses only from managers that it can reach.
         sources = cycle((False, True))
         try:
             while not self._is_registered:
@@ -164,8 +164,8 @@ class MemberRegistration:
         if self._member.is_leader:
             await self._roster.add_or_update_member(self._member.record)
         elif not await self._request_join(link) or self._member.is_stale:
-            # A stale member rejoins even if its request was accepted. A leader from a release without stale state
-            # detection then treats it as a member that lost its log.
+            # A member with stale Raft state rejoins under a new incarnation ID even if the leader accepted its request.
+            # An older leader that can't detect stale state then treats it as a member that lost its log.
             self._rejoin_with_new_incarnation()
             return
         await self._wait_until_registered()

@@ -151,8 +151,8 @@ class Driver:
     def _run_iteration(self) -> None:
         self._is_woken = False
         self.member.turn()
-        # Announce the results in a later callback. Callers that received a response run first, so their new requests
-        # share the next turn.
+        # Notify the waiters in a later event loop callback. Callers that just received a response then run first, so
+        # that their next requests are processed in one batch.
         self._schedule_step(self._notify_waiters)
 
     def _notify_waiters(self) -> None:

@@ -125,7 +125,8 @@ def detect_built_site(directory: Path, package: NodePackage) -> list[StartComman
                 (f"the site loads its assets from {base}, which is its configured base URL",) if is_remote else ()
             )
             line = format_serve_command(output, is_single_page=is_single_page, prefix=prefix)
-            # These two tools often build only scripts and styles, or a server, so the output may not be a site.
+            # Don't assume that webpack or Vite builds a static site. Without an HTML plugin, webpack often builds only
+            # scripts and styles, and with SvelteKit, Vite builds a server.
             is_certain = (name != "webpack" or package.depends_on("html-webpack-plugin")) and (
                 name != "vite" or not package.depends_on("@sveltejs/kit")
             )

@@ -41,7 +41,8 @@ def detect_static_site(directory: Path) -> list[StartCommand]:
         StartCommand(
             "a static site",
             format_serve_command(root),
-            # Front matter marks a template of a site generator.
+            # An index.html that starts with front matter ("---") is a template for a site generator, not a finished
+            # page.
             is_certain=not is_source and not read_optional_text(directory / root / "index.html").startswith("---"),
         )
         for root in (["."] if "." in roots else roots)

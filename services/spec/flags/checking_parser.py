@@ -77,7 +77,7 @@ class CheckingParser(argparse.ArgumentParser):
     def parse_known_args(self, args: Iterable[str] | None = None, namespace: Any = None) -> tuple[Any, list[str]]:
         self._typed = {}
         known, unknown = super().parse_known_args(args, namespace)
-        if not hasattr(known, "given"):  # A subcommand's parser has set the attributes if there is one.
+        if not hasattr(known, "given"):  # Record the given arguments, unless a subcommand's parser has already done so.
             known.given = {
                 action.dest: GivenArgument(get_argument_name(action), tuple(values), action.default)
                 for action, values in self._typed.items()

@@ -141,7 +141,9 @@ class ForkServerClient:
         ``known`` has the PIDs of the supervisor's own children, which are left alone.
         """
         if self._pending:
-            return  # Don't reap while a fork is pending, because an unknown child may be the requested process.
+            # Don't reap children while a fork request is pending, because an unknown child may be the new process,
+            # whose PID hasn't been reported yet.
+            return
         children = Path(f"/proc/self/task/{os.getpid()}/children")
         found = set(map(int, children.read_text().split())) if children.exists() else set()
         for pid in found - self._orphans - {*known}:

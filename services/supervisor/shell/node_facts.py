@@ -96,8 +96,8 @@ class NodeFacts:
                 return msgspec.structs.replace(self._facts, unlock_keys=self.unlock_keys)
             case "ca":
                 return msgspec.structs.replace(self._facts, founding=self.bootstrap_settings)
-            # Withhold the node's key from the alerts process, which uses only local sockets. With a serial of 0, it
-            # doesn't read the key file either.
+            # Withhold the node's key from the alerts process, which uses only local sockets. Setting
+            # ``identity_serial`` to 0 also keeps that process from reading the key file.
             case "alerts":
                 return msgspec.structs.replace(self._facts, node_secret=b"", identity_serial=0)
             case _:

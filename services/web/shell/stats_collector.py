@@ -84,7 +84,8 @@ class StatsCollector:
             return
         self._hosts_read_at, found = self._clock.monotonic(), None
         if has_leader:
-            with suppress(PermissionDenied):  # A manager of an older release denies users the methods that it lacks.
+            # Ignore PermissionDenied, which a manager of an older release returns for a method that it doesn't have.
+            with suppress(PermissionDenied):
                 found = await read_from_leader(self._client.nodes.list_usage())
         self.use.hosts = found or ()
 

@@ -387,7 +387,7 @@ class VolumePinningLoop:
         ]
         if not bound or self._unreported:
             return None
-        # Ignore tasks on lost nodes, because a user may have abandoned the copy on such a node.
+        # Ignore tasks on lost nodes, because a user may have abandoned the copy of the volume on such a node.
         active_users = (task for task in users if _may_be_writing(task) and not is_node_lost(view, task.node_id))
         nodes = {task.node_id: None for task in active_users if task.node_id is not None}
         if not nodes and find_stale_volume_copy(view, key, self._nodes.get(key, ())):

@@ -132,7 +132,7 @@ def find_worst_backup_problem(view: StoreView, job: Service, backup: Backup) -> 
     rerun = f"fix the cause, then run `swarmctl volume backup {ref}`"
     if failures:
         last = failures[0].status
-        # If the backup store started after the failed attempt, treat the store as reachable again.
+        # Report the backup store as unreachable only if it hasn't started since the backup failed to reach it.
         is_unreachable = last.exit_code == UNREACHABLE_EXIT_CODE and max(started_at, default=0.0) <= last.applied_at
         description = f"the last backup of {name} failed: {last.error or f'its task is {last.state.name.lower()}'}"
         state = BACKUP_UNREACHABLE if is_unreachable else BACKUP_FAILED

@@ -64,7 +64,8 @@ def _plan_service_write(
     state: StoreState, stack: str, planned: PlannedService, now: float, raft: RaftStatus | None
 ) -> RequestResult:
     old = state.find_service_by_name(planned.name)
-    # A deployment never changes another stack's service. It tries to create its own, which fails on the name.
+    # Treat a service that belongs to another stack as missing, so that a deployment never changes it. The attempt to
+    # create the service then fails, because the name is taken.
     if old is None or old.spec.annotations.labels.get(STACK_LABEL) != stack:
         if planned.spec is None:
             return RequestResult()

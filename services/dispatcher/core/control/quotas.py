@@ -116,7 +116,7 @@ def is_subject_to_quota(view: StoreView, result: RequestResult) -> bool:
     if not isinstance(item, Counted) or not _find_stack_quotas(view, get_stack_name(item)):
         return False
     if isinstance(item, Secret | Config) and item.number > 1 and _find_stored_object(view, item) is None:
-        # This write rotates a secret or config. All versions of a name count as one object, so usage doesn't change.
+        # Rotating a secret or config doesn't change quota usage, because all versions of a name count as one object.
         return False
     return any(op.id == item.id and op.action is not Action.REMOVE for op in result.ops)
 

@@ -172,7 +172,8 @@ def is_job_run_active(view: PlannerView, service: Service, now: float) -> Slices
         current = (task for slot in slots for task in slot.values() if task.job_iteration == iteration)
         if any(is_task_active(task) and task.status.state is not TaskState.COMPLETE for task in current):
             return True
-    # Also check for slots that need a task, because right after a task finishes, the next one may not exist yet.
+    # Treat a job as running also if it has slots that need a task, because right after a task finishes, the next task
+    # may not exist yet.
     mode = service.spec.mode
     if iteration == 0 or not isinstance(mode, ReplicatedJob):
         return False

@@ -166,7 +166,8 @@ def find_best_task_moves(
     improved = scheduler.fleet.improved
     found = rebalance(scheduler.fleet, groups, limit, now)
     revert_moves(scheduler.fleet, found)
-    # The simulated moves freed no capacity, so don't trigger a retry of pending tasks.
+    # Restore the flag that makes the scheduler retry pending tasks. The simulated moves may have set it, but they freed
+    # no real capacity.
     scheduler.fleet.improved = improved
     chosen: dict[str, TaskMove] = {}
     for move in found:

@@ -84,8 +84,8 @@ class Replicated:
             if self._idle:
                 self._clear_idle_slot(new)
             return ()
-        # Process the service only if the slot has no active task left. That is rare, because most tasks are replaced in
-        # the same write that stops them.
+        # Reconcile the service only if this change left the task's slot without an active task. That is rare, because
+        # most tasks are replaced in the same write that stops them.
         was_wanted = old is not None and is_task_active(old)
         return (task.service_id,) if self._track_idle_slot(view, task) and was_wanted else ()
 

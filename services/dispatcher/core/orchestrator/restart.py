@@ -154,8 +154,8 @@ class TaskRestartLoop:
         delay_s = 0.0
         if before and before[-1].spec_version == task.spec_version and not _was_evicted(view, before[-1]):
             delay_s = restart_delay(get_restart_policy(view, before[-1]), before[-1])
-        # Wait only for tasks that are being stopped. Any other active task in the slot belongs to an overlapping run of
-        # a job.
+        # Extend the delay only if an earlier task in the slot is being stopped. An earlier task that is still active
+        # belongs to an overlapping run of a job, and doesn't need to exit first.
         stops = any(may_still_be_running(view, other) and not is_task_active(other) for other in before)
         return since + delay_s + (STOP_WAIT_S if stops else 0.0)
 

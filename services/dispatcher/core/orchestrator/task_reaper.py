@@ -120,8 +120,8 @@ class TaskReaper:
         attempts = service.spec.task.restart.max_attempts
         tasks = list(view.get_slot_tasks(service_id, slot))
         if is_job(service.spec):
-            # Trim only the current run's tasks, so that its restarts don't accumulate. The jobs loop handles earlier
-            # runs.
+            # Apply the task history limit only to the job's current run, so that its restarted tasks don't accumulate.
+            # JobLoop removes the tasks of earlier runs.
             tasks = [task for task in tasks if task.job_iteration == get_job_iteration(service)]
         elif attempts > 0:
             # During an update, an old task can run alongside the new one. Don't count it as a restart attempt.

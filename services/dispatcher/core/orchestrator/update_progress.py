@@ -239,8 +239,8 @@ class Progress:
         )
         if good:
             best = max(good, key=lambda task: (task.status.state, task.desired_state, task.spec_version))
-            # Keep only one spec version, because an old task can match the spec again after its node changes. Two tasks
-            # of the same version are a rebalancing move, so leave them alone.
+            # Treat tasks of other spec versions as old even if they match the spec, which can happen after their node
+            # changes. Keep two tasks of the same version, because they mean that rebalancing is moving the task.
             old += [task for task in good if task.spec_version != best.spec_version]
             if best.status.state < TaskState.RUNNING:
                 return _in_progress_state(

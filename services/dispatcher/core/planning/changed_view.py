@@ -251,8 +251,8 @@ class ViewWithPendingChanges:
         if old is not None and (new is None or has_slot_changed(old, new)):
             self._slots.remove_task(old)
         if new is not None and self._slots.add_task(new) and new.meta.created_at:
-            # The task is back because the store rejected its removal. It can be older than the slot's other tasks, so
-            # sort again.
+            # Sort the slot's tasks by age again. The store rejected this task's removal, so the task was added back,
+            # and it can be older than the others.
             self._slots.sort_slot_by_age(new, self.tasks)
 
 

@@ -109,7 +109,8 @@ class ControlLoopRunner:
             keys = loop.load(self.pending)
             if isinstance(keys, Generator):
                 keys = yield from keys
-            # Consume the list in batches from its end, because freeing it all together would block for too long.
+            # Move the keys in batches from the end of the list, because freeing a large list in one step would block
+            # the event loop for too long.
             while keys:
                 yield
                 self._due[index].add_in_front(keys[-BATCH_SIZE:])

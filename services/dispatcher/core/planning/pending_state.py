@@ -410,7 +410,8 @@ def _build_task_event(old: Task | None, new: Task) -> ObjectChangeEvent:
 def _matches_in_flight_write(group: AtomicWriteGroup, obj: Object | None, stored: Object | None) -> bool:
     """Return whether a stored change is the in-flight write that sets the object to ``obj``."""
     if group.is_placing and isinstance(obj, Task) and isinstance(stored, Task):
-        # Comparing these two fields is enough, because the store applies an assignment completely or not at all.
+        # Compare only the task's node and status, because the store applies a task's assignment to a node completely or
+        # not at all.
         return stored.node_id == obj.node_id and stored.status == obj.status
     return _equal_ignoring_meta(obj, stored)
 

@@ -142,7 +142,8 @@ class TaskReplacementDryRun:
             self._scheduler.reservations.release(task)
         self._restore_reservations(self._removed)
         self._added, self._removed = [], []
-        # The trials freed no real capacity, so don't trigger a retry of pending tasks.
+        # Restore the flag that makes the scheduler retry pending tasks. The trial placements may have set it, but they
+        # freed no real capacity.
         self._scheduler.fleet.improved = self._improved
 
     def _restore_reservations(self, removed: Sequence[tuple[TaskId, NodeId, Reservation]]) -> None:

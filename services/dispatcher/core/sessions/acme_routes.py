@@ -65,7 +65,9 @@ def _build_https_redirect_route(route: Route, hosts: tuple[str, ...], peer: Rout
     http = HttpConfig(
         head_bytes_max=head.head_bytes_max,
         head_timeout_s=head.head_timeout_s,
-        hosts=hosts,  # An older gateway ignores ``redirect_from``, and would match any name if this were empty.
+        # Also list the redirected names in ``hosts``. An older gateway ignores ``redirect_from``, and would match every
+        # host name if ``hosts`` were empty.
+        hosts=hosts,
         redirect_from=tuple(host for host in hosts if host in redirected),
     )
     shared = {field: getattr(peer_ingress, field) for field in SHARED_PORT_FIELDS}

@@ -169,7 +169,8 @@ class LogBroker:
                 self._add_task(subscription, task)
                 fresh = subscription.requested.get(task.node_id, {})
                 if task.id in fresh and task.node_id in subscription.waiting:
-                    # All lines of a new task are new, including those that it writes before the node starts reading.
+                    # Request all lines of a task that was created after the subscription started, including the lines
+                    # that it writes before the node starts reading.
                     options = replace(subscription.request.options, tail=-1, grep_tail=-1)
                     request = LogRequest(subscription_id=subscription_id, task_ids=(task.id,), options=options)
                     requested.append((task.node_id, request))

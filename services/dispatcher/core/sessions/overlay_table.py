@@ -330,7 +330,8 @@ def _iter_task_dns_names(view: StoreView, task: Task) -> Iterable[str]:
         if host:
             yield host
     container = _CONTAINER_NAME.match(task.status.container_id)
-    # Accept only a hexadecimal ID. A node reports this value, and could otherwise claim another task's name.
+    # Accept the container ID as a DNS name only if it is hexadecimal. A node reports this value, and could otherwise
+    # claim another task's name.
     if container:
         yield container[0]
 

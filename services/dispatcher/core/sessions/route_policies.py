@@ -94,7 +94,8 @@ def find_login_route_key(view: StoreView, forward_auth: str) -> str:
     """Return the key of the route that ``forward-auth`` names, or an empty string if there is no such route."""
     target = parse_forward_auth(forward_auth)
     login = None if target is None else view.find_service_by_name(target.service)
-    # Compare the case too, because permission checks do, and stack names can differ only in case.
+    # Require the login service's name to match in case too. Permission checks are case-sensitive, and two stacks can
+    # have names that differ only in case.
     if target is None or login is None or login.name != target.service:
         return ""
     if (port := find_login_port(login, target)) is None:

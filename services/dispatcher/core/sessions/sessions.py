@@ -88,8 +88,8 @@ class AgentSessions:
         """Start a heartbeat deadline for every node that isn't known to be down, and return those nodes."""
         known = [node for node in nodes if node.status.state is not NodeState.DOWN]
         for node in known:
-            # The expected return time and ``since`` both come from a clock that may have been ahead of this leader's.
-            # If it was, measure the grace period from ``since`` instead of from now.
+            # Compute how long a restarting node may still be away. Its expected return time and ``since`` may come from
+            # a clock that was ahead of this leader's, so if ``since`` is in the future, count from ``since``.
             away_s = expected_by(node) - max(now, node.status.since)
             grace_s = max(self.period_s * GRACE_AFTER_LEADER_CHANGE, away_s)
             self._set_heartbeat_deadline(node.id, self._agents.setdefault(node.id, _AgentSessionState()), now, grace_s)
@@ -106,8 +106,8 @@ class AgentSessions:
         """
         agent = self._agents.setdefault(node, _AgentSessionState())
         if agent.session is not None and run in agent.earlier_runs:
-            # Report a duplicate host only on the second attempt. A single delayed request can come from a process that
-            # was killed, whereas a live process keeps retrying.
+            # Report that two hosts run as this node only when the replaced agent tries to register a second time. A
+            # single delayed request can come from a process that was killed, whereas a live process keeps retrying.
             if now - agent.replaced_run_seen_at < DUPLICATE_WINDOW_S:
                 agent.duplicate_seen_at = now
             agent.replaced_run_seen_at = now

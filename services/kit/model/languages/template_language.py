@@ -85,15 +85,17 @@ def expand_valid_templates(text: str, names: Names, budget: Budget) -> str:
     except BadTemplate:
         if _ACTION.fullmatch(text) is not None:
             return text
-    parsed, budget.code = budget.code, before  # Reset the count, so that the actions parsed below aren't counted twice.
+    # Reset the count of parsed template code, because each {{...}} expression is parsed and counted again below.
+    parsed, budget.code = budget.code, before
 
     def expand_action(action: re.Match[str]) -> str:
         code = budget.code
         filled = expand_valid_templates(action[0], names, budget)
-        budget.charge_action_size(code + len(action[0]) - budget.code, Position(1, 1))  # Count invalid actions too.
+        # Count the whole {{...}} expression toward the size limit, even if it is invalid and was only partly parsed.
+        budget.charge_action_size(code + len(action[0]) - budget.code, Position(1, 1))
         return filled
 
-    closed = text.rfind("}}") + 2  # No action can end after the last closing braces.
+    closed = text.rfind("}}") + 2  # Search only up to the last "}}", because no template expression can end after it.
     filled = _ACTION.sub(expand_action, text[:closed]) + text[closed:]
     budget.code = max(budget.code, parsed)
     return filled
@@ -155,8 +157,8 @@ class _TemplateOutputBuffer:
 
     def _check_length_limit(self, size: int) -> None:
         if self._length + size > self._length_max:
-            # Count the rejected text too, so that a caller that continues with other texts eventually reaches the
-            # limit.
+            # Count the rejected output toward the shared limit too, so that a caller that continues with other
+            # templates eventually reaches that limit.
             self._budget.output += size
             raise TemplateTooLarge(f"the template expands to more than {self._length_max:,} characters", self._location)
 

@@ -218,7 +218,9 @@ def apply_labels_to_port(port: PortConfig, labels: Mapping[str, str]) -> PortCon
     for label in sorted(label for label in labels if label.startswith(LABELS)):
         target, _, option = label.removeprefix(LABELS).partition(".")
         if target in names:
-            if option in _STORED_NAMES:  # With this name, an older node would ignore all of the port's labels.
+            # Reject the newer name of an option in a label, because an older node doesn't recognize it and would ignore
+            # all of the port's labels.
+            if option in _STORED_NAMES:
                 reject_value(
                     "annotations.labels",
                     f"cannot store the option {option!r}",

@@ -57,6 +57,6 @@ def build_store_ports(engines: int, nodes: int) -> tuple[PortConfig, PortConfig]
 def build_stack_store_spec(name: str = SERVICE) -> ServiceSpec:
     ports = build_store_ports(STACK_IMAGES_PORT, PEERS_PORT)
     command = (*SERVE_STACK_IMAGES, *(f'{{{{.Task.Port "{port.name}"}}}}' for port in ports))
-    # Disable isolation, because stored images must outlive tasks.
+    # Disable isolation, because the store must write its images to a directory that outlives the task.
     task = TaskSpec(driver="process", container=ContainerSpec(command=command, isolation="none"))
     return ServiceSpec(annotations=Annotations(name=name), mode=Global(), task=task, endpoint=EndpointSpec(ports=ports))

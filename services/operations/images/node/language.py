@@ -182,7 +182,7 @@ def _select_registry_variables(request: BuildRequest, node: NodeInstallation) ->
         "NPM_CONFIG_CACHE": os.path.expanduser("~/.npm"),
         "XDG_CACHE_HOME": str(request.cache / "downloads"),
     }
-    # With these headers, node-gyp compiles native modules without a download.
+    # Point node-gyp at the installed Node.js headers, so that it compiles native modules without downloading them.
     if (node.prefix / "include/node/common.gypi").exists():
         variables["npm_package_config_node_gyp_nodedir"] = variables["npm_config_nodedir"] = str(node.prefix)
     own = {name: value for name, value in os.environ.items() if _HOST_VARIABLES.fullmatch(name)}
@@ -282,7 +282,7 @@ def check_native_modules(directory: Path, architectures: Collection[str]) -> Non
             parts = name.rpartition("node_modules/")[2].split("/")
             found = supported.setdefault("/".join(parts[: 2 if parts[0].startswith("@") else 1]), set())
             found.add(normalize_architecture(binary.architecture))
-    supported.pop("fsevents", None)  # It is an optional dependency that is loaded only on macOS.
+    supported.pop("fsevents", None)  # Ignore fsevents, an optional dependency that is loaded only on macOS.
     if missing := sorted(name for name, found in supported.items() if not found.issuperset(architectures)):
         error = FailedPrecondition(
             f"these packages have native code for this computer, but not for Linux on {' and '.join(architectures)}: "

@@ -84,15 +84,16 @@ def _describe_yarn(pinned: str, version: str, lock: str, header: str) -> Package
         lock=lock,
         install="yarn install --immutable" if lock else "yarn install",
         prune="" if version[0] in "23" else "yarn workspaces focus --all --production",
-        # Plug'n'Play would refer to a package cache on this host, and works only for programs that Yarn starts.
+        # Make Yarn use node_modules. Its default, Plug'n'Play, would refer to a package cache on this host, and works
+        # only for programs that Yarn starts.
         env={"YARN_NODE_LINKER": "node-modules", "YARN_ENABLE_TELEMETRY": "0"},
     )
 
 
 def _describe_pnpm(version: str, lock: str, header: str, *, has_workspace_file: bool) -> PackageInstaller:
     lock_format = re.search(r"lockfileVersion: '?([\d.]+)", header)
-    # Versions 9 and 10 share a lock file format. Version 10 runs the install scripts only of the packages that
-    # pnpm-workspace.yaml approves.
+    # The lock file format doesn't distinguish pnpm 9 from 10. Default to 10 only if pnpm-workspace.yaml exists, because
+    # pnpm 10 runs only the install scripts that this file approves.
     default = _PNPM_VERSIONS.get(lock_format[1] if lock_format else "", "10" if has_workspace_file else "9")
     return PackageInstaller(
         name="pnpm",
@@ -100,7 +101,7 @@ def _describe_pnpm(version: str, lock: str, header: str, *, has_workspace_file: 
         version=version if re.match(r"\d", version) else default,
         lock=lock,
         install=f"pnpm install --prod=false{' --frozen-lockfile' if lock else ''}",
-        # pnpm doesn't prune the members of a workspace correctly.
+        # Don't remove development dependencies in a workspace, because pnpm doesn't prune workspace members correctly.
         prune="" if has_workspace_file else "CI=true pnpm prune --prod --config.ignore-scripts=true",
     )
 

@@ -36,7 +36,8 @@ def read_pipenv_requirements(file: Path) -> list[RequirementList]:
     indexes = _read_indexes(get_table(lock, "_meta").get("sources", ()), file)
     by_index: dict[str, RequirementList] = {}
     for name, entry in get_table(lock, "default").items():
-        # The lock file names no index for an indirect dependency, which can come from any of them.
+        # If the lock file names no index for the package, use all indexes. That is the case for an indirect dependency,
+        # which can come from any of them.
         options = list(filter(None, [indexes[entry["index"]]] if entry.get("index") in indexes else indexes.values()))
         found = by_index.setdefault(" ".join(options), RequirementList(options=options, is_complete=True))
         hashes = "".join(f" --hash={each}" for each in entry.get("hashes", ()))
@@ -96,7 +97,8 @@ def _check_lock_is_current(locked: Mapping[str, Any], file: Path) -> None:
     for name, entry in get_table(read_toml(pipfile), "packages").items():
         table = entry if isinstance(entry, dict) else {"version": entry}
         version, wanted = versions.get(canonicalize_name(name.partition("[")[0])), _get_specifier(table)
-        # Pipenv can omit a package that has a marker, and can lock a path or URL under another name.
+        # Report a package as missing from the lock file only if it is a plain requirement. Pipenv can omit a package
+        # that has an environment marker, and can lock a path or URL under another name.
         is_missing = version is None and table.keys() <= {"version", "extras", "index"}
         if is_missing or (version and not SpecifierSet(wanted).contains(version, prereleases=True)):
             reason = f"is out of date: Pipfile requires {name}{wanted}, which is not locked"

@@ -146,7 +146,8 @@ class Resolver:
             return incomplete.resolution
         packages = msgspec.json.decode((entry / "packages.json").read_bytes(), type=list[Package])
         flags = [flag for each in packages for flag in each.refresh_flags]
-        if not flags or not target.abi:  # A target without an ABI is only a candidate for the Python version.
+        # Skip the refresh if the target has no ABI. Such a target is used only to choose a Python version.
+        if not flags or not target.abi:
             return Resolution(packages, [])
         pins = [f"{each.name}=={each.version}" for each in packages if each.version and not each.directory]
         return self._compile(replace(wanted, constraints=[*wanted.constraints, *pins]), target, python, flags)
@@ -238,7 +239,8 @@ class Resolver:
             for each in (root, *local):
                 workspace.copy_project(each)
             project = workspace.copy_project(project)
-            (workspace.copy_project(root) / "uv.lock").write_bytes(self.file.read_bytes())  # Git may ignore it.
+            # Copy uv.lock explicitly, because the project's copy lacks it if Git ignores it.
+            (workspace.copy_project(root) / "uv.lock").write_bytes(self.file.read_bytes())
         output = workspace.create_directory() / "pylock.toml"
         try:
             workspace.run_uv(

@@ -85,7 +85,8 @@ class RuntimeBuilder:
         """Select or build the files of all packages. ``glibc`` is the minor version on the oldest node, or 0."""
         target = replace(self._interpreter.target, architecture=architecture)
         resolution = self._resolve(target)
-        # Depend on the nodes' glibc only if that provides more wheels, so that nodes with an older one can still join.
+        # Target the nodes' newer glibc only if that makes more wheels available. Otherwise, keep the older target, so
+        # that nodes that join later with an older glibc can run the application.
         if glibc > target.glibc and (lacking := _count_lacking_wheels(resolution, target)):
             newer = replace(target, glibc=glibc)
             if _count_lacking_wheels(other := self._resolve(newer), newer) < lacking:
@@ -206,7 +207,8 @@ class RuntimeBuilder:
             return
         count = len(plan.unusable)
         self._add_built_package(plan, Package(name=name.replace("_", "-"), directory=str(directory)), glibc)
-        # Many applications declare a build system that they never use, and run from their directory without it.
+        # If the application itself can't be built as a package, only warn. Many applications declare a build system
+        # that they never use, and run directly from their directory.
         for each in plan.unusable[count:]:
             plan.warnings.append(f"{each.name} is not installed as a package: {each.detail.rpartition(chr(10))[2]}")
         del plan.unusable[count:]
@@ -283,5 +285,6 @@ def _link_or_copy(source: str, target: str) -> None:
 
 
 def _replace_with_copy(source: str, target: str) -> None:
-    Path(target).unlink(missing_ok=True)  # An existing file may be a link into uv's cache.
+    # Remove an existing file instead of overwriting it, because it may be a hard link into uv's cache.
+    Path(target).unlink(missing_ok=True)
     shutil.copy(source, target)

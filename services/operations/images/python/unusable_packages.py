@@ -83,7 +83,8 @@ def parse_resolution_error(stderr: str, target: Target) -> UnusablePackage | Non
         is_denied = "401" in text or "403" in text
         reason = f"is not in the package index{', or access to the index was denied' if is_denied else ''}"
         return UnusablePackage(found["name"], found["name"], reason, remedy)
-    # With this wording, a reason that mentions no dependency of another package is about the required version alone.
+    # Treat uv's error as a missing version only if it says "no version" or mentions no dependency of another package.
+    # Otherwise, the cause may be a conflict between packages.
     if (found := _NO_VERSION.search(text)) and (" no version" in found[0] or " depends on " not in text):
         reason = "is not in the package index" if found["version"] else "has no version that matches the requirement"
         return UnusablePackage(found["name"], _format_label(found), reason, remedy)

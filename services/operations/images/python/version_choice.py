@@ -114,7 +114,7 @@ def _list_named_versions(directory: Path, dependency_file: Path | None) -> Itera
 def _read_version_range(directory: Path, dependency_file: Path | None) -> _VersionRange:
     text = read_pyproject_table(directory, "project").get("requires-python", "")
     if dependency_file is not None and dependency_file.name in {"uv.lock", "pylock.toml"}:
-        # The lock file has the range that all members of a workspace allow.
+        # Prefer the lock file's requires-python, which is the range that all members of a workspace allow.
         text = read_toml(dependency_file).get("requires-python", text)
     poetry = read_pyproject_table(directory, "tool", "poetry", "dependencies").get("python", "")
     try:
@@ -157,7 +157,8 @@ def _choose_supported_version(
     if not candidates:
         reason = f"allows no version from Python 3.{OLDEST_MINOR} on"
         raise InvalidArgument.at(PYPROJECT, reason, allowed.text, "widen the range, or deploy it as a container")
-    # Any allowed interpreter can resolve packages for the other versions, so they don't need to be downloaded.
+    # Use any allowed interpreter that is already installed. It can resolve packages for the other Python versions too,
+    # which avoids downloading them.
     first = next((found for each in candidates if (found := find_interpreter(each.request)) is not None), None)
     try:
         python = (first or ensure_interpreter(candidates[0].request)).program

@@ -47,7 +47,8 @@ class Workspace:
         self._copies = self._scratch / "sources"
         self._copied: set[Path] = set()
         self.compiler_env = {name: value for name, value in os.environ.items() if _COMPILER_VARIABLES.fullmatch(name)}
-        # uv created a uv.lock without pip's variables, and would consider it out of date with them.
+        # Ignore pip's environment variables if the project has a uv.lock. The file was created without them, so uv
+        # would consider it out of date if they were applied.
         pip_variables = {} if (self.root / "uv.lock").exists() else _PIP_VARIABLES
         self._env = {uv: os.environ[pip] for pip, uv in pip_variables.items() if pip in os.environ}
         self._env |= select_host_variables() | self.compiler_env

@@ -47,7 +47,8 @@ def find_node_issues(context: IssueContext, node: Node) -> Iterator[Need]:
             "node", node, BAD, node.status.since, f"node {_node_display_name(node)} is {state}{message}", remedy
         )
     elif member is not None and member.reachability is Reachability.UNREACHABLE and not expected_by(node):
-        # Raft detects a dead manager before its heartbeat expires. This is the same issue as the node being down.
+        # Report an unreachable manager as the same issue as a down node, because Raft detects a dead manager before the
+        # node's heartbeat expires.
         text = f"node {_node_display_name(node)} is unreachable for the other managers"
         remedy = f"check that the node is running, and that the other managers can connect to {member.raft_addr}"
         yield _build_node_issue("node", node, BAD, 0.0, text, remedy)

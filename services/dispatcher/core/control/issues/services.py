@@ -284,7 +284,9 @@ def _is_in_slow_crash_loop(context: IssueContext, task: Task) -> bool:
     retained = _list_predecessors(context, task)[: task.attempt]
     streak = takewhile(exited_on_its_own, retained)
     relapses = sum(bool(each.status.error) and each.status.ran_s >= RECOVERED_S for each in streak)
-    return relapses >= (2 if len(retained) > 1 else 1)  # A short task history retains only one predecessor.
+    # Require two earlier tasks that failed after running for a while, or one if the task history retains only one
+    # earlier task.
+    return relapses >= (2 if len(retained) > 1 else 1)
 
 
 def _find_task_cause(context: IssueContext, service: Service, task: Task) -> str:

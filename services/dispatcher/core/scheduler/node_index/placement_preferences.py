@@ -29,7 +29,8 @@ def spread_over_tree(draft: PlacementDraft, wanted: int, rows: Bits) -> int:
     """
     branches = get_preference_task_counts(draft.fleet, draft.group)
     account = draft.fleet.get_service_task_counts(draft.group)
-    # Suspend the per-task updates of the branch counts. ``_PreferenceTree`` updates them itself, once per leaf.
+    # Stop updating the task count of each spread-preference group after every placement. ``_PreferenceTree`` updates
+    # those counts itself, once per innermost group.
     account.branches = None
     with account.caching_nodes_by_count():
         unplaced = _PreferenceTree(draft, branches).place_tasks((), rows, wanted)
