@@ -34,7 +34,8 @@ def pair(tmp_path: Path) -> Iterator[tuple[SwarmNode, SwarmNode]]:
 
 def deploy(node: SwarmNode, directory: Path, *args: str) -> subprocess.CompletedProcess[str]:
     """Run ``swarmctl deploy`` in a directory."""
-    command = (str(Path(sys.executable).parent / "swarmctl"), "deploy", "--stable=0s", "-s", node.control_socket, *args)
+    socket = () if "-s" in args else ("-s", node.control_socket)
+    command = (str(Path(sys.executable).parent / "swarmctl"), "deploy", "--stable=0s", *socket, *args)
     return subprocess.run(command, cwd=directory, env=clean_environment(), capture_output=True, text=True, check=False)
 
 
