@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.process, pytest.mark.chaos]
 
 @pytest.mark.system
 @pytest.mark.skipif(os.geteuid() != 0, reason="overlay networks need root")
-def test_costly_requests_from_stack_scoped_user_do_not_crash_or_stall_leader(tmp_path: Path) -> None:
+def test_leader_does_not_crash_or_stall_on_expensive_requests_from_stack_scoped_user(tmp_path: Path) -> None:
     outcomes, replay = Counter[str](), f"TEST_SEED={SEED}"
     with Swarm(tmp_path) as swarm:
         node = swarm.start("n1")

@@ -58,7 +58,7 @@ def test_history_is_linearizable_during_network_partitions(swarm: Swarm) -> None
                 node.end()
 
 
-def test_manager_restored_from_old_disk_waits_for_manager_that_has_acknowledged_writes(
+def test_manager_with_stale_disk_serves_nothing_until_manager_with_latest_writes_returns(
     swarm: Swarm, tmp_path: Path
 ) -> None:
     up_to_date, restored, lagging = three_managers(swarm)

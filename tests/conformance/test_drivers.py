@@ -73,7 +73,7 @@ async def lines_of(controller: Controller, options: LogOptions | None = None) ->
     return [line.data.decode() async for batch in controller.logs(options or LogOptions()) for line in batch]
 
 
-def test_wait_returns_exit_code(bench: Bench) -> None:
+def test_waiting_for_task_returns_its_exit_code(bench: Bench) -> None:
     async def scenario() -> None:
         async with bench.driver() as driver:
             for code in (0, 1, 42, 255):
@@ -126,7 +126,7 @@ def test_task_does_not_run_before_start(bench: Bench) -> None:
     run_async(scenario())
 
 
-def test_stop_and_remove_succeed_at_every_stage(bench: Bench) -> None:
+def test_task_can_be_stopped_and_removed_at_every_lifecycle_stage(bench: Bench) -> None:
     async def scenario() -> None:
         async with bench.driver() as driver:
             untouched = await driver.controller(bench.bundle(FOREVER))
@@ -193,7 +193,7 @@ def test_terminate_skips_grace_period(bench: Bench) -> None:
     run_async(scenario())
 
 
-def test_waiters_are_notified_of_exit(bench: Bench) -> None:
+def test_all_concurrent_wait_calls_return_when_task_exits(bench: Bench) -> None:
     async def scenario() -> None:
         async with bench.driver() as driver:
             controller = await started(driver, bench.bundle(FOREVER))
@@ -210,7 +210,7 @@ def test_waiters_are_notified_of_exit(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("turns", [0, 1, 3, 10])
-def test_canceled_start_can_be_stopped_or_repeated(bench: Bench, turns: int) -> None:
+def test_task_can_be_stopped_or_started_again_after_its_start_is_canceled(bench: Bench, turns: int) -> None:
     async def scenario() -> None:
         async with bench.driver() as driver:
             for repeat in (False, True):
@@ -268,7 +268,7 @@ def test_log_follow_ends_when_task_exits(bench: Bench) -> None:
     run_async(scenario())
 
 
-def test_exec_has_its_own_exit_code(bench: Bench) -> None:
+def test_exec_command_exits_with_its_own_code_while_task_keeps_running(bench: Bench) -> None:
     async def scenario() -> None:
         async with bench.driver() as driver:
             controller = await started(driver, bench.bundle(FOREVER))
@@ -353,7 +353,7 @@ def test_driver_can_discard_orphaned_tasks_found_during_recovery(bench: Bench) -
     run_async(scenario())
 
 
-def test_unknown_option_is_rejected_with_its_name(bench: Bench) -> None:
+def test_unknown_driver_option_is_rejected_and_named_in_error(bench: Bench) -> None:
     async def scenario() -> None:
         async with bench.driver() as driver:
             bundle = bench.bundle(FOREVER)

@@ -212,7 +212,7 @@ def test_random_frames_raise_only_connection_errors() -> None:
             assert ours.session.is_going_away
 
 
-def test_accepted_http2_request_is_exactly_one_http1_request_for_h11() -> None:
+def test_each_accepted_http2_request_translates_to_exactly_one_valid_http1_request() -> None:
     rng = Random(SEED)
     accepted = 0
     for _ in range(ROUNDS * 20):

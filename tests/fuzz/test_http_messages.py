@@ -13,7 +13,7 @@ from tests.support.seeds import SEED
 MESSAGES = 3000
 
 
-def test_gateway_http_parser_matches_h11_except_for_known_rules() -> None:
+def test_gateway_http_parser_agrees_with_h11_library_except_for_known_differences() -> None:
     rng = random.Random(SEED)
     read = 0
     for number in range(MESSAGES):

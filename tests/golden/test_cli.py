@@ -267,7 +267,7 @@ def test_terminal_progress_output_matches_golden_file() -> None:
     check_golden("cli/progress.txt", text(render_progress_frame(progress(Stage.WORKING), width=60, color=False)))
 
 
-def test_progress_of_many_tasks_is_collapsed() -> None:
+def test_progress_display_is_collapsed_when_service_has_many_tasks() -> None:
     one = progress(Stage.WORKING)
     many = replace(one, slots=tuple(replace(one.slots[2], slot=n) for n in range(1, 40)), desired=39, done=0)
     check_golden("cli/progress-many.txt", text(render_progress_frame(many, width=60, color=False)))
@@ -295,12 +295,12 @@ def test_table_strips_terminal_escape_sequences() -> None:
     assert lines == ["A", " [2Jgone next"]
 
 
-def test_help_needs_no_socket(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_works_without_control_socket(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["node", "ls", "--help"]) == 0
     assert "--no-trunc" in capsys.readouterr().out
 
 
-def test_preempted_task_shows_reason_and_resources() -> None:
+def test_task_output_shows_preemption_reason_and_generic_resources() -> None:
     task = replace(
         tasks()[0],
         desired_state=TaskState.SHUTDOWN,

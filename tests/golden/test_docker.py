@@ -137,7 +137,7 @@ READERS = {
 
 
 @pytest.mark.parametrize("program", READERS)
-def test_swarm_clients_find_every_field_they_read(client: APIClient, program: str) -> None:
+def test_docker_api_returns_every_field_that_traefik_and_portainer_read(client: APIClient, program: str) -> None:
     """Covers the requests of Traefik's swarm provider and Portainer, with the API versions that they use."""
     network = client.create_network("back", driver="overlay")["Id"]
     port = {"TargetPort": 80, "PublishedPort": 8080}

@@ -10,7 +10,7 @@ BUGS = (*PLANTED, *GUARDS)
 BUGS_MIN = 40
 
 
-def test_at_least_forty_bugs_are_planted() -> None:
+def test_mutation_suite_has_at_least_forty_planted_bugs() -> None:
     assert len(PLANTED) >= BUGS_MIN
 
 

@@ -111,7 +111,7 @@ def assert_alerts_process_has_no_keys(node: SwarmNode, unrelated_secret: bytes) 
     assert [name for name, value in secrets.items() if memory_contains(status.pid_of("alerts"), value)] == []
 
 
-def test_alerts_process_runs_on_managers_only_while_alert_exists_and_holds_no_keys(tmp_path: Path) -> None:
+def test_alert_sender_process_runs_only_on_managers_and_only_while_alerts_exist(tmp_path: Path) -> None:
     with hook() as (port, received), Swarm(tmp_path) as swarm:
         address, unrelated_secret = f"http://127.0.0.1:{port}/T0KEN", b"the password of another service"
         first = swarm.start("m1", "--autolock")

@@ -91,7 +91,7 @@ def test_variable_reaches_task_unchanged(app: App) -> None:
 
 
 @pytest.mark.parametrize("mode", ["bad-release", pytest.param("bad-web", marks=pytest.mark.slow)])
-def test_env_set_restores_variables_when_process_fails(app: App, mode: str) -> None:
+def test_env_set_command_restores_previous_variables_when_application_fails_to_start(app: App, mode: str) -> None:
     before = app.swarmctl("env", "ls", "shop")
     failed = app.swarmctl("env", "set", "--stable=0s", "shop", f"MODE={mode}", code=1)
     assert "the variables of shop are unchanged" in failed.stderr
@@ -101,7 +101,7 @@ def test_env_set_restores_variables_when_process_fails(app: App, mode: str) -> N
 
 
 @pytest.mark.slow
-def test_variables_survive_deploy_and_rollback(app: App) -> None:
+def test_environment_variables_survive_deploy_and_rollback(app: App) -> None:
     (app.directory / "version").write_text("two")
     app.swarmctl(*DEPLOY)
     assert app.read_in_web("KEY") == KEY
@@ -114,7 +114,7 @@ def test_variables_survive_deploy_and_rollback(app: App) -> None:
     app.swarmctl(*DEPLOY)
 
 
-def test_run_relays_streams_and_exit_code_with_environment_of_application(app: App) -> None:
+def test_run_command_uses_application_environment_and_relays_streams_and_exit_code(app: App) -> None:
     app.swarmctl("exec", "shop_web", "sh", "-c", 'echo saved > "$SWARMBUS_VOLUME_DATA/file"')
     script = 'cat version - "$SWARMBUS_VOLUME_DATA/file"; echo "$KEY $TOKEN $LISTEN $EXTRA" >&2; exit 42'
     done = app.swarmctl("run", "shop", "-e", "EXTRA=1", "--", "sh", "-c", script, stdin=" piped ", code=42)
@@ -123,7 +123,7 @@ def test_run_relays_streams_and_exit_code_with_environment_of_application(app: A
     assert "shop_run" not in app.swarmctl("service", "ls").stdout
 
 
-def test_run_allocates_terminal_and_is_removed_when_client_is_killed(app: App) -> None:
+def test_run_command_allocates_terminal_and_its_task_is_removed_when_client_is_killed(app: App) -> None:
     primary, secondary = os.openpty()
     command = app.build_command("run", "shop", "test -t 0 && echo in a terminal && sleep 1000")
     with subprocess.Popen(command, stdin=secondary, stdout=secondary, env=clean_environment()) as client:
@@ -139,7 +139,7 @@ def test_run_allocates_terminal_and_is_removed_when_client_is_killed(app: App) -
 
 
 @pytest.mark.slow
-def test_run_works_without_running_task_and_is_not_pruned_by_deploy(app: App) -> None:
+def test_run_command_works_without_running_task_and_survives_deploy_with_prune(app: App) -> None:
     app.swarmctl("service", "scale", "shop_web=0")
     command = app.build_command("run", "shop", "echo started && cat")
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=clean_environment()) as client:
@@ -152,7 +152,7 @@ def test_run_works_without_running_task_and_is_not_pruned_by_deploy(app: App) ->
 
 @pytest.mark.slow
 @pytest.mark.skipif(bool(docker_engine.missing()), reason=docker_engine.missing() or "an engine can be started")
-def test_run_starts_container_for_service_of_stack(tmp_path: Path) -> None:
+def test_run_command_starts_one_off_container_from_stack_service(tmp_path: Path) -> None:
     (tmp_path / "stack.yaml").write_text(
         f"services: {{db: {{image: '{docker_engine.IMAGE}', command: [sleep, '1000'], environment: {{A: b}}, "
         "network_mode: none, deploy: {replicas: 0}}}"

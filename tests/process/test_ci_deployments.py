@@ -97,7 +97,7 @@ def test_ci_credential_deploys_updates_and_removes_its_stack(node: tuple[SwarmNo
     wait_until(lambda: "within the hour" in node[0].swarmctl("user", "ls"), "the activity of user ci is recorded")
 
 
-def test_stack_pattern_credential_creates_and_removes_preview_environments(
+def test_user_scoped_to_stack_pattern_can_create_and_remove_preview_environments(
     node: tuple[SwarmNode, str], tmp_path: Path
 ) -> None:
     credential, file = tmp_path / "previews.credential", tmp_path / "stack.yaml"
@@ -184,7 +184,9 @@ def test_removed_user_loses_open_http_streams(node: tuple[SwarmNode, str]) -> No
         connection.close()
 
 
-def test_quota_fails_plan_and_deploy_before_anything_changes(node: tuple[SwarmNode, str], tmp_path: Path) -> None:
+def test_plan_and_deploy_fail_without_changes_when_quota_would_be_exceeded(
+    node: tuple[SwarmNode, str], tmp_path: Path
+) -> None:
     credential, file = tmp_path / "credential", tmp_path / "stack.yaml"
     node[0].swarmctl("user", "create", "team", "--role", "operator", "--stack", "team-*", "--output", str(credential))
     node[0].swarmctl("quota", "set", "team-*", "--tasks", "2")

@@ -166,7 +166,9 @@ def test_container_sees_client_address_through_engine_port(hosts: BridgedHosts, 
     on_two_nodes(hosts, tmp_path, scenario)
 
 
-def test_gateway_uses_node_address_when_task_replies_do_not_return(hosts: BridgedHosts, tmp_path: Path) -> None:
+def test_gateway_stops_preserving_client_address_when_task_replies_bypass_it(
+    hosts: BridgedHosts, tmp_path: Path
+) -> None:
     async def scenario(nodes: TwoNodes) -> None:
         node_address, client = hosts.address(0), hosts.address(2)
         async with echo_task((), node_address):

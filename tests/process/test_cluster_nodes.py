@@ -55,7 +55,7 @@ def test_first_node_bootstraps_cluster_and_prints_join_tokens(swarm: Swarm) -> N
     assert not list((first.state_dir / "run").glob("*.sock"))
 
 
-def test_nodes_join_with_role_of_token(swarm: Swarm) -> None:
+def test_node_joins_with_role_of_its_join_token(swarm: Swarm) -> None:
     first = swarm.start("n1")
     second = swarm.join("n2", role="manager")
     third = swarm.join("n3", role="worker")

@@ -34,7 +34,9 @@ def why_output(node: SwarmNode) -> str:
     return node.swarmctl("why", "web")
 
 
-def test_clients_of_one_cluster_never_reach_another(tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_clusters_on_one_host_never_receive_traffic_meant_for_each_other(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> None:
     port = free_port()
     with Swarm(tmp_path_factory.mktemp("a")) as ours, Swarm(tmp_path_factory.mktemp("b")) as others:
         first, second = ours.start("a1"), ours.join("a2")

@@ -185,7 +185,9 @@ def add_logs_and_finding(server: ControlServer, service: Service) -> None:
     )
 
 
-def test_token_allows_changes_until_sign_out(dashboard: Dashboard, browser: Browser) -> None:
+def test_dashboard_allows_changes_after_sign_in_with_token_until_sign_out(
+    dashboard: Dashboard, browser: Browser
+) -> None:
     page = opened(browser, dashboard.address)
     expect(page.locator("#new")).to_have_count(0)
     page.locator("#sign").click()
@@ -225,7 +227,9 @@ def test_token_allows_changes_until_sign_out(dashboard: Dashboard, browser: Brow
     assert page.evaluate("sessionStorage.length") == 0
 
 
-def test_dashboard_waits_for_newly_created_object(dashboard: Dashboard, browser: Browser) -> None:
+def test_dashboard_shows_not_found_page_until_requested_stack_is_created(
+    dashboard: Dashboard, browser: Browser
+) -> None:
     page = opened(browser, f"{dashboard.address}#/stack/shop")
     expect(page.locator("#panel-title")).to_have_text("Not found yet")
     with BlockingClient(dashboard.web.directory / "control.sock") as client:
@@ -243,7 +247,9 @@ def test_dashboard_makes_no_external_requests(dashboard: Dashboard, browser: Bro
     assert hosts == {dashboard.address.split("/")[2]}
 
 
-def test_worker_dashboard_names_managers_and_goes_live_after_promotion(tmp_path: Path, browser: Browser) -> None:
+def test_dashboard_on_worker_lists_managers_and_shows_cluster_after_node_is_promoted(
+    tmp_path: Path, browser: Browser
+) -> None:
     address = free_remote_api()
     with Swarm(tmp_path) as swarm:
         first = swarm.start("alpha")

@@ -90,7 +90,9 @@ def open_new_form(page: Page, label_text: str) -> None:
     page.get_by_text(label_text, exact=True).click()
 
 
-def test_form_creates_native_process_service_like_cli(dashboard: Dashboard, browser: Browser) -> None:
+def test_dashboard_form_creates_native_process_service_and_shows_equivalent_cli_command(
+    dashboard: Dashboard, browser: Browser
+) -> None:
     page = opened(browser, dashboard.address)
     open_new_form(page, "Native process")
     plan, submit, command = (

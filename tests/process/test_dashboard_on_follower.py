@@ -86,7 +86,9 @@ def test_https_dashboard_shows_cluster_only_while_signed_in(
         expect(page.locator("#places a")).to_have_count(0)
 
 
-def test_follower_serves_host_usage_within_role_and_stacks(sessions: tuple[UserSession, ...]) -> None:
+def test_dashboard_on_follower_limits_host_usage_and_changes_by_user_role_and_stacks(
+    sessions: tuple[UserSession, ...],
+) -> None:
     viewer, operator = sessions
     wait_until(lambda: len(viewer.read_state()["use"]["hosts"]) == 2, "both nodes have reported their usage")
     state = viewer.read_state()

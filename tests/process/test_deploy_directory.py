@@ -140,7 +140,9 @@ def test_deployed_application_is_replicated_to_second_node(pair: tuple[SwarmNode
     assert stored[0] < again[0] == again[1]
 
 
-def test_interrupted_deploy_reports_current_state(pair: tuple[SwarmNode, SwarmNode], tmp_path: Path) -> None:
+def test_interrupted_deploy_reports_which_services_are_not_updated_yet(
+    pair: tuple[SwarmNode, SwarmNode], tmp_path: Path
+) -> None:
     directory = tmp_path / "shop"
     directory.mkdir()
     (directory / "Procfile").write_text("web: sleep 1000\nrelease: sleep 1000\n")

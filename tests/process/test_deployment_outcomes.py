@@ -65,7 +65,9 @@ def get_specs(client: BlockingClient, stack: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("job", ["release", "migrate"])
-def test_stack_deploy_runs_job_after_its_database_and_before_other_changes(client: BlockingClient, job: str) -> None:
+def test_stack_deploy_runs_migration_job_after_database_starts_and_before_other_updates(
+    client: BlockingClient, job: str
+) -> None:
     needs = "depends_on: {migrate: {condition: service_completed_successfully}}" if job == "migrate" else ""
     services = (
         f"web: {{{SLEEP}, {needs}}}",
@@ -80,7 +82,9 @@ def test_stack_deploy_runs_job_after_its_database_and_before_other_changes(clien
     assert get_specs(client, job)[f"{job}_web"] == web
 
 
-def test_deployment_fails_when_another_replaces_its_version(client: BlockingClient, node: SwarmNode) -> None:
+def test_deployment_fails_when_concurrent_deployment_overwrites_its_service(
+    client: BlockingClient, node: SwarmNode
+) -> None:
     others = ["2000"]
 
     def deploy_another(event: ProgressEvent) -> None:
@@ -112,7 +116,7 @@ def test_application_is_rolled_back_after_server_error_or_early_crash(client: Bl
     assert get_specs(client, "shop") == working
 
 
-def test_process_is_removed_when_renamed_in_procfile(client: BlockingClient, tmp_path: Path) -> None:
+def test_old_service_is_removed_when_its_process_is_renamed_in_procfile(client: BlockingClient, tmp_path: Path) -> None:
     (tmp_path / "data").touch()
     for process in ("worker", "jobs"):
         (tmp_path / "Procfile").write_text(f"{process}: sleep 1000\n")

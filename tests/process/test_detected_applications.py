@@ -58,7 +58,9 @@ def test_static_site_is_deployed_without_procfile(node: SwarmNode, tmp_path: Pat
     assert fetch_start_page(node, output) == "hello"
 
 
-def test_stop_signal_reaches_program_in_compound_procfile_line(node: SwarmNode, tmp_path: Path) -> None:
+def test_stop_signal_reaches_program_when_procfile_line_chains_several_commands(
+    node: SwarmNode, tmp_path: Path
+) -> None:
     files = {
         "Procfile": "worker: source settings && ./work.sh; echo unreachable",
         "settings": "export MODE=$MODE-sourced",
@@ -72,7 +74,7 @@ def test_stop_signal_reaches_program_in_compound_procfile_line(node: SwarmNode, 
 
 
 @pytest.mark.slow
-def test_missing_program_is_reported_with_remedy(node: SwarmNode, tmp_path: Path) -> None:
+def test_deploy_suggests_fix_when_procfile_program_is_not_found(node: SwarmNode, tmp_path: Path) -> None:
     directory = write_files(tmp_path / "ruby", {"Procfile": "worker: no-such-program", "app.rb": ""})
     assert "a program was not found; add it" in deploy(node, directory, "--stable=15s", code=1)
 

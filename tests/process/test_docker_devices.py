@@ -75,7 +75,7 @@ def test_device_requests_match_docker_cli(
     assert requests_of(engine) == expected != []
 
 
-def test_node_advertises_discovered_devices_and_task_gets_allocated_ones(
+def test_node_advertises_devices_found_by_docker_and_task_gets_its_allocated_devices(
     engine: ScriptedEngine, tmp_path: Path
 ) -> None:
     async def offered() -> tuple[GenericResource, ...]:
@@ -111,7 +111,7 @@ def test_discovered_devices_stay_advertised_while_engine_is_down(tmp_path: Path)
     run_async(scenario())
 
 
-def test_cdi_devices_are_rejected_by_name_when_cdi_is_disabled(tmp_path: Path) -> None:
+def test_cdi_device_request_is_rejected_with_device_name_when_engine_has_cdi_disabled(tmp_path: Path) -> None:
     with scripted_engine(tmp_path, CDISpecDirs=[]) as engine:
         state, error = run_async(prepare_task(engine, tmp_path, make_task(), "acme.com/gpu=0"))
         assert state is TaskState.REJECTED

@@ -100,7 +100,9 @@ def test_container_configuration_matches_spec(engine: DockerEngine, tmp_path: Pa
     run_async(scenario())
 
 
-def test_image_label_does_not_make_task_a_standalone_container(engine: DockerEngine, tmp_path: Path) -> None:
+def test_task_is_not_mistaken_for_standalone_container_because_of_image_label(
+    engine: DockerEngine, tmp_path: Path
+) -> None:
     engine.derive_image("labeled:latest", f"LABEL swarmbus.guest.id={task_id(7)}")
 
     async def scenario() -> None:
@@ -211,7 +213,7 @@ def test_tasks_get_network_addresses_and_last_task_removes_networks(engine: Dock
     run_async(scenario(), timeout_s=60)
 
 
-def test_overlay_network_is_rejected_by_name(engine: DockerEngine, tmp_path: Path) -> None:
+def test_overlay_network_is_rejected_and_named_in_error(engine: DockerEngine, tmp_path: Path) -> None:
     async def scenario() -> None:
         async with node_on(engine, tmp_path) as node:
             wide = make_network("wide", "10.213.9.0/24", "10.213.9.1", "overlay")
@@ -326,7 +328,7 @@ def test_image_health_check_delays_ready_and_stops_unhealthy_task(engine: Docker
     run_async(scenario())
 
 
-def test_health_check_is_run_by_agent_until_healthy_and_then_by_docker_engine(
+def test_agent_runs_health_check_until_task_is_healthy_and_docker_engine_runs_it_afterward(
     engine: DockerEngine, tmp_path: Path
 ) -> None:
     async def scenario() -> None:
@@ -490,7 +492,9 @@ def test_image_is_pulled_once_for_concurrent_tasks(engine: DockerEngine, tmp_pat
     run_async(scenario())
 
 
-def test_tag_is_resolved_per_task_with_fallback_to_local_image(engine: DockerEngine, tmp_path: Path) -> None:
+def test_image_tag_is_pulled_for_each_task_and_cached_image_is_used_when_pull_fails(
+    engine: DockerEngine, tmp_path: Path
+) -> None:
     async def scenario() -> None:
         async with node_on(engine, tmp_path) as node:
 
@@ -577,7 +581,7 @@ def test_node_description_reflects_engine_availability(engine: DockerEngine, tmp
     run_async(scenario(), timeout_s=55.0)
 
 
-def test_agent_runs_with_docker_driver_unavailable_when_engine_is_missing(tmp_path: Path) -> None:
+def test_agent_runs_without_docker_driver_when_engine_is_missing(tmp_path: Path) -> None:
     async def scenario() -> None:
         socket = str(tmp_path / "nothing.sock")
         async with one_agent(tmp_path, drivers=("docker", "fake"), docker_socket=socket) as (app, dispatcher):

@@ -97,7 +97,7 @@ def test_network_attachment_task_completes_when_container_is_already_removed(
 
 
 @pytest.mark.parametrize("is_known", [True, False])
-def test_standalone_container_runs_without_network_after_attachment_task_is_removed(
+def test_removing_attachment_task_disconnects_standalone_container_but_keeps_it_running(
     engine: DockerEngine, tmp_path: Path, *, is_known: bool
 ) -> None:
     """The container's address may be allocated to another task next."""

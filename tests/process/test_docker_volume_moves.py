@@ -58,7 +58,7 @@ def test_container_volume_moves_to_engine_on_other_node(cluster: DockerMoveClust
 
 @pytest.mark.system
 @pytest.mark.parametrize("side", ["source", "target"])
-def test_volume_move_rejects_docker_volume_that_is_mounted_only_while_in_use(
+def test_volume_move_rejects_docker_volume_whose_data_is_stored_outside_its_directory(
     cluster: DockerMoveCluster, tmp_path: Path, side: str
 ) -> None:
     """The volume's own directory is empty whenever no container uses it, so its data isn't there to copy or replace."""

@@ -32,7 +32,9 @@ def engine_volume_names(volumes: tuple[HeldVolume, ...]) -> list[str]:
     return [held.name for held in volumes if held.engine == "docker"]
 
 
-def test_named_volumes_are_reported_and_removed_with_exited_containers(engine: DockerEngine, tmp_path: Path) -> None:
+def test_agent_reports_named_docker_volumes_and_can_remove_one_used_by_exited_container(
+    engine: DockerEngine, tmp_path: Path
+) -> None:
     engine.cli("volume", "create", "--opt", "type=tmpfs", "--opt", "device=tmpfs", "in-memory")
     engine.cli("volume", "create", "by-hand")
     mounts = (

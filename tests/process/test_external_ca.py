@@ -96,7 +96,7 @@ def trusts_root(node: SwarmNode, root: bytes) -> bool:
     return identity.roots == root
 
 
-def test_cluster_rotates_from_external_root_and_back(tmp_path: Path, signer: str) -> None:
+def test_cluster_rotates_from_external_root_ca_to_internal_ca_and_back(tmp_path: Path, signer: str) -> None:
     with Swarm(tmp_path) as swarm:
         first = swarm.start("n1", "--external-ca", signer, "--default-addr-pool", "10.77.0.0/16")
         external_root = (tmp_path / "ca" / "root.pem").read_bytes()

@@ -67,7 +67,7 @@ def _host() -> Iterator[None]:
             ip("netns", "del", namespace)
 
 
-def test_ip_forwarding_does_not_route_between_host_networks_but_allows_new_interfaces() -> None:
+def test_enabling_ip_forwarding_keeps_existing_host_networks_isolated_from_each_other() -> None:
     forwarding = IpForwarding()
     run_on_host(forwarding.start)
     assert is_forwarding_enabled()
@@ -87,7 +87,7 @@ def test_ip_forwarding_does_not_route_between_host_networks_but_allows_new_inter
     assert not is_forwarding_enabled()
 
 
-def test_ip_forwarding_setup_keeps_host_routing_when_forwarding_was_already_enabled() -> None:
+def test_host_keeps_routing_between_its_networks_when_ip_forwarding_was_already_enabled() -> None:
     in_network(HOST_NAMESPACE, lambda: SWITCH.write_text("1"))
     for _ in range(2):
         run_on_host(IpForwarding().start)

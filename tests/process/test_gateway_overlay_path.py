@@ -137,7 +137,7 @@ def test_task_receives_client_address_through_overlay_and_through_remote_gateway
         assert nodes.visit().startswith(f"{route_name}PROXY TCP4 {own} {own} ")
 
 
-def test_transparent_proxy_port_is_relayed_by_gateway_on_task_node(nodes: TwoNodes) -> None:
+def test_port_with_transparent_proxying_is_relayed_by_remote_gateway_instead_of_overlay(nodes: TwoNodes) -> None:
     nodes.show(ingress=IngressConfig(transparent=True))
     assert nodes.visit() == "gateway"
 

@@ -215,7 +215,7 @@ def test_service_rm_removes_service_and_closes_port(cluster: SharedCluster) -> N
 # -- remote users
 
 
-def test_users_have_role_permissions_until_removed(cluster: SharedCluster, tmp_path: Path) -> None:
+def test_user_has_permissions_of_assigned_role_until_user_is_removed(cluster: SharedCluster, tmp_path: Path) -> None:
     files = {role: tmp_path / role for role in UserRole}
     with cluster.node("n2").client() as own:
         for role, file in files.items():

@@ -49,7 +49,7 @@ def tcp_check(port: int, retries: int) -> HealthCheck:
     return HealthCheck(test=("TCP", str(port)), interval_s=0.05, retries=retries)
 
 
-def test_fake_driver_task_gives_no_access_to_host_port(tmp_path: Path) -> None:
+def test_fake_driver_task_cannot_reach_host_port_through_port_forward_or_health_check(tmp_path: Path) -> None:
     async def scenario(port: int) -> None:
         async with one_agent(tmp_path) as (_, dispatcher):
             endpoint = EndpointSpec(ports=(PortConfig(name="web", target_port=port),))
@@ -119,7 +119,7 @@ def test_gateway_falls_back_to_loopback_address_only_for_host_network_tasks(prot
     assert [endpoint.loopback for endpoint in endpoints] == [HOST, ""]
 
 
-def test_published_port_does_not_capture_traffic_for_other_task_with_same_port_number(tmp_path: Path) -> None:
+def test_published_port_does_not_capture_traffic_meant_for_task_port_with_same_number(tmp_path: Path) -> None:
     async def scenario() -> None:
         public, assigned = free_port(), free_port(TASK_PORTS)
         victim = NamedTask("victim")

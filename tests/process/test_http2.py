@@ -171,7 +171,7 @@ def test_event_streams_do_not_block_other_requests_and_end_with_their_client(tmp
     run_async(scenario())
 
 
-def test_http2_client_opens_at_most_six_new_task_connections_concurrently(tmp_path: Path) -> None:
+def test_one_http2_client_causes_at_most_six_concurrent_connection_attempts_to_task(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         with socket.create_server((HOST, 0), backlog=1) as stalled:
@@ -190,7 +190,7 @@ def test_http2_client_opens_at_most_six_new_task_connections_concurrently(tmp_pa
     run_async(scenario())
 
 
-def test_stopping_worker_finishes_streams_that_cross_its_first_goaway(tmp_path: Path) -> None:
+def test_stopping_proxy_worker_serves_streams_opened_just_after_its_first_goaway(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with serving(serve_files) as task_port:
@@ -212,7 +212,7 @@ def test_stopping_worker_finishes_streams_that_cross_its_first_goaway(tmp_path: 
     run_async(scenario())
 
 
-def test_incomplete_http2_head_times_out(tmp_path: Path) -> None:
+def test_incomplete_http2_request_headers_time_out(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with file_site(tmp_path, head_timeout_s=0.2) as (_, port, _task):
             async with asyncio.timeout(scaled(5.0)):
@@ -266,7 +266,7 @@ async def serve_h2c(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) 
         writer.write(server.data_to_send())
 
 
-def test_h2c_task_on_another_node_streams_both_ways_with_trailers_and_reset_codes(tmp_path: Path) -> None:
+def test_h2c_proxying_to_remote_task_relays_bidirectional_streams_trailers_and_resets(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with two_nodes(tmp_path) as nodes, serving(serve_h2c) as task_port:
@@ -291,7 +291,7 @@ def test_h2c_task_on_another_node_streams_both_ways_with_trailers_and_reset_code
     assert_no_worker_errors(tmp_path)
 
 
-def test_trusted_proxy_identifies_visitor_over_tls_for_its_own_service_only(tmp_path: Path) -> None:
+def test_forwarded_client_address_is_trusted_only_by_service_that_lists_proxy_as_trusted(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with plane(tmp_path) as running, http_tasks("shop", "blog") as (shop, blog):
@@ -315,7 +315,7 @@ def test_trusted_proxy_identifies_visitor_over_tls_for_its_own_service_only(tmp_
     run_async(scenario())
 
 
-def test_tls_session_resumes_after_tasks_change(tmp_path: Path) -> None:
+def test_tls_session_can_be_resumed_after_backend_tasks_change(tmp_path: Path) -> None:
     context = client_context()
 
     def connect(port: int, session: ssl.SSLSession | None) -> tuple[ssl.SSLSession | None, bool]:
@@ -361,7 +361,7 @@ def cap_memory(pid: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_stalled_uploads_and_open_heads_stay_under_memory_cap(tmp_path: Path) -> None:
+def test_proxy_memory_stays_bounded_with_stalled_uploads_and_large_request_headers(tmp_path: Path) -> None:
     """Without the worker's limit, the uploads would need 200 MiB."""
     start, post = h2s.PREFACE + frame(h2s.SETTINGS, 0, 0), b"\x83\x86\x84\x01\x01x"
     uploads = b"".join(frame(h2s.HEADERS, 4, n, post) + frame(h2s.DATA, 0, n, bytes(1 << 14)) * 64 for n in (1, 3))
@@ -400,7 +400,7 @@ def test_stalled_uploads_and_open_heads_stay_under_memory_cap(tmp_path: Path) ->
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_http2_limits_hold_under_memory_cap(tmp_path: Path) -> None:
+def test_proxy_memory_stays_bounded_under_http2_floods_and_stalled_downloads(tmp_path: Path) -> None:
     """Without the limits, the stalled downloads alone would need 190 MiB, and the header blocks 4 GiB."""
     get = b"\x82\x86\x84\x01\x01x"
     ids = range(1, 10_000, 2)

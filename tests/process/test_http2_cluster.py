@@ -151,7 +151,7 @@ def test_curl_h2load_and_chromium_use_http2(site: Site) -> None:
         browser.close()
 
 
-def test_grpc_calls_streams_and_errors_reach_other_nodes(site: Site) -> None:
+def test_grpc_calls_streams_and_errors_are_proxied_to_and_from_tasks_on_other_nodes(site: Site) -> None:
     import grpc
 
     with site.open_grpc_channel() as channel:

@@ -98,7 +98,7 @@ def test_basic_auth_admits_only_current_passwords(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_forward_auth_admits_only_complete_2xx_responses(tmp_path: Path) -> None:
+def test_forward_auth_admits_request_only_after_complete_2xx_response_from_auth_service(tmp_path: Path) -> None:
     async def scenario() -> None:
         port, login = free_port(), LoginTask()
         await login.open()
@@ -132,7 +132,7 @@ def test_forward_auth_admits_only_complete_2xx_responses(tmp_path: Path) -> None
     run_async(scenario())
 
 
-def test_sticky_cookie_returns_client_to_its_task_until_task_is_gone(tmp_path: Path) -> None:
+def test_sticky_cookie_routes_client_to_same_task_until_that_task_is_gone(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with plane(tmp_path) as running, http_tasks("a", "b", "c") as tasks:

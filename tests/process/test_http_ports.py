@@ -380,7 +380,7 @@ def test_data_sent_together_with_upgrade_request_is_fully_forwarded(tmp_path: Pa
         b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n\r\n",
     ],
 )
-def test_ambiguous_requests_reach_no_task(tmp_path: Path, request_: bytes) -> None:
+def test_ambiguous_http_requests_are_rejected_before_reaching_task(tmp_path: Path, request_: bytes) -> None:
     async def scenario() -> None:
         port = free_port()
         async with plane(tmp_path) as running, http_tasks("a") as (task,):
@@ -397,7 +397,7 @@ def test_ambiguous_requests_reach_no_task(tmp_path: Path, request_: bytes) -> No
     run_async(scenario())
 
 
-def test_oversized_or_slow_head_is_rejected_without_affecting_other_clients(tmp_path: Path) -> None:
+def test_oversized_or_slow_request_headers_are_rejected_without_affecting_other_clients(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with plane(tmp_path) as running, http_tasks("a") as (task,):
@@ -499,7 +499,7 @@ def test_fuzzed_requests_do_not_crash_worker(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_requests_move_off_stopping_node_before_its_connections_close(tmp_path: Path) -> None:
+def test_gateway_routes_requests_away_from_stopping_node_before_its_connections_close(tmp_path: Path) -> None:
     async def serve_long_responses(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(asyncio.IncompleteReadError):
             while await reader.readuntil(b"\r\n\r\n"):

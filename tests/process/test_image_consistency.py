@@ -151,7 +151,7 @@ def test_image_built_by_stack_file_runs_on_every_node(
 
 
 @pytest.mark.skipif(REGISTRY is None, reason="no image registry is installed (Debian: docker-registry)")
-def test_repushed_tag_resolves_to_same_image_on_all_nodes_after_redeploy(
+def test_redeploy_runs_same_image_on_all_nodes_after_tag_is_pushed_again(
     clean_pair: tuple[SwarmNode, DockerEngine, DockerEngine], tmp_path: Path
 ) -> None:
     manager, near, far = clean_pair

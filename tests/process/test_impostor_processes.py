@@ -86,7 +86,7 @@ def test_signal_and_exec_do_not_target_unrelated_container_with_same_task_id_var
 
 @pytest.mark.system
 @needs_root
-def test_stale_taskd_cleanup_does_not_kill_lookalike_process_of_another_user(tmp_path: Path) -> None:
+def test_taskd_cleanup_does_not_kill_process_of_another_user_that_poses_as_taskd(tmp_path: Path) -> None:
     for name in ("ours", "theirs"):
         (tmp_path / name).mkdir()
         (tmp_path / name / ".lock").touch()
@@ -109,7 +109,7 @@ def test_lock_holder_scan_ignores_same_path_in_other_mount_namespace(tmp_path: P
 @pytest.mark.system
 @needs_root
 @pytest.mark.parametrize("is_container", [False, True])
-def test_wireguard_buffer_tuning_skips_lookalike_process_in_container(is_container: bool) -> None:
+def test_udp_buffer_tuning_skips_container_process_that_poses_as_wireguard(is_container: bool) -> None:
     tunnel = f"test{os.getpid()}"
     command = ["bash", "-c", f'exec -a wireguard-go sh -c "{WAIT}" {tunnel}']
     with socket.socket(type=socket.SOCK_DGRAM) as udp:
@@ -127,7 +127,7 @@ def public_dir() -> Iterator[Path]:
         yield Path(name)
 
 
-def test_shared_port_scan_ignores_node_directory_that_is_world_writable(public_dir: Path) -> None:
+def test_search_for_ports_shared_by_nodes_ignores_world_writable_node_directory(public_dir: Path) -> None:
     run_dir = make_run_dir(public_dir, CLUSTER)
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = f"{server.getsockname()[1]}/tcp"

@@ -161,7 +161,7 @@ def kill_node(which: str) -> Callable[[MoveCluster], object]:
 
 @pytest.mark.parametrize("last", [False, True], ids=["while it is copied", "when its task has ended"])
 @pytest.mark.parametrize("which", ["source", "target", "leader"])
-def test_move_survives_agent_crash(cluster: MoveCluster, which: str, last: bool) -> None:
+def test_volume_move_survives_agent_crash(cluster: MoveCluster, which: str, last: bool) -> None:
     cluster.assign_roles()
     with moving(cluster, cluster.leader, last=last) as move_result:
         kill_agent(which)(cluster)
@@ -171,7 +171,9 @@ def test_move_survives_agent_crash(cluster: MoveCluster, which: str, last: bool)
 
 
 @pytest.mark.parametrize("last", [False, True], ids=["while it is copied", "when its task has ended"])
-def test_database_waits_for_source_node_that_dies_during_move(cluster: MoveCluster, last: bool) -> None:
+def test_database_task_waits_for_source_node_to_return_when_node_dies_during_volume_move(
+    cluster: MoveCluster, last: bool
+) -> None:
     cluster.assign_roles()
     with moving(cluster, cluster.leader, last=last) as move_result:
         kill_node("source")(cluster)
@@ -185,7 +187,7 @@ def test_database_waits_for_source_node_that_dies_during_move(cluster: MoveClust
 
 
 @pytest.mark.parametrize("last", [False, True], ids=["while it is copied", "when its task has ended"])
-def test_database_stays_on_source_when_target_dies(cluster: MoveCluster, last: bool) -> None:
+def test_database_stays_on_source_node_when_target_dies_during_volume_move(cluster: MoveCluster, last: bool) -> None:
     cluster.assign_roles()
     with moving(cluster, cluster.leader, last=last) as move_result:
         kill_node("target")(cluster)
@@ -197,7 +199,7 @@ def test_database_stays_on_source_when_target_dies(cluster: MoveCluster, last: b
 
 
 @pytest.mark.parametrize("last", [False, True], ids=["while it is copied", "when its task has ended"])
-def test_new_leader_continues_move(cluster: MoveCluster, last: bool) -> None:
+def test_new_leader_continues_volume_move(cluster: MoveCluster, last: bool) -> None:
     cluster.assign_roles()
     with moving(cluster, cluster.source, last=last) as move_result:
         kill_node("leader")(cluster)
@@ -220,7 +222,7 @@ def test_volume_move_fails_and_keeps_source_when_another_client_cancels_it(clust
     cluster.check()
 
 
-def test_database_keeps_data_when_move_command_is_killed(cluster: MoveCluster) -> None:
+def test_database_keeps_data_when_volume_move_command_is_killed(cluster: MoveCluster) -> None:
     cluster.assign_roles()
     with moving(cluster, cluster.leader, last=True) as move_result:
         [command] = [pid for pid in processes_of(cluster.leader.state_dir) if "volume mv" in command_of(pid)]

@@ -31,7 +31,7 @@ def rotate(first: SwarmNode, *args: str) -> str:
     return first.swarmctl("cluster", "update", "--rotate-join-token", *args).strip()
 
 
-def test_rotated_join_token_is_rejected_and_limits_are_enforced(tmp_path: Path) -> None:
+def test_join_is_rejected_when_token_is_rotated_used_up_or_expired(tmp_path: Path) -> None:
     with Swarm(tmp_path) as swarm:
         first = swarm.start("n1")
         old, manager = swarm.token("worker"), swarm.token("manager")

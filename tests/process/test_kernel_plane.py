@@ -140,7 +140,7 @@ def run_on_first_host(hosts: BridgedHosts, directory: Path, scenario: Callable[[
 
 
 @pytest.mark.system
-def test_nft_balances_over_local_tasks_and_preserves_client_address(hosts: BridgedHosts, tmp_path: Path) -> None:
+def test_nftables_balances_over_local_tasks_and_preserves_client_address(hosts: BridgedHosts, tmp_path: Path) -> None:
     async def scenario(node: Node) -> None:
         round_robin = IngressConfig(plane=DataPlane.NFT, algorithm=BalanceAlgorithm.ROUND_ROBIN)
         await node.running.show(route(PORT, node.one.backend(), node.two.backend(), ingress=round_robin))
@@ -154,7 +154,9 @@ def test_nft_balances_over_local_tasks_and_preserves_client_address(hosts: Bridg
 
 
 @pytest.mark.system
-def test_nft_does_not_take_port_of_other_process(hosts: BridgedHosts, tmp_path: Path) -> None:
+def test_nftables_data_plane_does_not_take_over_port_that_another_process_listens_on(
+    hosts: BridgedHosts, tmp_path: Path
+) -> None:
     async def scenario(node: Node) -> None:
         foreign = Greeter("foreign", "0.0.0.0", PORT)
         await foreign.open()
@@ -169,7 +171,7 @@ def test_nft_does_not_take_port_of_other_process(hosts: BridgedHosts, tmp_path: 
 
 
 @pytest.mark.system
-def test_nft_ignores_forwarded_connections(hosts: BridgedHosts, tmp_path: Path) -> None:
+def test_nftables_data_plane_adds_no_rule_for_address_of_another_host(hosts: BridgedHosts, tmp_path: Path) -> None:
     async def scenario(node: Node) -> None:
         elsewhere = IngressConfig(plane=DataPlane.NFT, addresses=(node.client_address,))
         await node.running.show(route(PORT, node.one.backend(), ingress=elsewhere))
@@ -195,9 +197,7 @@ def test_service_cannot_publish_port_that_node_uses(hosts: BridgedHosts, tmp_pat
 
 
 @pytest.mark.system
-def test_nftables_sends_no_new_connections_to_draining_task_after_route_update(
-    hosts: BridgedHosts, tmp_path: Path
-) -> None:
+def test_nftables_sends_no_new_connections_to_draining_task(hosts: BridgedHosts, tmp_path: Path) -> None:
     async def scenario(node: Node) -> None:
         await node.running.show(route(PORT, node.one.backend(), node.two.backend(), ingress=NFT))
         await node.running.show(route(PORT, node.one.backend(draining=True), node.two.backend(), ingress=NFT))
@@ -229,7 +229,7 @@ def test_nftables_port_falls_back_to_userspace_proxy_when_node_has_no_local_task
 
 @pytest.mark.system
 @pytest.mark.parametrize("damage", ["flush table", "delete table", "add rule"])
-def test_externally_modified_nft_rules_are_repaired(hosts: BridgedHosts, tmp_path: Path, damage: str) -> None:
+def test_externally_modified_nftables_rules_are_repaired(hosts: BridgedHosts, tmp_path: Path, damage: str) -> None:
     async def scenario(node: Node) -> None:
         node.running.plane.nftables_data_plane._refresh_s = 0.1
         await node.running.show(route(PORT, node.one.backend(), ingress=NFT))
@@ -244,7 +244,7 @@ def test_externally_modified_nft_rules_are_repaired(hosts: BridgedHosts, tmp_pat
 
 
 @pytest.mark.system
-def test_nft_rules_survive_gateway_crash_and_are_adopted(hosts: BridgedHosts, tmp_path: Path) -> None:
+def test_nftables_rules_survive_gateway_crash_and_new_gateway_adopts_them(hosts: BridgedHosts, tmp_path: Path) -> None:
     async def scenario(node: Node) -> None:
         (tmp_path / "other").mkdir()
         crashed = Plane(tmp_path / "other", host=node.address)
@@ -263,7 +263,7 @@ def test_nft_rules_survive_gateway_crash_and_are_adopted(hosts: BridgedHosts, tm
     run_on_first_host(hosts, tmp_path, scenario)
 
 
-def test_gateway_serves_port_and_reports_reason_when_nft_is_missing(
+def test_gateway_still_serves_port_and_reports_reason_when_nft_command_is_missing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("swarmbus.kit.runtime.host.system_commands._SBIN_PATH", "")

@@ -38,7 +38,7 @@ def running(node: SwarmNode) -> list[Task]:
         return [task for task in client.tasks.list() if task.status.state is TaskState.RUNNING]
 
 
-def test_worker_leaves_after_moving_tasks_and_last_manager_requires_force(swarm: Swarm) -> None:
+def test_worker_leaves_cluster_after_draining_and_last_manager_needs_force_to_leave(swarm: Swarm) -> None:
     first = swarm.start("n1")
     second = swarm.join("n2")
     worker = second.status().node_id
@@ -96,7 +96,7 @@ def test_manager_leaves_and_remaining_managers_continue(swarm: Swarm) -> None:
     assert "this is the last manager" in leave(others[1], code=ExitCode.LOCKED)
 
 
-def test_locked_manager_leaves_with_unlock_key(swarm: Swarm) -> None:
+def test_autolocked_manager_needs_unlock_key_to_leave_cluster(swarm: Swarm) -> None:
     first = swarm.start("n1", "--autolock")
     key = first.swarmctl("cluster", "unlock-key").strip()
     assert "provide it with --unlock-key" in leave(first, "--force", code=ExitCode.LOCKED)
@@ -104,7 +104,9 @@ def test_locked_manager_leaves_with_unlock_key(swarm: Swarm) -> None:
     assert first.wait_exit() == 0
 
 
-def test_tasks_get_stop_signal_and_grace_period_when_node_leaves(swarm: Swarm, tmp_path: Path) -> None:
+def test_tasks_get_stop_signal_and_grace_period_when_node_shuts_down_with_its_tasks(
+    swarm: Swarm, tmp_path: Path
+) -> None:
     """A database flushes its data when it receives the stop signal."""
     node = swarm.start("n1")
     script = f"trap 'sleep 0.3; echo saved >{tmp_path}/$0; exit' TERM; while :; do sleep 0.1; done"
@@ -118,7 +120,7 @@ def test_tasks_get_stop_signal_and_grace_period_when_node_leaves(swarm: Swarm, t
 
 
 @pytest.mark.skipif(bool(missing()), reason=missing() or "an engine can be started")
-def test_supervisor_down_stops_containers_on_configured_engine_unless_flag_overrides_it(swarm: Swarm) -> None:
+def test_supervisor_down_stops_containers_on_docker_engine_from_node_settings_or_flag(swarm: Swarm) -> None:
     with docker_engine() as engine:
         address = ("--engine-addr", f"unix://{engine.socket}")
         node = swarm.start("n1", *address)

@@ -118,7 +118,7 @@ def test_autolocked_cluster_waits_for_key_after_restart(swarm: Swarm) -> None:
     assert key.encode() not in Path(f"/proc/{first.status().pid_of('agent')}/environ").read_bytes()
 
 
-def test_autolock_applies_when_first_start_was_interrupted_before_store_existed(swarm: Swarm) -> None:
+def test_autolock_encrypts_keys_when_interrupted_bootstrap_is_resumed(swarm: Swarm) -> None:
     first = swarm.node("n1", "--autolock")
     certificates = first.state_dir / "certificates"
     now, key = SystemClock().wall(), generate_key()

@@ -189,7 +189,7 @@ def test_mid_stream_reset_is_forwarded_as_reset(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_dead_remote_task_causes_no_client_error(tmp_path: Path) -> None:
+def test_client_fails_over_without_error_when_remote_task_is_dead(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with two_nodes(tmp_path) as nodes, tasks("dead", "well") as (dead, well):
@@ -216,7 +216,7 @@ def test_client_waits_until_remote_gateway_learns_of_task(tmp_path: Path) -> Non
     run_async(scenario())
 
 
-def test_route_update_is_acknowledged_after_pending_connections_to_draining_task_finish(tmp_path: Path) -> None:
+def test_gateway_acknowledges_route_update_only_after_pending_dials_to_draining_task_finish(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with two_nodes(tmp_path) as nodes, tasks("old", "new") as (old, new):
@@ -271,7 +271,7 @@ def test_peer_gateway_with_certificate_of_other_cluster_or_ca_is_not_used(tmp_pa
     run_async(scenario())
 
 
-def test_remote_task_is_not_dialed_in_plaintext_when_its_gateway_is_unknown(tmp_path: Path) -> None:
+def test_gateway_does_not_fall_back_to_plaintext_when_gateway_of_remote_task_is_unknown(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with two_nodes(tmp_path) as nodes, tasks("a") as (task,):
@@ -352,7 +352,7 @@ def test_gateways_disconnect_removed_node_despite_valid_certificate(tmp_path: Pa
     run_async(scenario())
 
 
-def test_removed_node_connections_close_immediately(tmp_path: Path) -> None:
+def test_connections_from_removed_node_are_closed_immediately(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with two_nodes(tmp_path) as nodes, tasks("a") as (task,):

@@ -51,7 +51,7 @@ def test_datagrams_of_any_size_reach_remote_task_and_replies_return(tmp_path: Pa
     run_async(scenario())
 
 
-def test_dead_remote_udp_task_fails_over(tmp_path: Path) -> None:
+def test_udp_clients_fail_over_when_remote_task_is_dead(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with two_nodes(tmp_path) as nodes, udp_tasks("dead", "well") as (dead, well):

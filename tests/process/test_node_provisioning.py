@@ -132,7 +132,7 @@ def start() -> NodeStartResult:
     )
 
 
-def test_systemd_runs_node_and_token_is_removed_after_join(installed: SshMachine) -> None:
+def test_systemd_runs_node_and_join_token_is_removed_after_join(installed: SshMachine) -> None:
     assert start() == NodeStartResult(by="systemd", node_id="n7", state_dir="/var/lib/swarmbus")
     assert installed.run("cat /run/started").strip() == TOKEN
     assert "enable --now /opt/swarmbus/lib/systemd/system/swarmbus.service" in installed.run("cat /run/asked")
@@ -140,7 +140,7 @@ def test_systemd_runs_node_and_token_is_removed_after_join(installed: SshMachine
     assert TOKEN not in installed.run("rm /run/started; cat /etc/default/swarmbus; cat /run/* 2>/dev/null || true")
 
 
-def test_failed_start_reports_reason_and_disables_unit(installed: SshMachine) -> None:
+def test_failed_node_start_reports_reason_and_disables_systemd_unit(installed: SshMachine) -> None:
     installed.run("touch /run/fails; echo SWARMBUS_LOG_LEVEL=debug > /etc/default/swarmbus")
     with pytest.raises(FailedPrecondition, match="m3: the token lets nobody in"):
         start()

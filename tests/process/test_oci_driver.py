@@ -329,7 +329,7 @@ def test_network_none_has_only_loopback(tmp_path: Path, image: Path) -> None:
     run_async(scenario())
 
 
-def test_exec_uses_container_users_and_real_time_stop_signal_works(tmp_path: Path, image: Path) -> None:
+def test_exec_resolves_user_in_container_and_task_stops_on_real_time_signal(tmp_path: Path, image: Path) -> None:
     async def scenario() -> None:
         async with oci_node(tmp_path, image) as node:
             script = "trap 'exit 5' 37; echo > /tmp/ready; while :; do sleep 0.1; done"

@@ -32,7 +32,7 @@ def scores(node: SwarmNode) -> dict[str, int]:
     return {name: int(Path(f"/proc/{pid}/oom_score_adj").read_text()) for name, pid in pids.items()}
 
 
-def test_oom_scores_protect_node_processes_and_follow_task_settings(tmp_path: Path) -> None:
+def test_node_processes_get_low_oom_score_and_tasks_get_their_configured_oom_score(tmp_path: Path) -> None:
     with Swarm(tmp_path) as swarm:
         node = swarm.start("n1")
         killed = node.kill_process("dispatcher")  # so that a process from the latest fork server is checked too
@@ -79,7 +79,7 @@ def _removed(directory: str) -> bool:
     return not os.path.exists(directory)
 
 
-def test_oom_killer_kills_task_instead_of_memory_limited_node(tmp_path: Path) -> None:
+def test_oom_killer_kills_task_instead_of_node_processes_when_node_runs_out_of_memory(tmp_path: Path) -> None:
     with capped(f"swarmbus-test-{os.getpid()}") as group, Swarm(tmp_path) as swarm:
         swarm.start("n1")
         worker = swarm.joining("n2")

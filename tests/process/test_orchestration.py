@@ -61,7 +61,7 @@ def test_secret_reaches_task_and_rotation_rolls_out_new_version(tmp_path: Path) 
             assert "user" in history
 
 
-def test_service_reports_waiting_for_job_until_it_completes(tmp_path: Path) -> None:
+def test_why_command_reports_that_service_waits_for_job_dependency_until_job_completes(tmp_path: Path) -> None:
     gate = tmp_path / "open"
     with Swarm(tmp_path) as swarm:
         node = swarm.start("n1")

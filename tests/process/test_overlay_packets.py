@@ -240,7 +240,7 @@ def test_bridge_mac_address_is_stable_when_interfaces_are_added_and_removed(setu
         subprocess.run(["ip", "-n", one.space, "link", "del", "lowest"], check=True)
 
 
-def test_empty_service_and_unassigned_address_reject_connections_immediately(setup: OverlaySetup) -> None:
+def test_connection_fails_immediately_to_service_without_tasks_or_to_unassigned_address(setup: OverlaySetup) -> None:
     for address in ("10.0.1.5", "fd05:1::5", "10.0.1.99"):
         with pytest.raises(ConnectionRefusedError):
             probe(setup.web, address)
@@ -289,7 +289,7 @@ def test_gateway_reaches_only_published_ports_of_other_node(setup: OverlaySetup)
             sock.connect(("10.0.1.12", 80))  # the task's own address, with the gateway as the source
 
 
-def test_overlay_forwarded_ports_accept_gateways_but_not_tasks_or_host(setup: OverlaySetup) -> None:
+def test_only_gateways_can_connect_to_ports_forwarded_into_overlay_network(setup: OverlaySetup) -> None:
     """Neither a task nor the host can connect, although the host's packets reach the overlay namespace."""
     one, two = setup.machines.machines
     device = next(field for field in devices(one.space).split() if field.startswith("sbu")).partition("@")[0]
@@ -331,7 +331,7 @@ def test_gateway_source_address_cannot_be_spoofed(setup: OverlaySetup) -> None:
     assert two.row.room in call(two.kernel.netns, two.row.room)
 
 
-def test_other_network_is_unreachable(setup: OverlaySetup) -> None:
+def test_task_cannot_reach_tasks_on_network_that_it_is_not_attached_to(setup: OverlaySetup) -> None:
     for address in ("10.0.1.11", "10.0.1.12", "10.0.1.4"):
         with pytest.raises(OSError, match=r"timed out|refused|unreachable"):
             probe(setup.isolated, address, timeout_s=BLOCKED_TIMEOUT_S)
@@ -381,7 +381,7 @@ def test_source_address_of_started_local_task_cannot_be_spoofed(setup: OverlaySe
     assert probe(setup.near, "fd05:1::10") == "fd05:1::10"
 
 
-def test_bulk_transfer_works_when_link_mtu_is_below_peer_tunnel_mtu(setup: OverlaySetup) -> None:
+def test_bulk_transfer_works_when_nodes_have_different_tunnel_mtus(setup: OverlaySetup) -> None:
     assert [each.kernel.mtu for each in setup.machines.machines] == [1420, LINK_MTU_BYTES - 80]
     assert probe(setup.web, "10.0.1.12", is_bulk=True) == "10.0.1.12"
     assert probe(setup.far, "10.0.1.3", is_bulk=True) == "10.0.1.11"
@@ -459,7 +459,7 @@ def test_restarted_overlay_process_adopts_state_and_removes_stale_entries(setup:
     machines.publish_table()
 
 
-def test_overlay_detects_namespace_of_exited_native_process_task(setup: OverlaySetup) -> None:
+def test_overlay_detects_that_native_process_task_has_exited_from_its_network_namespace(setup: OverlaySetup) -> None:
     overlay_namespace, processes = setup.machines.machines[0].kernel.netns, list[subprocess.Popen[bytes]]()
     in_network(setup.alone, lambda: processes.append(subprocess.Popen(["sleep", "60"])))
     with processes[0] as process:

@@ -204,7 +204,7 @@ def test_networks_are_kept_when_overlay_process_exits_before_receiving_task_list
     node.run(scenario())
 
 
-def test_overlay_acknowledges_only_current_table_epoch_and_retries_until_accepted(node: Node) -> None:
+def test_overlay_process_acknowledges_only_current_leaders_table_and_retries_on_rejection(node: Node) -> None:
     async def scenario() -> None:
         leader = Leader(node.wires)
         leader.acks_to_reject = 1

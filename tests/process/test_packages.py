@@ -60,7 +60,7 @@ def callers(tmp_path_factory: pytest.TempPathFactory) -> dict[str, set[str]]:
 
 
 @pytest.mark.parametrize("package", CALLERS)
-def test_each_required_package_is_declared_and_called_by_running_cluster(
+def test_every_required_python_package_is_declared_as_dependency_and_used_at_run_time(
     package: str, callers: dict[str, set[str]]
 ) -> None:
     dependencies = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]

@@ -90,7 +90,7 @@ def test_reused_connection_never_leaks_data_of_previous_client(tmp_path: Path) -
     run_async(scenario())
 
 
-def test_gateway_connection_is_reused_after_remote_task_refuses_client(tmp_path: Path) -> None:
+def test_connection_between_gateways_is_reused_after_remote_task_refuses_connection(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with two_nodes(tmp_path) as nodes, tasks("dead", "well") as (dead, well):

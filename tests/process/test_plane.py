@@ -62,7 +62,7 @@ def test_connections_are_balanced_over_all_tasks(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_dead_task_causes_no_client_error(tmp_path: Path) -> None:
+def test_client_fails_over_without_error_when_task_is_dead(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with plane(tmp_path) as running, tasks("a", "b", "c", "dead") as tasks_:
@@ -108,7 +108,7 @@ def test_unresponsive_task_causes_no_client_error(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_client_waits_for_only_task_while_it_is_busy(tmp_path: Path) -> None:
+def test_client_connection_waits_when_service_has_single_task_and_that_task_is_busy(tmp_path: Path) -> None:
     async def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"busy:" + await reader.readline())
         writer.close()
@@ -177,7 +177,7 @@ def test_draining_task_keeps_connections_and_gets_no_new_ones(tmp_path: Path) ->
     run_async(scenario())
 
 
-def test_connection_count_of_removed_task_is_reported_until_it_reaches_zero(tmp_path: Path) -> None:
+def test_gateway_reports_open_connections_of_removed_task_until_they_are_closed(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with plane(tmp_path) as running, tasks("old", "new") as (old, new):
@@ -413,7 +413,7 @@ def test_port_in_use_is_reported_and_opened_once_free(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_removed_route_closes_port(tmp_path: Path) -> None:
+def test_published_port_closes_when_its_route_is_removed(tmp_path: Path) -> None:
     async def scenario() -> None:
         port, other_port = free_port(), free_port()
         async with plane(tmp_path) as running, tasks("a") as (task,):
@@ -483,7 +483,7 @@ def test_no_descriptors_leak_after_many_connections(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_worker_of_other_version_hands_over_listeners_and_exits(tmp_path: Path) -> None:
+def test_proxy_worker_from_other_release_hands_over_its_listeners_and_exits(tmp_path: Path) -> None:
     """The test acts as the old worker: it serves plane.sock and holds a port's listener."""
 
     async def scenario() -> None:

@@ -117,7 +117,7 @@ def test_proxy_protocol_header_from_trusted_balancer_is_forwarded_without_duplic
     run_async(scenario())
 
 
-def test_trusted_proxy_header_is_stripped_when_task_expects_none(tmp_path: Path) -> None:
+def test_proxy_protocol_header_from_trusted_balancer_is_stripped_when_task_expects_none(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with plane(tmp_path) as running, tasks("a") as (task,):
@@ -129,7 +129,7 @@ def test_trusted_proxy_header_is_stripped_when_task_expects_none(tmp_path: Path)
     run_async(scenario())
 
 
-def test_proxy_header_from_untrusted_source_is_ordinary_data(tmp_path: Path) -> None:
+def test_proxy_protocol_header_from_untrusted_source_is_forwarded_as_ordinary_data(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with plane(tmp_path) as running, tasks("a") as (task,):
@@ -141,7 +141,7 @@ def test_proxy_header_from_untrusted_source_is_ordinary_data(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("payload", [b"GET / HTTP/1.1\r\n", b"PROXY me\r\n", SIGNATURE + b"\xff" * HEADER_BYTES_MAX])
-def test_trusted_balancer_is_disconnected_after_invalid_header(tmp_path: Path, payload: bytes) -> None:
+def test_trusted_balancer_is_disconnected_after_invalid_proxy_protocol_header(tmp_path: Path, payload: bytes) -> None:
     async def scenario() -> None:
         port = free_port()
         async with plane(tmp_path) as running, tasks("a") as (task,):
@@ -153,7 +153,7 @@ def test_trusted_balancer_is_disconnected_after_invalid_header(tmp_path: Path, p
     run_async(scenario())
 
 
-def test_missing_proxy_header_times_out(tmp_path: Path) -> None:
+def test_connection_times_out_when_proxy_protocol_header_is_incomplete(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with plane(tmp_path) as running, tasks("a") as (task,):
@@ -187,7 +187,7 @@ def test_idle_connection_is_closed_on_both_sides_and_busy_one_stays(tmp_path: Pa
     run_async(scenario())
 
 
-def test_connection_limit_queues_new_clients_without_affecting_other_ports(tmp_path: Path) -> None:
+def test_port_at_connection_limit_queues_new_clients_without_affecting_other_ports(tmp_path: Path) -> None:
     async def scenario() -> None:
         port, other_port = free_port(), free_port()
         async with plane(tmp_path) as running, tasks("a") as (task,):
@@ -252,7 +252,7 @@ def test_port_listens_only_on_configured_addresses(tmp_path: Path) -> None:
 
 
 @pytest.mark.system
-def test_floating_address_is_served_immediately_after_moving_to_node(tmp_path: Path) -> None:
+def test_gateway_serves_floating_ip_address_as_soon_as_it_moves_to_node(tmp_path: Path) -> None:
     """This is how a standby load balancer takes over an address when the primary fails."""
 
     async def scenario(hosts: BridgedHosts, address: str) -> None:
@@ -290,7 +290,7 @@ def test_published_port_stays_closed_when_listener_limit_is_reached(tmp_path: Pa
     run_async(scenario())
 
 
-def test_published_port_stays_closed_on_node_outside_its_node_list(tmp_path: Path) -> None:
+def test_published_port_stays_closed_on_node_that_is_not_selected_to_serve_it(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with plane(tmp_path) as running, tasks("a") as (task,):
@@ -442,7 +442,7 @@ def test_udp_client_switches_to_new_task_when_its_task_drains(tmp_path: Path) ->
     run_async(scenario())
 
 
-def test_dead_udp_task_fails_over(tmp_path: Path) -> None:
+def test_udp_clients_fail_over_when_task_is_dead(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with plane(tmp_path) as running, udp_tasks("dead", "well") as (dead, well):

@@ -188,7 +188,7 @@ class Fuzzer:
         return PortRoute(key, endpoints, PortSettings(http_head_bytes_max=http, tls_ends=self.rng.random() < 0.1))
 
 
-def test_no_message_sequence_crashes_worker(tmp_path: Path) -> None:
+def test_proxy_worker_survives_random_sequences_of_control_messages(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with worker(tmp_path) as gateway:
             pid, fuzzer = gateway.pid, Fuzzer(gateway, random.Random(SEED))

@@ -141,7 +141,7 @@ def mixed_cluster(directory: Path, *, managers: int, workers: int, shared: bool)
         yield MixedCluster(swarm, previous, directory)
 
 
-def test_upgrade_from_previous_release_keeps_tasks_requests_and_stored_jobs(tmp_path: Path) -> None:
+def test_upgrade_from_previous_release_keeps_tasks_and_jobs_and_loses_no_request(tmp_path: Path) -> None:
     """The nodes share an installation, so new tasks run this release on both after the first upgrade."""
     with mixed_cluster(tmp_path, managers=2, workers=0, shared=True) as cluster:
         with cluster.under_load():

@@ -64,7 +64,7 @@ needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 FOREVER = "while :; do sleep 1; done"
 
 
-def test_task_lifecycle_from_prepare_to_remove() -> None:
+def test_task_is_prepared_started_and_removed_with_its_directories() -> None:
     async def work(shop: ProcessDriverHarness) -> None:
         controller = await shop.running(bundle_of("t1", shell("echo hello; pwd; exit 7")))
         end = await controller.wait()
@@ -285,7 +285,7 @@ def test_secret_file_cannot_escape_its_directory() -> None:
     run(work)
 
 
-def test_unsupported_fields_are_rejected_by_name() -> None:
+def test_unsupported_fields_are_rejected_and_named_in_error() -> None:
     async def work(shop: ProcessDriverHarness) -> None:
         for container, spec, field in (
             (ContainerSpec(hostname="h"), TaskSpec(), "container.hostname (without isolation sandbox)"),
@@ -420,7 +420,7 @@ def test_logs_without_follow_return_when_task_outpaces_reader() -> None:
     run(work)
 
 
-def test_log_follower_sees_every_line_across_rotation_and_taskd_kill() -> None:
+def test_following_logs_misses_no_line_despite_rotation_and_taskd_kill() -> None:
     async def work(shop: ProcessDriverHarness) -> None:
         count = 3000
         script = f"n=0; while [ $n -lt {count} ]; do echo line $n; n=$((n+1)); [ $((n % 100)) = 0 ] && sleep 0.02; done; exit 0"
@@ -525,7 +525,7 @@ def test_exec_runs_inside_task_and_leaves_no_processes() -> None:
     run(work)
 
 
-def test_exec_shares_task_limits_and_stops_with_task() -> None:
+def test_exec_command_shares_resource_limits_of_task_and_stops_with_it() -> None:
     async def work(shop: ProcessDriverHarness) -> None:
         controller = await shop.running(bundle_of("t1", shell(FOREVER)))
         assert isinstance(controller, SupportsExec)
@@ -590,7 +590,7 @@ def test_process_task_supports_signals_and_stats() -> None:
     run(work)
 
 
-def test_driver_fingerprint_reports_health_kill_method_and_unenforced_limits() -> None:
+def test_process_driver_reports_its_health_its_kill_method_and_limits_it_cannot_enforce() -> None:
     async def work(shop: ProcessDriverHarness) -> None:
         async for fingerprint in shop.driver.fingerprint():
             assert fingerprint.healthy

@@ -98,7 +98,7 @@ def test_explicit_user_can_write_to_volume(is_sandboxed: bool) -> None:
 
 @needs_root
 @pytest.mark.parametrize("user", ["65534", ""])
-def test_volume_under_inaccessible_directory_uses_sandbox_or_rejects_task(tmp_path: Path, user: str) -> None:
+def test_task_is_sandboxed_or_rejected_when_its_user_cannot_reach_volume_directory(tmp_path: Path, user: str) -> None:
     private_dir = tmp_path / "home"
     private_dir.mkdir(mode=0o700)
     node = replace(NODE, volumes_dir=str(private_dir / "state" / "worker" / "volumes"))
@@ -111,7 +111,7 @@ def test_volume_under_inaccessible_directory_uses_sandbox_or_rejects_task(tmp_pa
     check_task_supported(bundle_of("t1", script("true", DATA, user="root"), node=node), "no bwrap")
 
 
-def test_explicit_user_with_mounts_gets_sandbox_when_available() -> None:
+def test_task_with_explicit_user_and_mounts_runs_in_sandbox_when_one_is_available() -> None:
     bundle = bundle_of("t1", script(". $SWARMBUS_CONFIGS_DIR/start.sh", DATA, user="daemon"))
     assert choose_isolation(bundle, "", "/bin") == IsolationSettings(sandboxed=True)
     assert choose_isolation(bundle, "no bwrap", "/bin") is None, (
@@ -129,7 +129,7 @@ def test_explicit_user_with_mounts_gets_sandbox_when_available() -> None:
         ("true", Mount(type=MountType.TMPFS, target="/data")),
     ],
 )
-def test_mount_that_requires_sandbox_is_rejected_without_one(text: str, mount: Mount) -> None:
+def test_mount_that_requires_sandbox_is_rejected_when_sandbox_is_unavailable(text: str, mount: Mount) -> None:
     async def work(shop: ProcessDriverHarness) -> None:
         with pytest.raises(Rejected, match="/data requires a sandbox, but this node cannot create one: a test says so"):
             await run_task(shop, "t1", script(text, mount))

@@ -45,7 +45,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SwarmNode]:
         yield swarm.start("n1")
 
 
-def test_deploy_stack_raises_after_any_rollback(node: SwarmNode, tmp_path: Path) -> None:
+def test_deploy_stack_function_raises_error_when_update_is_rolled_back(node: SwarmNode, tmp_path: Path) -> None:
     file, token = tmp_path / "stack.yaml", tmp_path / "token.txt"
     file.write_text(STACK)
     token.write_text("good")
@@ -72,7 +72,7 @@ def test_deploy_stack_raises_after_any_rollback(node: SwarmNode, tmp_path: Path)
         assert deploy_stack(client, file, name="shop", environment=working, stable_s=0).changes == ()
 
 
-def test_deploy_directory_deploys_fails_and_rolls_back(
+def test_deploy_directory_function_deploys_reports_failures_and_supports_rollback(
     node: SwarmNode, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     directory = tmp_path / "blog"

@@ -144,7 +144,7 @@ def test_rebuilt_local_wheel_is_installed(app: Path, monkeypatch: pytest.MonkeyP
         assert run(build_tree(app), "own") == message
 
 
-def test_named_python_version_falls_back_to_closest_or_is_rejected(app: Path) -> None:
+def test_unavailable_python_version_is_replaced_by_closest_patch_release_or_rejected(app: Path) -> None:
     write(app, {"requirements.txt": "greet==1.0\n", "runtime.txt": f"python-{VERSION}.99\n"})
     assert prepare(app).warnings == (
         f"runtime.txt specifies Python {VERSION}.99, which uv cannot install; using {full_version()}",
@@ -160,7 +160,7 @@ def test_named_python_version_falls_back_to_closest_or_is_rejected(app: Path) ->
         prepare(app)
 
 
-def test_python_version_is_chosen_by_pinned_wheels(app: Path) -> None:
+def test_deploy_selects_newest_python_version_that_pinned_wheels_support(app: Path) -> None:
     major, minor, patch = full_version().split(".")
     write_wheel(app.parent, "fast", "fast", f"{ABI}-manylinux_2_28_{NATIVE_ARCH}")
     write_wheel(app.parent, "recent", "recent", metadata=f"Requires-Python: >={major}.{minor}.{patch}\n")
@@ -197,7 +197,7 @@ def test_architecture_without_python_build_is_reported(app: Path, monkeypatch: p
     assert "exclude these nodes for web, mail" in caught.value.__notes__[1]
 
 
-def test_source_and_git_packages_are_built_without_deployer_variables(
+def test_source_and_git_packages_are_built_without_environment_variables_of_deploying_user(
     app: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DEPLOYER_TOKEN", "made-up-token")
@@ -270,7 +270,7 @@ def test_src_layout_project_is_imported_from_application_files(app: Path, kind: 
     assert run(tree, "shop", app) == "two"
 
 
-def test_uv_workspace_member_is_bundled_with_current_siblings(app: Path) -> None:
+def test_uv_workspace_member_is_bundled_with_latest_code_of_sibling_packages(app: Path) -> None:
     write(app, {"pyproject.toml": '[tool.uv]\nno-index = true\n[tool.uv.workspace]\nmembers = ["packages/*"]\n'})
     write_project(app / "packages/library", "library", "one")
     web = '[project]\nname = "web"\nversion = "1"\nrequires-python = ">=3.11"\ndependencies = ["library", "greet"]\n'

@@ -44,7 +44,7 @@ def test_acknowledged_writes_survive_killing_leader_and_all_members(tmp_path: Pa
     asyncio.run(scenario())
 
 
-def test_member_joins_over_curve_during_writes(tmp_path: Path) -> None:
+def test_member_joins_over_encrypted_connection_during_writes(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with RaftProcesses(tmp_path) as cluster:
             await cluster.grow("a")

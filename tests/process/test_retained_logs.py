@@ -67,7 +67,9 @@ def remove_service(node: SwarmNode, admin: BlockingClient, name: str) -> None:
     wait_until(lambda: not any(each.exists() for each in directories), "the tasks are removed")
 
 
-def test_logs_outlive_crash_loop_service_removal_and_agent_restart(node: SwarmNode, admin: BlockingClient) -> None:
+def test_logs_remain_readable_after_task_crashes_service_removal_and_agent_restart(
+    node: SwarmNode, admin: BlockingClient
+) -> None:
     admin.clusters.update(
         "default", lambda spec: replace(spec, orchestration=replace(spec.orchestration, task_history_retention_limit=1))
     )
@@ -84,7 +86,7 @@ def test_logs_outlive_crash_loop_service_removal_and_agent_restart(node: SwarmNo
     assert "there is no service 'crashi'" in node.swarmctl("logs", "crashi", code=3)
 
 
-def test_stack_scoped_user_reads_only_removed_services_of_own_stack(
+def test_stack_scoped_user_can_read_logs_of_removed_services_only_in_own_stack(
     node: SwarmNode, admin: BlockingClient, tmp_path: Path
 ) -> None:
     credential = admin.users.create("ci", UserRole.VIEWER, lasts_s=6000, stacks=["site"])

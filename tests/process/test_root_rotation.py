@@ -89,7 +89,7 @@ def files_of(authority: Authority, directory: Path) -> tuple[str, str]:
     return str(certificate), str(key)
 
 
-def test_rotation_to_generated_and_supplied_roots_loses_no_session(swarm: Swarm, tmp_path: Path) -> None:
+def test_root_ca_rotation_keeps_agent_sessions_with_generated_or_supplied_root(swarm: Swarm, tmp_path: Path) -> None:
     first = swarm.start("n1")
     nodes = [first, swarm.join("n2", role="manager"), swarm.join("n3")]
     names = {node.name for node in nodes}
@@ -120,7 +120,7 @@ def test_rotation_to_generated_and_supplied_roots_loses_no_session(swarm: Swarm,
     wait_until(lambda: ready(first) == {*names, "n4"}, "all nodes are ready after a full restart", 40)
 
 
-def test_rotation_waits_for_down_nodes_and_can_be_aborted_and_restarted(swarm: Swarm) -> None:
+def test_root_ca_rotation_waits_for_down_nodes_and_can_be_aborted_and_restarted(swarm: Swarm) -> None:
     first = swarm.start("n1")
     nodes = [first, swarm.join("n2", role="manager"), swarm.join("n3"), swarm.join("n4")]
     _, second, third, offline = nodes

@@ -18,7 +18,7 @@ pytestmark = [
 DROP_CAPABILITIES = ("setpriv", "--bounding-set=-all", "--inh-caps=-all")
 
 
-def test_native_processes_run_as_node_user_without_capabilities(tmp_path: Path) -> None:
+def test_native_processes_run_as_node_user_when_node_lacks_root_capabilities(tmp_path: Path) -> None:
     with Swarm(tmp_path) as swarm:
         node = swarm.node("n1")
         node.wrapper = DROP_CAPABILITIES

@@ -105,7 +105,7 @@ def remove_and_recover(node: SwarmNode, before: set[tuple[object, ...]]) -> None
 @pytest.mark.parametrize(
     "bug", ["stall", *(pytest.param(bug, marks=slow) for bug in ("crash", "memory", "deadlock", "endless pass"))]
 )
-def test_safe_mode_identifies_service_that_breaks_dispatcher_on_single_manager(
+def test_safe_mode_identifies_service_that_crashes_dispatcher_of_single_manager(
     cluster: Swarm, source: Path, bug: str
 ) -> None:
     (node,) = start_managers(cluster, source, 1)

@@ -64,7 +64,7 @@ async def run_task(
     return await text_of(controller)
 
 
-def test_sandbox_has_own_processes_host_name_and_temporary_files(tmp_path: Path) -> None:
+def test_sandbox_has_its_own_process_namespace_hostname_and_temporary_files(tmp_path: Path) -> None:
     async def work(shop: ProcessDriverHarness) -> None:
         script = (
             f"hostname; echo /proc/[0-9]*; ls -A /tmp /run /dev/shm; ls {tmp_path} 2>&1 | tail -1; touch here && ls"

@@ -119,7 +119,7 @@ def test_sandbox_is_kept_and_doctor_reports_problem_when_it_cannot_be_entered(tm
     assert seen["required"] == "0"
 
 
-def test_tmpfs_size_is_rejected_when_bubblewrap_lacks_it(tmp_path: Path) -> None:
+def test_tmpfs_size_option_is_rejected_when_bubblewrap_is_too_old(tmp_path: Path) -> None:
     seen = observe_host(tmp_path, "bwrap", WITHOUT_OPTION, "--size")
     assert seen["required"] == "0"
     assert "a tmpfs size requires bubblewrap 0.7.0" in seen["sized"]

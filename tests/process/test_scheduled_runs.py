@@ -29,7 +29,7 @@ def iteration(swarm: Swarm) -> int:
     return 0
 
 
-def test_each_due_run_executes_once_despite_two_leader_failures(tmp_path: Path) -> None:
+def test_scheduled_job_runs_once_per_scheduled_time_despite_two_leader_failures(tmp_path: Path) -> None:
     runs_file = tmp_path / "runs"
     runs_file.touch()
     with Swarm(tmp_path) as swarm:

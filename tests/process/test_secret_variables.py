@@ -86,7 +86,7 @@ def test_secret_with_nul_byte_is_rejected_as_variable() -> None:
     run(work)
 
 
-def test_taskd_removes_secret_variables_with_task_when_agent_is_absent() -> None:
+def test_stopping_all_tasks_without_agent_deletes_their_secret_variable_files() -> None:
     async def work(shop: ProcessDriverHarness) -> None:
         controller = await shop.running(bundle(SECRET_DATA, f"echo up; {FOREVER}"))
         await logged(controller, "up")

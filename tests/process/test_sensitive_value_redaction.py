@@ -109,7 +109,7 @@ def test_cli_redacts_sensitive_values_for_role(node: tuple[SwarmNode, str], tmp_
     assert not {args: text for args, text in outputs.items() if SENSITIVE in text}
 
 
-def test_http_redacts_sensitive_values_without_token(node: tuple[SwarmNode, str]) -> None:
+def test_http_api_redacts_sensitive_values_without_access_token(node: tuple[SwarmNode, str]) -> None:
     responses = 0
     for path in (
         "/tasks", "/services", "/configs", "/nodes", "/ui/pictures", "/metrics", *(f"/ui/why/{name}" for name in INVALID_TASKS)

@@ -94,7 +94,7 @@ def tasks_of(client: BlockingClient, name: str) -> set[str]:
     return {task.id for task in client.services.tasks(name)}
 
 
-def test_services_share_tls_port_and_certificates_rotate_without_new_tasks(tmp_path: Path) -> None:
+def test_services_share_tls_port_and_certificates_rotate_without_restarting_tasks(tmp_path: Path) -> None:
     port = free_port()
     with Swarm(tmp_path) as swarm:
         first = swarm.node("n1")

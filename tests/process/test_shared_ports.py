@@ -130,7 +130,7 @@ def test_services_share_port_by_host_and_path_on_one_connection(tmp_path: Path) 
     run_async(scenario())
 
 
-def test_unknown_host_gets_error_and_services_can_be_added_and_removed(tmp_path: Path) -> None:
+def test_shared_port_returns_404_for_unknown_host_as_services_are_added_and_removed(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with plane(tmp_path) as running, http_tasks("a", "b") as (a, b):
@@ -151,7 +151,7 @@ def test_unknown_host_gets_error_and_services_can_be_added_and_removed(tmp_path:
     run_async(scenario())
 
 
-def test_port_can_switch_between_exclusive_and_shared(tmp_path: Path) -> None:
+def test_port_can_switch_between_serving_one_service_and_routing_by_hostname(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with plane(tmp_path) as running, http_tasks("a") as (task,), tasks("plain") as (plain,):

@@ -106,7 +106,7 @@ def host(shared_host: Host, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("shell", ["tcsh", "fish", "zsh"])
-def test_any_login_shell_works(host: Host, shell: str) -> None:
+def test_ssh_login_works_with_any_login_shell(host: Host, shell: str) -> None:
     host.set_login_shell(shell)
     host.assert_usable()
 
@@ -117,18 +117,18 @@ def test_output_of_login_scripts_is_ignored(host: Host) -> None:
     host.assert_usable()
 
 
-def test_forwarding_is_not_needed(host: Host) -> None:
+def test_ssh_login_works_when_key_forbids_forwarding(host: Host) -> None:
     host.restrict_key("restrict")
     host.assert_usable()
 
 
-def test_key_that_allows_only_commands_and_forwarding_works(host: Host) -> None:
+def test_ssh_login_works_when_key_allows_only_commands_and_port_forwarding(host: Host) -> None:
     host.restrict_key("restrict,port-forwarding")
     host.assert_usable()
 
 
 @pytest.mark.parametrize("is_shared", [False, True])
-def test_root_login_needs_no_python(host: Host, tmp_path: Path, is_shared: bool) -> None:
+def test_ssh_login_as_root_works_without_python_on_host(host: Host, tmp_path: Path, is_shared: bool) -> None:
     host.hide_python()
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
@@ -142,14 +142,18 @@ def test_root_login_needs_no_python(host: Host, tmp_path: Path, is_shared: bool)
 
 
 @pytest.mark.parametrize(("user", "key_options"), [("root", "restrict"), ("ana", "restrict,port-forwarding")])
-def test_login_without_python_or_forwarded_socket_is_explained(host: Host, user: str, key_options: str) -> None:
+def test_ssh_login_error_explains_that_host_needs_python_or_socket_forwarding(
+    host: Host, user: str, key_options: str
+) -> None:
     host.hide_python(key_options)
     host.configure_client(f"User {user}")
     with pytest.raises(SwarmError, match=r"m1: .* cannot forward the control socket .* install Python 3\.7"):
         host.list_nodes()
 
 
-def test_link_without_python_reports_loss_of_node_and_of_ssh(host: Host, tmp_path: Path) -> None:
+def test_ssh_connection_to_host_without_python_reports_stopped_node_and_lost_connection(
+    host: Host, tmp_path: Path
+) -> None:
     host.hide_python()
     failures: queue.SimpleQueue[None] = queue.SimpleQueue()
     login = NodeLogin("root@m1", str(tmp_path / "stopped.sock"))
@@ -164,7 +168,7 @@ def test_link_without_python_reports_loss_of_node_and_of_ssh(host: Host, tmp_pat
     assert not link.is_connected
 
 
-def test_options_for_interactive_sessions_are_overridden(host: Host) -> None:
+def test_ssh_config_options_for_interactive_sessions_are_overridden(host: Host) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         host.configure_client(
             "IgnoreUnknown UseKeychain",
@@ -182,7 +186,7 @@ def test_options_for_interactive_sessions_are_overridden(host: Host) -> None:
         host.assert_usable()
 
 
-def test_shared_connection_works_and_stays_open(host: Host, tmp_path: Path) -> None:
+def test_ssh_login_works_through_control_master_and_leaves_it_running(host: Host, tmp_path: Path) -> None:
     host.configure_client("ControlMaster auto", f"ControlPath {tmp_path}/master", "ControlPersist 60")
     try:
         assert host.list_nodes() == ["alpha", "beta"]
@@ -191,7 +195,7 @@ def test_shared_connection_works_and_stays_open(host: Host, tmp_path: Path) -> N
         subprocess.run(("ssh", "-O", "exit", "m1"), check=True, capture_output=True)
 
 
-def test_message_of_forced_command_is_reported(host: Host) -> None:
+def test_ssh_login_error_includes_output_of_forced_command(host: Host) -> None:
     host.restrict_key('command="echo a banner >&2; echo Log in as ubuntu.; echo; exit 142"')
     for action in (host.inspect, host.list_nodes):
         with pytest.raises(SwarmError, match=r"m1: Log in as ubuntu\."):
@@ -207,7 +211,7 @@ def test_sudo_that_needs_password_is_reported(host: Host) -> None:
         run_async(verify_connection("prod", host.address))
 
 
-def test_address_of_ssh_connection_is_known_under_sudo(host: Host) -> None:
+def test_host_inspection_finds_address_of_ssh_connection_when_run_under_sudo(host: Host) -> None:
     assert host.inspect().lone_address == "127.0.0.1"
 
 
@@ -222,7 +226,7 @@ def test_newer_python_is_found_when_python3_is_too_old(host: Host) -> None:
     host.assert_usable()
 
 
-def test_unknown_host_key_is_confirmed_on_terminal_or_explained(host: Host, tmp_path: Path) -> None:
+def test_unknown_ssh_host_key_prompts_on_terminal_and_otherwise_fails_with_hint(host: Host, tmp_path: Path) -> None:
     host.configure_client(f"UserKnownHostsFile {tmp_path}/known", "StrictHostKeyChecking ask")
     for action in (host.inspect, host.list_nodes):
         with pytest.raises(SwarmError, match="Host key verification failed") as failure:
@@ -231,7 +235,7 @@ def test_unknown_host_key_is_confirmed_on_terminal_or_explained(host: Host, tmp_
     assert "alpha" in run_on_terminal((*SWARMCTL, "-s", host.address, "node", "ls"), b"(yes/no", b"yes\n")
 
 
-def test_provisioning_prompts_for_passphrase_on_terminal(host: Host, tmp_path: Path) -> None:
+def test_provisioning_prompts_for_ssh_key_passphrase_on_terminal(host: Host, tmp_path: Path) -> None:
     key = tmp_path / "key"
     subprocess.run(("ssh-keygen", "-q", "-t", "ed25519", "-a", "1", "-N", "open sesame", "-f", key), check=True)
     host.write("/run/key", key.with_suffix(".pub").read_text())

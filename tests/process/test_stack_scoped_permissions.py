@@ -413,7 +413,7 @@ def test_stack_scoped_user_cannot_read_or_change_other_stacks_through_any_api_me
     assert state_of(cluster) == before
 
 
-def test_unrestricted_user_sees_other_stacks(cluster: StackCluster, tmp_path: Path) -> None:
+def test_leak_check_detects_other_stacks_when_user_is_unrestricted(cluster: StackCluster, tmp_path: Path) -> None:
     """This control test shows that a leak to other users would be detected."""
     with cluster.node.client() as admin:
         save_credential(cast("Credential", admin.users.create("free", UserRole.VIEWER, lasts_s=600)), tmp_path / "free")
@@ -541,7 +541,7 @@ BODIES: dict[str, object] = {
 }
 
 
-def test_permission_tests_find_http_routes_to_check() -> None:
+def test_permission_tests_discover_http_routes_of_web_server() -> None:
     assert len(ROUTES) > 50
     assert ("GET", "/ui/me") in ROUTES
 

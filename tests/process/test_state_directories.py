@@ -61,7 +61,7 @@ def ready(node: SwarmNode) -> set[str]:
         return set()
 
 
-def test_partly_written_identity_is_completed_or_rejected_but_never_replaced(swarm: Swarm) -> None:
+def test_node_with_partly_written_identity_files_recovers_or_fails_without_new_identity(swarm: Swarm) -> None:
     node = swarm.start("n1")
     node_id = node.status().node_id
     node.stop()
@@ -85,7 +85,7 @@ def test_partly_written_identity_is_completed_or_rejected_but_never_replaced(swa
     assert "certificate" in message
 
 
-def test_only_manager_without_store_does_not_create_empty_cluster(swarm: Swarm) -> None:
+def test_single_manager_with_missing_raft_store_fails_instead_of_creating_empty_cluster(swarm: Swarm) -> None:
     node = swarm.start("n1")
     node.stop()
     moved_store = node.state_dir / "kept"
@@ -99,7 +99,7 @@ def test_only_manager_without_store_does_not_create_empty_cluster(swarm: Swarm) 
     node.start()
 
 
-def test_damaged_state_json_is_rejected_with_remedy(swarm: Swarm) -> None:
+def test_node_fails_to_start_when_state_json_is_corrupt(swarm: Swarm) -> None:
     node = swarm.start("n1")
     node.stop()
     (node.state_dir / "state.json").write_text("{")

@@ -85,14 +85,14 @@ def test_all_invalid_values_are_reported_together(state_dir: Path) -> None:
     assert not state_dir.exists()
 
 
-def test_malformed_token_is_rejected_before_any_change(state_dir: Path) -> None:
+def test_malformed_join_token_is_rejected_before_any_change(state_dir: Path) -> None:
     code, message = up(state_dir, "--join-addr", "127.0.0.1:1", "--join-token", "SWMTKN-1-abc")
     assert code == ExitCode.USAGE
     assert "not a join token" in message
     assert not state_dir.exists()
 
 
-def test_token_without_join_address_is_rejected(state_dir: Path) -> None:
+def test_join_token_without_join_address_is_rejected(state_dir: Path) -> None:
     code, message = up(state_dir, "--join-token", TOKEN)
     assert code == ExitCode.USAGE
     assert "join_addr" in message
@@ -212,7 +212,7 @@ def test_state_directory_in_use_is_rejected(tmp_path: Path) -> None:
         assert node.running
 
 
-def test_down_and_status_report_missing_node(state_dir: Path) -> None:
+def test_down_and_status_commands_report_when_no_node_is_running(state_dir: Path) -> None:
     for subcommand in ("down", "status"):
         code, message = run_failing(subcommand, "--state-dir", str(state_dir))
         assert code == ExitCode.UNREACHABLE
@@ -269,7 +269,7 @@ def test_detach_logs_error_when_node_code_fails_to_load(state_dir: Path) -> None
     assert "ModuleNotFoundError" in Path(f"{state_dir}.log").read_text()
 
 
-def test_detached_node_keeps_no_descriptor_of_caller_and_no_key_file_argument(state_dir: Path) -> None:
+def test_detached_node_drops_inherited_file_descriptors_and_unlock_key_argument(state_dir: Path) -> None:
     reader, writer = os.pipe2(os.O_NONBLOCK)
 
     def detach(*options: str, stdin: str = "") -> subprocess.CompletedProcess[str]:

@@ -67,7 +67,7 @@ def test_task_does_not_inherit_taskd_environment(monkeypatch: pytest.MonkeyPatch
     run(work)
 
 
-def test_task_has_standard_descriptors_own_session_and_default_signals() -> None:
+def test_task_starts_in_new_session_with_only_standard_descriptors_and_default_signals() -> None:
     async def work(harness: TaskdHarness) -> None:
         script = (
             "import os, signal; print(sorted(map(int, os.listdir('/proc/self/fd'))), os.getsid(0) == os.getpid(), os.getcwd(),"
@@ -290,7 +290,7 @@ def test_cpu_limit_is_enforced() -> None:
 
 
 @needs_root
-def test_task_runs_with_user_and_groups_and_can_reopen_output() -> None:
+def test_task_runs_as_configured_user_and_groups_and_can_open_dev_stdout() -> None:
     async def work(harness: TaskdHarness) -> None:
         spec = harness.shell(
             "user", "id -u; id -g; id -G; echo reopened >/dev/stdout; grep NoNewPrivs /proc/self/status"
@@ -328,7 +328,7 @@ def test_task_resource_usage_is_measured() -> None:
 
 
 @needs_root
-def test_full_disk_loses_output_but_not_exit_code() -> None:
+def test_task_output_is_dropped_but_exit_code_is_kept_when_disk_is_full() -> None:
     async def work(harness: TaskdHarness) -> None:
         with SmallDisk(harness.root / "tasks", 512 << 10):
             await harness.client.start(harness.shell("full", "head -c 4000000 /dev/zero; echo more >&2; exit 11"))
@@ -380,7 +380,7 @@ def test_task_does_not_start_when_full_disk_prevents_saving_its_state() -> None:
 
 
 @needs_root
-def test_exit_record_is_retried_until_disk_has_space() -> None:
+def test_taskd_retries_saving_task_exit_code_until_disk_has_space() -> None:
     """Otherwise, a job would run again if its node restarted in the meantime."""
 
     async def work(harness: TaskdHarness) -> None:
@@ -518,7 +518,7 @@ def test_taskd_does_not_quit_while_task_is_running() -> None:
     run(work)
 
 
-def test_reconnecting_agent_cancels_taskd_exit_when_empty_request() -> None:
+def test_taskd_cancels_its_planned_exit_when_agent_reconnects() -> None:
     async def work(harness: TaskdHarness) -> None:
         version = await harness.client.connect()
         await harness.client.start(harness.shell("last", FOREVER))
@@ -560,7 +560,7 @@ def test_host_isolation_features_can_be_queried_without_starting_taskd() -> None
     run(work)
 
 
-def test_stop_all_cleans_up_when_taskd_is_running_or_killed() -> None:
+def test_stop_all_function_kills_every_task_whether_taskd_is_running_or_was_killed() -> None:
     async def work(harness: TaskdHarness) -> None:
         for killed in (False, True):
             for number in range(5):

@@ -121,7 +121,7 @@ def test_exit_code_is_unknown_when_task_dies_while_no_process_monitors_it() -> N
     run(work)
 
 
-def test_stop_continues_after_taskd_kill() -> None:
+def test_task_can_still_be_stopped_after_taskd_is_killed() -> None:
     async def work(harness: TaskdHarness) -> None:
         await harness.client.start(harness.shell("stubborn", f"trap '' TERM; echo armed; {FOREVER}"))
         await eventually(lambda: "armed" in harness.log("stubborn"))
@@ -169,7 +169,7 @@ def test_taskd_upgrades_in_place_while_tasks_write() -> None:
     run(work)
 
 
-def test_upgrade_does_not_extend_grace_period() -> None:
+def test_taskd_upgrade_does_not_extend_stop_grace_period() -> None:
     async def work(harness: TaskdHarness) -> None:
         await harness.client.start(harness.shell("stubborn", f"trap '' TERM; echo armed; {FOREVER}"))
         await eventually(lambda: "armed" in harness.log("stubborn"))
@@ -185,7 +185,7 @@ def test_upgrade_does_not_extend_grace_period() -> None:
     run(work)
 
 
-def test_tasks_inherit_no_taskd_state_after_upgrade() -> None:
+def test_new_tasks_get_same_descriptors_and_limits_before_and_after_taskd_upgrade() -> None:
     async def work(harness: TaskdHarness) -> None:
         await harness.client.start(harness.shell("before", FOREVER))
         script = "ls /proc/self/fd | wc -l; ulimit -S -n; cat /proc/self/oom_score_adj"
@@ -324,7 +324,7 @@ def test_older_taskd_adopts_tasks_of_newer_release() -> None:
 
 
 @pytest.mark.parametrize("was_empty", [True, False])
-def test_tasks_are_stopped_when_directory_is_restored_to_earlier_state(was_empty: bool) -> None:
+def test_tasks_are_stopped_when_taskd_directory_is_restored_from_older_copy(was_empty: bool) -> None:
     """The cluster restarts these tasks, so otherwise they would run twice and the originals would never be stopped."""
 
     async def work(harness: TaskdHarness) -> None:

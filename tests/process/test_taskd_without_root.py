@@ -105,7 +105,7 @@ def test_memory_is_limited_per_process() -> None:
     run(work, user=UNPRIVILEGED_UID)
 
 
-def test_running_as_another_user_fails() -> None:
+def test_rootless_taskd_cannot_run_task_as_another_user() -> None:
     async def work(harness: TaskdHarness) -> None:
         info = await ended(harness, harness.shell("root", "id -u")._replace(user=User(0, 0)))
         assert info.exit is not None

@@ -129,7 +129,7 @@ def settings(section: TraefikSchemaSection, path: str) -> Iterator[tuple[str, st
             yield f"{setting_path}.500", "503"
 
 
-def test_traefik_accepts_every_setting_that_labels_allow(tmp_path: Path) -> None:
+def test_traefik_accepts_every_setting_that_service_labels_can_generate(tmp_path: Path) -> None:
     """One unknown setting makes Traefik reject the whole configuration, including all of its services."""
     labels = {"traefik.enable": "true"}
     for kind, section in KINDS.items():

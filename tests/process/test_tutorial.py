@@ -116,7 +116,7 @@ def test_tutorial_commands_work(directory: Path) -> None:
 
 
 @needs_curl
-def test_guide_commands_work(directory: Path) -> None:
+def test_commands_in_how_to_guides_work(directory: Path) -> None:
     with Swarm(directory) as swarm:
         node = swarm.start("n1")
         assert _run_page(_how_to_text(), directory, SWARM_SOCKET=node.control_socket) > 30, (

@@ -115,7 +115,7 @@ def test_upgrade_fails_when_two_processes_claim_same_node_id(real: SwarmNode, st
 @needs_root
 @pytest.mark.parametrize("is_locked", [False, True])
 @pytest.mark.parametrize("has_key", [False, True])
-def test_upgrade_trusts_process_of_another_user_only_if_it_has_node_private_key(
+def test_upgrade_trusts_process_of_another_user_only_if_it_holds_private_key_of_node(
     state: Path, is_locked: bool, has_key: bool
 ) -> None:
     key, unlock_key = generate_key(), secrets.token_bytes(32)

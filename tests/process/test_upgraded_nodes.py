@@ -31,7 +31,7 @@ def tasks(swarm: InstalledSwarm) -> list[str]:
     return sorted(swarm.swarmctl("service", "ps", "-q", "web").split())
 
 
-def test_upgrade_succeeds_under_load_and_rolls_back_broken_release(swarm: InstalledSwarm) -> None:
+def test_node_upgrade_succeeds_under_load_and_rolls_back_when_release_is_broken(swarm: InstalledSwarm) -> None:
     port = free_port()
     arguments = (
         "--driver",

@@ -100,7 +100,7 @@ def test_package_for_different_python_is_rejected(machine: PackagedHost) -> None
     assert machine.installed_release == "older"
 
 
-def test_package_with_missing_dependency_keeps_previous_release(machine: PackagedHost) -> None:
+def test_previous_release_is_kept_when_new_package_has_missing_dependency(machine: PackagedHost) -> None:
     """dpkg reports the missing dependency after replacing the files, so the node wouldn't start after the next boot."""
     assert "swarmbus depends on restic; however: Package restic is not installed." in machine.install_package(
         needs="restic"
@@ -109,7 +109,7 @@ def test_package_with_missing_dependency_keeps_previous_release(machine: Package
     assert [path.name for path in machine.install_dir.parent.iterdir()] == ["swarmbus"]
 
 
-def test_upgrade_runs_as_owning_user_when_installation_is_not_owned_by_root() -> None:
+def test_upgrade_runs_as_owner_of_installation_when_owner_is_not_root() -> None:
     """Otherwise, anyone with access to a node's user could make root run any executable."""
     assert (
         remote_upgrade.run_as_user([UNPRIVILEGED_UID, UNPRIVILEGED_UID], "id", "-u").stdout == f"{UNPRIVILEGED_UID}\n"

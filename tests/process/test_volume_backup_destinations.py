@@ -66,7 +66,7 @@ def back_up_and_restore(node: SwarmNode, name: str, *arguments: str) -> None:
 
 
 @pytest.mark.skipif(bool(MISSING), reason=MISSING)
-def test_backup_and_restore_with_sftp(node: SwarmNode, tmp_path: Path) -> None:
+def test_volume_is_backed_up_and_restored_over_sftp(node: SwarmNode, tmp_path: Path) -> None:
     with SshMachine(tmp_path / "nas", "nas") as nas:
         secret(node, "nas-key", (nas.directory / "user").read_text(), tmp_path)
         location = f"sftp://root@127.0.0.1:{nas.port}{tmp_path}/backups"
@@ -111,7 +111,7 @@ def minio(directory: Path) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("server", [moto, minio])
-def test_backup_and_restore_with_s3(
+def test_volume_is_backed_up_and_restored_with_s3(
     node: SwarmNode, tmp_path: Path, server: Callable[[Path], AbstractContextManager[str]]
 ) -> None:
     name = server.__name__

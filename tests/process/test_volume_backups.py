@@ -67,7 +67,7 @@ def restored(node: SwarmNode, backups: Path, into: Path) -> Path:
     return into / "data"
 
 
-def test_backup_to_another_node_runs_hooks(swarm: tuple[SwarmNode, SwarmNode], tmp_path: Path) -> None:
+def test_backup_to_another_node_runs_before_and_after_hooks(swarm: tuple[SwarmNode, SwarmNode], tmp_path: Path) -> None:
     manager, worker = swarm
     backups = tmp_path / "backups"
     hooks = ("--before", "echo dumped > /data/dump", "--after", "rm /data/dump")
@@ -119,7 +119,9 @@ def test_failed_backup_is_not_listed_and_task_keeps_running(swarm: tuple[SwarmNo
     assert manager.swarmctl("volume", "backups", "-q", "data") == known
 
 
-def test_after_hook_runs_when_agent_dies_during_backup(swarm: tuple[SwarmNode, SwarmNode], tmp_path: Path) -> None:
+def test_post_backup_hook_runs_even_when_agent_dies_during_backup(
+    swarm: tuple[SwarmNode, SwarmNode], tmp_path: Path
+) -> None:
     manager, worker = swarm
     busy = worker.state_dir / "worker/volumes/data/busy"
     hooks = ("--before", "touch /data/busy; sleep 5", "--after", "rm -f /data/busy")
@@ -150,7 +152,7 @@ def run_restore_test(node: SwarmNode, *arguments: str) -> tuple[int, str]:
     return done.returncode, done.stdout + done.stderr
 
 
-def test_restore_test_starts_service_on_backup_and_detects_corruption(
+def test_test_restore_command_runs_service_on_restored_backup_and_detects_corruption(
     swarm: tuple[SwarmNode, SwarmNode], tmp_path: Path
 ) -> None:
     manager, worker = swarm
@@ -208,7 +210,7 @@ def orders(node: SwarmNode, volume: str = "data") -> list[int]:
     return []
 
 
-def test_recovery_steps_printed_by_why_command_restore_database_after_node_loss(tmp_path: Path) -> None:
+def test_database_is_restored_after_node_loss_by_following_why_command_suggestions(tmp_path: Path) -> None:
     with Swarm(tmp_path / "swarm") as cluster:
         manager = cluster.start("n1")
         mount = ("--mount", "type=volume,source=data,target=/data", "--driver", "process")

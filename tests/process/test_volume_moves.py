@@ -70,7 +70,7 @@ def test_volume_move_loses_no_data_of_continuously_writing_task(nodes: dict[str,
 
 
 @pytest.mark.system
-def test_volume_move_preserves_files_and_user_objects_named_like_its_internal_ones(nodes: dict[str, SwarmNode]) -> None:
+def test_volume_move_keeps_user_services_and_secrets_named_like_its_helper_objects(nodes: dict[str, SwarmNode]) -> None:
     manager, source = nodes["n1"], pinned_node(nodes)
     target = "n3" if source == "n2" else "n2"
     trees = {name: nodes[name].state_dir / "worker/volumes/data/tree" for name in (source, target)}
@@ -111,7 +111,7 @@ def test_drain_with_move_volumes_moves_data(nodes: dict[str, SwarmNode]) -> None
     nodes["n1"].swarmctl("node", "activate", source)
 
 
-def test_volume_moves_off_already_drained_node(nodes: dict[str, SwarmNode]) -> None:
+def test_volume_can_be_moved_off_node_that_is_already_drained(nodes: dict[str, SwarmNode]) -> None:
     source = pinned_node(nodes)
     target = "n3" if source == "n2" else "n2"
     nodes["n1"].swarmctl("node", "drain", source)
@@ -123,7 +123,7 @@ def test_volume_moves_off_already_drained_node(nodes: dict[str, SwarmNode]) -> N
     nodes["n1"].swarmctl("node", "activate", source)
 
 
-def test_impossible_move_is_rejected_before_tasks_stop(nodes: dict[str, SwarmNode]) -> None:
+def test_impossible_volume_move_is_rejected_before_tasks_stop(nodes: dict[str, SwarmNode]) -> None:
     before = numbers(nodes[pinned_node(nodes)])
     assert "does not satisfy node.role==worker" in move(nodes, "volume", "mv", "data", "n1", code=1)
     assert "no node has a volume 'dat'" in move(nodes, "volume", "mv", "dat", "n1", code=3)

@@ -65,7 +65,9 @@ def objects(client: BlockingClient) -> list[str]:
     return [each.name for each in (*client.services.list(), *client.secrets.list())]
 
 
-def test_move_volume_requires_force_to_replace_unrelated_volume(nodes: Nodes, client: BlockingClient) -> None:
+def test_volume_move_requires_force_to_overwrite_volume_with_same_name_on_target(
+    nodes: Nodes, client: BlockingClient
+) -> None:
     (source, target), before = route(client), objects(client)
     wait_until(lambda: len(client.volumes.list_local()) == 2, "the node reports the other volume")
     with pytest.raises(InvalidArgument, match="force=True"):
@@ -82,7 +84,9 @@ def test_move_volume_requires_force_to_replace_unrelated_volume(nodes: Nodes, cl
 
 
 @pytest.mark.parametrize("interruption", ["cancel", "ctrl-c", "callback"])
-def test_interrupted_move_cleans_up_before_raising(nodes: Nodes, client: BlockingClient, interruption: str) -> None:
+def test_interrupted_volume_move_cleans_up_before_raising_error(
+    nodes: Nodes, client: BlockingClient, interruption: str
+) -> None:
     (source, target), before = route(client), objects(client)
     events: list[ProgressEvent] = []
     failure = Unavailable("raised by the callback")
@@ -120,7 +124,7 @@ def test_interrupted_move_cleans_up_before_raising(nodes: Nodes, client: Blockin
 
 @pytest.mark.system
 @pytest.mark.skipif(shutil.which("restic") is None, reason="restic is not installed")
-def test_restore_volume_api_restores_snapshot_created_by_backup_api(
+def test_python_client_restores_volume_from_snapshot_that_it_created(
     nodes: Nodes, client: BlockingClient, tmp_path: Path
 ) -> None:
     source, other = route(client)

@@ -85,7 +85,7 @@ def test_web_process_restarts_after_crash_and_removes_socket_on_stop(swarm: Swar
     assert not Path(address.removeprefix("unix://")).exists()
 
 
-def test_worker_docker_api_serves_node_info_and_points_to_managers_for_swarm_commands(swarm: Swarm) -> None:
+def test_docker_api_on_worker_serves_node_info_and_refers_swarm_commands_to_managers(swarm: Swarm) -> None:
     manager = swarm.start("n1")
     address = f"unix://{manager.state_dir}.worker"
     worker = swarm.join("n2", "--listen-http", address)

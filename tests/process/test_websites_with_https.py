@@ -24,7 +24,7 @@ AUTHORITY = r"https://acme[\w.-]*/directory"
 HOSTS = ("shop.example.org", "blog.example.org")
 
 
-def test_website_guide_works_and_certificate_order_survives_crash(tmp_path: Path) -> None:
+def test_https_website_guide_works_and_acme_order_survives_crash(tmp_path: Path) -> None:
     if reason := unavailable_reason() or ("" if shutil.which("curl") else "curl is not installed"):
         pytest.skip(reason)
     with BridgedHosts(2) as cables:

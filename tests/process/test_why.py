@@ -39,7 +39,7 @@ def run_suggestion(node: SwarmNode, output: str, start: str) -> str:
     return run_on_terminal(node, f"swarmctl {command}", "y")
 
 
-def test_server_errors_are_reported_on_http_and_tcp_ports(tmp_path: Path) -> None:
+def test_http_5xx_responses_are_reported_as_issues_for_both_http_and_tcp_ports(tmp_path: Path) -> None:
     ports = {"site": free_port(), "api": free_port()}
     with Swarm(tmp_path) as swarm:
         node = swarm.start("n1")
@@ -60,7 +60,7 @@ def test_server_errors_are_reported_on_http_and_tcp_ports(tmp_path: Path) -> Non
 
 @pytest.mark.system
 @pytest.mark.slow
-def test_dead_manager_sends_one_alert_and_suggested_commands_repair_cluster(tmp_path: Path) -> None:
+def test_manager_failure_triggers_one_alert_and_suggested_commands_repair_cluster(tmp_path: Path) -> None:
     address = f"{HOST}:{free_port()}"
     options = ("--config", "/dev/null", "--listen-http", address, "--visitor-request-limit-exempt-hosts", HOST)
 

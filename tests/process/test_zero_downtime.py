@@ -136,7 +136,7 @@ def test_node_drain_loses_no_request(swarm: Swarm) -> None:
     assert load.failures == []
 
 
-def test_node_shutdown_loses_no_request_on_other_nodes_http_ports(swarm: Swarm) -> None:
+def test_http_requests_to_other_nodes_all_succeed_while_one_node_shuts_down(swarm: Swarm) -> None:
     first, port = swarm.nodes["n1"], free_port()
     create_and_wait(first, web(port, "v0", labels={"swarmbus.ingress.80.http": "true"}))
     with HttpLoad((ADDRESSES[0], ADDRESSES[2]), port, clients=2) as load:

@@ -82,7 +82,7 @@ def check(swarm: Swarm) -> None:
 
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(scenarios)
-def test_addresses_are_never_duplicated_or_leaked(story: list[tuple[str, int, int]]) -> None:
+def test_ip_addresses_are_never_duplicated_or_leaked(story: list[tuple[str, int, int]]) -> None:
     swarm = Swarm(2)
     swarm.create_network("small", "10.9.0.0/28")
     swarm.create_network("wide")

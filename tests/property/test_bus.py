@@ -168,7 +168,7 @@ def test_dialer_survives_arbitrary_frames_and_completes_all_calls(stream: list[b
 
 
 @given(st.lists(st.binary(max_size=300), max_size=40), st.integers(1, 2000))
-def test_stream_flow_control_returns_only_consumed_credit_and_never_starves_sender(
+def test_stream_receiver_returns_credit_only_for_consumed_items_and_never_starves_sender(
     bodies: list[bytes], window: int
 ) -> None:
     async def check() -> None:

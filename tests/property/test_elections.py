@@ -37,7 +37,7 @@ def elects(side: list[NodeId], members: frozenset[NodeId], repeats: int, *, is_t
 
 
 @given(member_lists, st.data(), st.integers(1, 3), st.booleans())
-def test_at_most_one_partition_side_elects_leader(
+def test_at_most_one_side_of_network_partition_elects_leader(
     members: list[NodeId], data: st.DataObject, repeats: int, is_handed_over: bool
 ) -> None:
     all_members = frozenset(members)

@@ -312,7 +312,9 @@ def test_control_loops_converge_to_desired_state_in_random_scenarios(story: list
 @FEW
 @given(scenarios, st.integers(0, 5))
 @example([("create", 2, 0), ("image", 8, 0), ("fail", 2, 0), ("rollback", 2, 0)], 1)  # a rollback can be paused too
-def test_new_leader_recovers_after_interruption_at_any_write(story: list[tuple[str, int, int]], cut: int) -> None:
+def test_new_leader_converges_cluster_when_previous_leader_stops_after_any_write(
+    story: list[tuple[str, int, int]], cut: int
+) -> None:
     """Each pass is committed only up to some transaction, and then a new leader starts from the stored state."""
 
     def interrupted(swarm: Swarm, rounds: int) -> None:
@@ -331,7 +333,9 @@ def test_new_leader_recovers_after_interruption_at_any_write(story: list[tuple[s
 @example(
     [("create", 5, 0), ("create", 0, 0), ("lose", 0, 1), ("complete", 8, 0)]
 )  # a global job completes once on each node
-def test_late_and_reordered_transaction_results_are_harmless(story: list[tuple[str, int, int]]) -> None:
+def test_control_loops_converge_despite_late_and_reordered_transaction_results(
+    story: list[tuple[str, int, int]],
+) -> None:
     """Transactions stay in flight while later passes plan on top of them, and are committed newest first."""
 
     def pending(swarm: Swarm, rounds: int) -> None:

@@ -44,7 +44,7 @@ def cheapest(
     return min(enough, key=lambda choice: choice.cost) if enough else None
 
 
-def test_preemption_finds_victims_with_minimal_priority() -> None:
+def test_preemption_evicts_only_necessary_tasks_with_lowest_possible_priority() -> None:
     seed = SEED
     rng = random.Random(seed)
     surplus = found = 0

@@ -88,7 +88,7 @@ class Host:
 
 
 @given(seed=st.integers(0, 2**32))
-def test_raft_entries_and_votes_survive_power_loss_once_synced_or_read_back(seed: int) -> None:
+def test_synced_raft_entries_and_votes_survive_power_loss(seed: int) -> None:
     note(f"seed {seed}")
     with tempfile.TemporaryDirectory() as directory:
         host = Host(Path(directory), seed)

@@ -71,7 +71,7 @@ class Scenario:
 
 
 @given(seed=st.integers(0, 2**32))
-def test_rebalance_keeps_all_slots_running(seed: int) -> None:
+def test_every_replica_stays_running_during_rebalancing(seed: int) -> None:
     note(f"seed {seed}")
     scenario = Scenario(seed)
     for _ in range(ACTIONS):

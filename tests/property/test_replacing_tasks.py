@@ -180,7 +180,7 @@ def may_be_running(task: Task) -> bool:
 
 @settings(max_examples=60)
 @given(seed=st.integers(0, 2**32))
-def test_replacement_waits_for_predecessor_and_restart_delay(seed: int) -> None:
+def test_replacement_task_starts_only_after_old_task_stops_and_restart_delay_passes(seed: int) -> None:
     note(f"seed {seed}")
     scenario = Scenario(seed)
     for _ in range(ACTIONS):
@@ -195,7 +195,7 @@ def test_replacement_waits_for_predecessor_and_restart_delay(seed: int) -> None:
     order=st.sampled_from(UpdateOrder),
     action=st.sampled_from((FailureAction.PAUSE, FailureAction.ROLLBACK)),
 )
-def test_failing_update_affects_at_most_parallelism_slots(
+def test_failing_update_takes_down_no_more_tasks_than_its_parallelism(
     replicas: int, parallelism: int, order: UpdateOrder, action: FailureAction
 ) -> None:
     swarm = Swarm(3)
@@ -214,7 +214,7 @@ def test_failing_update_affects_at_most_parallelism_slots(
     order=st.sampled_from(UpdateOrder),
     full=st.sets(st.sampled_from(("n1", "n2", "n3", "n4")), max_size=3),
 )
-def test_nodes_with_full_disks_neither_fail_rolling_update_nor_exceed_its_parallelism(
+def test_rolling_update_succeeds_within_its_parallelism_when_some_nodes_have_full_disks(
     replicas: int, parallelism: int, order: UpdateOrder, full: set[str]
 ) -> None:
     swarm = Swarm(4)

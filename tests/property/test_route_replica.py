@@ -38,7 +38,9 @@ def between(epoch: int, before: dict[str, Route], now: dict[str, Route]) -> Rout
 
 
 @given(st.lists(st.tuples(tables, st.booleans(), st.booleans()), min_size=1, max_size=12), st.integers(0, 1000))
-def test_route_replica_matches_latest_table(steps: list[tuple[dict[str, Route], bool, bool]], epoch: int) -> None:
+def test_gateway_copy_of_route_table_matches_latest_table_from_leader(
+    steps: list[tuple[dict[str, Route], bool, bool]], epoch: int
+) -> None:
     replica = RouteTableReplica()
     mirror: dict[str, Route] = {}
     table: dict[str, Route] = {}
@@ -72,7 +74,7 @@ def test_route_replica_matches_latest_table(steps: list[tuple[dict[str, Route], 
 
 
 @given(st.lists(st.binary(min_size=1, max_size=4), max_size=5))
-def test_route_replica_keeps_revoked_keys_until_update_replaces_them(keys: list[bytes]) -> None:
+def test_gateway_copy_of_route_table_keeps_revoked_keys_until_update_replaces_them(keys: list[bytes]) -> None:
     replica = RouteTableReplica()
     replica.apply(RouteTable(epoch=1, full=True, revoked=tuple(keys)))
     replica.apply(RouteTable(epoch=2, full=False))

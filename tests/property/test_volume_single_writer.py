@@ -235,7 +235,7 @@ class Scenario:
             await self._open.aclose()
 
 
-def test_task_never_writes_concurrently_with_stopping_predecessor(
+def test_new_task_never_writes_to_volume_while_old_task_is_still_stopping(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.syspath_prepend(tmp_path / "site")

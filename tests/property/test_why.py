@@ -117,7 +117,7 @@ def first_rejection(swarm: Swarm, node: Node, name: str, demand: Demand) -> str:
 
 @settings(max_examples=150, deadline=None, print_blob=True)
 @given(nodes, demands, demands, st.integers(0, 4), st.integers(1, 6))
-def test_why_command_explains_pending_task_same_as_brute_force_node_check(
+def test_why_command_agrees_with_brute_force_check_on_why_task_is_pending(
     shapes: list[Shape],
     others: Demand,
     demand: Demand,

@@ -97,7 +97,7 @@ def test_heartbeats_report_free_disk_space(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_task_passes_through_all_states_to_exit(tmp_path: Path) -> None:
+def test_task_reports_states_in_order_until_it_exits(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with one_agent(tmp_path) as (_, dispatcher):
             dispatcher.assign(make_task(), specs=(make_spec(run_for="0.7", exit_code="3"),))
@@ -134,7 +134,7 @@ def test_task_is_stopped_and_removed_on_request(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_task_waits_at_ready_until_desired_state_is_running(tmp_path: Path) -> None:
+def test_task_stays_in_ready_state_until_desired_state_is_running(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with one_agent(tmp_path) as (app, dispatcher):
             dispatcher.assign(make_task(desired=TaskState.READY), specs=(make_spec(),))
@@ -170,7 +170,7 @@ def test_unrunnable_task_is_rejected_with_reason(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_start_failure_fails_task(tmp_path: Path) -> None:
+def test_task_is_marked_failed_when_it_cannot_start(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with one_agent(tmp_path) as (_, dispatcher):
             dispatcher.assign(make_task(), specs=(make_spec(fail_start="bad luck"),))
@@ -179,7 +179,7 @@ def test_start_failure_fails_task(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_running_is_reported_only_after_first_healthy_check(tmp_path: Path) -> None:
+def test_task_is_reported_running_only_after_first_successful_health_check(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with one_agent(tmp_path) as (app, dispatcher):
             dispatcher.assign(
@@ -192,7 +192,7 @@ def test_running_is_reported_only_after_first_healthy_check(tmp_path: Path) -> N
     run_async(scenario())
 
 
-def test_health_check_delays_running_and_fails_unhealthy_task(tmp_path: Path) -> None:
+def test_task_is_reported_running_only_once_healthy_and_fails_when_it_turns_unhealthy(tmp_path: Path) -> None:
     async def scenario() -> None:
         check = HealthCheck(
             test=("CMD", "am I well"), interval_s=0.05, retries=2, start_period_s=60, start_interval_s=0.05
@@ -212,7 +212,7 @@ def test_health_check_delays_running_and_fails_unhealthy_task(tmp_path: Path) ->
     run_async(scenario())
 
 
-def test_never_healthy_task_fails_without_reaching_running(tmp_path: Path) -> None:
+def test_task_that_never_becomes_healthy_fails_without_being_reported_running(tmp_path: Path) -> None:
     async def scenario() -> None:
         check = HealthCheck(test=("CMD", "am I\n\twell"), interval_s=0.05, retries=2)
         container = ContainerSpec(health_check=check)
@@ -247,7 +247,7 @@ def test_health_check_accepts_fragmented_response() -> None:
     run_async(scenario())
 
 
-def test_invalid_health_check_rejects_task(tmp_path: Path) -> None:
+def test_task_with_invalid_health_check_is_rejected(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with one_agent(tmp_path) as (_, dispatcher):
             container = ContainerSpec(health_check=HealthCheck(test=("PING",)))
@@ -285,7 +285,7 @@ def test_task_ports_are_reported(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_task_waits_for_late_secret(tmp_path: Path) -> None:
+def test_task_starts_only_after_its_delayed_secret_arrives(tmp_path: Path) -> None:
     async def scenario() -> None:
         reference = SecretReference(secret_id=SecretId("secret"), secret_name="token", target=FileTarget(name="token"))
         async with one_agent(tmp_path) as (_, dispatcher):
@@ -525,7 +525,7 @@ def request(number: int, *tasks: int, follow: bool = False, tail: int = -1, clos
     )
 
 
-def test_logs_are_published_completely_and_end_with_done(tmp_path: Path) -> None:
+def test_agent_sends_all_requested_log_lines_followed_by_one_done_message(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with one_agent(tmp_path) as (_, dispatcher):
             dispatcher.assign(make_task(1), make_task(2), specs=(make_spec(log_lines="1200", log_line="{n}"),))
@@ -568,7 +568,7 @@ def test_log_tail_sends_only_last_lines(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_last_log_lines_query_excludes_output_written_after_stop_signal(tmp_path: Path) -> None:
+def test_request_for_last_log_lines_excludes_output_written_after_stop_signal(tmp_path: Path) -> None:
     """Long shutdown output would otherwise hide the reason that the task was stopped."""
 
     async def scenario() -> None:
@@ -595,7 +595,7 @@ def test_last_log_lines_query_excludes_output_written_after_stop_signal(tmp_path
     run_async(scenario())
 
 
-def test_log_follower_gets_new_lines_and_tasks_until_closed(tmp_path: Path) -> None:
+def test_following_logs_delivers_new_lines_and_new_tasks_until_closed(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with one_agent(tmp_path) as (_, dispatcher):
             dispatcher.assign(
@@ -617,7 +617,7 @@ def test_log_follower_gets_new_lines_and_tasks_until_closed(tmp_path: Path) -> N
     run_async(scenario())
 
 
-def test_log_follower_gets_task_prepared_by_previous_agent(tmp_path: Path) -> None:
+def test_following_logs_works_for_task_prepared_before_agent_restart(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with one_world(tmp_path) as world:
             dispatcher = world.dispatcher

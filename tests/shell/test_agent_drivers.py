@@ -156,7 +156,9 @@ def drivers_of(world: World) -> tuple[str, ...]:
     return last_description(world.dispatcher).drivers if world.dispatcher.registrations else ()
 
 
-def test_driver_loads_when_installed_and_tasks_outlive_its_removal(tmp_path: Path, site: Path) -> None:
+def test_newly_installed_driver_is_loaded_and_its_tasks_keep_running_after_it_is_removed(
+    tmp_path: Path, site: Path
+) -> None:
     one, two = task_id(1), task_id(2)
 
     async def scenario() -> None:
@@ -314,7 +316,7 @@ def test_agent_cancels_in_progress_start_before_removing_task(tmp_path: Path, si
     run_async(scenario())
 
 
-def test_task_reassigned_during_removal_follows_latest_assignment(tmp_path: Path, site: Path) -> None:
+def test_task_follows_latest_assignment_when_reassigned_while_being_removed(tmp_path: Path, site: Path) -> None:
     install(site, "sluggish", SLUGGISH)
 
     async def scenario() -> None:

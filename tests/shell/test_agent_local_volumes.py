@@ -78,7 +78,7 @@ def test_volumes_are_reported_before_task_statuses(tmp_path: Path) -> None:
     in_virtual_time(tmp_path, scenario)
 
 
-def test_agent_reports_volume_as_removed_only_when_deleted_not_when_unavailable(tmp_path: Path) -> None:
+def test_agent_reports_deleted_volume_as_removed_but_not_temporarily_missing_volume(tmp_path: Path) -> None:
     volumes = tmp_path / "worker" / "volumes"
     for name in ("one", "two", "three"):
         (volumes / name).mkdir(parents=True)
@@ -100,7 +100,7 @@ def test_agent_reports_volume_as_removed_only_when_deleted_not_when_unavailable(
     in_virtual_time(tmp_path, scenario)
 
 
-def test_agent_keeps_reporting_task_statuses_when_leader_lacks_volume_reports(tmp_path: Path) -> None:
+def test_agent_keeps_reporting_task_statuses_when_leader_does_not_support_volume_reports(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         world.dispatcher.volume_error = Unimplemented("session.tell_volumes is not implemented")
         async with world.agent():
@@ -116,7 +116,7 @@ def discard(dispatcher: ScriptedDispatcher, *volumes: HeldVolume) -> None:
     dispatcher.send_session_message(SessionMessage(session_id=SessionId(""), doomed_volumes=volumes))
 
 
-def test_discarded_volume_is_removed_unless_task_uses_it(tmp_path: Path) -> None:
+def test_agent_removes_volume_on_request_unless_task_uses_it(tmp_path: Path) -> None:
     volumes = tmp_path / "worker" / "volumes"
 
     async def scenario(world: World) -> None:
@@ -159,7 +159,7 @@ def test_removing_symlinked_volume_keeps_its_target(tmp_path: Path) -> None:
     in_virtual_time(tmp_path, scenario)
 
 
-def test_volume_is_reported_first_and_its_size_after_measurement(tmp_path: Path) -> None:
+def test_agent_reports_new_volume_immediately_and_adds_its_size_once_measured(tmp_path: Path) -> None:
     volume = tmp_path / "worker" / "volumes" / "data"
     volume.mkdir(parents=True)
     (volume / "file").write_bytes(random.Random(1).randbytes(3 << 20))
@@ -216,7 +216,9 @@ def test_directory_of_any_depth_and_permissions_is_measured_and_removed(deep: Pa
 
 
 @pytest.mark.parametrize("labels", [{}, {ONE_OFF_LABEL: "web"}])
-def test_backup_hook_runs_in_task_of_volume_unless_task_is_one_off(tmp_path: Path, labels: dict[str, str]) -> None:
+def test_backup_hook_runs_in_task_that_mounts_volume_but_never_in_one_off_task(
+    tmp_path: Path, labels: dict[str, str]
+) -> None:
     async def scenario(world: World) -> None:
         world.dispatcher.assign(make_task(), specs=(make_spec(container=SPEC.task.container, labels=labels),))
         async with world.agent() as app:

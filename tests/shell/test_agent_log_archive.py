@@ -121,7 +121,7 @@ def test_log_is_complete_when_task_is_removed_during_read(tmp_path: Path) -> Non
     run_async(scenario())
 
 
-def test_follower_gets_task_whose_assignment_arrives_after_request(tmp_path: Path) -> None:
+def test_following_logs_works_when_task_is_assigned_after_log_request_arrives(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with one_agent(tmp_path) as (_, dispatcher):
             await run_task(dispatcher, 2)
@@ -135,7 +135,7 @@ def test_follower_gets_task_whose_assignment_arrives_after_request(tmp_path: Pat
 
 
 @pytest.mark.parametrize("settings", [{"task_log_age_s": 0.0}, {"task_log_size_bytes": 0}])
-def test_limit_of_zero_retains_no_logs(tmp_path: Path, settings: dict[str, float]) -> None:
+def test_log_archive_stores_nothing_when_retention_limit_is_zero(tmp_path: Path, settings: dict[str, float]) -> None:
     async def scenario() -> None:
         async with one_agent(tmp_path, **settings) as (app, dispatcher):
             await run_task(dispatcher, log_lines="2")
@@ -156,7 +156,7 @@ def test_task_is_removed_when_its_log_cannot_be_stored(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_archive_retains_newest_lines_within_size_and_age(tmp_path: Path) -> None:
+def test_log_archive_retains_newest_lines_within_size_and_age_limits(tmp_path: Path) -> None:
     async def scenario() -> None:
         clock = ManualClock()
         settings = AgentSettings(state_dir=tmp_path, task_log_size_bytes=64 << 10, task_log_age_s=1000.0)
@@ -178,7 +178,7 @@ def test_archive_retains_newest_lines_within_size_and_age(tmp_path: Path) -> Non
     run_async(scenario())
 
 
-def test_interrupted_copy_resumes_without_gaps_or_repetition(tmp_path: Path) -> None:
+def test_interrupted_log_archiving_resumes_without_missing_or_duplicate_lines(tmp_path: Path) -> None:
     async def scenario() -> None:
         clock = ManualClock()
         settings = AgentSettings(state_dir=tmp_path, task_log_size_bytes=256 << 10)
@@ -194,7 +194,7 @@ def test_interrupted_copy_resumes_without_gaps_or_repetition(tmp_path: Path) -> 
     run_async(scenario())
 
 
-def test_damaged_segment_is_reported_instead_of_its_lines(tmp_path: Path) -> None:
+def test_damaged_log_file_is_reported_as_missing_lines(tmp_path: Path) -> None:
     async def scenario() -> None:
         clock, settings = ManualClock(), AgentSettings(state_dir=tmp_path)
         await save(LogArchive(settings, clock), ScriptedLog(make_lines(clock, 3)))
@@ -223,7 +223,7 @@ def test_grep_is_applied_before_tail_to_current_and_removed_tasks(tmp_path: Path
     run_async(scenario())
 
 
-def test_grep_follows_without_repeating_its_tail(tmp_path: Path) -> None:
+def test_following_logs_with_grep_and_tail_repeats_no_lines(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with one_agent(tmp_path) as (_, dispatcher):
             await run_task(dispatcher, log_lines="50", log_interval="0.005", log_line="{n}")
@@ -245,7 +245,7 @@ def test_grep_matches_across_fragments_of_long_line() -> None:
     run_async(scenario())
 
 
-def test_slow_pattern_ends_subscription_without_blocking_agent(tmp_path: Path) -> None:
+def test_slow_grep_pattern_ends_log_subscription_without_blocking_agent(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with one_agent(tmp_path) as (_, dispatcher):
             await run_task(dispatcher, log_lines="1", log_line="a" * 100 + "b")

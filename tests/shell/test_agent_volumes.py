@@ -119,7 +119,7 @@ def test_restarted_agent_unpublishes_unassigned_volumes(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_waiting_task_does_not_block_volume_removal(tmp_path: Path) -> None:
+def test_volume_can_be_unpublished_while_unstarted_task_is_waiting_for_it(tmp_path: Path) -> None:
     log = install(tmp_path / "drivers")
 
     async def scenario() -> None:
@@ -137,7 +137,7 @@ def test_waiting_task_does_not_block_volume_removal(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_failed_volume_driver_step_is_retried(tmp_path: Path) -> None:
+def test_failed_volume_driver_operation_is_retried(tmp_path: Path) -> None:
     log = install(tmp_path / "drivers")
     broken = Path(f"{log}.broken")
     broken.touch()
@@ -154,7 +154,7 @@ def test_failed_volume_driver_step_is_retried(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_misbehaving_volume_drivers_cause_errors(tmp_path: Path) -> None:
+def test_volume_driver_that_hangs_is_missing_or_responds_invalidly_raises_error(tmp_path: Path) -> None:
     drivers = tmp_path / "drivers"
     install(drivers, "babbler", "#!/bin/sh\necho nonsense\n")
     install(drivers, "sleeper", "#!/bin/sh\nsleep 1000000\n")
@@ -173,7 +173,7 @@ def test_misbehaving_volume_drivers_cause_errors(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_volume_driver_step_receives_documented_fields(tmp_path: Path) -> None:
+def test_volume_driver_receives_documented_request_fields(tmp_path: Path) -> None:
     log = install(tmp_path / "drivers")
     run_async(
         VolumeDriverRegistry(tmp_path / "drivers")

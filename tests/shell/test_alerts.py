@@ -102,7 +102,7 @@ async def alert_cluster() -> AsyncIterator[Swarm]:
     await bus.close()
 
 
-def test_alert_is_sent_once_across_leaders_and_address_is_redacted() -> None:
+def test_alert_is_sent_once_despite_leader_change_and_its_webhook_url_is_redacted() -> None:
     async def scenario() -> None:
         async with alert_cluster() as swarm, http_receiver() as receiver:
             alert = await swarm.client.alerts.create("ops", f"http://ana:pw@127.0.0.1:{receiver.port}/hook?t={TOKEN}")
@@ -125,7 +125,7 @@ def test_alert_is_sent_once_across_leaders_and_address_is_redacted() -> None:
     run_async(scenario())
 
 
-def test_failed_receiver_is_retried_without_blocking_others() -> None:
+def test_failed_alert_delivery_is_retried_without_blocking_other_receivers() -> None:
     async def scenario() -> None:
         async with alert_cluster() as swarm, http_receiver() as good, http_receiver() as bad:
             bad.status, bad.response_body = "404 Not Found", "no_service"
@@ -148,7 +148,7 @@ def test_failed_receiver_is_retried_without_blocking_others() -> None:
     run_async(scenario())
 
 
-def test_alert_test_keeps_delivery_that_is_recorded_meanwhile() -> None:
+def test_sending_test_notification_does_not_erase_record_of_concurrent_alert_delivery() -> None:
     async def scenario() -> None:
         async with alert_cluster() as swarm, http_receiver() as receiver:
             await swarm.client.alerts.create("ops", f"http://127.0.0.1:{receiver.port}/", wait_s=0)
@@ -168,7 +168,7 @@ def test_alert_test_keeps_delivery_that_is_recorded_meanwhile() -> None:
     run_async(scenario())
 
 
-def test_delivery_is_not_recorded_for_alert_that_was_recreated_meanwhile() -> None:
+def test_recreated_alert_does_not_inherit_in_flight_delivery_of_removed_alert() -> None:
     async def scenario() -> None:
         async with alert_cluster() as swarm, http_receiver() as old, http_receiver() as new:
             await swarm.client.alerts.create("ops", f"http://127.0.0.1:{old.port}/", wait_s=0)
@@ -185,7 +185,7 @@ def test_delivery_is_not_recorded_for_alert_that_was_recreated_meanwhile() -> No
     run_async(scenario())
 
 
-def test_rejected_notification_is_sent_in_short_form_once() -> None:
+def test_notification_is_resent_once_in_short_form_when_receiver_rejects_it() -> None:
     async def scenario() -> None:
         async with alert_cluster() as swarm, http_receiver() as receiver:
             receiver.body_bytes_max = 300
@@ -200,7 +200,7 @@ def test_rejected_notification_is_sent_in_short_form_once() -> None:
     run_async(scenario())
 
 
-def test_rejected_recipient_is_reported_and_others_get_one_email() -> None:
+def test_rejected_email_recipient_is_reported_and_other_recipients_get_one_email() -> None:
     async def scenario(port: int) -> None:
         async with alert_cluster() as swarm:
             mail = MailConfig(server=f"smtp://127.0.0.1:{port}", sender="swarm@example.org")
@@ -259,7 +259,7 @@ def test_former_leader_sends_no_alerts() -> None:
     run_async(scenario())
 
 
-def test_notification_is_not_sent_when_leadership_is_lost_after_check() -> None:
+def test_notification_is_not_sent_when_leadership_is_lost_after_issue_is_detected() -> None:
     async def scenario() -> None:
         async with alert_cluster() as swarm, http_receiver() as receiver:
             await swarm.client.alerts.create("ops", f"http://127.0.0.1:{receiver.port}/", wait_s=0)
@@ -328,7 +328,7 @@ def test_alert_creates_and_removes_its_own_secret_without_touching_user_secrets(
     run_async(scenario())
 
 
-def test_alert_ignores_foreign_secret_with_same_name() -> None:
+def test_alert_does_not_use_user_created_secret_that_has_same_name_as_its_own() -> None:
     """Otherwise, a user who can create secrets could make a manager send to any address, and read the response."""
 
     async def scenario() -> None:
@@ -484,7 +484,7 @@ def test_unsendable_email_fails_only_that_message(
 
 
 @pytest.mark.parametrize("start", ["web failed", "Zürich =\x00"])
-def test_mail_subject_cannot_add_headers(start: str) -> None:
+def test_alert_text_cannot_inject_email_headers_through_subject(start: str) -> None:
     text = f"{start}?utf-8?q?=0AX-Other:_x?= =?utf-8?q?=0AX-Marker:_injected?="
     with mail_server() as receiver:
         mail = replace(MAIL, server=f"smtp://127.0.0.1:{receiver.port}")
@@ -506,7 +506,7 @@ def test_mail_server_rejection_is_reported() -> None:
 
 
 @pytest.mark.parametrize("scheme", ["smtp", "smtps"])
-def test_local_relay_with_self_signed_certificate_gets_email_but_password_needs_option(
+def test_local_self_signed_mail_relay_gets_email_but_gets_password_only_with_opt_in(
     tls: tuple[ssl.SSLContext, ssl.SSLContext], scheme: str
 ) -> None:
     with mail_server(tls[0], is_tls_from_the_start=scheme == "smtps") as receiver:
@@ -582,7 +582,7 @@ def test_http_receiver_is_reached_through_proxy() -> None:
     run_async(scenario())
 
 
-def test_teams_error_in_successful_response_is_failure() -> None:
+def test_teams_delivery_fails_when_200_response_contains_error_message() -> None:
     async def scenario() -> None:
         async with http_receiver() as receiver:
             receiver.response_body = "Microsoft Teams endpoint returned HTTP error 429 with ContextId"

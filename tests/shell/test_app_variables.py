@@ -74,7 +74,9 @@ async def store(client: Client, *, is_admin: bool = True, **values: str) -> None
     await update_variables(client, "shop", lambda old: apply_changes(old, values, ()), is_admin=is_admin)
 
 
-def test_variables_set_before_first_deploy_reach_only_processes_and_survive_pruning(server: ControlServer) -> None:
+def test_variables_set_before_first_deploy_reach_only_application_services_and_survive_prune(
+    server: ControlServer,
+) -> None:
     assert env("set", "KEY=a=b") == 0
     deploy(prune=True)
     assert effective_env(server) == {"MODE": "file", "KEY": "a=b"}
@@ -91,7 +93,9 @@ def test_generated_secret_survives_deployment_without_app_json(server: ControlSe
     assert deploy().changes == ()
 
 
-def test_variable_overrides_stack_file_until_unset(server: ControlServer, capsys: pytest.CaptureFixture[str]) -> None:
+def test_env_set_value_overrides_stack_file_until_it_is_unset(
+    server: ControlServer, capsys: pytest.CaptureFixture[str]
+) -> None:
     deploy()
     assert env("set", "MODE=mine") == 0
     assert deploy().changes == ()
@@ -105,7 +109,7 @@ def test_variable_overrides_stack_file_until_unset(server: ControlServer, capsys
     assert len(server.state.configs) == 1
 
 
-def test_deploy_keeps_precedence_when_file_and_variable_swap_values(server: ControlServer) -> None:
+def test_env_set_value_still_overrides_stack_file_after_both_swap_values(server: ControlServer) -> None:
     env("set", "MODE=mine")
     deploy()
     with_client(lambda client: store(client, MODE="file"))
@@ -113,13 +117,13 @@ def test_deploy_keeps_precedence_when_file_and_variable_swap_values(server: Cont
     assert effective_env(server) == {"MODE": "file"}
 
 
-def test_concurrent_changes_are_all_stored(server: ControlServer) -> None:
+def test_concurrent_variable_changes_are_all_stored(server: ControlServer) -> None:
     with_client(lambda client: asyncio.gather(*(store(client, **{f"V{number}": "1"}) for number in range(5))))
     assert len(with_client(lambda client: fetch_variables(client, "shop")).values) == 5
     assert len(server.state.configs) == 1
 
 
-def test_env_set_reads_files_and_local_values(
+def test_env_set_reads_values_from_env_file_and_local_environment(
     server: ControlServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "vars").write_text('export A="two\nlines"\r\nB=file # comment\n')
@@ -139,7 +143,9 @@ def test_env_set_rejects_invalid_variables(server: ControlServer, arguments: tup
     assert not server.state.configs
 
 
-def test_viewer_sees_names_without_values(server: ControlServer, capsys: pytest.CaptureFixture[str]) -> None:
+def test_viewer_role_sees_variable_names_but_not_values(
+    server: ControlServer, capsys: pytest.CaptureFixture[str]
+) -> None:
     env("set", "KEY=sesame")
     deploy()
     objects = (*server.state.configs.values(), *server.state.services.values())
@@ -164,7 +170,7 @@ def test_process_with_host_access_receives_only_variables_from_admins(server: Co
     assert effective_env(server)["HOOK"] == "3"
 
 
-def test_process_with_system_secret_does_not_receive_variable_set_by_operator(server: ControlServer) -> None:
+def test_service_using_system_secret_cannot_be_deployed_with_variable_set_by_operator(server: ControlServer) -> None:
     stack = STACK.replace("environment:", "secrets: [backup-key], environment:")
     stack += "secrets: {backup-key: {external: true}}"
     with_client(lambda client: client.secrets.create(SecretSpec(annotations=named("backup-key"), data=b"key")))
@@ -178,7 +184,7 @@ def test_process_with_system_secret_does_not_receive_variable_set_by_operator(se
 
 
 @pytest.mark.parametrize("user", [OPERATOR, STACK_OPERATOR])
-def test_operator_can_change_variables_unless_process_is_admin_only(user: Any) -> None:
+def test_operator_can_change_variables_unless_application_is_restricted_to_admins(user: Any) -> None:
     record = ConfigSpec(annotations=named("site_swarmbus.env.1", {VARIABLES_LABEL: "A"}), data=b"{}")
     stored = Config(id="c1", spec=record)
     writes = (

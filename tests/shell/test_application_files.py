@@ -109,7 +109,9 @@ def test_tasks_get_isolated_copies_of_application_files(images: Images, tmp_path
     assert (again / "lib/a").read_text() == "a"
 
 
-def test_task_files_are_newer_after_rollback_and_databases_are_writable(images: Images, tmp_path: Path) -> None:
+def test_application_files_copied_for_task_get_fresh_mtime_and_sqlite_files_are_writable(
+    images: Images, tmp_path: Path
+) -> None:
     app = make_app_dir(tmp_path, page="good")
     (app / "db.sqlite3").write_bytes(b"SQLite format 3\0".ljust(LINKED_BYTES_MIN, b"\0"))
     (app / "video").write_bytes(bytes(LINKED_BYTES_MIN))
@@ -125,7 +127,7 @@ def test_task_files_are_newer_after_rollback_and_databases_are_writable(images: 
     assert (work / "video").stat().st_uid == os.geteuid(), "a task must not be able to modify a shared file"
 
 
-def test_image_provides_task_defaults_and_runtime_without_python(images: Images, tmp_path: Path) -> None:
+def test_application_image_provides_environment_path_and_non_python_runtime(images: Images, tmp_path: Path) -> None:
     app = make_app_dir(tmp_path, run="one")
     (tmp_path / "runtime/bin").mkdir(parents=True)
     (tmp_path / "runtime/bin/tool").write_text("tool")
@@ -258,7 +260,7 @@ def test_application_cache_rebuilds_partial_entries_and_removes_unused_ones(imag
     assert len(list((tmp_path / "programs/pieces").iterdir())) == 1
 
 
-def test_killed_directory_removal_leaves_no_partial_directory_at_original_path(tmp_path: Path) -> None:
+def test_directory_removal_is_atomic_even_when_process_is_killed(tmp_path: Path) -> None:
     tree = tmp_path / "tree"
     tree.mkdir()
     for number in range(FILES):
@@ -405,7 +407,9 @@ def upload_layers(images: Images, *layer_members: list[tarfile.TarInfo]) -> str:
 
 
 @pytest.mark.parametrize("target", ["a/up/..", "a/up/../out", "a/up/a/up/../../trees"])
-def test_link_through_another_link_cannot_leave_application(images: Images, tmp_path: Path, target: str) -> None:
+def test_chained_symlinks_cannot_point_outside_application_directory(
+    images: Images, tmp_path: Path, target: str
+) -> None:
     name = upload_layers(images, [member("link", tarfile.SYMTYPE, target)], [member("a/up", tarfile.SYMTYPE, "..")])
     with pytest.raises(Rejected, match="link 'link' points outside"):
         programs(tmp_path).get(name, ignore_progress)
@@ -421,7 +425,7 @@ def test_links_inside_application_may_be_chained_dangling_or_circular(images: Im
 
 @pytest.mark.parametrize("is_cached", [False, True])
 @pytest.mark.parametrize(("limits", "reason"), [(Limits(1500, 9), "1500 bytes"), (Limits(9000, 1), "1 files")])
-def test_application_limits_count_all_layers(
+def test_application_size_limits_apply_to_total_of_all_layers(
     images: Images, tmp_path: Path, limits: Limits, reason: str, is_cached: bool
 ) -> None:
     first, second = member("first"), member("second")

@@ -155,7 +155,9 @@ def test_incomplete_backup_snapshots_are_not_listed_or_retained(job: Job, monkey
     assert not job.message()
 
 
-def test_retention_spares_snapshots_of_other_jobs(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backup_retention_does_not_delete_snapshots_of_other_backup_jobs(
+    job: Job, monkeypatch: pytest.MonkeyPatch
+) -> None:
     job.run_restic("backup", "--host", "data", "--time", "2020-01-01 01:00:00", "data")
     [old] = job.stored_ids()
     monkeypatch.setenv(RETENTION_TAG, "this-job")
@@ -239,7 +241,7 @@ def test_corrupt_repository_fails_every_backup_until_full_check_passes(
     assert job.stored_ids() == {made.id}
 
 
-def test_weekly_repository_check_runs_again_on_next_backup_after_failure(job: Job) -> None:
+def test_failed_weekly_repository_check_is_repeated_on_next_backup(job: Job) -> None:
     (job.volume / "table").write_bytes(os.urandom(50_000))
     job.save()
     restic.verify_all_backup_data(job.repository())

@@ -154,7 +154,9 @@ def scripted_listener(path: Path, *script: list[bytes], stays: bool = False) -> 
     ],
     ids=["hangs up", "goes away", "breaks the protocol", "no frame", "oversized frame"],
 )
-def test_connection_loss_during_call_reports_maybe_executed(tmp_path: Path, response: list[bytes], stays: bool) -> None:
+def test_connection_loss_during_call_reports_that_call_may_have_executed(
+    tmp_path: Path, response: list[bytes], stays: bool
+) -> None:
     with scripted_listener(tmp_path / "rude.sock", [WELCOME], response, stays=stays):
         connection = dial(str(tmp_path / "rude.sock"))
         with pytest.raises(Unavailable) as broken:
@@ -185,7 +187,7 @@ def test_reply_is_delivered_when_listener_disconnects_right_after_it(tmp_path: P
         assert lazy_event_loop.run(connection.call(ECHO, Word(), timeout_s=scaled(10))).text == "last"
 
 
-def test_rejection_reason_is_reported(tmp_path: Path) -> None:
+def test_dial_error_includes_reason_that_listener_gave_for_rejection(tmp_path: Path) -> None:
     with (
         scripted_listener(tmp_path / "a.sock", [encode_frame(frames.Goaway(PermissionDenied.code, "not you"))]),
         pytest.raises(PermissionDenied, match="not you"),
@@ -257,7 +259,7 @@ def test_listener_of_another_user_is_rejected(tmp_path: Path, monkeypatch: pytes
         context.destroy(linger=0)
 
 
-def test_interrupt_stops_waiting_call(node: Node) -> None:
+def test_keyboard_interrupt_stops_blocking_call(node: Node) -> None:
     def interrupt() -> None:
         wait_until(lambda: node.handlers.slow, "the call arrives")
         signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)

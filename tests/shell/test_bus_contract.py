@@ -74,7 +74,7 @@ def test_handler_receives_caller_and_deadline(run: Run) -> None:
     run(check)
 
 
-def test_typed_error_keeps_its_class(run: Run) -> None:
+def test_error_raised_by_handler_reaches_caller_with_same_exception_class(run: Run) -> None:
     async def check(on: Line) -> None:
         with pytest.raises(NotFound, match="no such word"):
             await on.connection.call(FAIL, Word(text="not-found"))
@@ -82,7 +82,7 @@ def test_typed_error_keeps_its_class(run: Run) -> None:
     run(check)
 
 
-def test_handler_bug_exposes_only_exception_class(run: Run) -> None:
+def test_unexpected_handler_exception_reveals_only_its_class_name_to_caller(run: Run) -> None:
     async def check(on: Line) -> None:
         with pytest.raises(Internal) as caught:
             await on.connection.call(FAIL, Word(text="anything"))
@@ -92,7 +92,7 @@ def test_handler_bug_exposes_only_exception_class(run: Run) -> None:
     run(check)
 
 
-def test_handler_assertion_is_reported_to_bus_owner(run: Run) -> None:
+def test_failed_assertion_in_handler_is_reported_to_process_that_runs_server(run: Run) -> None:
     async def check(on: Line) -> None:
         with pytest.raises(Internal):
             await on.connection.call(FAIL, Word(text="assert"))
@@ -174,7 +174,7 @@ def test_stream_delivers_all_items_in_order(run: Run) -> None:
     run(check)
 
 
-def test_stream_error_follows_its_items(run: Run) -> None:
+def test_stream_delivers_earlier_items_before_its_error(run: Run) -> None:
     async def check(on: Line) -> None:
         async with on.connection.open(COUNT, Word(number=3, text="not-found")) as items:
             assert [(await anext(items)).number for _ in range(3)] == [0, 1, 2]
@@ -344,7 +344,7 @@ def test_error_response_carries_all_validation_problems_unless_too_large(run: Ru
     run(check)
 
 
-def test_calls_canceled_before_start_release_their_slots(run: Run) -> None:
+def test_calls_canceled_before_they_start_do_not_count_toward_concurrency_limit(run: Run) -> None:
     async def check(on: Line) -> None:
         loop = asyncio.get_running_loop()
         for _ in range(20):
@@ -365,7 +365,7 @@ def test_calls_canceled_before_start_release_their_slots(run: Run) -> None:
     run(check, Limits(calls_max=4))
 
 
-def test_casts_sent_before_close_are_delivered(run: Run) -> None:
+def test_one_way_messages_sent_before_close_are_delivered(run: Run) -> None:
     async def check(on: Line) -> None:
         for number in range(300):
             assert on.connection.cast(NOTIFY, Word(number=number))
@@ -463,7 +463,7 @@ def test_second_listener_on_same_address_is_rejected(run: Run) -> None:
     run(check)
 
 
-def test_raw_call_passes_undecoded_bodies(run: Run) -> None:
+def test_raw_call_sends_and_returns_message_bytes_without_decoding(run: Run) -> None:
     async def check(on: Line) -> None:
         reply = await on.connection.call_raw(ECHO.name, encode(Word(number=5)), timeout_s=None)
         assert decode(Word, reply).number == 5
@@ -481,7 +481,7 @@ def test_handler_cancellation_is_reported_as_canceled_call(run: Run) -> None:
     run(check)
 
 
-def test_callback_style_handler_delivers_immediate_and_deferred_results_and_errors(run: Run) -> None:
+def test_callback_based_handler_can_return_result_or_error_immediately_or_later(run: Run) -> None:
     async def check(on: Line) -> None:
         assert await on.connection.call(PROMPT, Word(number=1)) == Word(number=1)
         for text in ("raise", "fail"):

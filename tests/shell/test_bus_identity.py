@@ -232,7 +232,7 @@ def test_only_forwarding_manager_can_call_on_behalf_of_another_node() -> None:
     run_async(check())
 
 
-def test_revoked_key_is_disconnected_and_cannot_reconnect() -> None:
+def test_peer_with_revoked_key_is_disconnected_and_cannot_reconnect() -> None:
     async def check() -> None:
         async with world() as on:
             worker = on.authority.worker("worker-1")
@@ -282,7 +282,7 @@ def test_oldest_unauthenticated_connection_is_evicted_for_valid_peer() -> None:
     run_async(check())
 
 
-def test_anonymous_peer_limit_rejects_excess_and_recovers() -> None:
+def test_anonymous_peers_over_limit_are_rejected_until_others_disconnect() -> None:
     async def check() -> None:
         async with world(Limits(anonymous_peers_max=2, anonymous_calls_max=1)) as on:
             first = await on.dial(Identity.joining(on.authority.pem))
@@ -343,7 +343,7 @@ def test_dialer_rejects_manager_from_another_ca() -> None:
     run_async(check())
 
 
-def test_handshake_fails_for_valid_certificate_at_impostor_address() -> None:
+def test_handshake_fails_when_server_is_not_owner_of_expected_certificate() -> None:
     async def check() -> None:
         async with world() as on:
             with pytest.raises((Unavailable, DeadlineExceeded)):
@@ -367,7 +367,7 @@ def test_renewed_certificate_applies_to_new_peers_and_keeps_connections() -> Non
     run_async(check())
 
 
-def test_listener_keeps_certificate_of_its_original_key_when_identity_changes() -> None:
+def test_listener_keeps_serving_original_certificate_when_node_gets_new_key() -> None:
     async def check() -> None:
         async with world() as on:
             on.server.set_identity(on.authority.manager("manager-1"))
@@ -378,7 +378,7 @@ def test_listener_keeps_certificate_of_its_original_key_when_identity_changes() 
     run_async(check())
 
 
-def test_nodes_of_new_root_are_admitted_after_rotation() -> None:
+def test_peer_with_certificate_from_new_root_ca_is_admitted_after_root_rotation() -> None:
     async def check() -> None:
         async with world() as on:
             second = Authority()

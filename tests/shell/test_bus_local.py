@@ -202,7 +202,7 @@ def test_peer_stalling_in_handshake_is_disconnected_after_timeout(first: bytes, 
     run_async(check())
 
 
-def test_oldest_idle_peer_is_evicted_at_limit(tmp_path: Path) -> None:
+def test_oldest_silent_peer_is_disconnected_when_handshake_limit_is_reached(tmp_path: Path) -> None:
     async def check() -> None:
         path = tmp_path / "a.sock"
         async with listening(path, Limits(pending_peers_max=3)) as (listener, _):
@@ -383,7 +383,7 @@ def test_dialer_connects_to_libzmq_listener(tmp_path: Path) -> None:
     run_async(check())
 
 
-def test_timed_out_handler_reports_maybe_executed(tmp_path: Path) -> None:
+def test_handler_timeout_error_tells_caller_that_call_may_have_executed(tmp_path: Path) -> None:
     """The caller's own timeout reports the same thing, but it may fire later."""
 
     async def check() -> None:
@@ -724,7 +724,7 @@ def test_exactly_one_concurrent_listener_binds_socket_path(tmp_path: Path) -> No
     run_async(check())
 
 
-def test_closing_listener_keeps_successor_socket_file(tmp_path: Path) -> None:
+def test_closing_listener_does_not_delete_socket_file_of_newer_listener(tmp_path: Path) -> None:
     async def check() -> None:
         path = tmp_path / "a.sock"
         bus = ZmqBus(clock=SystemClock())

@@ -82,7 +82,7 @@ class RawPeer:
         self.context.destroy(0)
 
 
-def test_incoming_message_is_read_when_send_consumes_edge_triggered_event() -> None:
+def test_incoming_message_is_still_read_when_send_resets_edge_triggered_zmq_descriptor() -> None:
     """zmq.FD is edge-triggered and a send consumes the edge, so a naive reader always hangs here."""
 
     async def check() -> None:
@@ -177,7 +177,7 @@ def test_socket_helpers_leak_nothing_when_descriptor_is_reused_for_regular_file(
         assert get_inode(file.fileno()) is not None
 
 
-def test_disconnect_skips_descriptor_when_it_is_reused_for_another_socket() -> None:
+def test_disconnect_leaves_socket_alone_when_descriptor_number_was_reused() -> None:
     near, far = socket.socketpair()
     with near, far:
         disconnect(near.fileno(), get_inode(far.fileno()))
@@ -341,7 +341,7 @@ def test_vanished_peer_is_detected_immediately_and_its_calls_canceled() -> None:
     run_async(check())
 
 
-def test_peer_messages_are_processed_when_disconnect_is_seen_first() -> None:
+def test_queued_messages_are_processed_even_when_peer_disconnect_is_detected_first() -> None:
     async def check() -> None:
         async with listening() as (authority, manager, listener, handlers):
             peer = RawPeer(manager, authority.worker(), listener.endpoint)
@@ -447,7 +447,7 @@ async def _expect_no_dial(bus: ZmqBus, address: RemoteAddress) -> None:
 
 
 @pytest.mark.parametrize("kind", ["zmq-local", "zmq-remote"])
-def test_dial_canceled_as_welcome_arrives_leaks_nothing(
+def test_dial_leaks_no_descriptors_when_canceled_as_handshake_completes(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     read_welcome = handshake.read_welcome

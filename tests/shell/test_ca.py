@@ -218,7 +218,7 @@ def test_bootstrap_creates_cluster_and_removes_root_key_from_disk(tmp_path: Path
     run_async(scenario())
 
 
-def test_repeated_bootstrap_keeps_root(tmp_path: Path) -> None:
+def test_repeated_bootstrap_keeps_same_root_ca(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running_ca(tmp_path) as ca:
             request = identity.Bootstrap(public_key=ca.key.public, node_id=FIRST, cluster_id=CLUSTER)
@@ -274,7 +274,7 @@ def test_repeated_join_with_same_key_creates_one_node(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_invalid_token_is_rejected(tmp_path: Path) -> None:
+def test_invalid_join_token_is_rejected(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running_ca(tmp_path) as ca:
             cluster = await ca.bootstrap()
@@ -323,7 +323,7 @@ def test_renewed_certificate_has_current_role_of_node(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_removed_node_cannot_renew(tmp_path: Path) -> None:
+def test_removed_node_cannot_renew_its_certificate(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running_ca(tmp_path) as ca:
             await ca.bootstrap()

@@ -35,7 +35,7 @@ def test_write_is_retried_after_version_conflict() -> None:
     assert run_async(retry_on_conflict("the node", writer.attempt)) == "written"
 
 
-def test_retries_stop_after_too_many_conflicts() -> None:
+def test_write_retries_stop_after_too_many_version_conflicts() -> None:
     writer = ConflictingWrite(CONFLICTS_MAX, ConflictReason.VERSION)
     with pytest.raises(Unavailable, match="the node keeps changing: try again"):
         run_async(retry_on_conflict("the node", writer.attempt))

@@ -178,7 +178,7 @@ def test_update_fails_after_repeated_conflicts() -> None:
     run(work)
 
 
-def test_remove_succeeds_when_it_was_applied_but_response_was_lost() -> None:
+def test_service_removal_succeeds_when_response_is_lost_after_it_was_applied() -> None:
     async def work(client: Client, server: ControlServer, network: MemoryNetwork) -> None:
         await client.services.create(web())
         server.fail_after["control.remove_service"] = deque([MAYBE_RUN])
@@ -189,7 +189,7 @@ def test_remove_succeeds_when_it_was_applied_but_response_was_lost() -> None:
     run(work)
 
 
-def test_error_is_flagged_maybe_executed_only_when_earlier_attempt_had_unknown_outcome() -> None:
+def test_error_is_marked_possibly_executed_only_after_attempt_with_unknown_outcome() -> None:
     async def work(client: Client, server: ControlServer, network: MemoryNetwork) -> None:
         rejection = FailedPrecondition("this node is a worker")
         for errors in ([rejection], [MAYBE_RUN, rejection]):
@@ -211,7 +211,7 @@ def test_error_is_flagged_maybe_executed_only_when_earlier_attempt_had_unknown_o
     run(work)
 
 
-def test_error_keeps_maybe_executed_flag_when_retries_find_socket_unavailable() -> None:
+def test_error_stays_marked_possibly_executed_when_retries_cannot_reach_socket() -> None:
     async def work(client: Client, server: ControlServer, network: MemoryNetwork) -> None:
         unavailable = Unavailable(f"nobody listens on {SOCKET}", Details(retry_ms=1))
         server.fail_after["control.create_service"] = deque([MAYBE_RUN])
@@ -300,7 +300,7 @@ def test_broken_connection_is_redialed() -> None:
     run(work)
 
 
-def test_wait_returns_when_all_new_tasks_run() -> None:
+def test_waiting_for_service_returns_when_all_new_tasks_run() -> None:
     async def work(client: Client, server: ControlServer, network: MemoryNetwork) -> None:
         server.runs_tasks = False
         service = await client.services.create(web())
@@ -328,7 +328,7 @@ async def _added(
     return task
 
 
-def test_wait_restarts_when_watch_breaks() -> None:
+def test_waiting_for_service_resumes_when_watch_stream_breaks() -> None:
     async def work(client: Client, server: ControlServer, network: MemoryNetwork) -> None:
         server.runs_tasks = False
         service = await client.services.create(web(1))
@@ -343,7 +343,7 @@ def test_wait_restarts_when_watch_breaks() -> None:
     run(work)
 
 
-def test_wait_continues_when_task_fails_during_verification() -> None:
+def test_waiting_for_service_continues_when_task_fails_during_stability_check() -> None:
     async def work(client: Client, server: ControlServer, network: MemoryNetwork) -> None:
         server.runs_tasks = False
         service = await client.services.create(web(1))
@@ -361,7 +361,7 @@ def test_wait_continues_when_task_fails_during_verification() -> None:
     run(work)
 
 
-def test_wait_fails_with_reason_when_update_pauses() -> None:
+def test_waiting_for_service_fails_with_reason_when_update_pauses() -> None:
     async def work(client: Client, server: ControlServer, network: MemoryNetwork) -> None:
         service = await client.services.create(web())
         paused = UpdateStatus(state=UpdateState.PAUSED, message="task failed")
@@ -372,7 +372,7 @@ def test_wait_fails_with_reason_when_update_pauses() -> None:
     run(work)
 
 
-def test_wait_fails_when_task_fails_permanently() -> None:
+def test_waiting_for_service_fails_when_task_fails_permanently() -> None:
     async def work(client: Client, server: ControlServer, network: MemoryNetwork) -> None:
         server.runs_tasks = False
         spec = service_spec("once", command=("run",), restart=RestartPolicy(condition=RestartCondition.NONE))
@@ -384,7 +384,7 @@ def test_wait_fails_when_task_fails_permanently() -> None:
     run(work)
 
 
-def test_wait_timeout_reports_progress() -> None:
+def test_timeout_while_waiting_for_service_reports_number_of_running_tasks() -> None:
     async def work(client: Client, server: ControlServer, network: MemoryNetwork) -> None:
         server.runs_tasks = False
         service = await client.services.create(web())

@@ -71,13 +71,13 @@ def candidates(capsys: Text, *args: str) -> list[str]:
         (["service", "nonsense", ""], []),
     ],
 )
-def test_candidates_match_argument_position(
+def test_completion_candidates_depend_on_argument_position(
     served: ServedSocket, capsys: Text, args: list[str], found: list[str]
 ) -> None:
     assert candidates(capsys, *args) == found
 
 
-def test_completion_without_cluster_omits_names_silently(
+def test_completion_silently_omits_object_names_when_cluster_is_unreachable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Text
 ) -> None:
     monkeypatch.setenv("SWARM_SOCKET", str(tmp_path / "nobody.sock"))
@@ -151,6 +151,6 @@ eval "printf '%s\\n' ${COMPREPLY[*]}" """
     assert not (tmp_path / "mark").exists()
 
 
-def test_untypable_name_is_completed_as_id(served: ServedSocket, capsys: Text) -> None:
+def test_completion_offers_node_id_when_hostname_has_control_characters(served: ServedSocket, capsys: Text) -> None:
     add_node(served, "n1", "rack\nalpine")
     assert sorted(candidates(capsys, "node", "drain", "")) == ["alpha", "beta", "n1"]

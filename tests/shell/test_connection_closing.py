@@ -132,7 +132,7 @@ def test_upgraded_connection_stays_open_while_active(scene: Scene) -> None:
     assert client.recv(1) == b""
 
 
-def test_truncated_response_resets_half_closed_client(scene: Scene) -> None:
+def test_half_closed_client_gets_reset_when_task_response_is_truncated(scene: Scene) -> None:
     scene.route(PortSettings())
     client = scene.connect_client(b"question")
     client.shutdown(socket.SHUT_WR)
@@ -188,7 +188,7 @@ def test_tls_shutdown_waits_for_buffer_space() -> None:
         client.close()
 
 
-def test_truncated_response_without_length_resets_client_on_node_shutdown(scene: Scene) -> None:
+def test_client_gets_reset_when_node_shutdown_truncates_response_of_unknown_length(scene: Scene) -> None:
     scene.route(HTTP)
     client = scene.connect_client(b"GET / HTTP/1.0\r\n\r\n")
     task = scene.accept_task_connection()
@@ -201,7 +201,7 @@ def test_truncated_response_without_length_resets_client_on_node_shutdown(scene:
         client.recv(1)
 
 
-def test_post_request_does_not_reuse_idle_backend_connection_that_may_be_closing(scene: Scene) -> None:
+def test_post_request_does_not_reuse_backend_connection_that_has_been_idle_too_long(scene: Scene) -> None:
     scene.route(HTTP)
     client = scene.connect_client(POST)
     task = scene.accept_task_connection()
@@ -241,7 +241,7 @@ def test_lost_node_causes_no_client_errors_regardless_of_task_count(scene: Scene
     assert any(target.connections for target in back), "clients must be sent to the recovered node again"
 
 
-def test_retry_after_unresponsive_task_skips_other_tasks_on_same_node(scene: Scene) -> None:
+def test_retry_avoids_other_tasks_on_node_whose_task_did_not_respond(scene: Scene) -> None:
     with socket.socket() as silent, ExitStack() as queue:
         silent.bind((HOST, 0))
         silent.listen(0)
@@ -280,7 +280,7 @@ def test_host_that_rejoined_as_new_node_is_reachable(scene: Scene, tmp_path: Pat
 
 @pytest.mark.system
 @pytest.mark.parametrize("is_private", [True, False])
-def test_client_of_lost_host_is_disconnected_soon_after_tasks_are_removed(tmp_path: Path, is_private: bool) -> None:
+def test_client_gets_error_soon_after_tasks_on_unreachable_host_are_removed(tmp_path: Path, is_private: bool) -> None:
     """The lost host's kernel sends no ACKs, so the local kernel would retransmit for 15 minutes."""
     if reason := unavailable_reason() or ("" if shutil.which("nft") else "needs nft"):
         pytest.skip(reason)

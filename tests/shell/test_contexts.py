@@ -87,7 +87,7 @@ def list_services_through(capsys: Text) -> str:
     return notice.partition("through ")[2].strip()
 
 
-def test_context_learns_managers_and_fails_over_with_same_user_and_port(
+def test_context_discovers_other_managers_and_fails_over_with_same_ssh_user_and_port(
     node: ServedSocket, capsys: Text, tmp_path: Path
 ) -> None:
     add_node(node, "m2", "192.0.2.2")
@@ -156,7 +156,7 @@ def test_version_shows_node_of_ssh_context(node: ServedSocket, capsys: Text) -> 
     assert node.server.node in capsys.readouterr().out
 
 
-def test_each_host_of_address_can_have_own_user() -> None:
+def test_each_host_in_ssh_address_can_have_its_own_user() -> None:
     logins = parse_ssh_address("ssh://root@m1,m2:2222,ana@corp.example@[fd00::6]:22/run/n.sock")
     assert [login.target for login in logins] == ["root@m1", "root@m2:2222", "ana@corp.example@[fd00::6]:22"]
 
@@ -177,7 +177,7 @@ def test_commands_use_local_node_with_socket_flag_or_local_context(node: ServedS
 @pytest.mark.parametrize(
     "content", ["", "{}", "[]", '{"addresses": {"a": 1}, "current": ""}', '{"addresses": {}, "current": "a"}']
 )
-def test_corrupt_contexts_file_never_redirects_commands(
+def test_corrupt_contexts_file_causes_error_instead_of_using_wrong_cluster(
     node: ServedSocket, capsys: Text, tmp_path: Path, content: str
 ) -> None:
     file = tmp_path / "config" / "swarmbus" / "contexts.json"

@@ -10,7 +10,7 @@ from swarmbus.dispatcher.core.planning.time_slicing import Slices
 from swarmbus.dispatcher.shell.term import run_cooperatively, run_in_time_slices
 
 
-def test_other_tasks_run_before_long_work_finishes() -> None:
+def test_long_computation_yields_so_that_other_asyncio_tasks_can_run() -> None:
     async def scenario() -> str:
         other_task_ran = asyncio.Event()
 
@@ -25,7 +25,7 @@ def test_other_tasks_run_before_long_work_finishes() -> None:
     assert asyncio.run(scenario()) == "done"
 
 
-def test_time_slicing_promotes_new_containers_to_oldest_gc_generation() -> None:
+def test_objects_created_by_time_sliced_work_move_to_oldest_gc_generation() -> None:
     table: list[int] = []
 
     def work() -> Slices[None]:

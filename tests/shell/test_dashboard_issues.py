@@ -29,7 +29,7 @@ def test_dashboard_shows_issues_that_only_leader_knows(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("error", [Unavailable("no leader"), Unimplemented("unknown method"), TimeoutError()])
-def test_leader_read_returns_none_when_leader_cannot_respond(error: Exception) -> None:
+def test_dashboard_query_to_leader_returns_none_when_leader_is_unavailable(error: Exception) -> None:
     async def fail() -> None:
         raise error
 

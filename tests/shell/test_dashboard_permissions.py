@@ -49,12 +49,12 @@ def first_state(address: str, **headers: str) -> str:
         return str(feed.readline().decode())
 
 
-def test_dashboard_state_includes_sensitive_values_only_with_token(address: str) -> None:
+def test_dashboard_state_includes_sensitive_values_only_with_access_token(address: str) -> None:
     assert VALUE not in first_state(address)
     assert VALUE in first_state(address, **TOKEN)
 
 
-def test_dashboard_versions_and_plans_require_token(address: str) -> None:
+def test_dashboard_version_history_and_change_previews_require_access_token(address: str) -> None:
     spec = {"Name": "web", "TaskTemplate": {"Runtime": "process", "ContainerSpec": {"Command": ["serve"]}}}
     for path, body in (("/ui/versions/web", None), ("/ui/plan?service=web", spec), ("/ui/plan", spec)):
         status, text = fetch(f"{address}{path}", body)
@@ -63,7 +63,7 @@ def test_dashboard_versions_and_plans_require_token(address: str) -> None:
     assert VALUE in fetch(f"{address}/ui/versions/web", **TOKEN)[1]
 
 
-def test_plan_of_invalid_spec_reports_error_without_changes(address: str) -> None:
+def test_previewing_invalid_spec_returns_error_and_changes_nothing(address: str) -> None:
     status, text = fetch(f"{address}/ui/plan?service=web", {"Name": "", "TaskTemplate": {}}, **TOKEN)
     assert status == 400
     assert "name" in text

@@ -45,7 +45,7 @@ async def read_messages(session: ClientSession, address: str, name: str, **heade
         return [message.data async for message in websocket]
 
 
-def test_terminal_ticket_is_single_use_and_runs_as_requesting_user(dashboard: tuple[WebHarness, str, str]) -> None:
+def test_terminal_ticket_works_once_and_opens_shell_as_requesting_user(dashboard: tuple[WebHarness, str, str]) -> None:
     web, address, task = dashboard
 
     async def scenario() -> None:
@@ -63,7 +63,7 @@ def test_terminal_ticket_is_single_use_and_runs_as_requesting_user(dashboard: tu
     run_async(scenario())
 
 
-def test_ticket_requires_authentication_and_same_origin(dashboard: tuple[WebHarness, str, str]) -> None:
+def test_terminal_ticket_requires_authentication_and_same_origin(dashboard: tuple[WebHarness, str, str]) -> None:
     _, address, task = dashboard
 
     async def scenario() -> None:

@@ -170,7 +170,7 @@ def get(target: str, host: str = "a") -> bytes:
     return f"GET {target} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n".encode()
 
 
-def test_each_port_kind_reaches_its_task(nodes: Nodes) -> None:
+def test_tcp_http_and_udp_ports_each_reach_their_task(nodes: Nodes) -> None:
     tcp = nodes.near.publish("1/tcp", BackendTarget("t", HOST, nodes.tcp, local=True), PortSettings())
     http = nodes.near.publish("2/tcp/web", BackendTarget("t", HOST, nodes.tcp, local=True), HTTP)
     udp = nodes.near.publish("3/udp", BackendTarget("u", HOST, nodes.udp, local=True), PortSettings())
@@ -192,7 +192,7 @@ def test_long_lived_task_connection_gets_tcp_keepalive(nodes: Nodes) -> None:
 
 
 @pytest.mark.parametrize("reads_all", [True, False])
-def test_final_task_data_arrives_after_close_or_reset(nodes: Nodes, reads_all: bool) -> None:
+def test_client_receives_last_data_from_task_that_closes_or_resets_connection(nodes: Nodes, reads_all: bool) -> None:
     connections = nodes.near.ports.connections
     with socket.create_server((HOST, 0)) as server, socket.socket() as client:
         client.connect(
@@ -379,7 +379,7 @@ def test_port_serves_acme_paths_and_redirects_others_to_https(nodes: Nodes) -> N
     assert nodes.run_client(lambda: send_tcp(port, get("/x", "b"))).endswith(b"\r\n\r\n/x")
 
 
-def test_no_https_redirect_before_certificate_exists(nodes: Nodes) -> None:
+def test_http_is_not_redirected_to_https_until_certificate_exists(nodes: Nodes) -> None:
     task = BackendTarget("t", HOST, nodes.tcp, local=True)
     port = nodes.near.publish("2/tcp/web", task, HTTP._replace(hosts=["a"], https_port=443, is_uncertified=True))
     response = nodes.run_client(lambda: send_tcp(port, get("/shop")))
@@ -388,7 +388,9 @@ def test_no_https_redirect_before_certificate_exists(nodes: Nodes) -> None:
 
 
 @pytest.mark.parametrize(("protocol", "is_http"), [("h2", False), ("postgresql", False), ("http/1.1", True)])
-def test_single_alpn_protocol_is_negotiated(nodes: Nodes, protocol: str, is_http: bool) -> None:
+def test_tls_port_negotiates_alpn_protocol_when_client_offers_only_one(
+    nodes: Nodes, protocol: str, is_http: bool
+) -> None:
     """gRPC clients require this. On a non-HTTP port, the service decides which protocol it supports."""
     settings = HTTP if is_http else PortSettings()
     site = settings._replace(hosts=["a"], is_tls=True, tls_ends=True, tls_pem=web_certificate("a").decode())
@@ -469,7 +471,9 @@ def test_remote_tasks_are_reached_through_their_gateway(nodes: Nodes, tmp_path: 
     assert nodes.near.ports.connections.mesh.calls == 1, "consecutive clients must reuse one connection"
 
 
-def test_non_listening_task_is_reported_only_when_no_other_task_can_serve_client(nodes: Nodes, tmp_path: Path) -> None:
+def test_task_that_refuses_connections_is_reported_only_when_no_other_task_can_serve_client(
+    nodes: Nodes, tmp_path: Path
+) -> None:
     root = create_root_ca(SystemClock().wall())
     for number, node in enumerate((nodes.near, nodes.far), 1):
         node.ports.connections.mesh.set_tls_identity(identity(tmp_path / f"n{number}", root, f"n{number}"))
@@ -490,7 +494,7 @@ def test_non_listening_task_is_reported_only_when_no_other_task_can_serve_client
             assert nodes.far.ports.get_failure_reasons_by_route() == problems
 
 
-def test_connection_from_peer_gateway_waits_until_route_arrives(nodes: Nodes, tmp_path: Path) -> None:
+def test_connection_from_peer_gateway_is_held_until_its_route_is_configured(nodes: Nodes, tmp_path: Path) -> None:
     root = create_root_ca(SystemClock().wall())
     for number, node in enumerate((nodes.near, nodes.far), 1):
         node.ports.connections.mesh.set_tls_identity(identity(tmp_path / f"n{number}", root, f"n{number}"))

@@ -32,7 +32,7 @@ def test_first_node_on_host_claims_default_socket(tmp_path: Path) -> None:
             client.connect(str(link))
 
 
-def test_default_socket_link_is_kept_while_its_node_runs_and_replaced_when_stale(tmp_path: Path) -> None:
+def test_default_socket_symlink_is_kept_while_its_node_runs_and_replaced_when_stale(tmp_path: Path) -> None:
     link = tmp_path / "control.sock"
     first, second = tmp_path / "n1.sock", tmp_path / "n2.sock"
     with listening(first):

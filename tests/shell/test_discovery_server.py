@@ -63,7 +63,7 @@ def test_discovery_paths_are_served_on_one_connection() -> None:
     run_async(scenario())
 
 
-def test_discovery_is_read_only_and_head_has_no_body() -> None:
+def test_discovery_server_is_read_only_and_head_requests_get_no_body() -> None:
     async def scenario() -> None:
         async with server() as running:
             close = b" HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"

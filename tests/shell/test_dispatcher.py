@@ -118,7 +118,7 @@ class ReplayingStore(OneMemberStore):
             yield item
 
 
-def test_stale_reads_are_rejected_until_log_replay_completes(tmp_path: Path) -> None:
+def test_reads_that_allow_stale_data_are_rejected_until_raft_log_is_replayed(tmp_path: Path) -> None:
     async def scenario() -> None:
         starting = ReplayingStore()
         async with house(tmp_path, store=starting) as swarm:
@@ -417,7 +417,7 @@ class DeposedLeaderStore(OneMemberStore):
         return await super()._barrier(context, request)
 
 
-def test_deposed_leader_redirects_requests_instead_of_validating_against_stale_state(tmp_path: Path) -> None:
+def test_deposed_leader_redirects_requests_instead_of_validating_them_with_stale_state(tmp_path: Path) -> None:
     async def scenario() -> None:
         members = DeposedLeaderStore("manager")
         async with house(tmp_path, store=members) as swarm:
@@ -447,7 +447,7 @@ def test_repeated_create_request_creates_one_service(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_cluster_response_omits_keys_and_tokens_rotate(tmp_path: Path) -> None:
+def test_cluster_response_omits_ca_key_and_worker_join_token_can_be_rotated(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with house(tmp_path) as swarm:
             await wait_for_leader(swarm)

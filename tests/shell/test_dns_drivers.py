@@ -30,7 +30,7 @@ def test_dns_driver_sets_each_record_and_reports_propagation_delay(tmp_path: Pat
     assert recorded_calls(tmp_path) == [f'{{"protocol":1,"name":"{NAME}","text":"{text}"}} set' for text in RECORDS]
 
 
-def test_dns_driver_without_output_needs_no_delay(tmp_path: Path) -> None:
+def test_propagation_delay_is_zero_when_dns_driver_prints_nothing(tmp_path: Path) -> None:
     assert run_async(driver(tmp_path, "true").publish(RECORDS)) == 0
 
 

@@ -45,7 +45,7 @@ def create(client: docker.DockerClient, **template: object) -> Any:
 
 
 @pytest.mark.parametrize("since", [None, int(AT)])
-def test_events_resume_after_last_event_on_leader_change(
+def test_event_stream_resumes_without_gaps_after_leader_change(
     web: WebHarness, client: docker.DockerClient, since: int | None
 ) -> None:
     service = client.services.create("nginx", name="web")
@@ -110,7 +110,9 @@ def test_unknown_constraint_key_is_accepted_with_warning(client: docker.DockerCl
     assert client.services.get("web").attrs["Spec"]["TaskTemplate"]["Placement"]["Constraints"] == ["foo==bar"]
 
 
-def test_service_inspect_returns_original_spec_and_defaults_on_request(client: docker.DockerClient) -> None:
+def test_service_inspect_returns_spec_as_submitted_and_adds_defaults_only_on_request(
+    client: docker.DockerClient,
+) -> None:
     policy = {"Condition": "on-failure", "Delay": 5_000_000_000, "MaxAttempts": 5}
     service = create(client, RestartPolicy=policy)
     plain = client.api.inspect_service(service)["Spec"]
@@ -122,7 +124,7 @@ def test_service_inspect_returns_original_spec_and_defaults_on_request(client: d
     assert full["UpdateConfig"]["Parallelism"] == full["RollbackConfig"]["Parallelism"] == 1
 
 
-def test_service_write_omits_list_of_explicit_defaults_when_manager_is_older(
+def test_service_write_omits_explicit_defaults_field_when_older_manager_rejects_it(
     web: WebHarness, client: docker.DockerClient
 ) -> None:
     policy = {"Condition": "any", "Delay": 5_000_000_000}

@@ -72,7 +72,7 @@ def test_every_docker_subcommand_and_flag_is_supported_or_rejected(noun: str) ->
         ("service create --memory-limit 64m nginx", "use --limit-memory"),
     ],
 )
-def test_docker_only_feature_is_rejected_with_alternative(
+def test_unsupported_docker_feature_is_rejected_with_suggested_alternative(
     args: str, expected: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(args.split()) == CommandExitCode.USAGE

@@ -104,7 +104,7 @@ def test_task_stops_only_after_gateway_acknowledges_draining(tmp_path: Path) -> 
     run_async(scenario())
 
 
-def test_unresponsive_gateway_delays_stop_by_three_seconds_at_most(tmp_path: Path) -> None:
+def test_unresponsive_gateway_delays_task_shutdown_by_at_most_three_seconds(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with house(tmp_path) as swarm:
             await wait_for_leader(swarm)
@@ -133,7 +133,7 @@ def test_task_stop_waits_for_open_connections_within_port_drain_timeout(tmp_path
     run_async(scenario())
 
 
-def test_reregistered_agent_gets_task_shutdown_only_after_gateways_drain_it(tmp_path: Path) -> None:
+def test_agent_that_reconnects_is_told_to_stop_task_only_after_gateways_drain_it(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with house(tmp_path) as swarm:
             await wait_for_leader(swarm)
@@ -170,7 +170,7 @@ def test_task_without_published_port_stops_immediately(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_new_leader_delays_task_stop_until_overlay_peers_can_reconnect() -> None:
+def test_new_leader_delays_task_shutdown_until_other_overlay_nodes_have_time_to_reconnect() -> None:
     """Those nodes still route to the task according to the previous leader's table."""
     network, service, nodes = NetworkId("back"), ServiceId("web"), (NodeId("n1"), NodeId("n2"))
     spec = a_service_spec("web", task=TaskSpec(networks=(NetworkAttachmentConfig(target=network),)))

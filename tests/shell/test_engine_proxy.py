@@ -86,7 +86,9 @@ def test_stalled_engine_does_not_block_cluster_commands(web: WebHarness, engine:
             assert b"Api-Version: 1.41" in read_all(connected)
 
 
-def test_network_is_local_unless_swarm_scope_is_requested(engine: EngineStub, client: docker.DockerClient) -> None:
+def test_network_is_created_in_docker_engine_unless_swarm_scope_is_requested(
+    engine: EngineStub, client: docker.DockerClient
+) -> None:
     made = client.networks.create("back", scope="swarm", driver="bridge")
     assert sorted(each.name for each in client.networks.list()) == ["back", "lan"], "task networks must not be listed"
     assert client.networks.create("lan", driver="bridge").attrs["Scope"] == "local"
@@ -152,7 +154,7 @@ def test_stack_can_use_engine_bridge_as_external_network(web: WebHarness, tmp_pa
 
 
 @needs_docker
-def test_service_on_engine_bridge_gets_bridge_on_each_node(web: WebHarness, engine: EngineStub) -> None:
+def test_service_on_local_bridge_network_gets_separate_bridge_on_each_node(web: WebHarness, engine: EngineStub) -> None:
     for name in ("web", "more"):
         done = web.docker("service", "create", "-d", "-q", "--name", name, "--network", "lan", "nginx")
         assert done.returncode == 0, done.stderr
@@ -168,7 +170,9 @@ def test_service_on_engine_bridge_gets_bridge_on_each_node(web: WebHarness, engi
     assert not web.server.state.networks, "both networks must be removed"
 
 
-def test_volumes_go_to_engine_unless_they_are_cluster_volumes(engine: EngineStub, client: docker.DockerClient) -> None:
+def test_volume_requests_are_proxied_to_docker_engine_except_for_cluster_volumes(
+    engine: EngineStub, client: docker.DockerClient
+) -> None:
     assert client.volumes.create("more").name == "more"
     assert [each.name for each in client.volumes.list()] == ["files"]
     assert client.volumes.get("files").attrs["Driver"] == "local"
@@ -187,7 +191,7 @@ def test_engine_and_cluster_events_share_one_stream(client: docker.DockerClient)
 
 
 @pytest.mark.parametrize("filters", [{"type": ["service", "node"]}, {"scope": "swarm"}])
-def test_cluster_only_event_filter_bypasses_engine(
+def test_event_stream_filtered_to_cluster_events_does_not_contact_docker_engine(
     engine: EngineStub, client: docker.DockerClient, filters: dict[str, object]
 ) -> None:
     engine.is_stalled = True
@@ -233,7 +237,7 @@ def test_connection_closes_after_each_request(web: WebHarness) -> None:
 
 @needs_root
 @pytest.mark.usefixtures("traversable_dir")
-def test_engine_is_unreachable_for_user_without_socket_permission(
+def test_user_without_permission_on_docker_socket_cannot_reach_engine_through_proxy(
     web: WebHarness, engine: EngineStub, tmp_path: Path
 ) -> None:
     (tmp_path / "engine.sock").chmod(0o600)
@@ -256,7 +260,7 @@ def test_engine_is_unreachable_for_user_without_socket_permission(
     assert "HTTP/1.1 200" in get_as_other_user("/containers/json")
 
 
-def test_engine_request_without_engine_suggests_engine_addr(tmp_path: Path) -> None:
+def test_container_request_suggests_engine_addr_flag_when_docker_engine_is_missing(tmp_path: Path) -> None:
     web = WebHarness(tmp_path, docker_socket=str(tmp_path / "none.sock"))
     try:
         with dial(web) as connected:

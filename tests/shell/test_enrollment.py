@@ -60,7 +60,7 @@ def accept() -> None:
         ((), [], Unavailable),
     ],
 )
-def test_certificate_request_tries_managers_in_order_and_is_denied_only_if_all_deny(
+def test_managers_are_tried_in_order_and_certificate_report_fails_only_if_all_reject_it(
     tmp_path: Path,
     responses: tuple[Callable[[], None], ...],
     expected_calls: list[str],

@@ -104,7 +104,9 @@ def test_external_ca_can_require_auth_key_or_client_certificate(tmp_path: Path, 
     run_async(scenario())
 
 
-def test_connection_closes_after_response_when_server_keeps_it_open(tmp_path: Path, authority: Authority) -> None:
+def test_client_closes_connection_to_external_ca_after_response_even_if_server_does_not(
+    tmp_path: Path, authority: Authority
+) -> None:
     """A connection that waited for the server to close would leak if the manager exited first."""
     requested = threading.Event()
 
@@ -184,7 +186,9 @@ def test_external_cas_are_tried_in_order_with_timeout(tmp_path: Path, authority:
     run_async(scenario())
 
 
-def test_external_ca_for_another_root_is_skipped_and_impostor_is_rejected(tmp_path: Path, authority: Authority) -> None:
+def test_external_ca_is_not_used_when_it_has_wrong_root_or_untrusted_tls_certificate(
+    tmp_path: Path, authority: Authority
+) -> None:
     async def scenario() -> None:
         wanted = create_root_ca(SystemClock().wall()).certificate
         with signing(authority, tmp_path) as url:

@@ -38,7 +38,7 @@ def connect_to(path: Path) -> socket.socket:
     return sock
 
 
-def test_mounted_socket_file_is_served_by_next_process(tmp_path: Path) -> None:
+def test_bind_mounted_socket_file_keeps_working_after_its_server_process_restarts(tmp_path: Path) -> None:
     async def check() -> None:
         path, mounted = tmp_path / "docker.sock", tmp_path / "mounted"
         keeper = SocketStore()
@@ -65,7 +65,7 @@ def test_mounted_socket_file_is_served_by_next_process(tmp_path: Path) -> None:
     run_async(check())
 
 
-def test_stored_socket_is_not_reused_when_file_was_deleted(tmp_path: Path) -> None:
+def test_stored_listening_socket_is_not_reused_when_its_file_was_deleted(tmp_path: Path) -> None:
     async def check() -> None:
         path, keeper = tmp_path / "docker.sock", SocketStore()
         keeper.open(tmp_path / "keeper")

@@ -150,7 +150,7 @@ def template() -> int:
 
 
 @pytest.mark.parametrize("command", [None, build_child_command], ids=["fork", "no-fork"])
-def test_child_has_own_environment_and_no_fork_server_state(
+def test_forked_child_has_its_own_environment_and_inherits_no_state_from_fork_server(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: Command | None
 ) -> None:
     monkeypatch.setenv("SWARMBUS_JOIN_TOKEN", "SWMTKN-1-x")
@@ -222,7 +222,7 @@ def test_child_exits_when_stopped_before_startup(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_stop_request_for_child_that_failed_to_start_does_not_affect_next_child(tmp_path: Path) -> None:
+def test_stopping_child_that_failed_to_start_does_not_affect_its_next_start(tmp_path: Path) -> None:
     async def scenario() -> None:
         family = ProbeChildren(tmp_path)
         await family.lock.acquire()

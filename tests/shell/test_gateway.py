@@ -414,7 +414,7 @@ def test_no_leader_error_arrives_before_deadline(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("request_id", ["", "r1"])
-def test_maybe_executed_call_is_retried_only_with_request_id(tmp_path: Path, request_id: str) -> None:
+def test_possibly_executed_call_is_retried_only_when_it_has_request_id(tmp_path: Path, request_id: str) -> None:
     async def scenario() -> None:
         async with swarm(tmp_path) as (leader, follower, next_leader):
             leader.backend.hold = asyncio.Event()
@@ -440,7 +440,7 @@ def test_maybe_executed_call_is_retried_only_with_request_id(tmp_path: Path, req
     run_async(scenario())
 
 
-def test_error_reports_maybe_executed_after_ambiguous_attempt(tmp_path: Path) -> None:
+def test_error_says_call_may_have_executed_when_leader_dies_before_responding(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with swarm(tmp_path) as (leader, follower, _):
             leader.backend.hold = asyncio.Event()
@@ -503,7 +503,7 @@ def test_stream_is_forwarded_undecoded_and_closed_when_client_leaves(tmp_path: P
     run_async(scenario())
 
 
-def test_forwarded_stream_outlives_leader_certificate(tmp_path: Path) -> None:
+def test_forwarded_stream_stays_open_when_leader_renews_its_certificate(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with swarm(tmp_path) as (leader, follower, _):
             user = await follower.user()

@@ -269,7 +269,7 @@ async def check_direct(on: GatewayHarness, identity: Identity, role: str) -> Non
 
 
 @pytest.mark.parametrize("role", ["", WORKER, MANAGER, "swarm-auditor"])
-def test_peer_can_call_exactly_methods_of_its_certificate_role(tmp_path: Path, role: str) -> None:
+def test_peer_can_call_only_methods_that_role_in_its_certificate_allows(tmp_path: Path, role: str) -> None:
     async def scenario() -> None:
         async with gateway_harness(tmp_path) as on:
             kinds = {
@@ -392,7 +392,7 @@ def test_only_forwarding_manager_can_act_for_another_caller(tmp_path: Path) -> N
     run_async(scenario())
 
 
-def test_forwarded_caller_has_own_permissions_and_none_when_removed(tmp_path: Path) -> None:
+def test_forwarded_call_uses_permissions_of_original_caller_and_fails_if_caller_was_removed(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with gateway_harness(tmp_path) as on:
             worker, unknown_key = generate_key().public, generate_key().public

@@ -94,7 +94,7 @@ def test_task_stats_collection_respects_per_node_and_total_concurrency_limits() 
     asyncio.run(scenario())
 
 
-def test_task_stats_are_collected_in_turns_when_tasks_exceed_concurrency_limit() -> None:
+def test_stats_collection_rotates_through_tasks_when_they_exceed_concurrency_limit() -> None:
     async def scenario() -> None:
         inside = FakeExec()
         gauge, clock = make_gauge(inside)

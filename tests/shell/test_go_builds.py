@@ -25,7 +25,7 @@ mkdir -p bin && printf '#!/bin/sh\\necho %s "$@"\\n' "$GOOS $GOARCH $CGO_ENABLED
 
 
 @pytest.mark.parametrize("architectures", [(platform.machine(),), ("aarch64", "x86_64")])
-def test_go_programs_are_built_for_nodes(
+def test_go_programs_are_compiled_for_architecture_of_nodes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, architectures: tuple[str, ...]
 ) -> None:
     monkeypatch.setenv("PATH", str(write_files(tmp_path / "tools", {"go": FAKE_GO})), prepend=os.pathsep)
@@ -36,7 +36,9 @@ def test_go_programs_are_built_for_nodes(
     assert subprocess.check_output(built / "bin/jobs", text=True) == f"linux {own} 0 off ./cmd/jobs\n"
 
 
-def test_go_is_required_only_when_application_runs_its_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_go_compiler_is_required_only_when_start_command_needs_binary_built_from_source(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     assert prepare_go(create_build_request(tmp_path, FILES | {"server": "\x7fELF" + "\0" * 20}, "./server")) is None
     assert prepare_go(create_build_request(tmp_path, {"requirements.txt": ""}, "gunicorn app")) is None

@@ -68,7 +68,7 @@ def collect_warnings(parser: CheckingParser, *arguments: str) -> str:
 # -- every flag of every command
 
 
-def test_repeated_and_empty_values_cause_warning() -> None:
+def test_repeated_flag_or_empty_flag_value_causes_warning() -> None:
     for prog, parser in PARSERS.items():
         for name, action in list_flags(parser).items():
             if action.nargs == 0:
@@ -82,13 +82,13 @@ def test_repeated_and_empty_values_cause_warning() -> None:
                 assert f"{name} is empty" in collect_warnings(parser, f"{name}="), prog
 
 
-def test_declarations_name_existing_arguments() -> None:
+def test_parser_warning_rules_refer_only_to_existing_arguments() -> None:
     for prog, parser in PARSERS.items():
         declared = {*parser.clearable, *parser.multivalued, *(name for rule in parser.rules for name in rule[:2])}
         assert declared <= set(map(get_argument_name, parser._actions)), prog
 
 
-def test_flags_for_waiting_cause_warning_when_command_does_not_wait() -> None:
+def test_timeout_flags_cause_warning_when_combined_with_detach_or_dry_run() -> None:
     for prog, parser in PARSERS.items():
         flags = list_flags(parser)
         for mode in flags.keys() & {"--detach", "--plan", "--print", "--dry-run"}:
@@ -110,7 +110,7 @@ READ_BY_NAME = ("swarmctl service create", "swarmctl service update", "swarmctl 
 """Commands that read their flags from tables. The tests below check the effect of each of their flags."""
 
 
-def test_every_flag_is_read() -> None:
+def test_every_declared_flag_is_used_by_some_code() -> None:
     for prog in PARSERS.keys() - READ_BY_NAME:
         flags = {name: each.dest for name, each in list_flags(PARSERS[prog]).items() if name not in ALWAYS_IN_EFFECT}
         read = {*list_read_attributes(), *(f"set_{name}" for name in NodeSettings.__struct_fields__)}
@@ -175,7 +175,7 @@ def find_effective_argument(verb: str, name: str, base: tuple[str, ...] = ()) ->
 
 
 @pytest.mark.parametrize("verb", ["create", "update"])
-def test_every_service_flag_changes_spec_without_false_warning(verb: str) -> None:
+def test_every_service_flag_changes_spec_and_causes_no_spurious_warning(verb: str) -> None:
     for name in list_flags(PARSERS[f"swarmctl service {verb}"]).keys() - NOT_IN_SPEC:
         if not name.endswith("-rm"):
             base = (
@@ -192,7 +192,7 @@ def test_every_service_flag_changes_spec_without_false_warning(verb: str) -> Non
 @pytest.mark.parametrize(
     "name", [each for each in list_flags(PARSERS["swarmctl service update"]) if each.endswith("-rm")]
 )
-def test_service_update_warns_only_if_removed_item_is_missing(name: str) -> None:
+def test_service_update_rm_flag_warns_only_when_item_to_remove_does_not_exist(name: str) -> None:
     added = find_effective_argument("update", name.removesuffix("-rm") + "-add")
     full, value = update_spec(create_spec(), added)[0], added.partition("=")[2]
     keys = (value, value.partition("=")[0], value.rpartition("=")[2])
@@ -233,13 +233,13 @@ def test_service_update_warns_about_ineffective_combination(arguments: str, warn
     assert "=secret" not in warnings
 
 
-def test_service_update_keeps_variable_that_later_entry_overrides() -> None:
+def test_env_add_changes_only_last_of_duplicate_entries_for_variable() -> None:
     old = create_spec()
     old = replace(old, task=replace(old.task, container=replace(old.task.container, env=("A=file", "B=1", "A=mine"))))
     assert update_spec(old, "--env-add=A=new")[0].task.container.env == ("A=file", "B=1", "A=new")
 
 
-def test_service_update_help_shows_no_defaults_of_create() -> None:
+def test_service_update_help_omits_defaults_that_apply_only_to_service_create() -> None:
     flags = list_flags(PARSERS["swarmctl service update"])
     settings = (each for name, each in flags.items() if name not in NOT_IN_SPEC and not is_repeatable(each))
     assert [each.help for each in settings if "(default" in each.help] == []
@@ -289,7 +289,7 @@ def test_removing_missing_label_warns_and_succeeds(served: ServedSocket, capsys:
     assert (code, err) == (0, "warning: --label-rm has no effect: 'b' was not found\n")
 
 
-def test_every_removal_flag_is_tested() -> None:
+def test_every_flag_ending_in_rm_is_covered_by_these_tests() -> None:
     found = {(prog, name) for prog, parser in PARSERS.items() for name in list_flags(parser) if name.endswith("-rm")}
     untested = {each for each in found if each[0] != "swarmctl service update" and each[1] != "--label-rm"}
     assert untested == {("swarmctl volume backup", "--secret-rm")}, "volume backup rejects a missing name"
@@ -303,7 +303,9 @@ FULFILLED = {"--no-trunc", "--no-resolve"}
 @pytest.mark.parametrize(
     "prog", [each for each in PARSERS if re.fullmatch(rf"swarmctl ({'|'.join(SAMPLE_OBJECTS)}) (ls|ps|inspect)", each)]
 )
-def test_flag_that_another_flag_cancels_causes_warning(served: ServedSocket, capsys: Capture, prog: str) -> None:
+def test_no_flag_is_silently_ignored_when_combined_with_another_flag(
+    served: ServedSocket, capsys: Capture, prog: str
+) -> None:
     flags = list_flags(PARSERS[prog])
     arguments = [name for name, each in flags.items() if each.nargs == 0 and name not in FULFILLED]
     arguments += ["--format=x{{.ID}}"] if "--format" in flags else []
@@ -314,13 +316,15 @@ def test_flag_that_another_flag_cancels_causes_warning(served: ServedSocket, cap
         assert run(served, capsys, prog, *pair) not in [alone[each] for each in pair], pair
 
 
-def test_rollback_warns_about_flag_that_matches_current_spec(served: ServedSocket, capsys: Capture) -> None:
+def test_rollback_warns_that_other_flag_is_ignored_even_when_it_matches_current_spec(
+    served: ServedSocket, capsys: Capture
+) -> None:
     run(served, capsys, "swarmctl service update", "--detach", "--replicas=2")
     code, _, err = run(served, capsys, "swarmctl service update", "--detach", "--rollback", "--replicas=2")
     assert (code, err) == (0, "warning: --replicas has no effect with --rollback\n")
 
 
-def test_every_cluster_and_quota_flag_has_table_entry() -> None:
+def test_every_cluster_update_and_quota_set_flag_maps_to_setting() -> None:
     tables = {each.flag for each in SETTINGS} | {f"--{name}" for name in RESOURCES.values()}
     for prog in "swarmctl cluster update", "swarmctl quota set":
         flags = list_flags(PARSERS[prog]).items()

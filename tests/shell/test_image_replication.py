@@ -31,7 +31,7 @@ PARALLELISM = 4
 
 @pytest.mark.parametrize("size", [200_000, 3_000_000], ids=["small", "large"])
 @pytest.mark.parametrize("is_replicated", [False, True], ids=["one has it", "two have it"])
-def test_source_node_sends_image_about_once_when_many_nodes_download_it(
+def test_source_node_uploads_image_roughly_once_however_many_nodes_download_it(
     tmp_path: Path, size: int, *, is_replicated: bool
 ) -> None:
     rng = Random(1)

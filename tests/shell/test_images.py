@@ -61,7 +61,7 @@ async def engine_node(
     return queries
 
 
-def test_image_resolution_goes_to_manager_with_engine_and_accepts_only_its_response(tmp_path: Path) -> None:
+def test_image_digest_is_resolved_only_by_manager_that_has_docker_engine(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with house(tmp_path) as swarm:
             await wait_for_leader(swarm)
@@ -173,7 +173,9 @@ def test_service_create_pins_image_digest_and_platforms(served: ControlServer, c
     assert "cannot resolve image none:1" in capsys.readouterr().err
 
 
-def test_service_update_resolves_image_only_when_named_or_requested(served: ControlServer, capsys: Text) -> None:
+def test_service_update_resolves_image_digest_only_with_image_or_resolve_image_flag(
+    served: ControlServer, capsys: Text
+) -> None:
     assert main(["service", "create", "-d", "--name", "web", "shop:1"]) == 0
     push(served, "shop:1", TWO)
     assert main(["service", "update", "-d", "--env-add", "A=1", "--force", "web"]) == 0

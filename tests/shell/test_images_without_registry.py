@@ -146,7 +146,7 @@ def test_download_resumes_at_same_offset_when_source_dies(start: Callable[[int],
     assert source.offsets == [0, 1_000_000]
 
 
-def test_partial_download_is_streamed_to_other_nodes(start: Callable[[int], ImageNode]) -> None:
+def test_blob_is_served_to_other_nodes_while_it_is_still_downloading(start: Callable[[int], ImageNode]) -> None:
     passed = threading.Event()
 
     def slowly(offset: int) -> Iterator[bytes]:
@@ -166,7 +166,9 @@ def test_partial_download_is_streamed_to_other_nodes(start: Callable[[int], Imag
     assert source.offsets == [0], "the source must send the blob only once"
 
 
-def test_image_server_defers_downloads_to_peer_that_already_fetched_blob(start: Callable[[int], ImageNode]) -> None:
+def test_image_server_rejects_repeat_blob_download_while_another_node_can_serve_it(
+    start: Callable[[int], ImageNode],
+) -> None:
     source = start(1)
     digest = source.store.put([CONTENT])
 
@@ -204,7 +206,7 @@ def test_blob_with_wrong_digest_is_discarded(start: Callable[[int], ImageNode]) 
         assert found.read_bytes() == CONTENT
 
 
-def test_pull_by_tag_is_rejected_with_push_hint(start: Callable[[int], ImageNode]) -> None:
+def test_pull_by_tag_is_rejected_with_hint_to_use_image_push(start: Callable[[int], ImageNode]) -> None:
     response, body = start(1).get("/v2/shop/manifests/latest")
     assert response.status == 404
     assert "swarmctl image push" in json.loads(body)["errors"][0]["message"]
@@ -294,7 +296,7 @@ class FakeImageTask:
         return 0, self._outputs[argv[0]], b""
 
 
-def test_upload_rejects_forged_digest_from_node() -> None:
+def test_image_upload_fails_when_node_returns_digest_that_does_not_match_image() -> None:
     def digest_of(data: bytes) -> str:
         return f"sha256:{hashlib.sha256(data).hexdigest()}"
 

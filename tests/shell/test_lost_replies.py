@@ -113,7 +113,7 @@ def test_concurrent_updates_each_apply_once_when_request_or_reply_is_lost(kind: 
 
 
 @pytest.mark.parametrize("fate", FATES)
-def test_only_one_concurrent_removal_succeeds_when_request_is_lost(fate: str, tmp_path: Path) -> None:
+def test_only_one_of_two_concurrent_removals_succeeds_when_request_is_lost(fate: str, tmp_path: Path) -> None:
     ended: list[str] = []
 
     async def remove(user: Client) -> None:
@@ -142,7 +142,7 @@ def test_retry_does_not_recreate_object_removed_concurrently(tmp_path: Path) -> 
     run_async(scenario())
 
 
-def test_lost_request_has_unknown_outcome_after_its_deduplication_record_is_evicted(tmp_path: Path) -> None:
+def test_outcome_of_lost_request_is_unknown_after_its_deduplication_record_is_evicted(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with house(tmp_path) as swarm:
             await wait_for_leader(swarm)
@@ -161,7 +161,7 @@ def test_lost_request_has_unknown_outcome_after_its_deduplication_record_is_evic
     run_async(scenario())
 
 
-def test_lost_reply_has_unknown_outcome_on_older_manager(tmp_path: Path) -> None:
+def test_outcome_is_unknown_when_reply_is_lost_and_older_manager_cannot_look_it_up(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with two_users(tmp_path, FATES[0], lambda user: user.nodes.update("n1", increment_label)) as (
             mine,

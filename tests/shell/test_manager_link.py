@@ -108,7 +108,7 @@ def now() -> float:
     return asyncio.get_running_loop().time()
 
 
-def test_link_follows_redirect_and_stays_with_leader() -> None:
+def test_node_follows_redirect_to_leader_and_stays_connected_to_it() -> None:
     async def scenario(managers: Managers) -> None:
         for number in range(3):
             await managers.start(number)
@@ -124,7 +124,7 @@ def test_link_follows_redirect_and_stays_with_leader() -> None:
     run_scenario(scenario)
 
 
-def test_link_reaches_unknown_leader_using_redirect_certificate() -> None:
+def test_node_connects_to_unknown_leader_using_certificate_included_in_redirect() -> None:
     async def scenario(managers: Managers) -> None:
         for number in range(3):
             await managers.start(number)
@@ -136,7 +136,7 @@ def test_link_reaches_unknown_leader_using_redirect_certificate() -> None:
     run_scenario(scenario, leader=2)
 
 
-def test_link_uses_leader_address_from_redirect() -> None:
+def test_node_uses_leader_address_from_redirect_instead_of_outdated_address() -> None:
     async def scenario(managers: Managers) -> None:
         for number in range(2):
             await managers.start(number)
@@ -149,7 +149,7 @@ def test_link_uses_leader_address_from_redirect() -> None:
     run_scenario(scenario, count=2)
 
 
-def test_link_tries_all_other_managers_before_unresponsive_one() -> None:
+def test_node_tries_all_other_managers_before_retrying_unresponsive_one() -> None:
     async def scenario(managers: Managers) -> None:
         await managers.start(5)
         for seed in range(20):
@@ -164,7 +164,7 @@ def test_link_tries_all_other_managers_before_unresponsive_one() -> None:
     run_scenario(scenario, count=6, leader=5)
 
 
-def test_link_finds_new_leader_after_leader_failure() -> None:
+def test_node_finds_new_leader_after_leader_failure() -> None:
     async def scenario(managers: Managers) -> None:
         for number in range(3):
             await managers.start(number)
@@ -178,7 +178,7 @@ def test_link_finds_new_leader_after_leader_failure() -> None:
     run_scenario(scenario)
 
 
-def test_link_backoff_grows_during_outage_and_resets_afterward() -> None:
+def test_reconnect_backoff_grows_during_manager_outage_and_resets_afterward() -> None:
     async def scenario(managers: Managers) -> None:
         with pytest.raises(Unavailable, match="no process is listening"):
             await managers.link.wait_for_connection(timeout_s=60)
@@ -196,7 +196,7 @@ def test_link_backoff_grows_during_outage_and_resets_afterward() -> None:
     run_scenario(scenario, count=2)
 
 
-def test_link_backs_off_when_there_is_no_leader() -> None:
+def test_node_backs_off_when_there_is_no_leader() -> None:
     async def scenario(managers: Managers) -> None:
         for number in range(3):
             await managers.start(number)
@@ -209,7 +209,7 @@ def test_link_backs_off_when_there_is_no_leader() -> None:
     run_scenario(scenario, leader=-1)
 
 
-def test_link_follows_redirect_immediately_after_failures() -> None:
+def test_node_follows_redirect_without_backoff_even_after_earlier_failures() -> None:
     async def scenario(managers: Managers) -> None:
         managers.sends_certificate = True
         for number in (1, 2):
@@ -232,7 +232,7 @@ def test_link_follows_redirect_immediately_after_failures() -> None:
     run_scenario(scenario, count=7, leader=2)
 
 
-def test_link_backoff_counts_time_already_elapsed() -> None:
+def test_reconnect_backoff_is_shortened_by_time_since_last_attempt() -> None:
     async def scenario(managers: Managers) -> None:
         for _ in range(10):
             with pytest.raises(Unavailable):
@@ -247,7 +247,7 @@ def test_link_backoff_counts_time_already_elapsed() -> None:
     run_scenario(scenario, count=1)
 
 
-def test_link_backs_off_when_managers_redirect_to_each_other() -> None:
+def test_node_backs_off_when_managers_redirect_to_each_other() -> None:
     async def scenario(managers: Managers) -> None:
         called: list[int] = []
 
@@ -271,7 +271,7 @@ def test_link_backs_off_when_managers_redirect_to_each_other() -> None:
     run_scenario(scenario, count=2)
 
 
-def test_new_manager_list_interrupts_backoff() -> None:
+def test_updated_manager_list_interrupts_reconnect_backoff() -> None:
     async def scenario(managers: Managers) -> None:
         managers.link.set_managers([])
         await managers.start(0)

@@ -84,7 +84,7 @@ def test_slow_reader_times_out_without_blocking_others(tmp_path: Path) -> None:
     run("zmq-local", tmp_path, check, replace(FRAME, part_timeout_s=0.2))
 
 
-def test_call_deadline_extends_while_parts_arrive(tmp_path: Path) -> None:
+def test_call_deadline_is_extended_while_parts_of_response_keep_arriving(tmp_path: Path) -> None:
     async def check(on: Line) -> None:
         slowly = Word(number=3_000, data=b"x" * 700, text="slowly")
         response = await on.connection.call(LIST, slowly, timeout_s=0.6)
@@ -130,6 +130,6 @@ def test_blocking_call_accepts_multipart_response(tmp_path: Path) -> None:
         thread.close()
 
 
-def test_response_ending_before_first_part_is_retryable() -> None:
+def test_call_is_retryable_when_response_ends_before_its_first_part() -> None:
     with pytest.raises(Unavailable, match="ended before any data arrived"):
         join_parts(iter(()))

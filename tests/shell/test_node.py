@@ -245,7 +245,7 @@ def test_start_fails_cleanly_when_port_is_in_use(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_reported_managers_are_persisted_and_sent_to_children(tmp_path: Path) -> None:
+def test_manager_list_from_agent_is_saved_and_sent_to_child_processes(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(tmp_path) as node:
             bus = ZmqBus(process="agent", clock=SystemClock())
@@ -351,7 +351,7 @@ def test_node_retries_join_address_when_network_comes_up_late(tmp_path: Path) ->
     run_async(scenario())
 
 
-def test_rejected_second_node_preserves_first_node_files(tmp_path: Path) -> None:
+def test_failed_start_of_second_node_leaves_files_of_running_node_intact(tmp_path: Path) -> None:
     async def scenario() -> None:
         node = new_node(tmp_path)
         node.start()

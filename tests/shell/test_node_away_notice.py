@@ -71,7 +71,7 @@ def test_restarting_node_keeps_tasks_while_traffic_moves_to_others(tmp_path: Pat
     run_async(scenario())
 
 
-def test_restarting_node_keeps_receiving_traffic_when_it_runs_only_replica(tmp_path: Path) -> None:
+def test_restarting_node_keeps_receiving_traffic_when_no_other_node_has_replica(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with house(tmp_path, period_s=PERIOD_S) as swarm:
             await wait_for_leader(swarm)
@@ -127,7 +127,7 @@ def test_agent_sends_shutdown_notice_when_node_stops_but_not_when_agent_restarts
     run_async(scenario())
 
 
-def test_agent_stops_when_no_manager_is_reachable(tmp_path: Path) -> None:
+def test_agent_can_shut_down_even_when_no_manager_is_reachable(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with one_world(tmp_path) as world:
             world.node.stops = ShutdownNotice(back_within_s=300)

@@ -66,7 +66,7 @@ def mirror(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ("*", "0.1.0 22.0.0", ""),
     ],
 )
-def test_version_range_matches_as_in_npm(text: str, accepted: str, rejected: str) -> None:
+def test_version_ranges_follow_npm_semantics(text: str, accepted: str, rejected: str) -> None:
     versions = f"{accepted} {rejected}".split()
     assert [each for each in versions if satisfies_range(parse_version(each), text)] == accepted.split()
 
@@ -81,7 +81,9 @@ def test_version_range_matches_as_in_npm(text: str, accepted: str, rejected: str
     ],
 )
 @pytest.mark.usefixtures("mirror")
-def test_required_node_is_bundled_for_each_architecture(tmp_path: Path, files: dict[str, str], version: str) -> None:
+def test_requested_nodejs_version_is_bundled_for_each_architecture(
+    tmp_path: Path, files: dict[str, str], version: str
+) -> None:
     found = prepare_node(create_build_request(tmp_path, files, "npm start", architectures=BOTH))
     assert {name: (paths[0] / "bin/node").read_text().split()[-1] for name, paths in found.runtimes.items()} == {
         "aarch64": f"node-{version}-linux-arm64",
@@ -90,7 +92,7 @@ def test_required_node_is_bundled_for_each_architecture(tmp_path: Path, files: d
     assert found.task_env["NODE_ENV"] == "production"
 
 
-def test_downloaded_node_is_reused_when_mirror_is_unavailable(tmp_path: Path, mirror: Path) -> None:
+def test_cached_nodejs_download_is_reused_when_mirror_is_unavailable(tmp_path: Path, mirror: Path) -> None:
     request = create_build_request(tmp_path, package(), "npm start")
     first = prepare_node(request)
     shutil.rmtree(mirror)
@@ -100,7 +102,7 @@ def test_downloaded_node_is_reused_when_mirror_is_unavailable(tmp_path: Path, mi
     assert "Node.js 22 must be installed on the nodes" in other.warnings[0]
 
 
-def test_corrupt_node_download_is_rejected(tmp_path: Path, mirror: Path) -> None:
+def test_corrupt_nodejs_download_is_rejected(tmp_path: Path, mirror: Path) -> None:
     for archive in mirror.glob("v22.2.0/*.gz"):
         shutil.copy(mirror / "v18.0.0/node-v18.0.0-linux-x64.tar.gz", archive)
     with pytest.raises(FailedPrecondition, match="doesn't match its checksum"):
@@ -110,13 +112,13 @@ def test_corrupt_node_download_is_rejected(tmp_path: Path, mirror: Path) -> None
 
 @pytest.mark.parametrize(("wanted", "error"), [("99", "matches no Node.js release"), ("22 or so", "is not a valid")])
 @pytest.mark.usefixtures("mirror")
-def test_unusable_node_version_is_rejected(tmp_path: Path, wanted: str, error: str) -> None:
+def test_unusable_nodejs_version_is_rejected(tmp_path: Path, wanted: str, error: str) -> None:
     with pytest.raises(InvalidArgument, match=error):
         prepare_node(create_build_request(tmp_path, package(engines={"node": wanted}), "npm start"))
 
 
 @pytest.mark.usefixtures("mirror")
-def test_node_is_bundled_alongside_python_only_when_command_runs_it(tmp_path: Path) -> None:
+def test_python_app_gets_nodejs_runtime_only_when_its_start_command_uses_nodejs(tmp_path: Path) -> None:
     files = {"requirements.txt": "", "run.sh": "#!/bin/sh\nnpx render &\ngunicorn app"}
     assert prepare_node(create_build_request(tmp_path, files | package(devDependencies={"a": "1"}), "gunicorn")) is None
     files |= package(scripts={"build": "a", "heroku-postbuild": "b"})
@@ -166,7 +168,7 @@ def test_native_module_for_other_platform_is_rejected(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(not shutil.which("npm"), reason="needs Node.js and npm")
-def test_npm_builds_with_development_dependencies_and_removes_them(
+def test_npm_dev_dependencies_are_available_during_build_and_removed_afterward(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("NODEJS_ORG_MIRROR", (tmp_path / "missing").as_uri())

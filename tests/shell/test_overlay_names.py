@@ -38,7 +38,9 @@ class _FixedRcodeServer(asyncio.DatagramProtocol):
 
 @pytest.mark.system
 @pytest.mark.parametrize("codes", [(dns.SERVFAIL, dns.REFUSED, dns.NXDOMAIN), (dns.REFUSED, dns.SERVFAIL)])
-def test_dns_skips_failing_upstream_unless_it_is_last(codes: tuple[int, ...], tmp_path: Path) -> None:
+def test_dns_tries_next_upstream_server_on_failure_and_returns_response_of_last_one(
+    codes: tuple[int, ...], tmp_path: Path
+) -> None:
     if reason := unavailable_reason():
         pytest.skip(reason)
     servers = {f"127.0.0.{number}": code for number, code in enumerate(codes, 2)}

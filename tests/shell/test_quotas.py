@@ -98,7 +98,9 @@ async def test_quota_limits_reservations_and_tasks(swarm: Swarm, client: Client)
 
 
 @with_client
-async def test_quota_pattern_is_shared_and_every_matching_quota_applies(swarm: Swarm, client: Client) -> None:
+async def test_stacks_matching_quota_pattern_share_its_limit_and_all_matching_quotas_apply(
+    swarm: Swarm, client: Client
+) -> None:
     await client.quotas.set("site-pr-*", QuotaLimits(tasks=3))
     await client.quotas.set("site-pr-1", QuotaLimits(tasks=2))
     with exceeded("for site-pr-1"):
@@ -149,7 +151,9 @@ async def test_quota_counts_old_tasks_until_update_replaces_them(swarm: Swarm, c
 
 
 @with_client
-async def test_quota_counts_automatic_rollback_until_update_completes(swarm: Swarm, client: Client) -> None:
+async def test_quota_reserves_capacity_for_automatic_rollback_until_update_completes(
+    swarm: Swarm, client: Client
+) -> None:
     await client.quotas.set("site", QuotaLimits(nano_cpus=4 * CPU))
     await client.services.create(spec(replicas=4, cpus=1))
     watched = UpdateConfig(failure_action=FailureAction.ROLLBACK, monitor_s=1000.0)
@@ -177,7 +181,9 @@ async def test_quota_counts_global_services_and_jobs(swarm: Swarm, client: Clien
 
 
 @with_client
-async def test_quota_limits_objects_and_allows_rotation(swarm: Swarm, client: Client) -> None:
+async def test_quota_limits_object_counts_but_still_allows_secret_and_config_rotation(
+    swarm: Swarm, client: Client
+) -> None:
     await client.quotas.set("site", QuotaLimits(secrets=1, networks=0, objects=2))
     await client.secrets.create(SecretSpec(annotations=in_stack("site_key"), data=b"1"))
     with exceeded("secrets would be 2"):
@@ -198,7 +204,7 @@ async def test_quota_limits_objects_and_allows_rotation(swarm: Swarm, client: Cl
 
 
 @with_client
-async def test_quota_check_orders_deployment_steps_to_fit_quota_or_rejects_deployment(
+async def test_deployment_steps_are_reordered_to_stay_within_quota_or_deployment_is_rejected(
     swarm: Swarm, client: Client
 ) -> None:
     await client.quotas.set("site", QuotaLimits(tasks=4, secrets=1))

@@ -77,7 +77,7 @@ async def write_until_exit(raft_node: RaftManager) -> list[str]:
     return acknowledged
 
 
-def test_member_recovers_without_data_loss_wherever_disk_fills_up(tmp_path: Path) -> None:
+def test_member_loses_no_data_regardless_of_which_write_fills_disk(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         for writes_left, kind in (
             *((writes_left, None) for writes_left in range(40)),

@@ -311,7 +311,7 @@ def test_cluster_continues_after_member_leaves(tmp_path: Path) -> None:
     run_with_managers(tmp_path, scenario)
 
 
-def test_returning_member_catches_up_from_leader_with_unknown_address(tmp_path: Path) -> None:
+def test_restarted_member_catches_up_from_leader_that_joined_while_it_was_down(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         leader, (away, _) = await join_three(raft_cluster)
         await away.kill()
@@ -440,7 +440,7 @@ def test_member_address_changes_without_rejoining(tmp_path: Path) -> None:
     run_with_managers(tmp_path, scenario)
 
 
-def test_force_new_cluster_keeps_state_and_applies_only_once(tmp_path: Path) -> None:
+def test_force_new_cluster_keeps_state_and_has_no_effect_on_second_start(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         leader, (survivor, other) = await join_three(raft_cluster)
         await leader.client().propose([node("x")])
@@ -515,7 +515,7 @@ def test_joining_member_does_not_become_voter_when_it_does_not_catch_up(tmp_path
     run_with_managers(tmp_path, scenario, join_timeout_s=0.3)
 
 
-def test_replica_follows_across_raft_process_restart(tmp_path: Path) -> None:
+def test_store_replica_keeps_receiving_changes_after_raft_process_restarts(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         await raft_cluster.grow("a")
         raft_node = await raft_cluster.leader()

@@ -16,7 +16,7 @@ from swarmbus.kit.state.transaction import ANY_VERSION, build_update_op, create
 from tests.support.raft_managers import RaftManagers, run_with_managers
 
 
-def test_joining_member_retries_with_next_leader_when_membership_entry_is_lost(tmp_path: Path) -> None:
+def test_joining_member_retries_with_new_leader_when_its_membership_entry_is_lost(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         await raft_cluster.grow("a", "b", "c")
         leader, joiner = await raft_cluster.leader(), raft_cluster.add("d")
@@ -43,7 +43,7 @@ def test_joining_member_retries_with_next_leader_when_membership_entry_is_lost(t
     run_with_managers(tmp_path, scenario)
 
 
-def test_member_certificate_renewed_while_leaderless_is_registered_with_next_leader(tmp_path: Path) -> None:
+def test_certificate_renewed_while_there_is_no_leader_is_registered_with_next_leader(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         await raft_cluster.grow("a")
         first_member, joiner = raft_cluster.all["a"], raft_cluster.add("b")
@@ -85,7 +85,7 @@ def manager_with_desired_role(name: str, role: Role) -> Node:
 
 
 @pytest.mark.parametrize("is_off", [False, True])
-def test_manager_rejoins_when_demoted_and_promoted_before_it_notices(tmp_path: Path, is_off: bool) -> None:
+def test_manager_rejoins_raft_after_quick_demotion_and_promotion_that_it_missed(tmp_path: Path, is_off: bool) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         await raft_cluster.grow("a", "b", "c", "d")
         leader = await raft_cluster.leader()
@@ -118,7 +118,7 @@ def test_manager_rejoins_when_demoted_and_promoted_before_it_notices(tmp_path: P
     run_with_managers(tmp_path, scenario)
 
 
-def test_member_dropped_by_forced_new_cluster_keeps_state_and_waits(tmp_path: Path) -> None:
+def test_member_excluded_by_force_new_cluster_keeps_its_state_and_cannot_rejoin(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         await raft_cluster.grow("a", "b", "c")
         leader = await raft_cluster.leader()

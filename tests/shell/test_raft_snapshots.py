@@ -130,7 +130,7 @@ def a_manager(name: str) -> Node:
     return Node(id=NodeId(name), spec=NodeSpec(desired_role=Role.MANAGER))
 
 
-def test_follower_resumes_from_log_despite_newer_snapshots_during_transfer(tmp_path: Path) -> None:
+def test_follower_needs_only_one_snapshot_even_when_newer_ones_are_taken_during_transfer(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         await raft_cluster.grow("a")
         raft_node = raft_cluster.all["a"]

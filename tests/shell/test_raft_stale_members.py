@@ -39,7 +39,7 @@ async def grow_and_copy_follower(raft_cluster: RaftManagers, copy: Path) -> tupl
     return leader, restored
 
 
-def test_manager_restored_from_old_disk_rejoins_under_new_incarnation_id_before_voting(tmp_path: Path) -> None:
+def test_manager_restored_from_old_disk_gets_new_incarnation_id_before_it_votes(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         leader, restored = await grow_and_copy_follower(raft_cluster, tmp_path / "copy")
         written = await leader.client().propose([create(Node(id=NodeId("x")))])
@@ -62,7 +62,7 @@ def test_manager_restored_from_old_disk_rejoins_under_new_incarnation_id_before_
 
 
 @pytest.mark.parametrize("knows_it", [False, True])
-def test_manager_recovers_after_each_restore_of_same_disk_snapshot(tmp_path: Path, knows_it: bool) -> None:
+def test_manager_recovers_even_when_same_disk_snapshot_is_restored_repeatedly(tmp_path: Path, knows_it: bool) -> None:
     """By then, the others know an incarnation that isn't in the disk snapshot.
 
     The snapshot may also have been taken while the manager already had stale state.
@@ -116,7 +116,7 @@ def test_restored_manager_finds_cluster_when_all_known_peers_were_replaced(tmp_p
     run_with_managers(tmp_path / "homes", scenario)
 
 
-def test_manager_restored_to_old_single_member_state_exits_with_recovery_instructions(tmp_path: Path) -> None:
+def test_manager_exits_with_recovery_steps_when_restored_to_state_from_before_others_joined(tmp_path: Path) -> None:
     """The manager elects itself, because its member list has no other managers."""
 
     async def scenario(raft_cluster: RaftManagers) -> None:
@@ -143,7 +143,7 @@ def test_manager_restored_to_old_single_member_state_exits_with_recovery_instruc
     run_with_managers(tmp_path / "homes", scenario)
 
 
-def test_restored_single_manager_continues_and_rejects_joining_member_with_newer_log(tmp_path: Path) -> None:
+def test_restored_single_manager_keeps_running_and_rejects_joining_member_with_newer_log(tmp_path: Path) -> None:
     """A host had started to join the manager, and would keep entries that now conflict with the manager's log."""
 
     async def scenario(raft_cluster: RaftManagers) -> None:

@@ -84,7 +84,7 @@ def test_raft_tool_subcommands_are_read_only(tmp_path: Path, capsys: pytest.Capt
     assert contents(directory) == before
 
 
-def test_raft_status_counts_snapshot_and_subsequent_log(tmp_path: Path) -> None:
+def test_raft_status_includes_both_snapshot_and_later_log_entries(tmp_path: Path) -> None:
     directory = create_stores(tmp_path, "a", writes=60, size=5000, snapshot_log_bytes=50_000)["a"]
     inspection = RaftFileInspector(directory)
     log_position = inspection.compute_log_position()
@@ -121,7 +121,7 @@ def test_raft_log_shows_available_range_when_entries_are_missing(
     assert "the log has entries 1 to " in run_tool(capsys, "log", "--first", "900", "--state-dir", str(directory))
 
 
-def test_recover_does_not_advise_stopping_cluster_with_leader(
+def test_raft_recover_reports_nothing_to_recover_when_cluster_has_leader(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     directory = create_stores(tmp_path, "a", "b", "c")["a"]
@@ -211,7 +211,9 @@ def export_status(capsys: pytest.CaptureFixture[str], directory: Path, to: Path,
     return str(to)
 
 
-def test_recover_selects_most_advanced_member(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_raft_recover_recommends_member_with_most_recent_log(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     directories = create_stores(tmp_path, "a", "b", "c")
     ahead = export_status(capsys, directories["b"], tmp_path / "b.json", last_index=1000)
     behind = export_status(capsys, directories["c"], tmp_path / "c.json")
@@ -224,7 +226,7 @@ def test_recover_selects_most_advanced_member(tmp_path: Path, capsys: pytest.Cap
     assert "--state-dir /var/lib/swarmbus" in output
 
 
-def test_recover_advises_deleting_marker_file_of_earlier_force_new_cluster(
+def test_raft_recover_advises_deleting_marker_left_by_earlier_force_new_cluster(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     directory = create_stores(tmp_path, "a", "b")["a"]
@@ -242,7 +244,7 @@ def test_recover_advises_deleting_marker_file_of_earlier_force_new_cluster(
     assert mark in run_tool(capsys, "recover", *where)
 
 
-def test_recover_advises_normal_start_when_quorum_is_available(
+def test_raft_recover_advises_normal_start_when_quorum_is_available(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     lone = create_stores(tmp_path / "one", "a")["a"]
@@ -253,13 +255,13 @@ def test_recover_advises_normal_start_when_quorum_is_available(
     assert "can still run, start them as usual" in output
 
 
-def test_recover_counts_same_manager_only_once(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_raft_recover_counts_same_manager_only_once(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     directory = create_stores(tmp_path, "a", "b", "c")["a"]
     again = export_status(capsys, directory, tmp_path / "a.json")
     assert "Only 1 of 3" in run_tool(capsys, "recover", "--state-dir", str(directory), "--other", again)
 
 
-def test_recover_rejects_invalid_status_file_by_name(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_raft_recover_error_names_invalid_status_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     directory = create_stores(tmp_path, "a")["a"]
     other = tmp_path / "other.json"
     other.write_text("{}")
@@ -267,7 +269,9 @@ def test_recover_rejects_invalid_status_file_by_name(tmp_path: Path, capsys: pyt
     assert f"{other} is not valid output of `supervisor raft status --json`" in capsys.readouterr().err
 
 
-def test_status_json_round_trips_as_recover_input(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_raft_status_json_output_is_valid_input_for_raft_recover(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     directory = create_stores(tmp_path, "a")["a"]
     printed = run_tool(capsys, "status", "--json", "--state-dir", str(directory))
     assert msgspec.json.decode(printed, type=MemberLogPosition) == RaftFileInspector(directory).compute_log_position()

@@ -35,7 +35,7 @@ async def dispatcher(raft_cluster: RaftManagers, raft_node: RaftManager) -> Asyn
         await bus.close()
 
 
-def test_leadership_moves_until_leader_has_healthy_dispatcher(tmp_path: Path) -> None:
+def test_leadership_is_transferred_until_it_reaches_manager_whose_dispatcher_responds(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         await raft_cluster.grow("a", "b", "c")
         leader = await raft_cluster.leader()
@@ -58,7 +58,7 @@ async def pass_time(raft_node: RaftManager) -> None:
     await raft_node.app.driver.until(lambda: clock.monotonic() > enough)
 
 
-def test_watchdog_waits_for_dispatcher_that_has_not_started(tmp_path: Path) -> None:
+def test_watchdog_does_not_transfer_leadership_before_dispatcher_has_started(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         await raft_cluster.grow("a", "b")
         leader = await raft_cluster.leader()

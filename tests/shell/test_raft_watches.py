@@ -59,12 +59,12 @@ def test_filtered_watch_skips_changes_to_other_tables() -> None:
     assert (rest.version, rest.changes) == (3, ())
 
 
-def test_filtered_watch_reports_progress_after_many_skipped_changes() -> None:
+def test_filtered_watch_reports_current_version_after_many_skipped_changes() -> None:
     _, ring = filled(*((secret(f"s{number}"),) for number in range(SKIPPED_MAX + 10)))
     assert find_next_watch_item(ring, 0, NODES) == store.WatchItem(version=SKIPPED_MAX)
 
 
-def test_full_state_is_built_lazily_with_only_requested_tables() -> None:
+def test_initial_state_of_watch_is_streamed_lazily_and_has_only_requested_tables() -> None:
     state, _ = filled((secret("a"),), *((node(f"n{number}", ITEM_BYTES),) for number in range(5)))
     frozen = state.take_snapshot()
     items = iter_full_state_watch_items(frozen, NODES)
@@ -76,7 +76,7 @@ def test_full_state_is_built_lazily_with_only_requested_tables() -> None:
     assert [c.id for item in (first, *rest) for c in item.changes] == [f"n{number}" for number in range(5)]
 
 
-def test_watch_of_empty_store_sends_single_synced_item() -> None:
+def test_watch_of_empty_store_sends_one_item_marking_initial_sync_complete() -> None:
     assert list(iter_full_state_watch_items(StoreState().take_snapshot(), NODES)) == [
         store.WatchItem(version=0, reset=True, synced=True)
     ]
@@ -138,7 +138,7 @@ def test_watcher_gets_full_state_when_too_far_behind(tmp_path: Path) -> None:
     run_with_managers(tmp_path, scenario)
 
 
-def test_status_watch_sends_change_that_occurs_while_previous_status_is_delivered(tmp_path: Path) -> None:
+def test_status_watch_does_not_miss_change_made_while_previous_status_is_being_sent(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         await raft_cluster.grow("a")
         raft_node = await raft_cluster.leader()

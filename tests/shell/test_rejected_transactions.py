@@ -53,7 +53,7 @@ def test_new_leader_truncates_oversized_stored_node_description(tmp_path: Path) 
     run_async(scenario(store_with(Node(id=NodeId("large"), description=description, status=READY))))
 
 
-def test_permanently_rejected_write_is_dropped_and_term_continues(tmp_path: Path) -> None:
+def test_leader_drops_permanently_rejected_write_and_keeps_working(tmp_path: Path) -> None:
     before = sum(sample.value for sample in STORE_DROPPED.to_metric_family().samples)
 
     async def scenario(store: OneMemberStore) -> None:

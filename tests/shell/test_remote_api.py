@@ -178,7 +178,7 @@ def test_credential_errors_are_explained(tmp_path: Path) -> None:
         Client(tmp_path / "x")
 
 
-def test_error_gives_remedy_when_no_manager_is_reachable(tmp_path: Path) -> None:
+def test_error_includes_hint_when_no_manager_is_reachable(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Managers(tmp_path) as managers:
             await managers.listen("m1")

@@ -26,7 +26,9 @@ from tests.support.waiting import eventually
 
 @pytest.mark.parametrize("request_id", ["", "r1"])
 @pytest.mark.parametrize("manager_index", [0, 1])
-def test_call_does_not_wait_for_replaced_leader(tmp_path: Path, manager_index: int, request_id: str) -> None:
+def test_call_stops_waiting_for_hung_leader_once_new_leader_is_elected(
+    tmp_path: Path, manager_index: int, request_id: str
+) -> None:
     """``manager_index`` is the index of the manager that the user calls: the one that hangs, or another."""
 
     async def scenario() -> None:

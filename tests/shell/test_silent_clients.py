@@ -91,7 +91,7 @@ def is_open(client: socket.socket) -> bool:
         return False
 
 
-def test_full_port_evicts_only_clients_that_never_sent_data(crowd: Crowd) -> None:
+def test_port_at_connection_limit_evicts_only_clients_that_never_sent_data(crowd: Crowd) -> None:
     active_client = crowd.connect(0, b"hello")
     silent = [crowd.connect(0) for _ in range(CONNECTIONS_MAX)]
     newcomer = crowd.connect(0, b"hello")

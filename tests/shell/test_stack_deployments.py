@@ -38,7 +38,7 @@ def services(server: ControlServer) -> dict[str, Service]:
     return {each.spec.annotations.name: each for each in server.state.services.values()}
 
 
-def test_redeploy_keeps_tasks_of_stack_deployed_without_networks(
+def test_redeploy_does_not_restart_tasks_of_stack_that_was_deployed_without_networks(
     served: ControlServer, tmp_path: Path, capsys: Text
 ) -> None:
     file = tmp_path / "stack.yaml"
@@ -67,7 +67,7 @@ def test_redeploy_keeps_tasks_of_stack_deployed_without_networks(
     assert after["s_db"] == before["s_db"]
 
 
-def test_stack_rm_keeps_volumes_when_another_tool_made_preview_environment_permanent(
+def test_stack_rm_keeps_volumes_of_preview_environment_whose_expiry_label_was_removed(
     served: ControlServer, tmp_path: Path, capsys: Text
 ) -> None:
     """Other tools leave the expiry record in place, which would otherwise cause the volumes to be removed."""
@@ -148,7 +148,7 @@ def test_deploy_does_not_wait_for_service_whose_dependency_failed(
     assert "service 's_web' did not converge" not in stderr
 
 
-def test_deploy_shares_one_scheduling_timeout_among_services_without_dependencies() -> None:
+def test_services_without_dependencies_share_one_scheduling_timeout_during_deploy() -> None:
     for depends_on, idle_s in ((), 10), ((Dependency(service="db"),), 60):
         step = ServiceStep(verb=PlanAction.CREATE, name="web", spec=a_service_spec(depends_on=depends_on))
         assert with_remaining_timeout(DeployOptions(), step, waited_s=50).idle_s == idle_s

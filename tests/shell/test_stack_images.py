@@ -76,7 +76,7 @@ def store_command(*args: str, task: str = "store", **fields: Any) -> tuple[Any, 
     return OPEN, OpenExec(task_id=task, act=RunCommand(argv=(*STORE_COMMAND, *args), **fields))
 
 
-def test_operator_uploads_only_to_own_stacks() -> None:
+def test_operator_can_upload_images_only_to_own_stacks() -> None:
     assert not denial(store_command("take", "site"), STORE, user=CI)
     assert not denial(store_command("held", "shop", DIGEST), STORE, user=OPERATOR)
     assert "only to the images of pr-*, site" in denial(store_command("held", "shop", DIGEST), STORE, user=CI)
@@ -94,19 +94,19 @@ def test_operator_uploads_only_to_own_stacks() -> None:
         (),
     ],
 )
-def test_store_command_with_invalid_arguments_is_rejected(args: tuple[str, ...]) -> None:
+def test_image_store_command_with_invalid_arguments_is_rejected(args: tuple[str, ...]) -> None:
     with pytest.raises(InvalidArgument):
         denial(store_command(*args), STORE, user=OPERATOR)
 
 
-def test_store_command_is_rebuilt_without_user_settings() -> None:
+def test_image_store_command_ignores_environment_directory_and_user_set_by_caller() -> None:
     _, request = store_command("take", "pr-7", env=("LD_PRELOAD=x",), dir="/", user="0", terminal=True)
     wanted = RunCommand(argv=(*STORE_COMMAND, "take", "pr-7", "--shared-with=pr-*"), input=True)
     assert authorize_store_command(CI, request.act) == wanted
 
 
 @pytest.mark.parametrize("user", [CI, OPERATOR], ids=["scoped", "unscoped"])
-def test_store_command_runs_only_in_stack_store_which_runs_nothing_else(user: User) -> None:
+def test_operator_can_exec_only_image_store_commands_and_only_in_stack_image_store(user: User) -> None:
     imitation = confined(command=STORE.spec.task.container.command)
     for other in (CLUSTER_STORE, service("nginx", "shop_web"), imitation):
         with pytest.raises(NotFound, match="has no such task"):
@@ -137,13 +137,13 @@ def test_scoped_operator_cannot_use_image_outside_stacks(image: str) -> None:
             denial(write, CLUSTER_STORE, user=CI)
 
 
-def test_scoped_operator_can_use_registries_own_images_and_granted_images() -> None:
+def test_scoped_operator_can_use_external_images_own_images_and_images_granted_by_admin() -> None:
     granted = f"127.0.0.1:4250/web:1@{DIGEST}"
     for image in ("nginx", "db:latest", "127.0.0.1:5000/web", OWN_APP, OWN_APP.replace("/site/", "/pr-7/"), granted):
         assert not denial(create(service(image)), service(granted, "site_old"), user=CI)
 
 
-def test_fake_service_does_not_grant_its_image() -> None:
+def test_fake_driver_service_cannot_be_used_to_gain_access_to_image_of_another_stack() -> None:
     foreign = f"127.0.0.1:4252/shop/web:1@{DIGEST}"
     fake = service(foreign, "site_fake")
     fake = replace(fake, spec=replace(fake.spec, task=replace(fake.spec.task, driver="fake")))
@@ -153,7 +153,7 @@ def test_fake_service_does_not_grant_its_image() -> None:
 
 
 @pytest.mark.parametrize("user", [CI, OPERATOR], ids=["scoped", "unscoped"])
-def test_container_does_not_grant_its_image_to_confined_process(user: User) -> None:
+def test_confined_process_cannot_use_image_just_because_container_in_its_stack_does(user: User) -> None:
     external = f"127.0.0.1:5000/web:1@{DIGEST}"
     for process in (confined(external), confined(labels={"swarmbus.versions": f"{OWN_APP} {external}"})):
         assert "is not an application in one of" in denial(create(process), service(external, "site_old"), user=user)
@@ -174,7 +174,7 @@ def test_operator_can_create_native_process_only_if_confined(user: User) -> None
     assert "reserved for the image stores" in denial(create(squatter), user=user)
 
 
-def test_stack_names_have_distinct_repository_names() -> None:
+def test_different_stack_names_map_to_different_image_repository_names() -> None:
     names = ("site", "Site", "site_", "a__b", "x--53697465")
     assert [decode_stack_name(encode_stack_name(name)) for name in names] == list(names)
     assert not any(map(decode_stack_name, ("..", "x--73697465", "x--2e2e", "Site", "")))
@@ -222,7 +222,7 @@ def test_stack_cannot_read_or_link_blobs_of_another_stack(tmp_path: Path) -> Non
         load_archive(site, io.BytesIO(link.tobuf() + rest), 0.0)
 
 
-def test_full_stack_evicts_only_stacks_that_share_its_limit(tmp_path: Path) -> None:
+def test_stack_at_image_quota_evicts_images_only_from_stacks_that_share_that_quota(tmp_path: Path) -> None:
     limit = 4 * BLOB_BYTES_MIN
     shop, first, second = (
         StackBlobStore(tmp_path, stack, shared_with=pattern, limit_bytes=limit)
@@ -238,14 +238,14 @@ def test_full_stack_evicts_only_stacks_that_share_its_limit(tmp_path: Path) -> N
     assert [len(each.list_digests()) for each in (shop, first, second)] == [3, 1, 3]
 
 
-def test_concurrent_uploads_cannot_exceed_limit(tmp_path: Path) -> None:
+def test_concurrent_image_uploads_cannot_exceed_size_limit(tmp_path: Path) -> None:
     store = StackBlobStore(tmp_path, "site", limit_bytes=10 * BLOB_BYTES_MIN)
     store.reserve_space(store.create_temp_file(), 6 * BLOB_BYTES_MIN)
     with pytest.raises(StoreFull):
         store.reserve_space(store.create_temp_file(), 6 * BLOB_BYTES_MIN)
 
 
-def test_full_store_removes_only_stacks_that_are_long_unused(tmp_path: Path) -> None:
+def test_full_image_store_evicts_only_images_of_stacks_unused_for_over_one_week(tmp_path: Path) -> None:
     shop, site = StackBlobStore(tmp_path, "shop"), StackBlobStore(tmp_path, "site")
     digest = upload(shop, b"layer")
     disk = os.statvfs(tmp_path)
@@ -270,7 +270,7 @@ def test_upload_with_oversized_header_or_sparse_file_is_rejected(tmp_path: Path,
 # -- a node's cache
 
 
-def test_node_unpacks_stack_application_only_from_that_stack_and_within_limits(tmp_path: Path) -> None:
+def test_node_unpacks_application_only_from_image_store_of_its_stack_and_within_limits(tmp_path: Path) -> None:
     root, clock = tmp_path / "store", SystemClock()
     shop, site = StackBlobStore(root, "shop"), StackBlobStore(root, "site")
     layer = pack({"source.py": b"private"})

@@ -78,7 +78,7 @@ def test_stack_keeps_bridge_networks_until_they_are_renamed(
     )
 
 
-def test_plan_warns_about_native_processes_without_name_resolution(
+def test_plan_warns_that_native_processes_without_network_cannot_resolve_service_names(
     served: ControlServer, tmp_path: Path, capsys: Text
 ) -> None:
     file = tmp_path / "stack.yaml"

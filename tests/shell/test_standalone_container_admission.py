@@ -26,7 +26,7 @@ async def node_with_network(swarm: DispatcherHarness) -> Agent:
     return await swarm.start_agent("w1", drivers=("docker",))
 
 
-def test_container_attachment_waits_for_node_and_network_removal_waits_for_detach(tmp_path: Path) -> None:
+def test_container_attachment_waits_for_network_setup_and_network_removal_waits_for_detach(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with house(tmp_path) as swarm:
             agent = await node_with_network(swarm)

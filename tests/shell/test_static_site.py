@@ -96,7 +96,7 @@ def test_static_site_serves_files_with_their_types(site: Site) -> None:
     assert site.get("/%2Fdocs").headers["Location"] == "/docs/"
 
 
-def test_static_site_hides_dotfiles_listings_and_outside_files(site: Site) -> None:
+def test_static_site_does_not_serve_dotfiles_directory_listings_or_files_outside_root(site: Site) -> None:
     paths = ("/.env", "/%2eenv", "/.git/config", "/.well-known/.hidden", "/.well-known/../.env", "/settings.txt")
     paths += ("/assets/", "/assets", "/outside.txt", "/../outside.txt", "/..%2foutside.txt", "/%00", "/" + "a" * 999)
     assert {path: site.get(path)[:2] for path in paths} == dict.fromkeys(paths, (404, b"missing"))
@@ -118,7 +118,7 @@ def test_static_site_serves_ranges(site: Site) -> None:
     assert site.get("/digits.bin", Range="bytes=2-4", If_Range='"other"').status == 200
 
 
-def test_static_site_validators_are_correct_after_rollback(site: Site) -> None:
+def test_static_site_handles_conditional_requests_correctly_after_rollback(site: Site) -> None:
     def publish(text: str, modified_at: int) -> str:
         (site.root / "new").write_text(text)
         os.utime(site.root / "new", (modified_at, modified_at))
@@ -152,7 +152,7 @@ def test_static_site_responds_while_other_clients_stall(site: Site) -> None:
         assert site.get("/").body == b"start"
 
 
-def test_single_page_site_serves_start_page_for_unknown_pages(single_page: Site) -> None:
+def test_single_page_app_serves_index_page_for_unknown_paths(single_page: Site) -> None:
     assert single_page.get("/").headers["Location"] == "/shop/"
     assert single_page.get("/shop/orders/7")[:2] == (200, b"start")
     assert single_page.get("/shop/assets/app.mjs").body == SCRIPT.encode()

@@ -95,7 +95,7 @@ async def with_recorder(recorder: Recorder) -> tuple[MemoryBus, StoreClient]:
     return bus, client
 
 
-def test_transactions_in_one_loop_iteration_share_message() -> None:
+def test_transactions_from_same_event_loop_iteration_are_sent_in_one_message() -> None:
     async def scenario() -> None:
         recorder = Recorder()
         bus, client = await with_recorder(recorder)
@@ -212,7 +212,7 @@ def test_watchers_retry_when_dial_to_busy_raft_times_out() -> None:
 
 
 @pytest.mark.parametrize(("members", "abandoned_after_s"), [(1, None), (3, STATUS_TIMEOUT_S)])
-def test_client_abandons_hung_raft_process_only_when_cluster_has_other_members(
+def test_client_stops_waiting_for_hung_raft_process_only_when_cluster_has_other_members(
     members: int, abandoned_after_s: float | None
 ) -> None:
     group = tuple(store.Member(node_id=NodeId(f"m{number}"), raft_addr="") for number in range(members))
@@ -269,7 +269,7 @@ def test_invalid_transaction_does_not_affect_rest_of_batch(tmp_path: Path) -> No
     run_with_managers(tmp_path, scenario)
 
 
-def test_proposal_waits_when_in_flight_transaction_window_is_full() -> None:
+def test_proposal_waits_when_too_many_transactions_are_in_flight() -> None:
     async def scenario() -> None:
         recorder = Recorder()
         bus, client = await with_recorder(recorder)
@@ -293,7 +293,7 @@ def test_proposal_waits_when_in_flight_transaction_window_is_full() -> None:
     asyncio.run(scenario())
 
 
-def test_outcome_query_returns_transaction_result_and_prevents_late_commit(tmp_path: Path) -> None:
+def test_querying_transaction_outcome_returns_its_result_or_prevents_it_from_committing(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         await raft_cluster.grow("a")
         raft_node = await raft_cluster.leader()

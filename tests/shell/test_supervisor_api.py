@@ -33,7 +33,7 @@ class FakeLifecycle:
         self.started.append(child)
 
 
-def test_supervisor_api_detects_child_disconnect_and_starts_process_on_request(tmp_path: Path) -> None:
+def test_supervisor_api_detects_child_disconnect_and_starts_overlay_process_on_request(tmp_path: Path) -> None:
     async def scenario() -> None:
         lifecycle, bus, path = (
             FakeLifecycle(),

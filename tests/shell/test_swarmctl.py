@@ -159,7 +159,7 @@ def test_rollback_restores_previous_spec_and_rejects_other_flags(served: Control
     assert only_service(served).spec.mode == Replicated(replicas=1)
 
 
-def test_permanent_task_failure_exits_1_with_error(served: ControlServer, capsys: Text) -> None:
+def test_permanent_task_failure_exits_with_code_1_and_prints_error(served: ControlServer, capsys: Text) -> None:
     served.runs_tasks = False
     assert create("once", "-d", "--restart-condition", "none") == 0
     served.add_task(only_service(served), 1, TaskState.FAILED, error="exit status 3")
@@ -167,7 +167,9 @@ def test_permanent_task_failure_exits_1_with_error(served: ControlServer, capsys
     assert "exit status 3" in capsys.readouterr().err
 
 
-def test_wait_timeout_exits_6_with_reason(served: ControlServer, capsys: Text) -> None:
+def test_timeout_while_waiting_for_service_exits_with_code_6_and_suggests_why_command(
+    served: ControlServer, capsys: Text
+) -> None:
     served.runs_tasks = False
     assert create("web", "--timeout", "50ms") == CommandExitCode.TIMED_OUT
     assert "swarmctl why web" in capsys.readouterr().err
@@ -730,7 +732,9 @@ USAGE = [
 @pytest.mark.parametrize(
     ("args", "message"), USAGE, ids=lambda value: " ".join(value) if isinstance(value, list) else ""
 )
-def test_invalid_command_line_exits_2(served: ControlServer, capsys: Text, args: list[str], message: str) -> None:
+def test_invalid_command_line_exits_with_code_2(
+    served: ControlServer, capsys: Text, args: list[str], message: str
+) -> None:
     version = served.state.version
     assert main(args) == CommandExitCode.USAGE
     captured = capsys.readouterr()
@@ -786,7 +790,7 @@ def test_stale_socket_file_is_reported_as_not_listening(tmp_path: Path, capsys: 
     assert "cannot connect to the control socket" in capsys.readouterr().err
 
 
-def test_blocking_client_supports_same_calls(served: ControlServer) -> None:
+def test_blocking_client_can_create_list_and_remove_services(served: ControlServer) -> None:
     with BlockingClient() as swarm:
         created = swarm.services.create(service_spec("web", command=("run",), replicas=2))
         assert swarm.services.wait("web").done == 2

@@ -89,7 +89,7 @@ def job(served: ServedSocket) -> Service:
         ("--secret-rm AWS_ACCESS_KEY_ID", {"secrets": "none"}),
     ],
 )
-def test_backup_update_changes_and_prints_only_named_settings(
+def test_backup_update_changes_and_prints_only_specified_settings(
     served: ServedSocket, capsys: Text, flags: str, changes: dict[str, str]
 ) -> None:
     printed = [line.strip() for line in back_up(capsys, flags).splitlines() if " -> " in line]
@@ -133,7 +133,9 @@ def test_backup_update_preserves_changes_made_with_service_update(served: Served
     assert job(served).spec == replace(spec, task=replace(spec.task, force_update=task.force_update + 1))
 
 
-def test_stack_deploy_changes_only_named_backup_settings(served: ServedSocket, capsys: Text, tmp_path: Path) -> None:
+def test_stack_deploy_changes_only_backup_settings_that_stack_file_specifies(
+    served: ServedSocket, capsys: Text, tmp_path: Path
+) -> None:
     def run(verb: str, settings: str, *flags: str) -> str:
         (tmp_path / "stack.yaml").write_text(
             "services: {db: {image: postgres, volumes: ['data:/data']}}\n"
@@ -152,9 +154,7 @@ def test_stack_deploy_changes_only_named_backup_settings(served: ServedSocket, c
     assert format_settings(get_job_settings(job(served).spec)) == expected | {"before": "none", "secrets": "none"}
 
 
-def test_retention_applies_to_existing_snapshots_only_when_keep_option_is_given(
-    served: ServedSocket, capsys: Text
-) -> None:
+def test_existing_snapshots_are_pruned_only_when_keep_option_is_given(served: ServedSocket, capsys: Text) -> None:
     assert not spares_other_snapshots(job(served).spec)
     assert "are not deleted until you set keep" in back_up(capsys, "--to s3://host/other")
     back_up(capsys, "--schedule @daily")
@@ -167,14 +167,12 @@ def test_retention_applies_to_existing_snapshots_only_when_keep_option_is_given(
     assert spares_other_snapshots(job(served).spec)
 
 
-def test_backup_job_gets_numbered_name_when_user_service_has_its_default_name(served: ServedSocket) -> None:
+def test_backup_job_name_gets_numeric_suffix_when_default_name_is_taken(served: ServedSocket) -> None:
     [(service, backup)] = list_backup_jobs(served.server.state.services.values())
     assert (service.name, backup.repository) == ("backup-data-2", "data")
 
 
-def test_user_service_with_backup_store_label_is_not_treated_as_backup_store(
-    served: ServedSocket, capsys: Text
-) -> None:
+def test_user_service_cannot_pose_as_backup_store_by_using_its_label(served: ServedSocket, capsys: Text) -> None:
     node = served.server.state.nodes[nodes(served)["alpha"]]
     label = f"{STORE_LABEL}={node.id}:/srv/backup"
     run_cli(capsys, "service", "create", "-d", "--name", "imitation", "--label", label, "busybox")
@@ -196,7 +194,7 @@ def test_backups_stored_on_removed_node_are_neither_listed_nor_restored(served: 
     assert "data has no backup" in run_cli(capsys, "volume", "restore", "data", "--as", "copy", code=1)
 
 
-def test_restore_cancels_abandoned_move_of_its_volume(
+def test_volume_restore_cancels_abandoned_move_of_same_volume(
     served: ServedSocket, capsys: Text, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def kinds() -> set[type]:
@@ -214,7 +212,9 @@ def test_restore_cancels_abandoned_move_of_its_volume(
     assert kinds() & {MoveReceive, Restore} == {Restore}
 
 
-def test_restore_rejects_volume_name_shared_by_docker_and_native_volumes(served: ServedSocket, capsys: Text) -> None:
+def test_restore_rejects_name_that_matches_both_docker_volume_and_native_volume(
+    served: ServedSocket, capsys: Text
+) -> None:
     add(served, "beta", "data", pinned=True, engine="")
     run_cli(capsys, "volume", "backup", "-d", "node/data", "--to", "s3://host/bucket")
     assert {backup.repository for _, backup in list_backup_jobs(served.server.state.services.values())} == {

@@ -276,14 +276,18 @@ def test_volume_create_accepts_docker_cluster_volume_flags(served: ControlServer
         (["--autolock=false", "default"], False),
     ],
 )
-def test_autolock_accepts_docker_syntax_and_bare_flag(served: ControlServer, args: list[str], locked: bool) -> None:
+def test_autolock_flag_works_with_or_without_docker_style_value(
+    served: ControlServer, args: list[str], locked: bool
+) -> None:
     assert main(["cluster", "update", *args]) == 0
     cluster = served.state.cluster
     assert cluster is not None
     assert cluster.spec.auto_lock_managers is locked
 
 
-def test_unlock_key_is_rotated_by_either_subcommand(served: ControlServer, capsys: Text) -> None:
+def test_unlock_key_can_be_rotated_with_cluster_update_or_cluster_unlock_key(
+    served: ControlServer, capsys: Text
+) -> None:
     assert main(["cluster", "update", "--autolock"]) == 0
     capsys.readouterr()
     assert main(["cluster", "unlock-key", "default"]) == 0
@@ -376,7 +380,7 @@ def test_error_with_unknown_outcome_maps_to_timeout_exit_code() -> None:
     assert exit_code_for_error(Unavailable("no leader")) is CommandExitCode.UNAVAILABLE
 
 
-def test_non_utf8_argument_is_rejected_by_name(served: ControlServer, capsys: Text) -> None:
+def test_non_utf8_argument_is_rejected_and_quoted_in_error(served: ControlServer, capsys: Text) -> None:
     assert main(["service", "create", "--name", "x", "-d", "--env", "A=caf\udce9", "redis:7"]) == CommandExitCode.USAGE
     assert r"'A=caf\xe9' is not UTF-8" in capsys.readouterr().err
     assert not served.state.services

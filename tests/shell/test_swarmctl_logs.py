@@ -34,7 +34,7 @@ def serve_lines(served: ControlServer, *texts: str) -> None:
     served.log_batches = [LogBatch(lines=tuple(lines))]
 
 
-def test_logs_grep_filters_lines_of_older_nodes_before_tail(served: ControlServer, capsys: Text) -> None:
+def test_client_applies_grep_before_tail_for_logs_from_older_nodes(served: ControlServer, capsys: Text) -> None:
     serve_lines(served, *map(str, range(30)))
     capsys.readouterr()
     assert main(["logs", "--raw", "--grep", "^1.", "--tail", "2", "web"]) == 0
@@ -44,7 +44,9 @@ def test_logs_grep_filters_lines_of_older_nodes_before_tail(served: ControlServe
     assert "is not a regular expression" in capsys.readouterr().err
 
 
-def test_logs_warn_about_node_that_was_not_searched_for_removed_tasks(served: ControlServer, capsys: Text) -> None:
+def test_logs_command_warns_when_unavailable_node_was_not_searched_for_removed_tasks(
+    served: ControlServer, capsys: Text
+) -> None:
     served.log_batches = [LogBatch(unsearched=("n3",), found_refs=("gone",))]
     assert main(["logs", "gone"]) == 0
     assert "node n3 is unavailable" in capsys.readouterr().err

@@ -88,7 +88,7 @@ def test_secret_and_config_lifecycle_through_subcommands(kind: str, tmp_path: Pa
     assert ("two" in output) == (kind == "config"), "a secret's data is never shown"
 
 
-def test_secret_inspect_shows_version_that_each_service_uses(tmp_path: Path) -> None:
+def test_secret_inspect_shows_which_version_each_service_uses(tmp_path: Path) -> None:
     subcommands = {command.name: command.run for command in SecretOrConfigCommands("secret").build_commands()}
 
     async def scenario() -> str:

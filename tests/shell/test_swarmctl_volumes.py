@@ -69,7 +69,9 @@ def test_volume_ls_shows_pinned_node_and_services_using_each_volume(served: Serv
         assert run_cli(capsys, "volume", "ls", "--local", "--filter", f"{key}=yes", "--format", template) == "yes -\n"
 
 
-def test_volume_ls_for_scripts_lists_only_cluster_volumes_by_default(served: ServedSocket, capsys: Text) -> None:
+def test_volume_ls_with_quiet_or_format_flag_lists_only_cluster_volumes_by_default(
+    served: ServedSocket, capsys: Text
+) -> None:
     add(served, "alpha", "data", pinned=True)
     volume_id = run_cli(capsys, "volume", "create", "--driver", "nas", "films").strip()
     assert run_cli(capsys, "volume", "ls", "-q") == f"{volume_id}\n"
@@ -85,7 +87,9 @@ def test_volume_ls_for_scripts_lists_only_cluster_volumes_by_default(served: Ser
     assert run_cli(capsys, "volume", "ls", "--cluster").splitlines() == both[3:]
 
 
-def test_quiet_volume_ls_prints_hint_when_only_local_volumes_exist(served: ServedSocket, capsys: Text) -> None:
+def test_volume_ls_with_quiet_flag_prints_hint_when_only_local_volumes_exist(
+    served: ServedSocket, capsys: Text
+) -> None:
     add(served, "alpha", "data")
     assert run_cli(capsys, "volume", "ls", "-q") == "1 local volume not shown: use --local to list local volumes\n"
 
@@ -161,7 +165,9 @@ def test_cluster_inspect_shows_when_volume_pinning_is_disabled(served: ServedSoc
     assert "not pinned" not in run_cli(capsys, "cluster", "inspect")
 
 
-def test_create_scale_and_deploy_print_volume_notices(served: ServedSocket, capsys: Text, tmp_path: Path) -> None:
+def test_create_scale_and_deploy_commands_print_notices_about_pinned_volumes(
+    served: ServedSocket, capsys: Text, tmp_path: Path
+) -> None:
     mount = "type=volume,source=files,target=/files"
     create = ("service", "create", "-d", "--name", "files", "--mount", mount, "files:1")
     assert "files is pinned to its volume files: " in run_cli(capsys, *create)

@@ -263,7 +263,7 @@ def test_operator_cannot_scale_restart_or_remove_system_service() -> None:
         assert "service backup-data " in denial(write)
 
 
-def test_alert_secret_names_are_reserved_but_service_names_are_not() -> None:
+def test_names_of_alert_secrets_are_reserved_but_names_of_system_services_are_not() -> None:
     for name in ("images", "Read-Backup-Key", "backup-db", "backups-n1-srv", "restore-db", "move-db-to", "drill-db"):
         assert not denial(create(service(name, using())))
     assert "is reserved" in denial(create_secret("Alert-pager"))
@@ -273,7 +273,7 @@ def test_alert_secret_names_are_reserved_but_service_names_are_not() -> None:
     assert not denial(update("images", spec=service("images", using("site_plain")).spec), existing)
 
 
-def test_operator_cannot_create_tls_secret_that_admin_service_references() -> None:
+def test_operator_cannot_create_tls_secret_referenced_by_service_requiring_admin_role() -> None:
     site = with_certificate(service("shop", TaskSpec(driver="process")), "shop-tls")
     assert "is read by service shop" in denial(create_secret("shop-tls"), site)
 
@@ -310,7 +310,7 @@ def test_reserved_label_is_denied_on_every_object(label: str, user: User) -> Non
         assert f"label {label}" in denial(write, stored, user=user), write
 
 
-def test_operator_can_keep_but_not_change_or_remove_admin_only_label() -> None:
+def test_operator_can_keep_but_not_change_or_remove_label_reserved_for_admins() -> None:
     shared = {"swarmbus.shared": "shop"}
     stored = secret("site_shared", shared)
     assert not denial(relabel_secret("site_shared", {**shared, "team": "web"}), stored)

@@ -22,7 +22,7 @@ WEB = Route(service_id=ServiceId("web"), published_port=80)
 
 
 @pytest.mark.parametrize("error", [None, Unimplemented("unknown method"), Unavailable("no leader")])
-def test_gateway_reports_summed_counts_and_survives_rejection(error: Exception | None) -> None:
+def test_gateway_sends_summed_traffic_counts_and_continues_when_leader_rejects_report(error: Exception | None) -> None:
     reports: list[TrafficReport] = []
 
     async def receive(context: Context, report: TrafficReport) -> TrafficReportReply:

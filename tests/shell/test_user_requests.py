@@ -201,7 +201,7 @@ def test_temporary_clock_jump_does_not_lock_user_out() -> None:
     run_async(scenario(), timeout_s=10.0)
 
 
-def test_every_non_admin_method_has_request_check_or_is_exempt() -> None:
+def test_every_method_open_to_non_admins_has_permission_check_or_explicit_exemption() -> None:
     below_admin = {name for name, role in MINIMUM_ROLE.items() if role is not UserRole.ADMIN}
     assert {method.name for method in REQUESTS} == below_admin - ROLE_IS_ENOUGH, (
         "add a permission check for the new method, or list it in ROLE_IS_ENOUGH"
@@ -215,7 +215,7 @@ def test_method_without_permission_check_is_denied_to_non_admins() -> None:
         sent(control.REMOVE_NODE, control.RemoveNodeRequest(node_id=NodeId("n1")))
 
 
-def test_gateway_replaces_object_name_with_authorized_id_before_forwarding() -> None:
+def test_gateway_forwards_id_of_authorized_object_instead_of_its_name() -> None:
     for method, object_id in (
         (secrets_configs.ROTATE_SECRET, b"x1"),
         (secrets_configs.REMOVE_SECRET, b"x1"),

@@ -80,7 +80,7 @@ def make_private(path: Path) -> None:
     ],
     ids=["owner", "unreadable", "device", "attribute"],
 )
-def test_move_without_root_rejects_files_that_need_root(
+def test_volume_move_without_root_rejects_files_that_need_root(
     source: Path, change: Callable[[Path], None], message: str
 ) -> None:
     change(source / "a")
@@ -88,7 +88,7 @@ def test_move_without_root_rejects_files_that_need_root(
         assert_rejected_up_front(source, source.with_name("data"), message)
 
 
-def test_move_keeps_file_capability_setuid_bit_and_attribute_of_symlink(source: Path) -> None:
+def test_volume_move_preserves_file_capabilities_setuid_bit_and_symlink_xattrs(source: Path) -> None:
     net_bind_service = bytes.fromhex("0100000200040000" + "00" * 12)
     os.setxattr(source / "a", "security.capability", net_bind_service)
     (source / "a").chmod(0o4755)
@@ -100,24 +100,24 @@ def test_move_keeps_file_capability_setuid_bit_and_attribute_of_symlink(source: 
     assert os.getxattr(source.with_name("data") / "a", "security.capability") == net_bind_service
 
 
-def test_move_rejects_file_system_without_extended_attributes(source: Path) -> None:
+def test_volume_move_rejects_file_system_without_extended_attributes(source: Path) -> None:
     os.setxattr(source / "a", "user.x", b"1")
     with mounted(source.with_name("disk"), "-t", "ramfs", "ramfs") as disk:
         assert_rejected_up_front(source, disk / "data", "cannot set the extended attribute 'user.x' of 'a'")
 
 
-def test_move_rejects_file_system_that_rounds_times(source: Path) -> None:
+def test_volume_move_rejects_file_system_that_rounds_modification_times(source: Path) -> None:
     os.utime(source, ns=(1, 1))
     with ext4(source.with_name("image"), "-I", "128") as disk:
         assert_rejected_up_front(source, disk / "data", "'.' differs from the source in its modification time")
 
 
-def test_move_rejects_destination_that_is_mount_point(source: Path) -> None:
+def test_volume_move_rejects_destination_that_is_mount_point(source: Path) -> None:
     with mounted(source.with_name("data"), "-t", "tmpfs", "tmpfs") as destination:
         assert_rejected_up_front(source, destination, "because it is a mount point")
 
 
-def test_move_rejects_disk_that_is_too_small(source: Path) -> None:
+def test_volume_move_rejects_disk_that_is_too_small(source: Path) -> None:
     (source / "a").write_bytes(os.urandom(10 << 20))
     with mounted(source.with_name("disk"), "-t", "tmpfs", "-o", "size=2m", "tmpfs") as disk:
         assert_rejected_up_front(source, disk / "data", "needs 11 MiB, and 2 MiB are free")
@@ -143,7 +143,7 @@ def test_volume_move_reports_destination_disk_filling_up_during_copy(source: Pat
             thread.join()
 
 
-def test_verification_reads_disk_instead_of_page_cache(source: Path) -> None:
+def test_volume_move_verification_reads_from_disk_instead_of_page_cache(source: Path) -> None:
     content, image = os.urandom(512), source.with_name("image")
     (source / "a").write_bytes(content)
     with ext4(image, "-I", "256") as disk, receiving(disk / "data") as receiver:

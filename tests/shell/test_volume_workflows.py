@@ -38,7 +38,7 @@ def client(served: ServedSocket) -> Iterator[BlockingClient]:
         yield connected
 
 
-def test_back_up_volume_changes_only_named_settings(client: BlockingClient) -> None:
+def test_updating_volume_backup_changes_only_specified_settings(client: BlockingClient) -> None:
     def settings(**options: object) -> dict[str, str]:
         result = back_up_volume(client, "data", detach=True, **options)
         assert result.snapshot is None
@@ -78,7 +78,7 @@ def test_restore_volume_requires_force_to_replace_lost_volume(served: ServedSock
     assert [each.id for each in client.services.list()] == [job.id]
 
 
-def test_callback_that_uses_its_blocking_client_raises_instead_of_deadlocking(client: BlockingClient) -> None:
+def test_calling_blocking_client_from_its_own_callback_raises_instead_of_deadlocking(client: BlockingClient) -> None:
     with pytest.raises(RuntimeError, match="create another client"):
         move_volume(client, "data", "beta", progress=lambda _: client.nodes.list())
     assert not client.services.list()

@@ -55,7 +55,7 @@ def run(work: Callable[[Client, ControlServer], Awaitable[None]]) -> None:
     run_async(main())
 
 
-def test_wait_returns_for_global_service_without_eligible_nodes() -> None:
+def test_waiting_for_global_service_returns_when_no_node_is_eligible() -> None:
     async def work(client: Client, server: ControlServer) -> None:
         server.findings = (NO_NODE_FINDING,)
         await client.services.create(replace(service_spec("web", command=("run",)), mode=Global()))
@@ -65,7 +65,7 @@ def test_wait_returns_for_global_service_without_eligible_nodes() -> None:
     run(work)
 
 
-def test_wait_stops_when_no_suitable_node_exists() -> None:
+def test_waiting_for_service_fails_when_no_suitable_node_exists() -> None:
     async def work(client: Client, server: ControlServer) -> None:
         server.findings = (NO_NODE_FINDING,)
         service = await client.services.create(service_spec("web", command=("run",)))
@@ -88,7 +88,7 @@ NODE_DOWN_FINDING = Finding(
 )
 
 
-def test_wait_stops_immediately_with_remedy_when_user_action_is_needed() -> None:
+def test_waiting_for_service_fails_immediately_with_hint_when_user_must_act() -> None:
     async def work(client: Client, server: ControlServer) -> None:
         server.findings = (NODE_DOWN_FINDING,)
         await client.services.create(service_spec("db", command=("run",)))
@@ -99,7 +99,7 @@ def test_wait_stops_immediately_with_remedy_when_user_action_is_needed() -> None
     run(work)
 
 
-def test_service_wait_continues_when_one_task_needs_down_node_and_others_progress() -> None:
+def test_waiting_for_service_continues_when_only_some_tasks_are_blocked_by_down_node() -> None:
     async def work(client: Client, server: ControlServer) -> None:
         server.findings = (
             NODE_DOWN_FINDING,
@@ -138,7 +138,7 @@ def test_failed_update_error_includes_last_log_lines() -> None:
     run(work)
 
 
-def test_wait_timeout_reports_work_still_in_progress() -> None:
+def test_timeout_while_waiting_for_service_reports_update_in_progress() -> None:
     async def work(client: Client, server: ControlServer) -> None:
         server.runs_tasks = True
         service = await client.services.create(service_spec("web", command=("run",)))
@@ -164,7 +164,7 @@ def test_unreachable_port_is_reported_for_running_service() -> None:
     run(work)
 
 
-def test_task_on_down_node_is_reported_for_unchanged_service() -> None:
+def test_waiting_for_converged_service_reports_task_on_down_node() -> None:
     async def work(client: Client, server: ControlServer) -> None:
         server.runs_tasks = True
         server.findings = (
@@ -177,7 +177,7 @@ def test_task_on_down_node_is_reported_for_unchanged_service() -> None:
     run(work)
 
 
-def test_why_shows_last_log_lines_when_started_without_event_loop(
+def test_why_command_shows_last_log_lines_when_started_without_event_loop(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     control_socket, failed = ServedSocket(tmp_path / "control.sock"), TaskId("nasxk970icwb")
@@ -200,7 +200,7 @@ def test_why_shows_last_log_lines_when_started_without_event_loop(
     assert f"last log line of {failed}: no FLAG" in capsys.readouterr().out
 
 
-def test_why_without_name_lists_issues(
+def test_why_command_without_arguments_lists_all_issues(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     control_socket, failed = ServedSocket(tmp_path / "control.sock"), TaskId("nasxk970icwb")
@@ -233,7 +233,7 @@ def test_why_without_name_lists_issues(
     ]
 
 
-def test_drain_waits_for_other_nodes_when_one_is_not_found(
+def test_node_drain_still_waits_for_valid_nodes_when_one_name_is_unknown(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     control_socket = ServedSocket(tmp_path / "control.sock")

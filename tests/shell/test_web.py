@@ -277,7 +277,7 @@ def test_docker_cli_manages_secrets_and_configs(web_process: WebHarness, tmp_pat
 
 @needs_docker
 @pytest.mark.parametrize("kind", ["secret", "config"])
-def test_docker_stack_deploy_rejects_changed_data_under_existing_name(
+def test_docker_stack_deploy_rejects_changed_content_of_existing_secret_or_config(
     web_process: WebHarness, tmp_path: Path, kind: str
 ) -> None:
     stack, held = tmp_path / "stack.yaml", tmp_path / "held"
@@ -360,7 +360,7 @@ def test_docker_sdk_works_unmodified(web_process: WebHarness, client: docker.Doc
         client.services.get("web")
 
 
-def test_internal_writes_do_not_conflict_with_user_updates(
+def test_internal_state_changes_do_not_cause_version_conflict_for_user_updates(
     web_process: WebHarness, client: docker.DockerClient
 ) -> None:
     made = client.services.create("nginx", name="web")

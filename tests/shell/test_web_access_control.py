@@ -60,7 +60,7 @@ def tcp(plain: tuple[WebHarness, int]) -> int:
     return plain[1]
 
 
-def test_plain_tcp_listener_requires_token_for_writes(tcp: int) -> None:
+def test_plain_tcp_listener_requires_access_token_for_writes(tcp: int) -> None:
     assert fetch(tcp, "GET", "/v1.44/nodes")[0] == 200
     status, text = fetch(tcp, "POST", "/swarm/update?version=1")
     assert status == 403
@@ -69,7 +69,7 @@ def test_plain_tcp_listener_requires_token_for_writes(tcp: int) -> None:
     assert fetch(tcp, "DELETE", "/nodes/beta?force=1", Authorization="Bearer open sesame")[0] == 200
 
 
-def test_api_socket_replaces_empty_directory_that_docker_created_for_bind_mount(tmp_path: Path) -> None:
+def test_api_socket_replaces_empty_directory_left_by_docker_bind_mount(tmp_path: Path) -> None:
     (tmp_path / "docker.sock").mkdir()
     web = WebHarness(tmp_path)
     assert (tmp_path / "docker.sock").is_socket()
@@ -95,7 +95,7 @@ def _is_serving(port: int) -> bool:
         return False
 
 
-def test_backlog_holds_many_clients_while_process_is_busy(tmp_path: Path) -> None:
+def test_listen_backlog_holds_many_clients_while_web_process_is_busy(tmp_path: Path) -> None:
     web = WebHarness(tmp_path)
     callers = [socket.socket(socket.AF_UNIX) for _ in range(300)]
 
@@ -287,7 +287,7 @@ def test_request_with_unencodable_value_is_rejected(tmp_path: Path) -> None:
         web.close()
 
 
-def test_unprotected_wildcard_listen_address_is_rejected(tmp_path: Path) -> None:
+def test_listening_on_all_addresses_without_authentication_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(InvalidArgument, match="open to everyone"):
         WebHarness(tmp_path, "0.0.0.0:4999")
 

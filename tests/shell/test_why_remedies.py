@@ -150,7 +150,7 @@ def serve_cluster(break_cluster: Callable[[], Swarm], socket: Path) -> Iterator[
         (overrun_schedule, "service update --force web"),
     ],
 )
-def test_suggested_commands_succeed_and_change_diagnosis(
+def test_commands_suggested_by_why_command_succeed_and_resolve_issue(
     break_cluster: Callable[[], Swarm], expected: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     socket = tmp_path / "control.sock"

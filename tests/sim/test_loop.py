@@ -60,7 +60,7 @@ def test_endless_simulation_fails_at_virtual_time_limit() -> None:
         run_virtual(spin, horizon_s=50.0)
 
 
-def test_paused_simulated_process_defers_timers_until_resumed() -> None:
+def test_timers_of_paused_simulated_process_fire_only_after_it_resumes() -> None:
     async def scenario(loop: VirtualLoop) -> list[float]:
         party, seen = Party(), []
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import yaml
 
 
-def test_compose_workers_lack_manager_token() -> None:
+def test_worker_containers_in_compose_file_cannot_read_manager_join_token() -> None:
     services = yaml.safe_load((Path(__file__).parents[2] / "compose.yaml").read_text())["services"]
     workers = [each for each in services.values() if str(each.get("command", "")).startswith("worker")]
     assert workers

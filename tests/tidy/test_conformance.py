@@ -34,7 +34,7 @@ def named_by(behavior: str) -> list[tuple[str, str]]:
     return named
 
 
-def test_every_documented_conformance_behavior_lists_test() -> None:
+def test_every_behavior_on_conformance_page_lists_at_least_one_test() -> None:
     assert len(behaviors()) > 100
     assert [behavior for behavior in behaviors() if not named_by(behavior)] == []
 

@@ -40,7 +40,7 @@ def test_source_file_is_within_size_limits(path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", python_files("tests"), ids=lambda path: str(path.relative_to(ROOT)))
-def test_test_file_is_within_size_limit_and_never_sleeps(path: Path) -> None:
+def test_every_test_file_is_within_size_limit_and_has_no_sleep_calls(path: Path) -> None:
     text = path.read_text()
     assert text.count("\n") <= TEST_LINES_MAX
     assert path == Path(__file__) or "time.sleep(" not in text, (

@@ -139,5 +139,5 @@ def test_conflicts_are_translated_to_docker_messages() -> None:
     )
 
 
-def test_dashboard_matches_prefix_of_findings_that_wait_for_nothing() -> None:
+def test_dashboard_script_still_matches_nothing_prefix_of_finding_text() -> None:
     assert '"nothing: "' in (SOURCE / "web/dashboard/components.js").read_text()

@@ -56,7 +56,7 @@ def test_linearizability_violation_is_detected(history: list[Operation]) -> None
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_simulated_register_history_is_accepted_until_corrupted(seed: int) -> None:
+def test_valid_register_history_is_linearizable_and_corrupted_one_is_not(seed: int) -> None:
     rng = random.Random(seed)
     register: int | None = None
     history: list[Operation] = []

@@ -116,7 +116,7 @@ def test_volume_of_confined_task_cannot_overlap_working_directory(target: str) -
         build_confined_sandbox_command(bundle(spec), spec, work_dir=work_dir, hidden=(), visible=(), volumes={})
 
 
-def test_root_programs_get_no_variable_of_confined_task() -> None:
+def test_helpers_running_as_root_do_not_inherit_environment_of_confined_task() -> None:
     spec = TaskdSpec("t1", ("app",), ("PATH=/data", "LD_PRELOAD=x"), "/app", User(7, 7), sandbox=("s",), network=("n",))
     launch = confine_launch(spec, ("KEY",))
     command = confine_exec_command(launch, Command(argv=("ls",), env=("ENV=x",), dir="sub"))
@@ -146,7 +146,7 @@ def parse_stack(more: str = "") -> StackFile:
     return parse_stack_files([("f", f"services: {{web: {{x-driver: process, command: run{more}}}}}")], "site", {})
 
 
-def test_deployment_confines_processes_of_operators_and_keeps_existing_isolation() -> None:
+def test_deploy_by_operator_confines_new_processes_but_keeps_isolation_of_existing_ones() -> None:
     file = parse_stack()
     assert with_confinement(file, {}, is_operator=False) == file
     for_operator = with_confinement(file, {}, is_operator=True)
@@ -166,7 +166,9 @@ def test_deployment_confines_processes_of_operators_and_keeps_existing_isolation
     ("can_confine", "has_overlay", "reason"),
     [(False, True, "n1 has no working sandbox"), (True, False, "n1 does not run as root or does not support overlay")],
 )
-def test_plan_fails_when_no_node_can_confine(reason: str, *, can_confine: bool, has_overlay: bool) -> None:
+def test_plan_fails_when_no_node_supports_confined_isolation(
+    reason: str, *, can_confine: bool, has_overlay: bool
+) -> None:
     def node(*, can_confine: bool, has_overlay: bool) -> Node:
         host = HostFacts(hostname="n1", architecture="x86_64", os="linux", nano_cpus=1, memory_bytes=1)
         facts = {"process": DriverFacts(can_confine=can_confine)}

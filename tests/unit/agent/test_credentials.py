@@ -24,7 +24,7 @@ def test_registry_is_parsed_from_image_name_when_first_component_is_hostname(ima
     assert parse_image_registry(image) == registry
 
 
-def test_registry_credentials_are_looked_up_by_image_and_replaced_as_set() -> None:
+def test_registry_credentials_are_found_by_image_name_and_replaced_all_together() -> None:
     credentials = Credentials()
     credentials.replace((RegistryAuth(registry="a.b", auth="1"), RegistryAuth(registry="docker.io", auth="2")))
     assert [credentials.find(image) for image in ("a.b/app", "nginx", "c.d/app")] == ["1", "2", ""]

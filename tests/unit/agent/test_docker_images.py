@@ -90,7 +90,7 @@ def test_concurrent_tasks_share_one_pull() -> None:
     assert len(engine.pulls) == 1
 
 
-def test_local_image_is_used_and_reported_when_registry_is_down() -> None:
+def test_cached_image_is_used_and_reported_when_registry_is_down() -> None:
     engine = Engine(ManualClock())
     engine.error = EngineError("connection refused")
     with pytest.raises(EngineError):
@@ -104,7 +104,7 @@ def test_local_image_is_used_and_reported_when_registry_is_down() -> None:
         need(engine, SHOP)
 
 
-def test_consecutive_tasks_skip_waiting_for_unresponsive_registry() -> None:
+def test_later_pulls_use_short_timeout_after_registry_fails_to_respond() -> None:
     engine = Engine(ManualClock())
     images = ImagePuller(engine, engine.clock)
 

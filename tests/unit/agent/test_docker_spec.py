@@ -190,14 +190,14 @@ def test_bind_volume_tmpfs_and_secret_mounts_convert_to_docker_config() -> None:
     assert secret == {"Type": "bind", "Source": "/dev/shm/x", "Target": "/run/secrets/key", "ReadOnly": True}
 
 
-def test_mountpoint_is_not_created_for_socket() -> None:
+def test_missing_bind_source_is_not_created_when_it_is_socket() -> None:
     sources = ("/data", "/run/swarmbus/docker.sock")
     mounts = tuple(Mount(type=MountType.BIND, source=each, target="/a", create_mountpoint=True) for each in sources)
     made = config_of(bundle_of(ContainerSpec(mounts=mounts)))["HostConfig"]["Mounts"]
     assert [each["BindOptions"]["CreateMountpoint"] for each in made] == [True, False]
 
 
-def test_old_docker_engine_gets_legacy_binds_when_mount_source_must_be_created() -> None:
+def test_older_docker_engine_gets_binds_field_when_mount_source_must_be_created() -> None:
     mounts = (
         Mount(source="/a", target="/b", create_mountpoint=True, read_only=True, propagation="rslave"),
         Mount(source="/run/x.sock", target="/x", create_mountpoint=True),
@@ -257,7 +257,7 @@ def test_old_docker_engine_gets_legacy_binds_when_mount_source_must_be_created()
         ),
     ],
 )
-def test_unsupported_field_is_rejected_by_name(
+def test_unsupported_field_is_rejected_and_named_in_error(
     container: ContainerSpec, task: TaskSpec | None, fields: tuple[str, ...]
 ) -> None:
     with pytest.raises(Unsupported) as raised:
@@ -342,7 +342,7 @@ def test_pull_progress_is_reported_once_per_second() -> None:
     assert progress.apply({"status": "Digest: sha256:0"}, 9.0) == ""
 
 
-def test_container_list_status_ignores_uptime_but_reflects_state_and_health() -> None:
+def test_container_status_comparison_uses_state_and_health_but_ignores_uptime() -> None:
     def condition(state: str, status: str) -> str:
         return msgspec.convert({"Id": "1", "State": state, "Status": status}, ContainerSummary).state_and_health
 
@@ -352,7 +352,7 @@ def test_container_list_status_ignores_uptime_but_reflects_state_and_health() ->
     assert condition("exited", "Exited (0) 1 second ago") == condition("exited", "Exited (0) 2 seconds ago")
 
 
-def test_task_is_rejected_when_image_is_missing_or_ports_have_no_network() -> None:
+def test_task_is_rejected_when_it_has_no_image_or_publishes_ports_without_network() -> None:
     spec = make_spec(task=TaskSpec(driver="docker"))
     with pytest.raises(Rejected, match="needs an image"):
         check(build_bundle(make_task(), spec, NodeFacts(id=NODE, hostname="h", platform=Platform())), NEW)
@@ -460,7 +460,7 @@ def test_long_tty_line_has_one_timestamp(length: int, size: int) -> None:
 
 
 @pytest.mark.parametrize(("default_driver", "known"), [("json-file", True), ("local", True), ("journald", False)])
-def test_log_options_without_driver_apply_only_when_default_log_driver_is_file_based(
+def test_log_options_without_log_driver_apply_only_when_default_driver_writes_files(
     default_driver: str, known: bool
 ) -> None:
     options = {"max-size": "10m"}

@@ -8,7 +8,7 @@ from swarmbus.agent.drivers.docker_driver import volume_created_at
 from swarmbus.agent.drivers.docker_state import LocalVolume
 
 
-def test_volume_creation_time_ignores_engine_when_directory_is_visible(tmp_path: Path) -> None:
+def test_volume_creation_time_comes_from_its_directory_when_agent_can_see_directory(tmp_path: Path) -> None:
     data = tmp_path / "_data"
     data.mkdir()
     before = volume_created_at(LocalVolume(path=str(data), created_at="2026-12-21T10:00:00Z"))

@@ -15,7 +15,7 @@ def test_dispatcher_knows_every_driver_option(name: str) -> None:
     assert {option.name for option in create_driver(name).options()} == OPTIONS[name]
 
 
-def test_driver_api_types_support_dataclasses_functions() -> None:
+def test_driver_api_types_are_dataclasses() -> None:
     """Drivers that were written for the first release use ``dataclasses`` to copy and list these types."""
     names = (
         "Capabilities Command DriverContext Exit Fingerprint Line NodeFacts Observed Option Recovered Stats TaskBundle"

@@ -29,7 +29,7 @@ from tests.support.agents import NODE, make_spec, make_task
 
 
 @pytest.mark.parametrize("reserved", [{}, {ROUTER: "10.0.0.254"}])
-def test_overlay_ipam_config_leaves_docker_engine_no_addresses_to_allocate(
+def test_overlay_ipam_config_prevents_docker_engine_from_allocating_addresses(
     reserved: dict[str, str],
 ) -> None:
     network = Network(

@@ -62,7 +62,7 @@ def test_task_becomes_healthy_quickly_despite_long_interval() -> None:
     assert runner.probe_times[-1] == 30.25
 
 
-def test_early_probes_back_off_and_do_not_count_as_failures() -> None:
+def test_probes_right_after_start_use_growing_intervals_and_do_not_count_as_failures() -> None:
     runner = HealthCheckRunner(HealthCheck(test=("CMD", "x"), interval_s=10, retries=2, start_interval_s=2))
     for _ in range(9):
         assert runner.probe(ProbeResult(FAILURE)) == []
@@ -91,7 +91,7 @@ def test_successful_probe_ends_start_period_and_resets_failures() -> None:
     assert runner.probe(ProbeResult(FAILURE)) == [Unhealthy(FAILURE)]
 
 
-def test_adopted_task_is_probed_immediately_and_failures_count() -> None:
+def test_task_recovered_after_agent_restart_is_probed_immediately_without_start_period() -> None:
     runner = HealthCheckRunner(HealthCheck(test=("CMD", "x"), interval_s=5, retries=2), healthy=True)
     assert runner.probe(ProbeResult(FAILURE)) == []
     assert runner.probe(ProbeResult(FAILURE)) == [Unhealthy(FAILURE)]
@@ -105,7 +105,7 @@ def test_next_probe_runs_one_interval_after_result() -> None:
     assert runner.probe_times == [0, 45]
 
 
-def test_missed_probe_does_not_affect_health() -> None:
+def test_skipped_probe_does_not_affect_health() -> None:
     runner = HealthCheckRunner(HealthCheck(test=("CMD", "x"), interval_s=5, retries=1), healthy=True)
     for _ in range(20):
         assert runner.probe(ProbeSkipped()) == []
@@ -177,7 +177,7 @@ def test_invalid_health_check_is_rejected(test: tuple[str, ...]) -> None:
         parse_probe(ContainerSpec(health_check=HealthCheck(test=test)))
 
 
-def test_health_check_port_resolves_by_name_or_target_port_or_defaults_to_first() -> None:
+def test_health_check_port_is_found_by_name_or_number_and_defaults_to_first_port() -> None:
     ports = (
         PortStatus(name="web", target_port=80, port=20001),
         PortStatus(name="admin", target_port=81, port=20002, address="10.1.2.3"),
@@ -194,7 +194,7 @@ def test_health_check_port_resolves_by_name_or_target_port_or_defaults_to_first(
 
 
 @pytest.mark.parametrize("port", ["", "dns", "53"])
-def test_health_check_does_not_probe_host_tcp_port_for_udp_port(port: str) -> None:
+def test_health_check_on_udp_port_never_probes_host_tcp_port_with_same_number(port: str) -> None:
     udp = PortStatus(name="dns", target_port=53, port=5432, protocol="udp")
     assert find_port(port, Observed(ports=(udp,), address="172.17.0.2"), "10.0.0.1") == ("172.17.0.2", 53, True)
     assert find_port(port, Observed(ports=(udp,)), "10.0.0.1") == ("10.0.0.1", 5432, False)

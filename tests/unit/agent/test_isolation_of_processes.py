@@ -66,7 +66,7 @@ def test_sandbox_mounts_project_directory_without_its_siblings(home_dir: Path) -
     assert str(home_dir / "other") not in mounted_paths(paths)
 
 
-def test_project_containing_node_state_is_not_mounted(home_dir: Path) -> None:
+def test_sandbox_does_not_mount_project_directory_that_contains_node_state(home_dir: Path) -> None:
     path = home_dir / "shop/static"
     assert str(home_dir / "shop") not in mounted_paths((path,), hidden=(home_dir / "shop/state",))
 
@@ -88,7 +88,9 @@ def test_sandbox_adds_no_mounts_for_system_paths_or_urls_in_arguments() -> None:
 @pytest.mark.parametrize(
     ("text", "own"), [("cd ~ && npm start", True), ("cat ~/shop/conf", False), ("$HOME/run", False)]
 )
-def test_task_has_own_home_unless_command_uses_host_home(home_dir: Path, text: str, own: bool) -> None:
+def test_task_gets_private_home_directory_unless_its_command_refers_to_host_home(
+    home_dir: Path, text: str, own: bool
+) -> None:
     container = ContainerSpec(command=("sh", "-c", text))
     task = TaskSpec(driver="process", container=container)
     bundle = build_bundle(make_task(), make_spec(task=task), NodeFacts(id=NODE, hostname="h", platform=Platform()))
@@ -98,12 +100,12 @@ def test_task_has_own_home_unless_command_uses_host_home(home_dir: Path, text: s
     assert variables["USER"] == "nobody"
 
 
-def test_isolation_stored_before_upgrade_is_decoded() -> None:
+def test_isolation_settings_stored_by_older_release_can_be_decoded() -> None:
     stored = b'{"apart": {"is_boxed": true, "uid": 7}}'
     assert msgspec.json.decode(stored, type=PreparedTaskRecord).isolation == IsolationSettings(sandboxed=True, uid=7)
 
 
-def test_key_access_warning_applies_to_unisolated_task_but_not_image_store_service() -> None:
+def test_unisolated_task_triggers_node_key_access_warning_but_image_store_does_not() -> None:
     assert may_read_keys(ContainerSpec(args=("cat",), isolation="none"))
     assert not may_read_keys(build_image_store_spec().task.container)
 

@@ -86,7 +86,7 @@ def test_unreadable_volume_is_not_reported_removed() -> None:
     assert reported(inventory) == ([], [], ("",))
 
 
-def test_empty_mount_point_of_detached_disk_is_not_volume() -> None:
+def test_empty_mount_point_of_detached_disk_is_not_reported_as_volume() -> None:
     inventory = LocalVolumeInventory()
     inventory.apply(VolumeScanResult(location_id="disk", found=(found("data", mark="2", on_own_disk=True),)))
     for each in (inventory, LocalVolumeInventory(inventory.records_to_persist)):
@@ -137,7 +137,7 @@ def test_volume_size_and_write_time_are_reported_only_after_significant_change(
     assert needs_report(inventory.build_report(()), report) is is_reported
 
 
-def test_mounted_volumes_are_reported_first_when_over_limit() -> None:
+def test_mounted_volumes_take_priority_when_volume_report_exceeds_size_limit() -> None:
     inventory = LocalVolumeInventory()
     inventory.apply(listing(*(f"v{number}" for number in range(VOLUMES_MAX)), "z"))
     inventory.apply(listing(engine="docker", location="run"))
@@ -158,7 +158,7 @@ def test_volume_removal_is_blocked_when_volume_is_in_use_or_was_recreated() -> N
     assert "cannot check" in inventory.find_removal_blocker(HeldVolume(name="data", engine="docker", made_at=5.0), ())
 
 
-def test_mounted_volume_list_has_only_local_volumes_with_templates_expanded() -> None:
+def test_list_of_mounted_volumes_has_only_local_volumes_with_name_templates_expanded() -> None:
     mounts = (
         Mount(type=MountType.VOLUME, source="data-{{.Task.Slot}}", target="/data", read_only=True),
         Mount(type=MountType.VOLUME, source="far", target="/far", volume_driver_options={"type": "nfs"}),

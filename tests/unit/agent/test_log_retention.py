@@ -31,7 +31,7 @@ def test_expired_segments_are_deleted() -> None:
     assert select_segments_to_delete((old, new), expired_before=100.0, budget_bytes=GIB) == [old]
 
 
-def test_verbose_service_loses_its_oldest_segments_before_quiet_service() -> None:
+def test_logs_of_verbose_service_are_deleted_before_logs_of_quiet_service() -> None:
     quiet, verbose = make_segment("quiet", 1.0), [make_segment("verbose", 2.0 + number) for number in range(5)]
     assert select_segments_to_delete((quiet, *verbose), expired_before=0.0, budget_bytes=30) == verbose[:3]
     assert len(select_segments_to_delete((quiet, *verbose), expired_before=0.0, budget_bytes=0)) == 6
@@ -46,12 +46,12 @@ def test_number_of_segments_is_limited() -> None:
     ("free_bytes", "disk_bytes", "expected"),
     [(50 * GIB, 100 * GIB, GIB), (2 * GIB - 100, 100 * GIB, 400), (GIB, 100 * GIB, 0), (1000, 10_000, 500)],
 )
-def test_size_budget_leaves_disk_space_free(free_bytes: int, disk_bytes: int, expected: int) -> None:
+def test_log_size_budget_leaves_free_disk_space(free_bytes: int, disk_bytes: int, expected: int) -> None:
     assert compute_size_budget(GIB, used_bytes=500, free_bytes=free_bytes, disk_bytes=disk_bytes) == expected
 
 
 @pytest.mark.parametrize("ref", ["Shop_DB", "service", "task"])
-def test_search_limited_to_stacks_finds_only_tasks_of_those_stacks(ref: str) -> None:
+def test_log_search_limited_to_stacks_finds_only_tasks_of_those_stacks(ref: str) -> None:
     search = RemovedLogSearch(refs=(ref,), everything=True, stacks=("shop", "pr-*"))
     assert find_matching_refs(search, make_source("shop_db", "shop")) == (ref,)
     assert find_matching_refs(search, make_source("shop_db", "pr-7")) == (ref,)
@@ -59,7 +59,7 @@ def test_search_limited_to_stacks_finds_only_tasks_of_those_stacks(ref: str) -> 
     assert find_matching_refs(search, make_source("shop_db")) is None
 
 
-def test_search_finds_all_tasks_of_permitted_service_but_no_other_service() -> None:
+def test_log_search_finds_all_tasks_of_permitted_service_and_none_of_other_services() -> None:
     search = RemovedLogSearch(service_ids=(ServiceId("service"),), stacks=("shop",))
     assert find_matching_refs(search, make_source("web", "earlier")) == ()
     assert find_matching_refs(RemovedLogSearch(refs=("we",)), make_source("web")) is None

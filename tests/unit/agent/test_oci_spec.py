@@ -52,7 +52,7 @@ def test_negative_ulimit_means_unlimited() -> None:
     assert config["process"]["rlimits"] == [{"type": "RLIMIT_CORE", "soft": 0, "hard": 2**64 - 1}]
 
 
-def test_every_container_field_is_supported_or_rejected_by_name() -> None:
+def test_every_container_field_is_either_supported_or_named_in_error() -> None:
     plain = config_of(ContainerSpec())
     for name, container in changed_fields(ContainerSpec(), without=SILENT, overrides=SAMPLE_VALUES):
         assert isinstance(container, ContainerSpec)

@@ -56,7 +56,7 @@ def test_older_and_repeated_statuses_are_dropped() -> None:
     assert reports.next_send_time() is None
 
 
-def test_lost_batch_is_resent_unless_superseded() -> None:
+def test_lost_status_batch_is_resent_except_for_statuses_that_have_newer_values() -> None:
     reports = StatusReportQueue()
     reports.put(ONE, STARTING)
     reports.put(TWO, STARTING)
@@ -75,7 +75,7 @@ def test_batch_size_is_limited() -> None:
     assert len(reports.next_batch(1.0)) == 5
 
 
-def test_batches_of_long_errors_fit_messages_and_all_are_sent() -> None:
+def test_statuses_with_long_errors_are_split_into_batches_within_message_size_limit() -> None:
     reports = StatusReportQueue()
     failed = TaskStatus(state=TaskState.FAILED, error="x" * 100_000, message="x" * 4000, container_id="x" * 4000)
     for number in range(BATCH_MAX):

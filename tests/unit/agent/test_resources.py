@@ -52,7 +52,7 @@ def test_every_device_map_error_is_reported() -> None:
     assert [problem.path for problem in raised.value.details.problems] == ["resource_devices.0", "resource_devices.1"]
 
 
-def test_named_generic_resource_is_exclusive_to_one_task_but_counted_resource_is_not() -> None:
+def test_named_generic_resource_is_exclusive_to_one_task_unlike_counted_resource() -> None:
     others = [(task_id(1), (GenericResource(kind="GPU", names=("b",)),)), (task_id(2), (DISKS,))]
     assert find_resource_holder((GPUS,), others) == ("GPU b", task_id(1))
     assert find_resource_holder((DISKS,), others) is None

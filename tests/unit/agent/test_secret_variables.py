@@ -123,7 +123,7 @@ def test_task_bundle_repr_hides_secret_values() -> None:
     assert "hunter2" not in repr(made)
 
 
-def test_partial_task_bundle_omits_environment_variables_with_secrets() -> None:
+def test_partially_built_task_config_omits_environment_variables_that_contain_secrets() -> None:
     whole = bundle(('PW={{secret "pw"}}', "A=b"), {"pw": b"hunter2"})
     made = build_bundle(whole.task, whole.spec, whole.node, partial=True)
     assert (made.secret_env, made.container.env) == ((), ("A=b",))

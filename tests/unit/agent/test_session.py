@@ -76,7 +76,7 @@ def test_registration_starts_session_and_reports_ready_once() -> None:
     assert runner.register(TWO) == [SendHeartbeat(TWO), OpenAssignmentsStream(TWO), ResendAllTaskStatuses()]
 
 
-def test_reconnect_reuses_session_id_unless_leader_reported_it_unknown() -> None:
+def test_reconnecting_agent_reuses_session_id_unless_leader_rejected_it() -> None:
     runner = SessionRunner()
     runner.register()
     runner.step(SessionLost("cut"))
@@ -119,7 +119,7 @@ def test_backoff_grows_to_eight_seconds_with_jitter() -> None:
         assert 0.8 * bound < seen <= bound
 
 
-def test_stable_session_resets_backoff() -> None:
+def test_reconnect_backoff_resets_after_long_lived_session() -> None:
     for lasted, longest_s in ((STABLE_S + 0.1, 0.1), (STABLE_S - 0.1, 8.0)):
         pauses = []
         for seed in range(50):
@@ -135,7 +135,7 @@ def test_stable_session_resets_backoff() -> None:
         assert longest_s / 2 < max(pauses) <= longest_s
 
 
-def test_leader_hint_is_followed_immediately_but_not_twice_consecutively() -> None:
+def test_agent_follows_first_leader_redirect_immediately_and_delays_second() -> None:
     runner = SessionRunner()
     runner.step(StartSession())
     runner.step(SessionLost("ask node 2", immediately=True))
@@ -147,7 +147,7 @@ def test_leader_hint_is_followed_immediately_but_not_twice_consecutively() -> No
     assert deadline > runner.time
 
 
-def test_missed_assignment_message_triggers_immediate_resync_then_delayed_resyncs() -> None:
+def test_first_missed_assignment_message_causes_immediate_resync_and_later_ones_are_delayed() -> None:
     runner = SessionRunner()
     runner.register()
     assert runner.step(AssignmentMessageMissed()) == [OpenAssignmentsStream(ONE)]
@@ -155,7 +155,7 @@ def test_missed_assignment_message_triggers_immediate_resync_then_delayed_resync
     assert runner.until_due() == [OpenAssignmentsStream(ONE)]
 
 
-def test_unknown_node_stops_retrying_after_repeated_rejections() -> None:
+def test_agent_stops_reconnecting_after_leader_repeatedly_rejects_its_node() -> None:
     runner = SessionRunner()
     runner.step(StartSession())
     for _ in range(REJECTIONS_MAX - 1):
@@ -167,7 +167,7 @@ def test_unknown_node_stops_retrying_after_repeated_rejections() -> None:
     ]
 
 
-def test_connection_failures_do_not_reset_rejection_count() -> None:
+def test_connection_failures_do_not_reset_count_of_rejected_registrations() -> None:
     runner = SessionRunner()
     runner.step(StartSession())
     for _ in range(REJECTIONS_MAX - 1):
@@ -178,7 +178,7 @@ def test_connection_failures_do_not_reset_rejection_count() -> None:
     assert StopReconnecting("no") in runner.step(SessionLost("no", rejected=True))
 
 
-def test_registration_resets_rejection_count() -> None:
+def test_successful_registration_resets_count_of_rejected_registrations() -> None:
     runner = SessionRunner()
     runner.step(StartSession())
     for number in range(REJECTIONS_MAX * 3):

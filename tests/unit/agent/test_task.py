@@ -105,13 +105,13 @@ def verbs(actions: list[Action]) -> list[DriverOperation]:
         *((TaskState.RUNNING, state, None) for state in TaskState if state >= TaskState.COMPLETE),
     ],
 )
-def test_next_step_follows_from_desired_and_observed_state(
+def test_next_driver_operation_is_determined_by_desired_and_observed_state(
     desired: TaskState, state: TaskState, expected: tuple[TaskState, str] | DriverOperation | None
 ) -> None:
     assert next_state_or_operation(desired, state) == expected
 
 
-def test_task_advances_through_lifecycle_states_with_one_driver_operation_each() -> None:
+def test_task_advances_through_lifecycle_states_with_one_driver_call_per_transition() -> None:
     runner = TaskRunner()
     actions = runner.step(StartManagingTask())
     assert (states(actions), verbs(actions)) == ([TaskState.ACCEPTED, TaskState.PREPARING], [DriverOperation.PREPARE])
@@ -167,7 +167,9 @@ def test_unclean_exit_fails_task(end: Exit, code: int | None, error: str) -> Non
         (TaskState.RUNNING, TaskState.FAILED),
     ],
 )
-def test_permanent_error_rejects_before_start_and_fails_after(state: TaskState, expected: TaskState) -> None:
+def test_permanent_error_marks_task_rejected_before_start_and_failed_after_start(
+    state: TaskState, expected: TaskState
+) -> None:
     runner = TaskRunner(state)
     runner.steps(StartManagingTask(), OperationFailed("no"))
     assert (runner.state, runner.machine.status.error) == (expected, "no")
@@ -268,7 +270,7 @@ def test_temporary_shutdown_failure_is_retried() -> None:
     assert runner.step(RetryTimerExpired()) == [RunOperation(DriverOperation.SHUTDOWN)]
 
 
-def test_desired_state_remove_shuts_down_task_unless_already_finished() -> None:
+def test_task_is_shut_down_when_marked_for_removal_unless_already_finished() -> None:
     runner = TaskRunner(TaskState.RUNNING)
     assert runner.steps(StartManagingTask(), DesiredStateChanged(TaskState.REMOVE)) == [
         CancelOperation(),
@@ -278,7 +280,7 @@ def test_desired_state_remove_shuts_down_task_unless_already_finished() -> None:
     assert ended.steps(StartManagingTask(), DesiredStateChanged(TaskState.REMOVE)) == []
 
 
-def test_desired_state_change_is_ignored_unless_it_moves_forward() -> None:
+def test_desired_state_cannot_move_backward() -> None:
     runner = TaskRunner(TaskState.RUNNING)
     runner.step(StartManagingTask())
     assert runner.steps(DesiredStateChanged(TaskState.READY)) == []
@@ -329,7 +331,9 @@ def test_failed_removal_is_retried_and_finally_abandoned() -> None:
         (TaskState.RUNNING, TaskState.FAILED),
     ],
 )
-def test_volume_writing_task_is_stopped_before_being_marked_failed(state: TaskState, expected: TaskState) -> None:
+def test_task_that_writes_to_volume_is_stopped_before_it_is_marked_failed(
+    state: TaskState, expected: TaskState
+) -> None:
     runner = TaskRunner(state, writes=True)
     runner.step(StartManagingTask())
     actions = runner.step(OperationFailed("the driver broke"))
@@ -346,13 +350,13 @@ def test_volume_writing_task_is_stopped_before_being_marked_failed(state: TaskSt
 @pytest.mark.parametrize(
     "error", [OperationFailed("unhealthy", exit=Exit(code=1)), OperationFailed("no driver", is_stopped=True)]
 )
-def test_volume_writing_task_is_marked_failed_immediately_when_already_exited(error: OperationFailed) -> None:
+def test_task_that_writes_to_volume_is_marked_failed_immediately_if_it_already_exited(error: OperationFailed) -> None:
     runner = TaskRunner(TaskState.RUNNING, writes=True)
     runner.steps(StartManagingTask(), error)
     assert runner.state is TaskState.FAILED
 
 
-def test_unassigned_volume_writing_task_is_stopped_before_removal() -> None:
+def test_unassigned_task_that_writes_to_volume_is_stopped_before_removal() -> None:
     runner = TaskRunner(TaskState.RUNNING, writes=True)
     assert runner.steps(StartManagingTask(), Unassigned()) == [
         CancelOperation(),
@@ -374,7 +378,9 @@ def test_unassigned_volume_writing_task_is_stopped_before_removal() -> None:
         (TaskState.RUNNING, DriverOperation.WAIT),
     ],
 )
-def test_adopted_task_resumes_from_its_state(state: TaskState, verb: DriverOperation) -> None:
+def test_task_recovered_after_agent_restart_resumes_from_its_last_state(
+    state: TaskState, verb: DriverOperation
+) -> None:
     assert TaskRunner(state, handle=HANDLE).step(StartManagingTask()) == [RunOperation(verb)]
 
 
@@ -388,7 +394,7 @@ def test_status_timestamps_never_decrease() -> None:
     assert runner.machine.status.timestamp == 9e9
 
 
-def test_task_that_prepares_late_waits_for_its_restart_delay() -> None:
+def test_task_with_deferred_preparation_is_not_prepared_until_restart_delay_ends() -> None:
     runner = TaskRunner()
     status = TaskStatus(state=TaskState.ASSIGNED)
     runner.machine = TaskStateMachine(TaskId("t"), desired=TaskState.READY, status=status, prepares_late=True)

@@ -21,7 +21,9 @@ SECRET = TaskFile(
 
 @pytest.mark.system
 @pytest.mark.parametrize("occupant", ["a directory of another user", "a file", "a link"])
-def test_secret_files_use_another_directory_when_other_user_occupies_path(tmp_path: Path, occupant: str) -> None:
+def test_secret_files_go_to_another_directory_when_usual_path_belongs_to_another_user(
+    tmp_path: Path, occupant: str
+) -> None:
     (tmp_path / "worker").mkdir()
     store = TaskFileStore.of(tmp_path)
     if not store.in_memory:

@@ -104,7 +104,7 @@ def test_log_reader_resumes_from_its_position(pipe: Pipe) -> None:
 
 @pytest.mark.parametrize("halves", [1, 2, 5, 6])
 @pytest.mark.parametrize("end", [b"", b"\n", b"\nnext\n"])
-def test_very_long_line_is_split_into_marked_chunks(pipe: Pipe, halves: int, end: bytes) -> None:
+def test_very_long_log_line_is_split_into_chunks_marked_as_partial(pipe: Pipe, halves: int, end: bytes) -> None:
     for moment in range(halves):
         pipe.write(STDOUT, b"x" * (LINE_BYTES_MAX // 2), 1.0 + moment)
         pipe.write(STDERR, b"between\n", 1.0)
@@ -120,7 +120,7 @@ def test_very_long_line_is_split_into_marked_chunks(pipe: Pipe, halves: int, end
     assert tail.lines() == (tuple(chunks[-1:]) if b"next" in end else tuple(long))
 
 
-def test_slow_reader_continues_with_oldest_remaining_segment(tmp_path: Path) -> None:
+def test_slow_log_reader_skips_to_oldest_remaining_file_after_rotation(tmp_path: Path) -> None:
     pipe = Pipe(tmp_path, bytes_max=1000, files_max=2)
     reader = LogReader(tmp_path)
     pipe.write(STDOUT, b"first\n", 1.0)
@@ -148,7 +148,7 @@ def test_reader_follows_rotation_without_gap(tmp_path: Path) -> None:
     pipe.close()
 
 
-def test_unindexed_output_survives_crash(pipe: Pipe) -> None:
+def test_log_output_written_but_not_indexed_before_crash_is_still_readable(pipe: Pipe) -> None:
     pipe.write(STDERR, b"indexed\n", 1.0)
     with (pipe.directory / segment_file_name(1)).open("ab") as file:
         file.write(b"not yet\n")
@@ -198,7 +198,7 @@ def test_partial_index_record_is_ignored(pipe: Pipe) -> None:
     ),
     bytes_max=st.sampled_from([16, 64, 4096]),
 )
-def test_every_byte_is_read_back_in_its_stream(
+def test_all_output_is_read_back_from_stream_that_it_was_written_to(
     tmp_path_factory: pytest.TempPathFactory, chunks: list[tuple[int, str]], bytes_max: int
 ) -> None:
     directory = tmp_path_factory.mktemp("log")
@@ -226,7 +226,7 @@ def test_every_byte_is_read_back_in_its_stream(
     left=st.integers(0, 900),
     since=st.integers(0, 30),
 )
-def test_reader_starting_near_end_matches_full_read(
+def test_reading_log_from_near_its_end_gives_same_lines_as_full_read(
     tmp_path_factory: pytest.TempPathFactory, chunks: list[tuple[int, str]], bytes_max: int, left: int, since: int
 ) -> None:
     directory = tmp_path_factory.mktemp("log")

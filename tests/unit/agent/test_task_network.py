@@ -31,7 +31,7 @@ def bundle_on(driver: str, network_driver: str = "overlay", *, namespace: str = 
     return replace(bundle, attachments=(attachment,), overlay=JoinNetworksReply(namespace=namespace))
 
 
-def test_process_enters_network_before_dropping_privileges() -> None:
+def test_native_process_joins_network_namespace_before_dropping_privileges() -> None:
     bundle = bundle_on("process")
     process_spec.check_task_supported(bundle, "")
     attachment = get_task_network_namespace(bundle)
@@ -43,7 +43,7 @@ def test_process_enters_network_before_dropping_privileges() -> None:
     assert arguments[-1] == "/etc/netns/space/resolv.conf"
 
 
-def test_oci_container_gets_network_and_resolver() -> None:
+def test_oci_container_gets_network_namespace_and_resolv_conf() -> None:
     bundle = bundle_on("oci")
     oci_spec.check_task_supported(bundle)
     config: Any = oci_spec.build_runtime_config(
@@ -56,7 +56,9 @@ def test_oci_container_gets_network_and_resolver() -> None:
 
 @pytest.mark.parametrize("driver", ["process", "oci"])
 @pytest.mark.parametrize(("network", "namespace"), [("bridge", "space"), ("", "space"), ("overlay", "")])
-def test_network_that_requires_engine_is_rejected_by_name(driver: str, network: str, namespace: str) -> None:
+def test_network_that_requires_docker_engine_is_rejected_and_named_in_error(
+    driver: str, network: str, namespace: str
+) -> None:
     bundle = bundle_on(driver, network, namespace=namespace)
     with pytest.raises(Unsupported) as raised:
         oci_spec.check_task_supported(bundle) if driver == "oci" else process_spec.check_task_supported(bundle, "")

@@ -55,7 +55,7 @@ def test_all_limits_use_cgroup_v2_when_it_has_controllers(tmp_path: Path) -> Non
     }
 
 
-def test_hybrid_host_limits_with_v1_and_kills_with_v2(tmp_path: Path) -> None:
+def test_hybrid_cgroup_host_uses_v1_for_limits_and_v2_for_killing_tasks(tmp_path: Path) -> None:
     v1 = tuple(make_v1(tmp_path, name) for name in ("cpu", "memory", "pids", "freezer", "blkio"))
     cgroups = NodeCgroups.create_parent_cgroups("swarmbus-test", (*v1, make_v2(tmp_path / "v2", controllers="")))
     assert (cgroups.unenforced_limits, cgroups.kill_mechanism) == ((), "cgroup")
@@ -72,7 +72,7 @@ def test_hybrid_host_limits_with_v1_and_kills_with_v2(tmp_path: Path) -> None:
     }
 
 
-def test_v1_only_host_uses_freezer_and_reports_missing_controllers(tmp_path: Path) -> None:
+def test_cgroup_v1_host_uses_freezer_and_reports_missing_controllers(tmp_path: Path) -> None:
     cgroups = NodeCgroups.create_parent_cgroups(
         "swarmbus-test", (make_v1(tmp_path, "memory"), make_v1(tmp_path, "freezer"))
     )
@@ -89,7 +89,7 @@ def test_all_limits_are_unenforced_without_cgroups(tmp_path: Path) -> None:
     assert not cgroups.get_task_cgroups("task").exists
 
 
-def test_cgroup_is_created_under_ancestor_when_own_cgroup_cannot_delegate_controllers(tmp_path: Path) -> None:
+def test_ancestor_cgroup_is_used_when_own_cgroup_cannot_delegate_controllers(tmp_path: Path) -> None:
     top = tmp_path / "v2"
     make_v2(top, controllers="cpu memory")
     inner = top / "session"

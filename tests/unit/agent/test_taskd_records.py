@@ -90,7 +90,9 @@ def test_invalid_task_spec_is_rejected(change: dict[str, object], reason: str) -
 
 
 @given(st.lists(st.dictionaries(st.text(max_size=5), st.integers() | st.text(max_size=20)), max_size=5), st.data())
-def test_messages_round_trip_for_any_stream_split(messages: list[dict[str, object]], data: st.DataObject) -> None:
+def test_messages_are_decoded_correctly_wherever_byte_stream_is_split(
+    messages: list[dict[str, object]], data: st.DataObject
+) -> None:
     stream = b"".join(map(encode_frame, messages))
     cut = data.draw(st.integers(0, len(stream)))
     unpacker = FrameDecoder()

@@ -111,7 +111,7 @@ def test_invalid_template_is_rejected_with_reason(text: str, reason: str) -> Non
     assert reason in str(raised.value)
 
 
-def test_template_error_quotes_only_failing_action() -> None:
+def test_template_error_quotes_only_failing_expression_and_not_surrounding_text() -> None:
     for field in ("env", "hostname", "mounts"):
         bad = 'DB=app:hunter2@db:{{.Task.Port "adm"}}/hunter2'
         value = {"env": (bad,), "hostname": bad, "mounts": (Mount(target="/d", volume_driver_options={"DB": bad}),)}[
@@ -139,7 +139,7 @@ def test_template_error_quotes_only_failing_action() -> None:
         ('{{.Task.Port "api"}} {{if eq .Task.Slot "3"}}third{{end}}', "\0port:api\0 third"),
     ],
 )
-def test_arguments_preserve_application_templates(text: str, expected: str) -> None:
+def test_template_syntax_meant_for_application_is_left_unchanged_in_arguments(text: str, expected: str) -> None:
     container = ContainerSpec(command=(text,), args=("x", text))
     filled = expand_spec_templates(container, SCOPE)
     assert (filled.command, filled.args) == ((expected,), ("x", expected))
@@ -205,7 +205,7 @@ def test_every_templated_field_is_expanded() -> None:
 
 
 @pytest.mark.parametrize(("driver", "paths"), [("process", ["/vol/shop_data-5", "/b"]), ("docker", ["/a", "/b"])])
-def test_volume_template_resolves_service_volume_name_to_path(driver: str, paths: list[str]) -> None:
+def test_task_volume_template_function_expands_volume_name_to_its_path(driver: str, paths: list[str]) -> None:
     mounts = (
         Mount(type=MountType.VOLUME, source="shop_data-{{.Task.Slot}}", target="/a"),
         Mount(type=MountType.CLUSTER, source="films", target="/b"),

@@ -29,7 +29,7 @@ def test_published_volume_has_path() -> None:
     assert machine.get_pending_unpublish_reports() == ()
 
 
-def test_unused_volume_is_unpublished_and_reported_until_acknowledged() -> None:
+def test_unused_volume_is_unpublished_and_this_is_reported_until_leader_acknowledges() -> None:
     machine = published_machine()
     machine.assign(full=False, given=(), removed=(V,))
     assert machine.path(V) == ""
@@ -60,19 +60,19 @@ def test_failed_volume_publish_is_retried_with_backoff() -> None:
     assert waits[0] < waits[-1]
 
 
-def test_full_assignment_set_unpublishes_omitted_volumes() -> None:
+def test_volumes_missing_from_full_assignment_set_are_unpublished() -> None:
     machine = published_machine()
     machine.assign(full=True, given=(), removed=())
     assert machine.start_due_steps(0.0, ()) == [RunSetupOrTeardown(SetupOrTeardown.DOWN, GIVEN)]
 
 
-def test_removal_of_unknown_volume_is_reported_immediately() -> None:
+def test_unknown_volume_is_reported_as_unpublished_immediately_when_removed() -> None:
     machine = VolumeStateMachine()
     machine.assign(full=True, given=(), removed=(V,))
     assert machine.get_pending_unpublish_reports() == (V,)
 
 
-def test_volume_recovered_after_agent_restart_is_republished_only_when_still_assigned() -> None:
+def test_agent_republishes_volume_after_restart_only_if_it_is_still_assigned() -> None:
     machine = VolumeStateMachine()
     machine.restore_recorded_volumes((GIVEN,))
     machine.assign(full=True, given=(), removed=(V,))

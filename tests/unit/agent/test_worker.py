@@ -61,7 +61,7 @@ def test_full_assignment_set_adds_new_tasks_and_removes_missing_ones() -> None:
     assert task_id(2) in worker
 
 
-def test_incremental_assignments_apply_in_order_and_forward_only_desired_state_changes() -> None:
+def test_incremental_assignments_apply_in_order_and_only_desired_state_changes_reach_task() -> None:
     spec = make_spec()
     worker = AssignmentTracker()
     worker.apply(message(make_task(1), becomes=1, specs=(spec,)))
@@ -125,7 +125,7 @@ def test_task_receives_only_secrets_and_configs_that_it_references() -> None:
         worker.build_task_bundle(make_task(1), spec, NODE_FACTS)
 
 
-def test_task_finished_in_store_is_not_run_again() -> None:
+def test_agent_does_not_run_task_that_leader_already_recorded_as_finished() -> None:
     """A host that was restored from a snapshot has a task that hadn't started at that time."""
     spec = make_spec()
     worker = AssignmentTracker([(make_task(desired=TaskState.COMPLETE), spec)])

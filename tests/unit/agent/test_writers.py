@@ -46,7 +46,9 @@ NEW = writer(9, TaskState.RUNNING)
         (writer(9, TaskState.SHUTDOWN), False),
     ],
 )
-def test_task_waits_for_stopping_writer_of_same_volume(other: VolumeWriterTask, *, blocks: bool) -> None:
+def test_task_waits_until_stopping_task_no_longer_writes_to_same_volume(
+    other: VolumeWriterTask, *, blocks: bool
+) -> None:
     assert bool(reason_to_wait(NEW, [other])) is blocks
 
 
@@ -63,19 +65,19 @@ def test_backup_waits_for_writers_and_writers_wait_for_backup() -> None:
     )
 
 
-def test_wait_reason_includes_task_and_volume() -> None:
+def test_status_of_blocked_task_names_task_and_volume_that_block_it() -> None:
     reason = reason_to_wait(NEW, [writer(2, TaskState.SHUTDOWN), writer(1, TaskState.SHUTDOWN)])
     assert reason == f"blocked until task {task_id(1)} has exited, because it still writes to volume data"
     assert "/srv/db" in str(WritableLocation("", "/srv/db"))
 
 
-def test_volume_writer_waits_for_unknown_tasks_and_unrecovered_drivers() -> None:
+def test_task_that_writes_to_volume_waits_while_unidentified_tasks_might_be_writing() -> None:
     assert task_id(5) in reason_to_wait(NEW, [], unknown_tasks=[task_id(5)])
     assert "docker driver" in reason_to_wait(NEW, [], unrecovered_driver="docker")
     assert not reason_to_wait(NEW, [])
 
 
-def test_only_writable_shared_mounts_count_for_single_writer_rule() -> None:
+def test_single_writer_rule_applies_only_to_writable_volumes_and_bind_mounts() -> None:
     mounts = (
         Mount(type=MountType.VOLUME, source="data-{{.Task.Slot}}", target="/data"),
         Mount(type=MountType.VOLUME, source="read", target="/read", read_only=True),
@@ -96,7 +98,7 @@ def test_only_writable_shared_mounts_count_for_single_writer_rule() -> None:
     assert get_writable_locations(task, make_spec(container=ContainerSpec(mounts=nonsense)), NODE_FACTS) == frozenset()
 
 
-def test_task_omitted_from_multipart_assignment_set_counts_as_stopping_until_last_part() -> None:
+def test_task_missing_from_partial_assignment_set_is_treated_as_stopping_until_set_completes() -> None:
     spec = make_spec()
     worker = AssignmentTracker([(make_task(1), spec), (make_task(2), spec)])
     assert worker.desired_state(task_id(1)) is TaskState.RUNNING

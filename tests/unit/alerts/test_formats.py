@@ -63,7 +63,7 @@ def test_chat_text_cannot_leave_code_block() -> None:
     assert "[log in](https://evil.test)" in inside
 
 
-def test_ntfy_title_header_neutralizes_mime_encoded_word_syntax() -> None:
+def test_ntfy_title_cannot_contain_mime_encoded_words() -> None:
     made, _ = post(AlertFormat.NTFY, AlertNotification(firing=(replace(WEB, text="web =?utf-8?q?=0Ax?="),)))
     assert "=?" not in made.headers["Title"]
 
@@ -220,7 +220,7 @@ def test_short_notification_has_headline_but_no_task_output(kind: AlertFormat) -
 
 
 @pytest.mark.parametrize("is_cause_reported", [False, True])
-def test_root_cause_is_headline_with_effects_below(is_cause_reported: bool) -> None:
+def test_notification_shows_root_cause_as_title_and_lists_its_effects_below(is_cause_reported: bool) -> None:
     effect = replace(WEB, text="web waits", words="", mend="move it", caused_by=NODE.key)
     message = (
         AlertNotification(firing=(effect,), reported_causes=(NODE,))

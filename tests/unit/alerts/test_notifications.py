@@ -68,7 +68,7 @@ class Leader:
         self.received.append(([each.name for each in message.firing], [each.name for each in message.over]))
 
 
-def test_issue_is_notified_once_when_persistent_and_once_when_resolved() -> None:
+def test_persistent_issue_causes_one_notification_when_it_starts_and_one_when_resolved() -> None:
     leader = Leader()
     leader.run_for(50, need())
     assert leader.received == []
@@ -101,7 +101,7 @@ def test_new_leader_neither_repeats_nor_delays_notifications() -> None:
     assert leader.received[2:] == [([], ["told"])]
 
 
-def test_issue_not_yet_seen_by_new_leader_is_not_resolved() -> None:
+def test_issue_is_not_reported_resolved_just_because_new_leader_has_not_seen_it_yet() -> None:
     leader = Leader()
     leader.run_for(120, need("port"))
     leader.take_over()
@@ -145,7 +145,7 @@ def test_new_issue_is_notified_promptly_while_another_flaps() -> None:
     assert leader.attempts[-1] - started_at <= 60 + GAP_S
 
 
-def test_failed_receiver_is_retried_with_backoff_and_gets_open_issues() -> None:
+def test_failed_delivery_is_retried_with_backoff_and_includes_only_unresolved_issues() -> None:
     leader = Leader()
     leader.is_up = False
     leader.run_for(6 * 3600, need("web"))
@@ -160,7 +160,7 @@ def test_failed_receiver_is_retried_with_backoff_and_gets_open_issues() -> None:
     assert leader.received == [(["db"], [])], "issues that were resolved in the meantime must not be sent"
 
 
-def test_worsening_issue_is_notified_again_but_improving_is_not() -> None:
+def test_issue_is_notified_again_when_severity_rises_but_not_when_it_falls() -> None:
     leader = Leader()
     disk = need("n1", kind="disk", severity="warn")
     leader.run_for(300, disk)
@@ -212,7 +212,7 @@ def test_entering_safe_mode_does_not_mark_other_alerts_resolved() -> None:
 
 
 @pytest.mark.parametrize("has_start_time", [False, True])
-def test_wait_counts_from_start_of_current_problem(has_start_time: bool) -> None:
+def test_notification_delay_is_measured_from_start_of_current_occurrence_of_issue(has_start_time: bool) -> None:
     leader = Leader()
     for pause_s in (30, 100, 100, 200, 20):
         leader.run_for(50, need(since=leader.now * has_start_time))
@@ -232,7 +232,7 @@ def test_crash_loop_is_notified_although_issue_disappears_between_crashes() -> N
     assert leader.received == [(["web"], [])]
 
 
-def test_recent_effect_is_sent_with_its_cause() -> None:
+def test_new_issue_is_sent_in_same_notification_as_issue_that_caused_it() -> None:
     leader = Leader()
     node = need("n2", kind="node")
     leader.run_for(60, node)
@@ -240,7 +240,7 @@ def test_recent_effect_is_sent_with_its_cause() -> None:
     assert leader.received == [(["n2", "db"], [])]
 
 
-def test_late_effect_refers_to_its_reported_cause() -> None:
+def test_later_notification_refers_to_root_cause_that_was_already_reported() -> None:
     leader = Leader()
     node = need("n2", kind="node")
     leader.run_for(300, node)
@@ -261,7 +261,7 @@ def test_alertmanager_has_one_active_severity_per_issue() -> None:
         assert len(active) == (0 if message.over else 1)
 
 
-def test_alertmanager_gets_open_issues_again_while_new_ones_keep_arriving() -> None:
+def test_unresolved_issues_are_resent_to_alertmanager_even_while_new_issues_keep_arriving() -> None:
     leader = Leader(replace(OPS, format=AlertFormat.ALERTMANAGER_API))
     for count in range(1, 10):
         leader.run_for(70, *(need(f"s{number}") for number in range(count)))

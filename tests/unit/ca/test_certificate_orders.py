@@ -82,7 +82,7 @@ def plan(
     return plan_orders(state, now)
 
 
-def test_name_without_certificate_is_ordered_immediately() -> None:
+def test_certificate_is_ordered_immediately_for_hostname_that_has_none() -> None:
     assert plan(site("shop", "Shop.example.org")).due == (DUE,)
 
 
@@ -91,7 +91,7 @@ def test_nothing_is_ordered_without_acme_directory_and_contact() -> None:
         assert plan(site("shop", "shop.example.org"), acme=acme) == CertificateOrderPlan()
 
 
-def test_services_sharing_secret_get_one_order_for_all_names() -> None:
+def test_services_sharing_tls_secret_get_one_certificate_order_for_all_hostnames() -> None:
     one, other = site("one", "a.org", tls_secret="both"), site("other", "b.org", tls_secret="Both")
     assert plan(one, other).due == (CertificateOrder(secret="both", names=("a.org", "b.org"), ways=BOTH),)
 
@@ -105,7 +105,7 @@ def test_certificate_is_renewed_when_third_of_lifetime_remains() -> None:
     assert plan(*objects, now=early.wake_at).due == (DUE,)
 
 
-def test_new_name_or_acme_server_requires_new_certificate() -> None:
+def test_new_hostname_or_acme_server_requires_new_certificate() -> None:
     known = secret("shop.example.org", "shop.example.org")
     assert plan(site("shop", "shop.example.org", "www.example.org"), known).due
     assert plan(site("shop", "shop.example.org"), known, acme=replace(AUTHORITY, directory="https://127.0.0.1:2/")).due
@@ -116,7 +116,7 @@ def test_user_provided_certificate_is_never_ordered() -> None:
     assert plan(site("shop", "shop.example.org"), own).due == ()
 
 
-def test_unneeded_order_is_removed() -> None:
+def test_certificate_order_is_removed_when_no_longer_needed() -> None:
     done, gone = SHOP, replace(SHOP, secret="gone.example.org")
     objects = (site("shop", "shop.example.org"), secret("shop.example.org", "shop.example.org"))
     assert plan(*objects, orders=(done, gone)).remembered == ()
@@ -132,7 +132,7 @@ def test_failed_order_backs_off_without_blocking_others() -> None:
     assert found.wake_at == failed.not_before
 
 
-def test_orders_in_progress_have_priority_and_concurrency_is_limited() -> None:
+def test_certificate_orders_in_progress_come_first_and_concurrent_orders_are_limited() -> None:
     started = CertificateOrder(secret="z.org", names=("z.org",), url="https://127.0.0.1:1/order")
     sites = [site(f"s{number}", f"h{number}.org") for number in range(CONCURRENT_ORDERS_MAX + 5)]
     due = plan(*sites, site("z", "z.org"), orders=(started,)).due
@@ -140,7 +140,7 @@ def test_orders_in_progress_have_priority_and_concurrency_is_limited() -> None:
     assert len(due) == CONCURRENT_ORDERS_MAX
 
 
-def test_certificate_order_is_not_started_when_stored_orders_reach_size_limit() -> None:
+def test_no_new_certificate_order_starts_when_stored_orders_reach_size_limit() -> None:
     names = tuple(f"{'x' * 60}.h{number}.org" for number in range(100))
     sites = [site(f"s{number}", *(f"s{number}.{name}" for name in names)) for number in range(30)]
     orders: tuple[CertificateOrder, ...] = ()
@@ -218,11 +218,13 @@ VALIDATING = replace(DUE, url="https://127.0.0.1:1/order", answers=CHALLENGE_RES
     ],
     ids=lambda value: type(value).__name__ if not isinstance(value, OrderStatus) else value.status,
 )
-def test_acme_order_next_step_follows_from_server_state(order: CertificateOrder, seen: OrderStatus, step: Step) -> None:
+def test_next_action_for_acme_order_depends_on_status_from_server(
+    order: CertificateOrder, seen: OrderStatus, step: Step
+) -> None:
     assert next_step(order, seen, "thumb") == step
 
 
-def test_wildcard_and_its_domain_use_two_txt_records_with_one_name() -> None:
+def test_wildcard_and_base_domain_get_two_txt_records_under_same_name() -> None:
     offered = tuple(
         AcmeChallenge(name="example.org", kind="dns-01", url=f"https://127.0.0.1:1/{token}", token=token)
         for token in ("one", "two")
@@ -237,7 +239,7 @@ def test_wildcard_and_its_domain_use_two_txt_records_with_one_name() -> None:
     )
 
 
-def test_only_ordered_names_are_validated() -> None:
+def test_order_is_abandoned_when_acme_server_challenges_hostname_that_was_not_requested() -> None:
     unordered = replace(CHALLENGE, name="x.example.org\nserver 192.0.2.1")
     step = next_step(DUE, OrderStatus(status="pending", challenges=(CHALLENGE, unordered)), "thumb")
     assert isinstance(step, AbandonOrder)
@@ -254,7 +256,7 @@ def replace_token(token: str) -> AcmeChallenge:
 
 
 @pytest.mark.parametrize("challenge_types", [(NameProof.HTTP,), BOTH, tuple(NameProof)])
-def test_failing_certificate_order_is_tried_five_times_in_first_hour_and_never_abandoned(
+def test_failing_certificate_order_gets_five_attempts_in_first_hour_and_keeps_retrying(
     challenge_types: tuple[NameProof, ...],
 ) -> None:
     order, now, attempts = SHOP, NOW, []
@@ -266,7 +268,7 @@ def test_failing_certificate_order_is_tried_five_times_in_first_hour_and_never_a
     assert attempts[-1] - attempts[-2] == REJECTED_RETRY_MAX_S
 
 
-def test_first_fallback_challenge_type_is_tried_immediately() -> None:
+def test_alternative_challenge_type_is_tried_immediately_after_first_failure_only() -> None:
     second = restart_order(DUE, "port 80 is closed", NOW)
     assert (second.ways, second.not_before) == ((NameProof.TLS,), NOW)
     again = restart_order(second, "so is port 443", NOW)
@@ -276,7 +278,7 @@ def test_first_fallback_challenge_type_is_tried_immediately() -> None:
     assert later.not_before > NOW
 
 
-def test_acme_outage_does_not_increase_rejection_backoff() -> None:
+def test_acme_server_outage_does_not_increase_backoff_for_failed_validations() -> None:
     order = SHOP
     for _ in range(20):
         order = postpone_order(order, "busy", NOW)
@@ -290,7 +292,7 @@ def test_acme_retry_after_is_respected() -> None:
     assert silent.url == VALIDATING.url, "the existing order must be reused"
 
 
-def test_failure_count_persists_across_attempts() -> None:
+def test_order_failure_count_persists_across_attempts() -> None:
     orders = upsert_order(
         (restart_order(SHOP, "refused", NOW),), replace(restart_order(SHOP, "refused", NOW), url="again")
     )

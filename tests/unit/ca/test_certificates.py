@@ -77,7 +77,7 @@ def test_certificate_never_outlives_root_ca() -> None:
         assert signed(root, generate_key(), validity_s=validity_s).not_after == NOW + ROOT_VALIDITY_S
 
 
-def test_root_recreated_from_existing_key_keeps_that_key() -> None:
+def test_root_ca_recreated_from_existing_key_keeps_that_key() -> None:
     first = create_root_ca(NOW)
     again = create_root_ca(NOW + 5, first.key)
     assert again.key == first.key
@@ -94,6 +94,6 @@ def test_root_recreated_from_existing_key_keeps_that_key() -> None:
     ],
     ids=["other key", "junk certificate", "junk key"],
 )
-def test_root_with_mismatched_key_and_certificate_is_data_loss(root: RootCaMaterial) -> None:
+def test_root_ca_with_mismatched_key_and_certificate_raises_data_loss_error(root: RootCaMaterial) -> None:
     with pytest.raises(DataLoss):
         RootCaSigner(root)

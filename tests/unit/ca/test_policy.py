@@ -52,11 +52,11 @@ def with_limits(**limits: object) -> Cluster:
     return Cluster(id=ClusterId("c"), root_ca=RootCa(join_tokens=held))
 
 
-def test_unlimited_token_is_never_used_up() -> None:
+def test_join_token_without_use_limit_is_never_used_up() -> None:
     assert policy.consume_join_token_use(CLUSTER, Role.WORKER, 1e12) is None
 
 
-def test_limited_token_counts_uses_until_exhausted() -> None:
+def test_join_token_with_use_limit_counts_uses_until_exhausted() -> None:
     cluster = with_limits(uses_left=2)
     for left in (1, 0):
         spent = policy.consume_join_token_use(cluster, Role.WORKER, 0.0)
@@ -70,7 +70,7 @@ def test_limited_token_counts_uses_until_exhausted() -> None:
     )
 
 
-def test_expired_token_is_rejected() -> None:
+def test_expired_join_token_is_rejected() -> None:
     cluster = with_limits(expires_at=100.0)
     assert policy.consume_join_token_use(cluster, Role.WORKER, 99.9) is None
     with pytest.raises(InvalidArgument, match="expired"):

@@ -57,7 +57,7 @@ def with_ca_settings(state: StoreState, **ca: object) -> Cluster:
     return msgspec.structs.replace(state.cluster, spec=spec)
 
 
-def test_requested_rotation_starts_once() -> None:
+def test_root_ca_rotation_starts_only_once_per_request() -> None:
     state = state_of(Cluster(id=ClusterId("c"), spec=ClusterSpec(), root_ca=OLD))
     assert get_rotation_request(with_ca_settings(state)) is None
     assert get_rotation_request(with_ca_settings(state, force_rotate=1)) == StartRotation()
@@ -87,7 +87,7 @@ def test_requested_rotation_starts_once() -> None:
     assert get_signing_root_ca(with_ca_settings(state)) == RootCaMaterial(certificate=b"old", key=b"old key")
 
 
-def test_root_without_key_uses_external_ca() -> None:
+def test_rotation_to_root_without_private_key_signs_through_external_ca() -> None:
     state = state_of(Cluster(id=ClusterId("c"), spec=ClusterSpec(), root_ca=OLD))
     signers = (ExternalCa(url="https://ca/", ca_cert=b"new"),)
     assert get_rotation_request(with_ca_settings(state, signing_ca_cert=b"new", external_cas=signers)) == StartRotation(
@@ -100,7 +100,7 @@ def test_root_without_key_uses_external_ca() -> None:
     assert get_signing_root_ca(with_ca_settings(state)) == certified
 
 
-def test_switch_to_external_ca_removes_root_ca_key_once() -> None:
+def test_switch_to_external_ca_is_retried_until_it_replaces_root_ca_key() -> None:
     state = state_of(Cluster(id=ClusterId("c"), spec=ClusterSpec(), root_ca=OLD))
     wanted = {"signing_ca_cert": b"old", "external_cas": (ExternalCa(url="https://ca/", ca_cert=b"old"),)}
     assert get_rotation_request(with_ca_settings(state, **wanted)) == UseExternalCa()
@@ -118,7 +118,7 @@ def test_switch_to_external_ca_removes_root_ca_key_once() -> None:
     assert get_rotation_request(with_ca_settings(state, **wanted)) is None
 
 
-def test_nodes_renew_in_batches_and_tokens_use_new_root() -> None:
+def test_root_rotation_renews_node_certificates_in_batches_and_then_replaces_join_tokens() -> None:
     nodes = [Node(id=NodeId(f"n{number:03}"), certificate=NodeCertificate(issuer=b"old")) for number in range(70)]
     state = state_of(Cluster(id=ClusterId("c"), root_ca=OLD), *nodes)
     apply(state, plan_rotation_start(with_ca_settings(state), NEW, b"crossed"))

@@ -56,7 +56,7 @@ def test_deploy_from_git_checkout_uploads_git_listed_files_except_env_files(tmp_
     assert "dist/.env" not in list_application_files(tmp_path, ["dist"])
 
 
-def test_deploy_skips_private_keys_unless_listed_or_tracked(tmp_path: Path) -> None:
+def test_deploy_skips_private_keys_unless_explicitly_included_or_tracked_by_git(tmp_path: Path) -> None:
     key = "-----BEGIN PRIVATE KEY-----\nMIIB\n"
     write(tmp_path, app_DOT_py="", id_rsa=key, certs__site_DOT_pem=key, _DOT_env="")
     assert list_application_files(tmp_path) == ["app.py"]
@@ -71,7 +71,7 @@ def test_deploy_skips_private_keys_unless_listed_or_tracked(tmp_path: Path) -> N
     assert list_excluded_secret_files(tmp_path) == ["id_rsa"], "ignored files must not be reported"
 
 
-def test_settings_and_state_files_are_skipped_unless_named(tmp_path: Path) -> None:
+def test_env_and_terraform_state_files_are_skipped_unless_explicitly_included(tmp_path: Path) -> None:
     settings = [
         "prod.env",
         "secrets.env",
@@ -130,7 +130,7 @@ def test_virtual_environment_with_any_name_is_skipped(tmp_path: Path) -> None:
     assert list_application_files(tmp_path) == ["app.py", "environs/a"]
 
 
-def test_dotenv_variant_is_uploaded_when_named(tmp_path: Path) -> None:
+def test_dotenv_variant_is_uploaded_when_explicitly_included(tmp_path: Path) -> None:
     write(tmp_path, app_DOT_py="", _DOT_env="", _DOT_env_DOT_production="")
     assert list_application_files(tmp_path, ["."]) == ["app.py"]
     assert list_application_files(tmp_path, [".env.production", ".env"]) == [".env.production", "app.py"]
@@ -160,7 +160,7 @@ def test_submodule_is_included_once_fetched(tmp_path: Path) -> None:
     assert "git submodule update --init" in rejection(clone)
 
 
-def test_plain_directory_uploads_everything_except_tool_output(tmp_path: Path) -> None:
+def test_deploy_outside_git_uploads_everything_except_dependency_and_cache_directories(tmp_path: Path) -> None:
     write(tmp_path, app_DOT_py="", node_modules__a="", _DOT_venv__b="", sub__venv__c="")
     (tmp_path / "sub/__pycache__").mkdir()
     (tmp_path / "sub/__pycache__/d.pyc").write_text("")
@@ -168,7 +168,7 @@ def test_plain_directory_uploads_everything_except_tool_output(tmp_path: Path) -
     assert list_application_files(tmp_path, ["node_modules"]) == ["app.py", "node_modules/a"]
 
 
-def test_all_unsupported_files_are_rejected_together_by_name(tmp_path: Path) -> None:
+def test_all_unsupported_files_are_listed_together_in_one_error(tmp_path: Path) -> None:
     write(tmp_path, big_DOT_bin="version https://git-lfs.github.com/spec/v1\noid sha256:00\n")
     (tmp_path / "inside").symlink_to("big.bin")
     (tmp_path / "etc").symlink_to("/etc")
@@ -216,7 +216,7 @@ def packed(folder: Path, **pythons: Path) -> tuple[list[str], Any]:
         return list(image["Layers"]), json.load(config)["program"]
 
 
-def test_chunks_are_reproducible_and_one_change_affects_one_chunk(tmp_path: Path) -> None:
+def test_upload_chunks_are_reproducible_and_changing_one_file_changes_one_chunk(tmp_path: Path) -> None:
     one, other = tmp_path / "one", tmp_path / "other"
     for number in range(60):
         for each in (one, other):

@@ -61,12 +61,12 @@ def test_eligible_nodes_determine_architectures() -> None:
     )
 
 
-def test_build_targets_all_architectures_when_no_node_satisfies_constraint() -> None:
+def test_build_targets_all_architectures_when_no_node_matches_constraint() -> None:
     assert chosen(service("node.labels.gpu==yes")) == BOTH
     assert chosen(service("nothing")) == BOTH, "an invalid constraint must be left for service creation to report"
 
 
-def test_compiled_executables_restrict_architectures() -> None:
+def test_compiled_executable_limits_build_to_its_architecture() -> None:
     assert chosen(service(), compiled="amd64") == {"x86_64": ("n1",)}
     assert chosen(service(), compiled="386") == BOTH, "an executable that matches no node must be ignored"
 

@@ -49,7 +49,7 @@ def slot(task: str, reason: str = "", number: int = 1, node: str = "") -> SlotPr
     )
 
 
-def test_deploy_wait_fails_after_third_task_failure_in_slot() -> None:
+def test_deploy_fails_after_third_task_failure_in_same_slot() -> None:
     watch, _ = brief()
     for task in ("a", "a", "b", "b", "c"):
         watch.show(progress(slot(task, "exit code 1")))
@@ -58,7 +58,7 @@ def test_deploy_wait_fails_after_third_task_failure_in_slot() -> None:
     assert watch.failed_task == "c"
 
 
-def test_deploy_wait_fails_when_task_never_becomes_healthy() -> None:
+def test_deploy_fails_when_task_never_becomes_healthy() -> None:
     watch, _ = brief()
     watch.show(progress(slot("a")))
     with pytest.raises(FailedPrecondition):
@@ -66,7 +66,7 @@ def test_deploy_wait_fails_when_task_never_becomes_healthy() -> None:
     assert watch.failed_task == "a"
 
 
-def test_deploy_wait_does_not_count_tasks_on_other_nodes_or_versions_as_failures() -> None:
+def test_deploy_does_not_mistake_tasks_of_other_nodes_or_versions_for_repeated_failures() -> None:
     watch, seen = brief()
     watch.show(progress(*(slot(f"t{number}", "waits", number=0, node=f"n{number}") for number in range(9))))
     for task in "abcdefg":
@@ -82,7 +82,7 @@ def test_deploy_keeps_waiting_despite_task_failures_during_rolling_update() -> N
     assert len(seen.stages) == 7
 
 
-def test_deploy_output_names_down_node_that_converged_service_waits_for() -> None:
+def test_deploy_output_names_down_node_that_is_blocking_otherwise_converged_service() -> None:
     stderr = io.StringIO()
     service = Service(id=ServiceId("web"), spec=ServiceSpec(annotations=Annotations(name="web")))
     watch = ServiceStartupMonitor(

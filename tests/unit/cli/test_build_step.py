@@ -75,7 +75,7 @@ def test_build_runs_again_only_when_an_input_changes(app: Path) -> None:
     assert [count_runs(), count_runs()] == [7, 7]
 
 
-def test_own_command_replaces_only_default_build_commands(app: Path) -> None:
+def test_custom_build_command_replaces_default_build_but_not_install_or_finish_commands(app: Path) -> None:
     install, default, finish = ((BuildCommand(f"echo {name} >> order"),) for name in ("install", "default", "finish"))
     skipped = BuildCommand("echo not needed; false", ignored_errors=("not needed",))
     toolchain = Toolchain(
@@ -103,7 +103,7 @@ def test_interrupted_deployment_stops_build_command(app: Path) -> None:
         build(app, "sleep 1000", canceled=canceled)
 
 
-def test_placeholder_in_build_output_causes_warning(app: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_secret_placeholder_in_build_output_causes_warning(app: Path, capsys: pytest.CaptureFixture[str]) -> None:
     build(app, "echo $KEY > bundle.js", env={"KEY": PLACEHOLDER})
     assert "wrote the placeholder for a secret to bundle.js" in capsys.readouterr().out
 
@@ -113,7 +113,7 @@ def test_build_output_that_links_outside_is_rejected(app: Path) -> None:
         build(app, 'ln -s "$PWD/source" link')
 
 
-def test_build_variables_have_placeholders_for_secrets() -> None:
+def test_build_environment_has_placeholders_instead_of_secret_values() -> None:
     env = {"A": "web", "B": "web", "DATABASE_URL": '{{secret "db"}}', "URL": 'x://{{secret "a"}}:{{secret "b"}}'}
     specs = [service_spec("web", command=("a",), env=env), service_spec("job", command=("a",), env={"A": "job"})]
     assert select_build_variables(specs, {"B": "set", "C": "set"}, {"C": "argument"}) == {

@@ -23,7 +23,7 @@ def test_node_list_flags_certificate_when_renewal_is_overdue() -> None:
     assert format_certificate_expiry_cell(Node(id=NodeId("n")), NOW).text == ""
 
 
-def test_short_lived_certificate_uses_proportional_threshold() -> None:
+def test_renewal_warning_threshold_scales_with_certificate_lifetime() -> None:
     assert format_renewal_warnings([node("n", 0.02, life_days=1 / 24)], NOW) == []
 
 

@@ -64,7 +64,9 @@ def test_later_deployment_reuses_generated_secret(tmp_path: Path, stack: StackFi
     assert add_declared_variables(stack, manifest, deployed, {"KEY", "TOKEN"}) == (first, [])
 
 
-def test_broken_app_json_causes_warning_and_retains_generated_secret(tmp_path: Path, stack: StackFile) -> None:
+def test_generated_secret_is_retained_with_warning_when_app_json_becomes_invalid(
+    tmp_path: Path, stack: StackFile
+) -> None:
     first, _ = add_declared_variables(stack, read_app_manifest(tmp_path), (), ())
     (tmp_path / "app.json").write_text("{")
     second, (warning,) = add_declared_variables(stack, read_app_manifest(tmp_path), first.services, ())
@@ -75,7 +77,9 @@ def test_broken_app_json_causes_warning_and_retains_generated_secret(tmp_path: P
     )
 
 
-def test_deployed_application_gets_warning_instead_of_new_variables(tmp_path: Path, stack: StackFile) -> None:
+def test_new_variables_in_app_json_cause_warning_instead_of_being_set_on_redeploy(
+    tmp_path: Path, stack: StackFile
+) -> None:
     file, lines = add_declared_variables(stack, read_app_manifest(tmp_path), stack.services, {"TOKEN"})
     assert list_variables(file)["shop_web"] == ("LEVEL=own",)
     assert lines[0].endswith("not set: KEY, WORKERS")

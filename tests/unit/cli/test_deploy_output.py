@@ -58,7 +58,7 @@ def plan(old: list[ServiceSpec], new: list[ServiceSpec], *payloads: ObjectDeploy
     return DeploymentPlan(stack="shop", steps=plan_services(new, existing, prune=True), payloads=payloads)
 
 
-def test_same_change_to_several_services_is_one_line() -> None:
+def test_same_change_to_several_services_is_printed_as_one_line() -> None:
     old = [service("shop_web", 1), service("shop_worker", 1), service("shop_old", 1)]
     secret = ObjectDeployStep(verb="create", noun="secret", name="key")
     assert format_plan_changes(
@@ -93,7 +93,7 @@ def test_deploy_heading_summarizes_detected_services_and_packages() -> None:
     assert format_app_summary("shop", "stack.yaml", 0, 2, []) == "shop: 2 services from stack.yaml"
 
 
-def test_stack_file_overrides_procfile_unless_it_uses_containers(tmp_path: Path) -> None:
+def test_stack_file_takes_precedence_over_procfile_unless_it_defines_containers(tmp_path: Path) -> None:
     write(tmp_path, {"Procfile": "web: a", "stack.yaml": "\n", "compose.yaml": "services:\n  web:\n    build: .\n"})
     assert read_app_definition(tmp_path).file == "Procfile"
     write(tmp_path, {"compose.yaml": "services:\n  web:\n    x-driver: process\n    build: .\n"})
@@ -116,7 +116,7 @@ def test_application_name_is_derived_from_directory(tmp_path: Path) -> None:
         ("serve {{.Task.Port}} $$PORTAL", False),
     ],
 )
-def test_port_variable_without_shell_causes_warning(command: str, warns: bool) -> None:
+def test_port_variable_in_command_without_shell_causes_warning(command: str, warns: bool) -> None:
     text = f'services: {{web: {{x-driver: process, command: "{command}"}}}}'
     warnings = list(unexpanded_port_warnings(parse_stack_files([("stack.yaml", text)], "shop", {}).services))
     assert warnings == (

@@ -40,7 +40,7 @@ def describe(steps: tuple[ServiceStep, ...]) -> list[str]:
     ]  # fmt: skip
 
 
-def test_indirect_dependencies_of_release_come_first() -> None:
+def test_indirect_dependencies_start_before_release_job() -> None:
     steps = plan(
         "web: {image: 'app:2'}",
         RELEASE + ", depends_on: [pool]}",
@@ -50,7 +50,7 @@ def test_indirect_dependencies_of_release_come_first() -> None:
     assert describe(steps) == ["db", "pool", "release db pool db?", "web release"]
 
 
-def test_backing_service_starts_before_release_without_depends_on() -> None:
+def test_database_starts_before_release_job_even_without_depends_on() -> None:
     steps = plan(RELEASE + "}", "web: {image: 'app:2'}", "proxy: {image: nginx, depends_on: [web]}", "db: {image: db}")
     assert describe(steps) == ["db", "release db?", "web release", "proxy release"]
 
@@ -58,7 +58,9 @@ def test_backing_service_starts_before_release_without_depends_on() -> None:
 @pytest.mark.parametrize(
     ("is_running", "expected"), [(True, ["release", "db release"]), (False, ["db", "release db?"])]
 )
-def test_backing_service_is_updated_before_release_only_if_it_is_down(is_running: bool, expected: list[str]) -> None:
+def test_database_is_updated_before_release_job_only_if_it_is_not_running(
+    is_running: bool, expected: list[str]
+) -> None:
     steps = plan("db: {image: 'db:2'}", RELEASE + "}", old=("db: {image: 'db:1'}",), is_running=is_running)
     assert describe(steps) == expected
 
@@ -70,7 +72,7 @@ def test_service_waits_for_job_that_it_depends_on() -> None:
     assert describe(move_steps_early(steps, ["s_gone"])) == ["migrate", "gone migrate", "other", "web migrate"]
 
 
-def test_renamed_service_is_removed_before_its_port_is_published_again() -> None:
+def test_old_service_is_removed_before_renamed_service_publishes_same_port() -> None:
     steps = plan("site: {image: x, ports: ['80:80']}", old=("web: {image: x, ports: ['80:80']}", "a: {image: x}"))
     assert describe(steps) == ["web", "site", "a"]
 
@@ -90,14 +92,16 @@ def test_renamed_service_is_removed_before_its_port_is_published_again() -> None
         ("environment: {URL: 'postgres://db:db@127.0.0.1/db', SITE_HOST: web}", False),
     ],
 )
-def test_host_name_is_rejected_without_shared_network(settings: str, is_rejected: bool) -> None:
+def test_reference_to_service_hostname_is_rejected_when_services_share_no_network(
+    settings: str, is_rejected: bool
+) -> None:
     file = parse(f"web: {{{PROCESS}, {settings}}}", f"db: {{{PROCESS}}}")
     problems = list(find_unresolvable_names(file, file.services))
     assert len(problems) == is_rejected
     assert "hunter2" not in str(problems)
 
 
-def test_host_name_is_accepted_on_shared_network() -> None:
+def test_reference_to_service_hostname_is_accepted_when_services_share_network() -> None:
     file = parse(f"web: {{{PROCESS}, environment: {{DB_HOST: db}}, networks: [default]}}", "db: {image: db}")
     assert not list(find_unresolvable_names(file, file.services))
 
@@ -114,7 +118,7 @@ def test_host_name_is_accepted_on_shared_network() -> None:
         ("target: 9, x-ingress: {host: a.example.org, path: /api, tls: auto}", "at https://a.example.org:81/api"),
     ],
 )
-def test_printed_address_is_one_that_accepts_connections(port: str, expected: str) -> None:
+def test_deploy_prints_address_of_node_that_serves_published_port(port: str, expected: str) -> None:
     (spec,) = parse(f"web: {{image: x, ports: [{{published: 81, {port}}}]}}").services
     service = Service(id=ServiceId("w"), spec=spec, endpoint=Endpoint(spec=spec.endpoint, ports=spec.endpoint.ports))
     ready = NodeStatus(state=NodeState.READY)

@@ -69,7 +69,7 @@ def test_doctor_reports_duplicate_node_identity() -> None:
     assert (found.level, found.mend) == (FindingSeverity.PROBLEM, DUPLICATE_NODE_HINT)
 
 
-def test_doctor_reports_stale_manager_on_every_manager() -> None:
+def test_every_manager_reports_member_with_stale_state_in_doctor_output() -> None:
     members = tuple(Member(node_id=NodeId(name), raft_addr=name, is_older=name == "b") for name in "abc")
     for queried in "ab":
         status = RaftStatus(
@@ -222,7 +222,7 @@ def test_clock_skew_severity_increases_with_skew(skew_s: float, level: FindingSe
         (200.0, FindingSeverity.PROBLEM),
     ],
 )
-def test_certificate_finding_depends_on_current_time(now: float, level: FindingSeverity) -> None:
+def test_doctor_checks_certificate_validity_period_against_current_time(now: float, level: FindingSeverity) -> None:
     identity = SimpleNamespace(role="swarm-worker", node_id="n", not_before=100.0, not_after=200.0)
     assert check_certificate_validity(identity, now).level is level  # type: ignore[arg-type]
 
@@ -258,7 +258,7 @@ def test_summary_line_counts_problems() -> None:
     assert list(format_findings([]))[-1] == "no problems found"
 
 
-def test_unreachable_volume_is_reported_with_remedy() -> None:
+def test_doctor_reports_unreachable_volume_with_suggested_fix() -> None:
     problem = VolumeProblem(volume="data", node="n2", what="db.1 waits for node n2", mend="start n2", since=1.0)
     [found] = volumes.volume_problems_to_findings([problem])
     assert (found.level, found.mend) == (FindingSeverity.WARNING, "start n2")

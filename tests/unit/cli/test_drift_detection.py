@@ -87,7 +87,7 @@ def with_image(image: str) -> Change:
     return change
 
 
-def test_drift_reports_each_field_with_last_author_and_outcome() -> None:
+def test_drift_report_lists_each_changed_field_with_its_author_and_effect_of_deploy() -> None:
     history = ServiceHistory()
     history.deploy(read())
     history.change_manually("ana", scaled(5))
@@ -115,7 +115,7 @@ def test_drift_reverted_by_deployment_is_not_reported() -> None:
     assert history.manual_changes(read()) == [("task.container.image", "ben", UNDONE)]
 
 
-def test_drift_report_shows_rollback_as_single_image_version_change() -> None:
+def test_drift_report_shows_manual_rollback_as_one_image_change() -> None:
     one, two = (f"127.0.0.1:4250/shop:{number}.0123456789ab@sha256:{number * 64}" for number in "12")
     history = ServiceHistory()
     for image in (one, two):
@@ -152,7 +152,7 @@ def test_fields_outside_stack_file_are_not_drift() -> None:
     assert compute_fingerprint(rotated) == compute_fingerprint(with_secret) != compute_fingerprint(spec)
 
 
-def test_no_drift_is_reported_without_fingerprint_or_change() -> None:
+def test_no_drift_is_reported_when_service_was_not_changed_manually() -> None:
     history = ServiceHistory()
     step = history.deploy(read())
     assert step.spec is not None

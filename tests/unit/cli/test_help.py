@@ -53,7 +53,7 @@ def test_help_example_is_accepted_by_its_command(command: str, example: str) -> 
     assert read.words or read.dashed if found.tail is TrailingArgumentsMode.ARGUMENTS else read
 
 
-def test_ci_guide_has_expected_commands() -> None:
+def test_command_extraction_finds_all_eight_commands_in_ci_guide() -> None:
     assert len(IN_PIPELINES) == 8
 
 
@@ -83,7 +83,7 @@ def _verbs() -> list[tuple[str, object]]:
     return list(next(action.choices for action in parser._actions if action.choices).items())  # type: ignore[union-attr]
 
 
-def test_help_works_as_leading_command(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_subcommand_prints_usage_of_named_command(capsys: pytest.CaptureFixture[str]) -> None:
     assert swarmctl.main(["help", "service", "create"]) == 0
     assert capsys.readouterr().out.startswith("usage: swarmctl service create")
 

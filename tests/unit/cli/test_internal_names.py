@@ -44,7 +44,7 @@ def context_with(*specs: ServiceSpec) -> Context:
     return Context(client, Mock())
 
 
-def test_volume_restore_removes_only_previous_restore_job_of_same_volume() -> None:
+def test_volume_restore_removes_earlier_restore_job_of_same_volume_and_no_other_service() -> None:
     earlier = build_restore_job_spec("renamed", DATA, REQUEST.source, (), (), {})
     other_engine = build_restore_job_spec(
         "restore-data-2", VolumeKey(engine="docker", name="data"), REQUEST.source, (), (), {}
@@ -55,7 +55,7 @@ def test_volume_restore_removes_only_previous_restore_job_of_same_volume() -> No
     assert job.name == "restore-data-3"
 
 
-def test_volume_restore_is_discarded_when_older_release_restores_wrong_snapshot() -> None:
+def test_restored_volume_is_removed_when_older_node_restores_wrong_snapshot() -> None:
     context, node = context_with(), NodeId("n1")
     job = service(build_restore_job_spec("restore-data", DATA, REQUEST.source, (), (), {}))
     status = TaskStatus(state=TaskState.COMPLETE, saved=(SavedVolume(id="0123abcd", at=5.0),))
@@ -69,7 +69,7 @@ def test_volume_restore_is_discarded_when_older_release_restores_wrong_snapshot(
 
 
 @pytest.mark.parametrize("has_store", [False, True])
-def test_image_push_ignores_user_service_named_images(has_store: bool) -> None:
+def test_image_push_does_not_mistake_user_service_for_image_store(has_store: bool) -> None:
     stores = [push.build_image_store_spec("images-2")] if has_store else []
     context = context_with(service_spec("images", command=("true",)), *stores)
     running = TaskStatus(state=TaskState.RUNNING)
@@ -80,7 +80,7 @@ def test_image_push_ignores_user_service_named_images(has_store: bool) -> None:
     assert context.client.services.create.await_count == (not has_store)
 
 
-def test_image_store_never_evicts_files_of_user_volume_named_images(tmp_path: Path) -> None:
+def test_image_store_never_deletes_files_that_are_not_its_own_blobs(tmp_path: Path) -> None:
     store = BlobStore(tmp_path, share=1.0)
     layer, photo = store.put([b"layer"]), tmp_path / "photo.jpg"
     photo.write_text("photo")

@@ -22,14 +22,14 @@ def line(task: str, at: float, data: bytes = b"", *, unfinished: bool = False) -
     )
 
 
-def test_task_lines_keep_order_when_its_clock_goes_backward() -> None:
+def test_log_lines_of_task_keep_their_order_when_its_clock_goes_backward() -> None:
     backlog = LogSortBuffer(-1)
     backlog.add([line("a", 5.0, b"1"), line("a", 2.0, b"2"), line("a", 6.0, b"3")])
     backlog.add([line("b", 3.0, b"0")])
     assert [each.data for each in backlog.drain()] == [b"0", b"1", b"2", b"3"]
 
 
-def test_lines_over_buffer_limit_are_printed_early_and_once() -> None:
+def test_log_lines_are_printed_early_and_only_once_when_sort_buffer_is_full() -> None:
     backlog, data = LogSortBuffer(-1), bytes(log_view.BUFFER_BYTES_MAX // 10)
     printed: list[LogLine] = []
     for number in range(25):

@@ -36,7 +36,7 @@ def test_settings_are_quoted_for_systemd() -> None:
     assert quote_systemd_value('a"b$c`d\\e') == '"a\\"b\\$c\\`d\\\\e"'
 
 
-def test_uploaded_package_replaces_its_other_versions(tmp_path: Path) -> None:
+def test_uploading_package_to_node_removes_its_other_installed_versions(tmp_path: Path) -> None:
     retained = {"yaml-6.0.dist-info", "my_driver", "my_driver-1.dist-info"}
     gone = {"yaml", "typing_extensions.py", "typing_extensions-4.16.0.dist-info", "PyZMQ-27.3.0.dist-info"}
     for name in retained | gone:
@@ -59,7 +59,7 @@ def test_required_glibc_is_read_from_wheel_tags(tags: list[str], required: tuple
     assert parse_required_glibc("".join(f"Tag: cp311-abi3-{tag}\n" for tag in tags), (2, 36)) == required
 
 
-def test_host_with_older_glibc_gets_no_local_packages_and_is_rejected_when_too_old() -> None:
+def test_host_with_older_glibc_gets_no_local_packages_and_is_rejected_below_minimum() -> None:
     local = detect_local_platform()
     ancient = local._replace(libc_version=(2, 12))
     assert can_use_local_packages(local._replace(libc_version=(2, 99)))
@@ -86,7 +86,7 @@ def test_node_setup_accepts_fresh_host_and_existing_node_of_same_cluster() -> No
         (replace(BARE, unreached={"127.0.0.1:4242": "Connection refused"}), "start them with --advertise-remote-api"),
     ],
 )
-def test_node_setup_reports_why_host_is_unsuitable_with_remedy(found: HostInfo, expected: str) -> None:
+def test_node_setup_explains_why_host_is_unsuitable_and_how_to_fix_it(found: HostInfo, expected: str) -> None:
     assert expected in find_join_blocker(found, "ours")
 
 

@@ -27,7 +27,9 @@ def parse_services(command: str, more: str = "") -> tuple[ServiceSpec, ...]:
 
 
 @pytest.mark.parametrize(("command", "files"), [("swarmctl static .", {}), ("npm start", {"bin/node": ""})])
-def test_deployment_fails_when_task_could_go_to_old_node(tmp_path: Path, command: str, files: dict[str, str]) -> None:
+def test_deploy_fails_when_task_could_be_scheduled_on_node_with_unsupported_older_release(
+    tmp_path: Path, command: str, files: dict[str, str]
+) -> None:
     runtimes = [write_files(tmp_path, files)] if files else []
     with pytest.raises(FailedPrecondition, match=r"site_web: these nodes have an earlier release.*: old\b"):
         check_node_releases((NEW, OLD), parse_services(command), runtimes)
@@ -38,6 +40,6 @@ def test_deployment_fails_when_task_could_go_to_old_node(tmp_path: Path, command
     check_node_releases((NEW, drained, down), parse_services(command), runtimes)
 
 
-def test_python_application_can_go_to_old_node(tmp_path: Path) -> None:
+def test_python_application_can_be_deployed_to_node_with_older_release(tmp_path: Path) -> None:
     check_node_releases((OLD,), parse_services("python app.py"), [write_files(tmp_path, {"bin/python": ""})])
     check_node_releases((OLD,), parse_services("./run"), [])

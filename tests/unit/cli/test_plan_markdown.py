@@ -108,7 +108,7 @@ def test_markdown_plan_reports_task_replacement_when_node_data_is_unavailable() 
         )
 
 
-def test_plan_without_changes_is_one_line() -> None:
+def test_plan_without_changes_is_rendered_as_one_line() -> None:
     assert format_plan_as_markdown(
         DeploymentPlan(stack="s", steps=(ServiceStep(verb=PlanAction.LEAVE, name="s_web"),))
     ) == ("### `s`: deploying this changes nothing")

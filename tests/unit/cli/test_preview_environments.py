@@ -43,7 +43,7 @@ def copied(file: StackFile, *existing: str, original: str = FILE) -> StackFile:
     return convert_to_preview(file, running(read("site", original)), keys, end)
 
 
-def test_preview_expires_only_objects_that_it_creates() -> None:
+def test_preview_environment_sets_expiry_only_on_objects_that_it_creates() -> None:
     file = copied(read(COPY, SITE="pr-7.example", DATA=f"{COPY}_data"))
     (web,) = file.services
     labels = [web.annotations.labels]
@@ -53,13 +53,13 @@ def test_preview_expires_only_objects_that_it_creates() -> None:
     assert not any(each.labels for each in file.payloads if each.data is None)
 
 
-def test_preview_gets_free_ports_unless_routed_by_host() -> None:
+def test_preview_gets_dynamic_ports_except_for_ports_routed_by_hostname() -> None:
     file = copied(read(COPY, SITE="pr-7.example", DATA=f"{COPY}_data"))
     assert [port.published_port for port in file.services[0].endpoint.ports] == [0, 0, 443]
     assert any("80 of site-pr-7_web, 53 of site-pr-7_web" in each for each in file.remarks)
 
 
-def test_preview_is_rejected_with_hint_when_it_reuses_volume_or_host_of_original_stack() -> None:
+def test_preview_is_rejected_when_it_reuses_volume_or_hostname_of_original_stack() -> None:
     with pytest.raises(InvalidArgument) as raised:
         copied(read(COPY))
     volume, host = raised.value.problems
@@ -80,7 +80,7 @@ services:
     assert copied(read(COPY, text, SITE="pr-7.example"), original=text).services
 
 
-def test_preview_reports_resources_and_host_paths_shared_with_original_stack() -> None:
+def test_preview_warns_about_objects_and_host_paths_that_it_shares_with_original_stack() -> None:
     output = "\n".join(copied(read(COPY, SITE="pr-7.example", DATA=f"{COPY}_data")).remarks)
     assert "volume shared, network proxy, secret lent" in output
     assert f"{COPY}_web writes to /srv/site on its node, which site_web also mounts" in output
@@ -96,7 +96,7 @@ def test_preview_volumes_still_expire_after_redeployment() -> None:
     assert find_preview_volumes(file, keys, StackEnd(stack=COPY, at=0.0, volumes=first)) == first
 
 
-def test_preview_expiry_matches_per_slot_volumes_and_skips_other_templated_names() -> None:
+def test_preview_expiry_covers_per_slot_volumes_but_not_other_templated_volume_names() -> None:
     text = """
 services:
   db: {image: x, volumes: ["a:/a", "b:/b"]}

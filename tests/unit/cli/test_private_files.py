@@ -29,7 +29,7 @@ KEY = PEM_TEMPLATE.format("RSA PRIVATE")
         ("kubeconfig.yaml", "users:\n- user:\n    client-key-data: LS0t"),
     ],
 )
-def test_file_containing_secret_is_private(tmp_path: Path, name: str, content: str) -> None:
+def test_file_containing_credentials_is_detected(tmp_path: Path, name: str, content: str) -> None:
     (tmp_path / name).write_text(content)
     assert contains_credentials(tmp_path / name)
 
@@ -47,12 +47,12 @@ def test_file_containing_secret_is_private(tmp_path: Path, name: str, content: s
         ("empty", ""),
     ],
 )
-def test_file_that_only_mentions_secret_is_not_private(tmp_path: Path, name: str, content: str) -> None:
+def test_file_that_only_mentions_credentials_is_not_flagged(tmp_path: Path, name: str, content: str) -> None:
     (tmp_path / name).write_text(content)
     assert not contains_credentials(tmp_path / name)
 
 
-def test_only_regular_files_are_checked(tmp_path: Path) -> None:
+def test_credential_scan_skips_symlinks_and_directories(tmp_path: Path) -> None:
     (tmp_path / "id_rsa").write_text(KEY)
     (tmp_path / "link").symlink_to("id_rsa")
     assert not contains_credentials(tmp_path / "link")

@@ -52,14 +52,14 @@ def test_git_remote_url_forms_normalize_to_same_repository(tmp_path: Path, url: 
     assert "token" not in origin.label
 
 
-def test_different_repository_is_different_app_unless_it_is_fork_with_upstream_remote(tmp_path: Path) -> None:
+def test_app_from_different_repository_is_different_app_unless_it_is_fork_of_original(tmp_path: Path) -> None:
     known = clone(tmp_path / "a/shop", "https://example.org/ana/shop").label
     assert is_different_app(known, clone(tmp_path / "b/shop", "https://example.org/bob/shop"))
     assert not is_different_app(known, clone(tmp_path / "c/shop", "git@x.org:bob/shop", "git@example.org:ana/shop"))
     assert format_origin(known) == "example.org/ana/shop"
 
 
-def test_app_identity_survives_directory_move_but_differs_between_repo_directories(tmp_path: Path) -> None:
+def test_app_keeps_identity_when_moved_but_two_directories_in_one_repo_are_different_apps(tmp_path: Path) -> None:
     clone(tmp_path / "all", "https://example.org/ana/all")
     one, two = tmp_path / "all/one/shop", tmp_path / "all/two/shop"
     one.mkdir(parents=True)
@@ -102,7 +102,7 @@ def test_app_identity_is_preserved_when_directory_becomes_git_repository(tmp_pat
     assert update_origin_label(origin.label, detect_app_origin(tmp_path)) == origin.label
 
 
-def test_app_version_is_git_commit_plus_timestamp_when_changes_are_uncommitted(tmp_path: Path) -> None:
+def test_app_version_is_git_commit_with_timestamp_added_for_uncommitted_changes(tmp_path: Path) -> None:
     clock = ManualClock()
     folder = tmp_path / "shop"
     folder.mkdir()

@@ -67,7 +67,7 @@ def test_container_service_has_no_application_versions() -> None:
     assert build_version_labels(spec, image(2)) == {}
 
 
-def test_unchanged_files_keep_their_tag() -> None:
+def test_image_tag_is_reused_when_application_files_are_unchanged() -> None:
     name = "127.0.0.1:4250/shop:20261222-071200.3f2a91c0@sha256:" + "0" * 64
     spec = with_image(ServiceSpec(annotations=Annotations(name="web"), task=TaskSpec(driver="process")), name, ())
     assert choose_image_tag("20261222-073100", "3f2a91c0", [spec]) == "20261222-071200.3f2a91c0"
@@ -81,7 +81,7 @@ def test_unchanged_files_keep_their_tag() -> None:
     assert format_short_image("nginx:1.27") == "nginx:1.27"
 
 
-def test_application_label_persists_across_versions() -> None:
+def test_label_that_identifies_application_is_kept_across_versions() -> None:
     annotations = Annotations(name="web", labels={PROGRAM: "example.org/ana/shop"})
     spec = with_image(ServiceSpec(annotations=annotations, task=TaskSpec(driver="process")), image(1), ())
     assert build_version_labels(spec, image(2))[PROGRAM] == "example.org/ana/shop"

@@ -50,7 +50,7 @@ def test_credentials_are_read_from_docker_config(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "key", ["reg.example.org:5000", "https://reg.example.org:5000", "http://reg.example.org:5000/v2/"]
 )
-def test_registry_key_can_be_url(key: str, tmp_path: Path) -> None:
+def test_docker_config_can_identify_registry_by_url(key: str, tmp_path: Path) -> None:
     auths = {key: {"auth": base64.b64encode(b"ann:pass").decode()}}
     (tmp_path / "config.json").write_text(json.dumps({"auths": auths}), encoding="utf-8-sig")
     environment = {"DOCKER_CONFIG": str(tmp_path)}

@@ -46,7 +46,7 @@ def test_restore_is_rejected_when_volume_data_is_still_available(copies: list[Lo
         check_volume_replaceable(copies, NODES)
 
 
-def test_restore_renames_stale_copy_when_its_node_is_requested_or_only_choice() -> None:
+def test_restore_renames_stale_volume_copy_when_it_must_use_node_that_has_it() -> None:
     expected = RestoreTarget(("node.id==n2",), OLD.volume)
     assert target(LOST, OLD, on="n2") == expected
     assert target(LOST, OLD, constraints=("node.hostname!=n3",)) == expected

@@ -45,7 +45,7 @@ def test_missing_or_malformed_secret_is_rejected(value: str) -> None:
         created("--secret", value)
 
 
-def test_dependencies_have_condition_and_are_replaced_by_name() -> None:
+def test_depends_on_flags_set_conditions_and_replace_entries_for_same_service() -> None:
     spec = created("--depends-on", "db:healthy", "--depends-on", "cache")
     assert spec.depends_on == (
         Dependency(service="db", condition=DependencyCondition.HEALTHY),

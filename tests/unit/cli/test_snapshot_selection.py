@@ -101,7 +101,7 @@ def test_ambiguous_snapshot_selector_is_rejected(text: str) -> None:
         build_snapshot_selector(text, "data", LISTED, NOW)
 
 
-def test_snapshot_selection_is_deferred_to_node_when_snapshot_list_is_truncated() -> None:
+def test_node_selects_snapshot_when_snapshot_list_in_cluster_is_truncated() -> None:
     listed = [
         SavedVolume(id=f"{number:08x}", at=NOW - REPORTED_BACKUPS_MAX + number)
         for number in range(REPORTED_BACKUPS_MAX)
@@ -110,7 +110,7 @@ def test_snapshot_selection_is_deferred_to_node_when_snapshot_list_is_truncated(
     assert build_snapshot_selector("1d", "data", listed, NOW) == SnapshotSelector(until=NOW - 86400)
 
 
-def test_latest_snapshot_selection_accepts_snapshot_not_yet_listed_by_cluster() -> None:
+def test_selecting_latest_snapshot_includes_one_that_cluster_has_not_listed_yet() -> None:
     assert build_snapshot_selector(None, "data", LISTED[:2], NOW).matches_snapshot(LISTED[3].id, LISTED[3].at)
     assert not build_snapshot_selector(LISTED[1].id, "data", LISTED[:2], NOW).matches_snapshot(
         LISTED[3].id, LISTED[3].at

@@ -54,7 +54,7 @@ def test_container_without_networks_joins_stack_default_network(
     assert [each.name for each in file.networks] == made
 
 
-def test_external_network_can_repeat_its_settings() -> None:
+def test_settings_on_external_network_are_ignored_with_warning() -> None:
     """Many files do this, and Docker accepts it."""
     options = "driver: overlay, attachable: true, ipam: {config: [{subnet: 10.1.0.0/24}]}, labels: {a: b}"
     file = read("image: x, networks: [proxy]", f"networks: {{proxy: {{external: true, {options}}}}}")
@@ -181,7 +181,7 @@ def test_stack_uses_overlay_networks_when_container_nodes_support_them(
 @pytest.mark.parametrize(
     "top", ["{driver: bridge}", "{driver: macvlan}", "{driver_opts: {com.docker.network.bridge.name: br0}}"]
 )
-def test_single_node_network_keeps_its_driver(top: str) -> None:
+def test_network_that_is_explicitly_local_to_one_node_keeps_its_driver(top: str) -> None:
     networks = read("image: x", f"networks: {{default: {top}}}").networks
     assert select_network_drivers(networks, [ABLE]) == networks
 

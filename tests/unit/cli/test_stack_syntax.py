@@ -104,7 +104,7 @@ def test_empty_entrypoint_clears_image_entrypoint() -> None:
 
 
 @pytest.mark.parametrize(("written", "mode"), [("0440", 0o440), ("0o440", 0o440), ("'440'", 0o440), ("288", 0o440)])
-def test_file_mode_is_parsed_as_octal_except_tool_generated_decimal_values(written: str, mode: int) -> None:
+def test_file_mode_is_parsed_as_octal_unless_it_is_decimal_value_generated_by_tools(written: str, mode: int) -> None:
     top = "secrets: {pw: {external: true}}\n"
     spec = web(f"{top}services: {{web: {{image: x, secrets: [{{source: pw, mode: {written}}}]}}}}")
     assert spec.task.container.secrets[0].target.mode == mode

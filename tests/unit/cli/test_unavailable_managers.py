@@ -50,7 +50,7 @@ def test_unreachable_managers_are_listed_when_quorum_is_lost(reachable: tuple[bo
     assert bool(message) is bool(expected)
 
 
-def test_stale_manager_is_listed_when_needed_for_quorum() -> None:
+def test_manager_with_stale_state_is_listed_when_quorum_needs_it() -> None:
     one, two, off, worker = nodes(True, True, False)
     assert two.manager_status is not None
     older = replace(two, manager_status=replace(two.manager_status, is_older=True))
@@ -60,7 +60,7 @@ def test_stale_manager_is_listed_when_needed_for_quorum() -> None:
     assert not missing_managers((one, older, replace(off, manager_status=one.manager_status), worker))
 
 
-def test_starting_node_is_distinguished_from_absent_node(tmp_path: Path) -> None:
+def test_hint_distinguishes_node_that_is_starting_from_node_that_is_not_running(tmp_path: Path) -> None:
     control = str(tmp_path / "control.sock")
     assert unavailable_socket_hint(control).startswith("start a node with `supervisor up")
     (tmp_path / "run").mkdir()

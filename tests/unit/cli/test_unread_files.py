@@ -51,7 +51,7 @@ def test_restic_errors_other_than_deleted_file_mark_snapshot_incomplete(volume: 
     assert found.endswith(cause)
 
 
-def test_restic_error_without_cause_marks_file_unread_when_file_predates_backup(volume: Path) -> None:
+def test_restic_error_without_cause_marks_file_unreadable_if_file_existed_before_backup(volume: Path) -> None:
     assert list_unreadable_files([error("data/journal", {}), error("data/gone", {})], volume, started_at=math.inf) == [
         f"{volume}/journal: restic could not read it"
     ]

@@ -55,7 +55,7 @@ def node(name: str, *, votes: bool | None = None, leads: bool = False, state: No
     )
 
 
-def test_upgrade_tries_remembered_ssh_target_first_and_then_user_and_port_of_other_nodes() -> None:
+def test_upgrade_tries_last_working_ssh_target_before_guessing_from_other_nodes() -> None:
     remembered = {NodeId("w1"): "bob@alias:2222"}
     assert list_ssh_targets(node("w1"), remembered, "") == ["bob@alias:2222", "w1", "bob@w1:2222"]
     assert list_ssh_targets(node("w2"), remembered, "") == ["w2", "bob@w2:2222"]
@@ -63,7 +63,7 @@ def test_upgrade_tries_remembered_ssh_target_first_and_then_user_and_port_of_oth
     assert list_ssh_targets(node("w1"), {}, "") == ["w1"]
 
 
-def test_node_with_new_release_needs_recovery_when_interrupted_upgrade_left_it_down() -> None:
+def test_node_is_not_considered_upgraded_while_it_is_down_even_with_new_release_installed() -> None:
     fleet = NodeUpgrader(user="", package="", report=print)
     same = replace(INSTALLED, kind="deb", release=fleet._release.digest, runs=fleet._release.digest, has_previous=True)
     fleet._hosts[NodeId("w1")] = RemoteHost("w1"), same
@@ -72,7 +72,9 @@ def test_node_with_new_release_needs_recovery_when_interrupted_upgrade_left_it_d
 
 
 @pytest.mark.parametrize(("runs", "expected"), [("previous", True), ("unknown", True), ("another", False)])
-def test_leftover_release_is_rolled_back_to_unless_node_runs_another(tmp_path: Path, runs: str, expected: bool) -> None:
+def test_leftover_previous_release_is_used_for_rollback_unless_node_runs_different_one(
+    tmp_path: Path, runs: str, expected: bool
+) -> None:
     package = tmp_path / "lib/python3.11/site-packages/swarmbus"
     package.mkdir(parents=True)
     digest = {"previous": remote_upgrade.compute_package_digest(package), "unknown": ""}.get(runs, runs)
@@ -110,7 +112,7 @@ def test_unavailable_node_is_not_upgraded(state: NodeState, status_label: str) -
         (replace(INSTALLED, system=INSTALLED.system._replace(libc="musl")), "no packages are available"),
     ],
 )
-def test_upgrade_blocker_is_reported_with_remedy_unless_release_is_already_installed(
+def test_upgrade_reports_blocking_problem_with_fix_unless_release_is_already_installed(
     running: RunningNode, expected: str
 ) -> None:
     assert expected in find_upgrade_blocker(running, NEW)
@@ -131,7 +133,7 @@ def test_upgrade_is_not_blocked_for_compatible_release() -> None:
     assert find_upgrade_blocker(replace(INSTALLED, kind="deb"), replace(NEW, has_package=True)) == ""
 
 
-def test_restart_keeps_options_but_drops_join_flags() -> None:
+def test_restart_after_upgrade_keeps_command_line_options_except_join_flags() -> None:
     given = [
         "--detach",
         "-d",
@@ -146,7 +148,7 @@ def test_restart_keeps_options_but_drops_join_flags() -> None:
     assert remote_upgrade.without_join_options(given) == ["-d", "x", "--hostname", "n"]
 
 
-def test_packages_are_compared_by_content(tmp_path: Path) -> None:
+def test_installed_packages_are_compared_by_content_ignoring_bytecode(tmp_path: Path) -> None:
     local, remote = tmp_path / "here", tmp_path / "there"
     for packages, text in ((local, "new"), (remote, "old")):
         (packages / "yaml" / "__pycache__").mkdir(parents=True)

@@ -146,7 +146,9 @@ def test_old_copy_is_retained_until_new_copy_is_complete(tmp_path: Path, replace
     assert [path for path in tmp_path.rglob("a") if path.parent not in {source, target_dir}] == []
 
 
-def test_move_includes_write_that_changes_no_timestamp(source: Path, destination: Path, target: VolumeReceiver) -> None:
+def test_volume_move_copies_write_that_changes_no_timestamp(
+    source: Path, destination: Path, target: VolumeReceiver
+) -> None:
     """Only the first write to a mapped page updates the file's times. Coarse timestamps have the same effect."""
     (source / "a").write_bytes(b"one")
     with (source / "a").open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapping:
@@ -187,7 +189,7 @@ def test_copy_matches_source_after_random_writes_between_passes(
     assert snapshot_tree(tmp_path / "target" / "data") == snapshot_tree(source)
 
 
-def test_later_pass_sends_only_changed_blocks(tmp_path: Path, target: VolumeReceiver) -> None:
+def test_later_copy_pass_sends_only_changed_blocks(tmp_path: Path, target: VolumeReceiver) -> None:
     source = tmp_path / "source"
     source.mkdir()
     (source / "table").write_bytes(os.urandom(100 * BLOCK_BYTES))
@@ -335,7 +337,7 @@ class FlushHook:
         self._flush()
 
 
-def test_move_fails_when_source_changes_during_last_pass(
+def test_volume_move_fails_when_source_changes_during_final_copy_pass(
     source: Path, destination: Path, target: VolumeReceiver
 ) -> None:
     (source / "a").write_text("one")
@@ -398,7 +400,7 @@ def test_move_follows_symlink_when_volume_directory_is_symlink(tmp_path: Path, s
 # -- preserved attributes
 
 
-def test_move_without_root_keeps_read_only_and_unreadable_entries() -> None:
+def test_volume_move_without_root_preserves_read_only_and_unreadable_files() -> None:
     modes = {"closed/unreadable": 0o000, "closed": 0o000, "listed/git-object": 0o444, "listed": 0o400, ".": 0o555}
     with scratch_directory() as scratch, unprivileged():
         for top in (scratch / "source", scratch / "data"):
@@ -563,7 +565,9 @@ def disconnect_after_handshake(link: socket.socket) -> None:
         send_frame(stream, Answer(b"salt", compute_auth_hmac(SECRET, RECEIVER, greeting.salt, b"salt"), VERSION))
 
 
-def test_only_precopy_pass_resumes_after_disconnect(source: Path, destination: Path, target: VolumeReceiver) -> None:
+def test_precopy_pass_resumes_after_disconnect_but_final_pass_fails(
+    source: Path, destination: Path, target: VolumeReceiver
+) -> None:
     (source / "a").write_text("data")
     handlers = [disconnect_after_handshake, lambda link: serve_connection(target, link)]
     send_over_tcp(source, handlers, is_last=False)

@@ -17,7 +17,7 @@ from swarmbus.kit.model.specs import Annotations, EndpointSpec, Placement, PortC
 from swarmbus.kit.state.tables import Table, encode_object
 
 
-def test_why_command_shows_placement_failures_closest_node_and_remedy() -> None:
+def test_why_command_shows_placement_failures_closest_node_and_suggested_fix() -> None:
     finding = Finding(
         about="3 tasks, task web.1.x and others",
         state="pending, wanted running",

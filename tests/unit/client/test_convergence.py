@@ -72,7 +72,7 @@ def test_converged_when_all_slots_are_running() -> None:
     assert view.progress().stage is Stage.CONVERGED
 
 
-def test_older_version_tasks_count_when_template_is_unchanged() -> None:
+def test_tasks_of_older_spec_version_count_as_up_to_date_when_task_template_is_unchanged() -> None:
     tasks = [task("a", 1, RUNNING, version=1), task("b", 2, RUNNING)]
     assert Convergence(service(), tasks, [template(1, "run")]).progress().done == 2
     assert Convergence(service(), tasks, [template(1, "other")]).progress().done == 1
@@ -100,7 +100,7 @@ def test_not_converged_while_update_is_in_progress() -> None:
     assert Convergence(updating, tasks, []).progress().stage is Stage.WORKING
 
 
-def test_rollback_counts_as_failure_unless_requested() -> None:
+def test_rollback_counts_as_failure_unless_user_requested_it() -> None:
     tasks = [task("a", 1, RUNNING), task("b", 2, RUNNING)]
     rolled = service(update_status=UpdateStatus(state=UpdateState.ROLLBACK_COMPLETED))
     assert Convergence(rolled, tasks, []).progress().stage is Stage.FAILED
@@ -190,7 +190,7 @@ def test_job_fails_when_task_is_not_retried() -> None:
     assert Convergence(again, [task("a", 1, TaskState.FAILED)], []).progress().stage is Stage.WORKING
 
 
-def test_slot_fails_when_restart_attempts_are_exhausted() -> None:
+def test_convergence_fails_when_slot_runs_out_of_restart_attempts() -> None:
     policy = RestartPolicy(max_attempts=2, window_s=100)
     with_attempt_limit = replace(service(Replicated()), spec=service_spec("web", command=("run",), restart=policy))
     tasks = [
@@ -229,7 +229,7 @@ def test_scheduled_job_is_converged_until_its_first_run() -> None:
     assert view.progress().stage is Stage.CONVERGED
 
 
-def test_completed_job_skips_stability_check() -> None:
+def test_completed_job_is_reported_converged_without_stability_check() -> None:
     clock = ManualClock()
     job = Convergence(service(ReplicatedJob()), [task("a", 1, TaskState.COMPLETE)], []).progress()
     assert StabilityCheck(clock, 1.0).judge(job) == (job, None)
@@ -247,7 +247,7 @@ def test_job_progress_uses_docker_wording() -> None:
     assert format_overall_progress(Convergence(daily, [], []).progress()).endswith("waiting for its next run")
 
 
-def test_client_reports_converged_when_dispatcher_replaces_no_tasks() -> None:
+def test_service_is_converged_after_update_that_requires_no_task_replacement() -> None:
     swarm, port = Swarm(), PortConfig(target_port=80, published_port=8080)
     swarm.create_service(replace(a_service_spec("web", replicas=2), endpoint=EndpointSpec(ports=(port,))))
     swarm.settle()

@@ -43,7 +43,7 @@ def test_dynamic_ports_come_from_range_and_are_unique() -> None:
     assert allocated == [FIRST, FIRST + 1, FIRST + 2]
 
 
-def test_clusters_start_at_different_dynamic_ports() -> None:
+def test_different_clusters_start_dynamic_port_allocation_at_different_ports() -> None:
     assert len({compute_first_dynamic_port(f"cluster-{n}") for n in range(10)}) == 10
 
 
@@ -76,7 +76,7 @@ def test_allocated_port_stays_when_ports_are_added_and_removed() -> None:
     assert numbers(swarm) == [FIRST]
 
 
-def test_allocated_port_changes_when_another_port_claims_its_number() -> None:
+def test_dynamic_port_is_reallocated_when_another_port_explicitly_requests_its_number() -> None:
     swarm = Swarm(1)
     swarm.create_service(spec_with("web", PortConfig(target_port=80)))
     swarm.settle()
@@ -85,7 +85,7 @@ def test_allocated_port_changes_when_another_port_claims_its_number() -> None:
     assert numbers(swarm)[0] != FIRST
 
 
-def test_explicit_port_is_not_retained_as_dynamic_port() -> None:
+def test_port_gets_new_dynamic_number_when_its_explicit_published_port_is_removed() -> None:
     swarm = Swarm(1)
     swarm.create_service(spec_with("web", PortConfig(target_port=80, published_port=8080)))
     swarm.settle()

@@ -127,7 +127,7 @@ def test_secrets_are_sent_only_for_active_tasks() -> None:
     assert (message.secrets, message.configs) == ((), ())
 
 
-def test_new_task_is_sent_with_only_missing_dependencies() -> None:
+def test_new_task_is_sent_with_only_secrets_and_configs_that_node_lacks() -> None:
     scene = Scene()
     scene.add("a")
     scene.open()
@@ -205,7 +205,7 @@ def test_messages_are_sequential_and_limited_in_size() -> None:
     assert (first.full, second.full) == (True, False)
 
 
-def test_reconnecting_agent_keeps_tasks_when_full_set_spans_messages() -> None:
+def test_reconnecting_agent_keeps_tasks_when_full_assignment_set_spans_several_messages() -> None:
     scene = Scene()
     count = 2 * TASKS_MAX + 10
     for number in range(count):
@@ -227,7 +227,7 @@ def test_reconnecting_agent_keeps_tasks_when_full_set_spans_messages() -> None:
     assert complete == [False, False, True], "only the last message may mark the set as complete"
 
 
-def test_oversized_configs_are_sent_before_their_task() -> None:
+def test_large_configs_are_sent_in_separate_messages_before_their_task() -> None:
     scene = Scene()
     configs = [
         Config(

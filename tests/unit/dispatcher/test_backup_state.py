@@ -198,7 +198,7 @@ def test_backups_are_unreachable_while_their_node_is_down(cluster: Cluster) -> N
     assert "unreachable now" in cluster.why("db")[0].mend
 
 
-def test_failure_is_reported_from_first_attempt_until_one_succeeds(cluster: Cluster) -> None:
+def test_backup_failure_is_reported_from_first_failed_attempt_until_backup_succeeds(cluster: Cluster) -> None:
     cluster.run_again()
     cluster.finish(TaskState.FAILED, error="the repository is damaged", exit_code=1)
     failed_at = cluster.swarm.now
@@ -238,7 +238,7 @@ def test_backups_at_previous_destination_are_not_counted(cluster: Cluster) -> No
     assert (cluster.columns(), cluster.snapshots_on_dashboard()) == (("never", "-"), [])
 
 
-def test_restore_test_volume_is_not_reported_as_never_backed_up() -> None:
+def test_volume_created_by_test_restore_is_not_reported_as_never_backed_up() -> None:
     swarm, _ = a_database()
     assert ["never backed up" in each.what for each in find_backup_problems(swarm.state)] == [True]
     container = ContainerSpec(command=("restore",), env=(f"{TESTED_VOLUME}=original",))

@@ -66,7 +66,7 @@ def test_restore_to_new_volume_is_scheduled_on_any_node() -> None:
     assert swarm.tasks("backup")[0].node_id is not None
 
 
-def test_stopped_writer_is_replaced_after_backup() -> None:
+def test_task_stopped_for_backup_is_replaced_on_same_node_afterward() -> None:
     for condition in (RestartCondition.ANY, RestartCondition.NONE):
         spec = with_volume()
         swarm = Swarm(3)
@@ -92,7 +92,7 @@ def test_stopped_writer_is_replaced_after_backup() -> None:
         assert [task.id for task in swarm.running("db")] == [after.id]
 
 
-def test_backup_does_not_advance_paused_update() -> None:
+def test_task_stopped_for_backup_restarts_with_old_spec_while_update_is_paused() -> None:
     swarm, node = a_database()
     swarm.set_image("db", "v2")
     swarm.update_service("db", pause=True)
@@ -164,7 +164,7 @@ def test_long_snapshot_list_is_truncated_to_newest() -> None:
         assert status.saved == snapshots[-len(status.saved) :]
 
 
-def test_forced_scheduled_job_runs_immediately() -> None:
+def test_force_update_runs_scheduled_job_immediately() -> None:
     swarm, _ = a_database()
     swarm.create_service(backup(schedule=LATER))
     swarm.advance_time(5)

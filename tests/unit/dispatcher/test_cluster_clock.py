@@ -30,7 +30,7 @@ def test_clock_follows_host_time_by_default() -> None:
     assert (clock.wall(), clock.monotonic()) == (START_TIME + 100.0, 100.0)
 
 
-def test_new_leader_clock_continues_from_previous_leader_and_converges_to_host_time() -> None:
+def test_new_leader_continues_clock_of_previous_leader_and_gradually_converges_to_host_time() -> None:
     host_clock = SettableClock()
     clock = ClusterClock(host_clock)
     clock.observe_leader_timestamp(START_TIME + 22.0)
@@ -63,7 +63,7 @@ def test_timestamp_far_in_future_is_ignored() -> None:
     assert clock.wall() == START_TIME
 
 
-def test_new_leader_uses_host_clock_that_jumped_forward_while_follower() -> None:
+def test_new_leader_adopts_host_time_that_jumped_forward_before_it_was_elected() -> None:
     host_clock = SettableClock()
     clock = ClusterClock(host_clock)
     host_clock.offset = 3600.0

@@ -129,7 +129,7 @@ def test_tasks_within_overcommit_are_not_evicted() -> None:
     assert evicted(swarm) == []
 
 
-def test_completed_job_task_is_neither_counted_nor_evicted() -> None:
+def test_completed_job_task_holds_no_resources_and_is_not_evicted() -> None:
     swarm = Swarm(1)
     mode = ReplicatedJob(max_concurrent=2, total_completions=2)
     swarm.create_service(a_service_spec("job", mode=mode, task=reserving(8 << 30)))
@@ -185,7 +185,7 @@ def test_oldest_tasks_stay_when_generic_resource_count_shrinks() -> None:
     assert [task.reason for task in evicted(swarm)] == [RESOURCES_UNAVAILABLE_REASON]
 
 
-def test_current_constraints_apply_to_tasks_of_older_version() -> None:
+def test_current_constraints_also_apply_to_tasks_of_older_spec_version() -> None:
     swarm = Swarm(2)
     for name in ("n1", "n2"):
         swarm.change_node(name, spec=labeled("ssd"))
@@ -203,7 +203,7 @@ def test_current_constraints_apply_to_tasks_of_older_version() -> None:
     assert {task.node_id for task in swarm.running()} == {"n2"}
 
 
-def test_task_awaiting_update_survives_leader_and_node_changes() -> None:
+def test_old_task_keeps_running_while_its_replacement_cannot_meet_new_constraints() -> None:
     swarm = Swarm(1)
     swarm.create_service(a_service_spec(update=UpdateConfig(order=UpdateOrder.START_FIRST)))
     swarm.settle()

@@ -240,7 +240,7 @@ def test_released_port_is_available_immediately() -> None:
     }
 
 
-def test_ports_are_per_protocol_and_dnsrr_rejects_ingress_mode() -> None:
+def test_tcp_and_udp_can_share_port_number_and_dnsrr_mode_rejects_ingress_ports() -> None:
     swarm = Swarm(0)
     swarm.create_service(a_service_spec("a", endpoint=ports((80, PublishMode.INGRESS))))
     from swarmbus.kit.model.states import Protocol
@@ -331,7 +331,7 @@ def test_demotion_is_rejected_for_last_manager_or_quorum_loss() -> None:
     assert demote(managers(3), "n3", raft_of(n1=True, n2=True, n3=True)).ops
 
 
-def test_manager_outside_raft_can_be_demoted_only_once_membership_is_known() -> None:
+def test_manager_that_is_not_raft_member_can_be_demoted_only_once_membership_is_known() -> None:
     with pytest.raises(Unavailable, match="Raft membership"):
         demote(managers(2), "n2", None)
     assert demote(managers(2), "n2", raft_of(n1=True)).ops
@@ -356,7 +356,7 @@ def test_node_update_with_stale_version_is_rejected() -> None:
         update_node(swarm.state, request, None)
 
 
-def test_node_removal_rejects_raft_member_and_requires_force_when_ready() -> None:
+def test_node_removal_is_rejected_for_raft_member_and_requires_force_for_ready_node() -> None:
     swarm = managers(1)
     with pytest.raises(FailedPrecondition, match="demote it first"):
         remove_node(swarm.state, RemoveNodeRequest(node_id=NodeId("n1"), force=True), raft_of(n1=True), NOW)
@@ -370,7 +370,7 @@ def test_node_removal_rejects_raft_member_and_requires_force_when_ready() -> Non
     assert list(swarm.state.nodes) == ["n1"]
 
 
-def test_service_status_counts_tasks_on_unresponsive_nodes_as_running_and_unknown() -> None:
+def test_tasks_on_unresponsive_nodes_are_counted_as_both_running_and_unknown() -> None:
     swarm = Swarm(3)
     swarm.create_service(replicas=6)
     swarm.settle()
@@ -393,7 +393,7 @@ def test_force_removes_unreachable_manager_unless_quorum_needs_it() -> None:
     assert NodeId("n3") not in swarm.state.nodes
 
 
-def test_named_node_is_still_found_by_hostname() -> None:
+def test_node_with_custom_name_can_still_be_found_by_hostname() -> None:
     """Docker lists and finds nodes only by hostname."""
     swarm = Swarm(2)
     swarm.change_node("n1", spec=NodeSpec(annotations=Annotations(name="first")))
@@ -422,7 +422,7 @@ def test_oversized_update_error_names_service_and_largest_field() -> None:
 
 
 @pytest.mark.parametrize("end", [TaskState.FAILED, TaskState.COMPLETE])
-def test_removed_node_is_revoked_and_its_live_tasks_are_orphaned(end: TaskState) -> None:
+def test_removed_node_has_its_certificate_revoked_and_its_live_tasks_orphaned(end: TaskState) -> None:
     swarm = Swarm(2)
     swarm.create_service(replicas=4)
     swarm.settle()
@@ -625,7 +625,7 @@ def test_overlong_reference_is_rejected_with_short_error() -> None:
         assert len(caught.value.message) < 200
 
 
-def test_large_filters_are_indexed_and_prefixes_are_limited() -> None:
+def test_long_list_filters_are_indexed_and_number_of_prefix_filters_is_limited() -> None:
     swarm = Swarm(0)
     for name in ("a", "b", "c"):
         swarm.create_service(a_service_spec(name, replicas=0))

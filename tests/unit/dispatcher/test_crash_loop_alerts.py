@@ -50,7 +50,7 @@ def test_crash_loop_alerts_once_and_resolves_once(intervals_s: tuple[int, ...], 
     assert service.leader.received == [FIRING, RESOLVED]
 
 
-def test_slow_crash_loop_stays_open_between_crashes_and_across_leader_changes() -> None:
+def test_slow_crash_loop_alert_stays_active_between_crashes_and_across_leader_changes() -> None:
     service = MonitoredService()
     service.exit_after(120, 120, 120)
     service.run_for(100)
@@ -76,7 +76,7 @@ def test_regular_successful_exits_do_not_alert() -> None:
 
 
 @pytest.mark.parametrize("crashes", [2, 5])
-def test_old_crashes_do_not_shorten_wait_after_node_loss(crashes: int) -> None:
+def test_old_crashes_do_not_shorten_alert_delay_after_node_loss(crashes: int) -> None:
     service = MonitoredService()
     service.exit_after(*[120] * crashes)
     service.run_for(900)

@@ -38,7 +38,7 @@ def test_task_waits_until_dependency_exists_and_runs() -> None:
     assert len(swarm.running()) == 2
 
 
-def test_removed_dependent_service_is_not_planned_again() -> None:
+def test_starting_dependency_does_not_requeue_dependent_service_that_was_removed() -> None:
     swarm = Swarm(1)
     swarm.create_service(a_service_spec(depends_on=waits("db")))
     swarm.settle()
@@ -51,7 +51,7 @@ def test_removed_dependent_service_is_not_planned_again() -> None:
     assert list(swarm.planning.loop(Allocator).on_store_event(swarm.planning.pending, event)) == ["id-db"]
 
 
-def test_healthy_dependency_must_be_running_but_started_dependency_may_be_starting() -> None:
+def test_healthy_condition_waits_for_running_dependency_but_started_condition_does_not() -> None:
     for condition, state in (
         (DependencyCondition.HEALTHY, TaskState.NEW),
         (DependencyCondition.STARTED, TaskState.RUNNING),
@@ -64,7 +64,7 @@ def test_healthy_dependency_must_be_running_but_started_dependency_may_be_starti
         assert [task.status.state for task in swarm.tasks()] == [state]
 
 
-def test_completed_condition_waits_for_entire_job() -> None:
+def test_completed_dependency_condition_waits_for_all_tasks_of_job() -> None:
     swarm = Swarm(2)
     swarm.create_service(
         a_service_spec(

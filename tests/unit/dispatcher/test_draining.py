@@ -47,7 +47,7 @@ def test_acknowledgment_of_older_route_table_does_not_allow_task_shutdown() -> N
     assert draining.release_drained_tasks(10.1) == ()
 
 
-def test_each_draining_task_waits_for_route_table_that_marks_it_draining() -> None:
+def test_each_task_stops_only_after_gateways_acknowledge_route_table_that_drains_it() -> None:
     draining = two_gateways()
     draining.defer_task_shutdown(TASK, 10.0)
     draining.on_route_table_published(2)

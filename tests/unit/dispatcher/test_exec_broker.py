@@ -84,7 +84,7 @@ def test_exec_session_count_is_limited() -> None:
         broker.check(swarm.state, set(swarm.state.nodes), OpenExec(task_id=task.id, act=RUN))
 
 
-def test_input_is_accepted_once_in_order_and_only_from_owner() -> None:
+def test_exec_input_is_accepted_once_in_order_and_only_from_user_who_opened_session() -> None:
     broker, _ = started_session()
     assert broker.is_new_input(ALICE, exec_input(1))
     broker.apply_input(exec_input(1))

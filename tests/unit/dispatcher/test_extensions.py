@@ -107,7 +107,7 @@ def test_extension_with_resources_cannot_be_removed(state: StoreState) -> None:
         find_extension(state, "widget")
 
 
-def test_resource_update_changes_only_labels_and_payload_and_requires_current_version(state: StoreState) -> None:
+def test_resource_update_can_change_only_labels_and_payload_and_needs_current_version(state: StoreState) -> None:
     held = state.resources[ResourceId("r1")]
     fresh = _replace(SPEC, annotations=Annotations(name="left", labels={"a": "b"}), payload=b"two")
     assert write(state, *update_resource(state, held.id, held.meta.version, fresh).ops) is None

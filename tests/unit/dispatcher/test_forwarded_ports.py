@@ -109,7 +109,7 @@ def test_route_and_overlay_tables_agree_on_forwarded_port() -> None:
 
 
 @pytest.mark.parametrize("tunnel", ["", "wireguard-go"])
-def test_overlay_namespace_gets_no_address_when_tunnel_runs_in_userspace(tunnel: str) -> None:
+def test_overlay_namespace_gets_no_address_when_wireguard_runs_in_userspace(tunnel: str) -> None:
     tunnel_endpoint = WatchOverlays(public_key=bytes(32), port=4245, plain_port=4246, tunnel=tunnel)
     node, _, _ = build_tables(tunnel_endpoint)
     assert node is not None
@@ -119,7 +119,7 @@ def test_overlay_namespace_gets_no_address_when_tunnel_runs_in_userspace(tunnel:
     assert bool(node.room) is bool(tunnel), "the namespace must have an address only if the kernel forwards its traffic"
 
 
-def test_task_on_engine_network_has_no_forwarded_port() -> None:
+def test_task_on_docker_bridge_network_gets_no_forwarded_port() -> None:
     _, _, backend = build_tables(driver="bridge")
     assert backend.entrance == ""
 
@@ -145,7 +145,7 @@ def test_tunnel_key_must_be_unique_among_live_nodes() -> None:
     overlays.set_tunnel_endpoint(state, other, IN_KERNEL)
 
 
-def test_invalid_tunnel_key_is_rejected_and_invalid_container_id_gets_no_dns_name() -> None:
+def test_invalid_tunnel_key_is_rejected_and_invalid_container_id_is_not_used_as_dns_name() -> None:
     with pytest.raises(InvalidArgument, match="must be 32 bytes long"):
         build_tables(replace(IN_KERNEL, public_key=b"key"))
     for container_id, is_name in (("0123456789abcdef", True), ("example.org", False), ("vault", False)):

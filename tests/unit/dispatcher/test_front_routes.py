@@ -48,7 +48,7 @@ def test_port_80_redirects_to_tls_port() -> None:
     assert redirects(replace(SHOP, published_port=8443)) == {"80/tcp/shop/8443": (("shop.org",), 8443)}
 
 
-def test_http_redirect_route_is_marked_uncertified_until_certificate_is_issued() -> None:
+def test_http_redirect_route_records_whether_certificate_has_been_issued() -> None:
     (front,) = build_port_80_routes((SHOP,)).values()
     assert front.is_uncertified
     (front,) = build_port_80_routes((replace(SHOP, certificate=b"chain"),)).values()
@@ -80,7 +80,7 @@ def test_http_redirect_remains_for_other_hosts_when_service_claims_one_host() ->
     assert redirects(both, route("other", 80, http("shop.org"))) == {"80/tcp/shop/443": (("www.shop.org",), 443)}
 
 
-def test_http_redirect_route_inherits_shared_settings_of_port_80() -> None:
+def test_http_redirect_route_uses_connection_settings_of_other_services_on_port_80() -> None:
     peer = route("other", 80, http("other.org", connections_max=7, idle_timeout_s=5.0))
     front = build_port_80_routes((SHOP, peer))["80/tcp/shop/443"]
     assert (front.ingress.connections_max, front.ingress.idle_timeout_s) == (7, 5.0)

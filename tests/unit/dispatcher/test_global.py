@@ -82,7 +82,7 @@ def test_update_skips_paused_node_until_activated() -> None:
     assert {task.node_id: task.spec_version for task in swarm.running()} == {"n1": 2, "n2": 2, "n3": 2}
 
 
-def test_task_failure_on_previously_paused_node_does_not_roll_back_update() -> None:
+def test_task_failure_on_reactivated_node_does_not_roll_back_finished_update() -> None:
     swarm = swarm_with(update=UpdateConfig(failure_action=FailureAction.ROLLBACK), restart=RestartPolicy(delay_s=1))
     swarm.change_node("n1", spec=NodeSpec(availability=Availability.PAUSE))
     swarm.set_image("web", "v2")

@@ -77,7 +77,7 @@ def test_job_is_reported_when_only_some_completions_succeed() -> None:
     assert only_issue(swarm).text.startswith("service web fails: ")
 
 
-def test_scheduled_job_is_reported_when_its_run_blocks_later_runs() -> None:
+def test_scheduled_job_is_reported_when_long_run_blocks_later_runs() -> None:
     swarm = Swarm(1)
     swarm.create_service(mode=ReplicatedJob(schedule=CronSchedule(cron="*/2 * * * *")))
     for _ in range(10):
@@ -110,7 +110,7 @@ def fail_repeatedly(swarm: Swarm) -> None:
     assert issues(swarm) == ()
 
 
-def test_earlier_failures_do_not_count_after_task_has_recovered() -> None:
+def test_issue_start_time_ignores_failures_from_before_task_recovered() -> None:
     swarm = Swarm(1)
     fail_repeatedly(swarm)
     swarm.end_task(swarm.running()[0], TaskState.FAILED, error=CRASH, timestamp=swarm.now)
@@ -118,7 +118,7 @@ def test_earlier_failures_do_not_count_after_task_has_recovered() -> None:
     assert only_issue(swarm).since == pytest.approx(swarm.now, abs=1)
 
 
-def test_earlier_failures_do_not_count_when_task_moves_off_dead_node() -> None:
+def test_old_task_failures_are_not_reported_when_task_moves_off_dead_node() -> None:
     swarm = Swarm(2)
     fail_repeatedly(swarm)
     dead = str(swarm.running()[0].node_id)
@@ -131,7 +131,7 @@ def test_earlier_failures_do_not_count_when_task_moves_off_dead_node() -> None:
 # -- root causes
 
 
-def test_dead_node_comes_first_with_its_effects_below() -> None:
+def test_dead_node_is_listed_first_followed_by_issues_that_it_caused() -> None:
     swarm, dead = a_database()
     swarm.create_service(a_service_spec("unrelated", task=constrained_task("node.labels.gpu==yes")))
     swarm.advance_time(100)
@@ -151,7 +151,7 @@ def test_dead_node_comes_first_with_its_effects_below() -> None:
     assert next(format_issues(found[1:], swarm.now)).startswith("service cache"), "a stack's user sees no node issue"
 
 
-def test_unreachable_backups_are_effect_of_their_dead_node() -> None:
+def test_dead_node_is_reported_as_cause_of_unreachable_backups_stored_on_it() -> None:
     cluster = Cluster()
     cluster.swarm.lose_node(cluster.node)
     cluster.swarm.advance_time(30)
@@ -196,7 +196,9 @@ def build_raft_status(managers: int, unreachable: int = 0) -> RaftStatus:
         (5, 2, True),
     ],
 )
-def test_quorum_is_reported_when_one_more_failure_loses_it(managers: int, down: int, is_at_risk: bool) -> None:
+def test_quorum_risk_is_reported_when_one_more_manager_failure_would_lose_it(
+    managers: int, down: int, is_at_risk: bool
+) -> None:
     swarm = Swarm(managers)
     for number in range(managers - down, managers):
         swarm.lose_node(f"n{number + 1}")
@@ -205,7 +207,7 @@ def test_quorum_is_reported_when_one_more_failure_loses_it(managers: int, down: 
     assert all("node rm --force" in each.mend for each in found if each.id != "quorum")
 
 
-def test_unreachable_manager_is_root_cause_before_its_heartbeat_expires() -> None:
+def test_unreachable_manager_is_reported_as_root_cause_before_its_heartbeat_expires() -> None:
     assert list_causes(Swarm(3), raft=build_raft_status(3, 1)) == [("n3", ""), ("quorum", "node:n3")]
 
 
@@ -250,7 +252,7 @@ def test_service_is_reported_when_most_responses_are_server_errors(
     assert website.is_failing() is is_failing
 
 
-def test_server_error_issue_starts_and_ends_promptly_on_busy_service() -> None:
+def test_http_5xx_issue_is_raised_and_cleared_quickly_for_high_traffic_service() -> None:
     website = Website()
     website.serve(1000, 0, seconds=600)
     website.serve(1000, 1000, seconds=30)
@@ -266,7 +268,7 @@ def test_server_error_issue_starts_and_ends_promptly_on_busy_service() -> None:
     assert only_issue(website.swarm, traffic=website.traffic).since >= website.swarm.now - 10
 
 
-def test_server_errors_of_quiet_service_add_up_and_expire() -> None:
+def test_http_5xx_responses_of_low_traffic_service_accumulate_and_then_expire() -> None:
     website = Website()
     for _ in range(5):
         website.swarm.advance_time(40)
@@ -276,7 +278,7 @@ def test_server_errors_of_quiet_service_add_up_and_expire() -> None:
     assert not website.is_failing()
 
 
-def test_server_errors_before_update_or_of_stopped_service_are_ignored() -> None:
+def test_http_5xx_responses_are_ignored_after_service_is_updated_or_stopped() -> None:
     website = Website()
     website.serve(10, 10)
     website.swarm.advance_time(1)

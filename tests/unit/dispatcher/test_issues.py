@@ -92,7 +92,7 @@ def test_failing_service_issue_has_start_time_and_failed_task() -> None:
 
 
 @pytest.mark.parametrize("state", [TaskState.ACCEPTED, TaskState.PREPARING, TaskState.STARTING, TaskState.RUNNING])
-def test_issue_refers_to_failed_task_in_any_replacement_state(state: TaskState) -> None:
+def test_issue_refers_to_failed_task_whatever_state_its_replacement_is_in(state: TaskState) -> None:
     swarm = Swarm(1)
     swarm.create_service(replicas=1, restart=RestartPolicy(delay_s=1))
     swarm.settle()
@@ -185,7 +185,7 @@ def test_down_node_is_reported_but_restarting_node_is_not() -> None:
     assert "swarmctl node rm n2" in issue.mend
 
 
-def test_service_with_unavailable_volume_has_one_issue_naming_node() -> None:
+def test_service_with_unavailable_volume_gets_one_issue_that_names_node_of_volume() -> None:
     swarm, pinned_node = a_database()
     swarm.set_node_state(pinned_node, NodeState.DOWN)
     swarm.advance_time(30)

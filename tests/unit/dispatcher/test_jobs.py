@@ -99,7 +99,7 @@ def test_failed_task_is_retried_in_its_slot(condition: RestartCondition) -> None
     assert running_tasks(swarm) == []
 
 
-def test_failed_slot_is_not_reused_when_restart_is_disabled() -> None:
+def test_failed_job_task_is_not_retried_when_restart_is_disabled() -> None:
     swarm = job(1, 3, restart=RestartPolicy(condition=RestartCondition.NONE))
     swarm.end_task(running_tasks(swarm)[0], TaskState.FAILED)
     swarm.advance_time(1)
@@ -109,7 +109,7 @@ def test_failed_slot_is_not_reused_when_restart_is_disabled() -> None:
     assert completed_count(swarm) == 2
 
 
-def test_exhausted_slot_does_not_use_attempts_of_other_slots() -> None:
+def test_each_job_slot_has_its_own_restart_attempt_limit() -> None:
     swarm = job(2, 2, restart=RestartPolicy(max_attempts=1, delay_s=0))
     for slots_left in ([1, 2], [2], [2], []):
         swarm.end_task(running_tasks(swarm)[0], TaskState.FAILED)
@@ -147,7 +147,7 @@ def test_job_tasks_are_rescheduled_when_down_node_does_not_return() -> None:
     assert {task.node_id for task in active_tasks(swarm)} == {"n2"}
 
 
-def test_task_completed_on_paused_host_is_not_run_again() -> None:
+def test_job_task_that_completes_on_briefly_unreachable_node_is_not_run_again() -> None:
     swarm = job(2, 2)
     swarm.lose_node("n1")
     swarm.advance_time(JOBS_WAIT_S - 1)
@@ -157,7 +157,7 @@ def test_task_completed_on_paused_host_is_not_run_again() -> None:
     assert (len(swarm.tasks()), completed_count(swarm)) == (2, 2)
 
 
-def test_slot_completed_on_two_nodes_counts_once() -> None:
+def test_job_slot_that_completes_on_two_nodes_counts_once() -> None:
     """The node was partitioned for so long that another node ran the same slot."""
     swarm = job(1, 2)
     after = (Dependency(service="web", condition=DependencyCondition.COMPLETED),)
@@ -178,7 +178,7 @@ def test_slot_completed_on_two_nodes_counts_once() -> None:
 
 
 @pytest.mark.parametrize("how", ["drained", "removed", "its clock was wrong"])
-def test_job_task_is_rescheduled_immediately_after_node_drain_removal_or_clock_skew(how: str) -> None:
+def test_job_task_on_down_node_is_rescheduled_at_once_after_drain_removal_or_clock_skew(how: str) -> None:
     swarm = job(2, 2)
     swarm.lose_node("n1")
     match how:
@@ -194,7 +194,7 @@ def test_job_task_is_rescheduled_immediately_after_node_drain_removal_or_clock_s
 
 
 @pytest.mark.parametrize("history", [1, 5])
-def test_abandoned_task_that_completes_is_not_run_again(history: int) -> None:
+def test_job_task_that_completes_after_its_node_is_drained_is_not_run_again(history: int) -> None:
     swarm = job(1, 2, history=history)
     (abandoned,) = running_tasks(swarm)
     swarm.responsive_nodes.clear()
@@ -258,7 +258,7 @@ def test_removing_job_removes_its_tasks() -> None:
     assert swarm.tasks() == []
 
 
-def test_no_task_starts_when_live_tasks_exceed_total_completions() -> None:
+def test_job_starts_no_task_when_running_tasks_already_exceed_total_completions() -> None:
     swarm = job(1, 2)
     beyond = [_replace(running_tasks(swarm)[0], id=TaskId(f"extra{slot}"), slot=slot, meta=Meta()) for slot in (4, 5)]
     swarm.write(*map(create, beyond))
@@ -398,7 +398,7 @@ def test_due_run_starts_exactly_once_across_leader_changes() -> None:
     assert len(swarm.tasks()) == 1
 
 
-def test_next_leader_starts_run_whose_write_was_lost() -> None:
+def test_new_leader_starts_scheduled_run_that_previous_leader_failed_to_commit() -> None:
     swarm = scheduled()
     swarm.now += HOUR - 60
     assert swarm.plan(), "the run must be proposed to the store"
@@ -407,7 +407,7 @@ def test_next_leader_starts_run_whose_write_was_lost() -> None:
     assert current_run(swarm) == 1
 
 
-def test_two_leaders_start_due_run_only_once() -> None:
+def test_scheduled_run_starts_only_once_when_old_and_new_leader_both_propose_it() -> None:
     swarm = scheduled()
     swarm.now += HOUR - 60
     (late,) = swarm.plan()
@@ -417,7 +417,7 @@ def test_two_leaders_start_due_run_only_once() -> None:
     assert current_run(swarm) == 1
 
 
-def test_only_latest_missed_run_starts_within_window() -> None:
+def test_only_latest_of_several_missed_scheduled_runs_is_started() -> None:
     swarm = scheduled(window=300)
     swarm.now += 3 * HOUR  # no leader for three hours; now a minute past the hour
     swarm.become_leader()
@@ -425,7 +425,7 @@ def test_only_latest_missed_run_starts_within_window() -> None:
     assert current_run(swarm) == 1
 
 
-def test_run_missed_beyond_window_is_skipped() -> None:
+def test_missed_scheduled_run_is_skipped_once_its_start_deadline_has_passed() -> None:
     swarm = scheduled(window=300)
     swarm.now += 3 * HOUR + 600
     swarm.become_leader()
@@ -451,7 +451,7 @@ def test_schedule_continues_after_leader_with_clock_one_day_ahead() -> None:
         assert current_run(swarm) == number
 
 
-def test_overlap_forbid_policy_delays_scheduled_run_then_skips_it_after_window() -> None:
+def test_overlap_forbid_policy_delays_scheduled_run_and_skips_it_after_start_deadline() -> None:
     swarm = scheduled(window=300)
     swarm.advance_time(HOUR)
     swarm.advance_time(HOUR)

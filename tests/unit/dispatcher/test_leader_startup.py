@@ -50,7 +50,7 @@ def test_pending_tasks_of_large_service_are_ordered_by_slot() -> None:
     assert waiting.discard(tasks[0])
 
 
-def test_reconcile_queue_serves_new_work_before_remaining_startup_backlog() -> None:
+def test_reconcile_queue_handles_new_work_before_backlog_from_leader_startup() -> None:
     due = LoopWorkQueue()
     for first in reversed(range(0, 4 * BATCH_SIZE, BATCH_SIZE)):
         due.add_in_front([str(number) for number in range(first, first + BATCH_SIZE)])

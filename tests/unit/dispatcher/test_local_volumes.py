@@ -44,7 +44,7 @@ def add_copies(swarm: Swarm, *nodes: str, key: VolumeKey = DATA) -> None:
     swarm.settle()
 
 
-def test_pinned_volume_is_listed_as_used_by_slot_while_its_task_is_pending() -> None:
+def test_pinned_volume_is_listed_as_in_use_even_when_its_task_is_not_running() -> None:
     swarm, node = a_database()
     assert users_by_node(swarm) == {node: ("db.1",)}
     drain(swarm, node)
@@ -54,7 +54,7 @@ def test_pinned_volume_is_listed_as_used_by_slot_while_its_task_is_pending() -> 
     assert users_by_node(swarm) == {node: ("db.1",)}, "the volume must not appear unused"
 
 
-def test_unpinned_volume_is_listed_as_used_by_services_running_on_its_node() -> None:
+def test_unpinned_volume_is_listed_as_used_by_services_that_run_on_its_node() -> None:
     swarm = Swarm(3)
     swarm.create_service(with_volume("web", replicas=3))
     swarm.advance_time(5)
@@ -77,7 +77,7 @@ def test_per_slot_volume_is_still_listed_as_used_after_scale_down() -> None:
     ]
 
 
-def test_volume_with_hostname_templated_name_counts_as_in_use() -> None:
+def test_volume_named_by_node_hostname_template_counts_as_in_use() -> None:
     swarm = Swarm(1)
     swarm.create_service(with_volume("web", source="cache-{{.Node.Hostname}}"))
     swarm.advance_time(5)
@@ -87,7 +87,7 @@ def test_volume_with_hostname_templated_name_counts_as_in_use() -> None:
         volume_to_remove(swarm.state, RemoveLocalVolumeRequest(name="cache-n1", node="n1"))
 
 
-def test_pinning_another_copy_moves_task_on_next_start() -> None:
+def test_task_moves_to_newly_pinned_volume_copy_when_it_next_starts() -> None:
     swarm, node = a_database()
     other = next(name for name in ("n1", "n2", "n3") if name != node)
     add_copies(swarm, other)
@@ -99,7 +99,7 @@ def test_pinning_another_copy_moves_task_on_next_start() -> None:
     assert [str(task.node_id) for task in swarm.running("db")] == [other]
 
 
-def test_pinning_another_copy_unblocks_waiting_task() -> None:
+def test_pinning_volume_on_another_node_lets_pending_task_start_there() -> None:
     swarm, node = a_database()
     drain(swarm, node)
     other = next(name for name in ("n1", "n2", "n3") if name != node)
@@ -111,7 +111,7 @@ def test_pinning_another_copy_unblocks_waiting_task() -> None:
     assert pinned_volume(swarm).held.made_at > 0
 
 
-def test_pin_resolves_volume_with_several_copies() -> None:
+def test_pinning_selects_one_of_several_copies_of_volume() -> None:
     swarm = Swarm(3)
     add_copies(swarm, "n1", "n2")
     swarm.create_service(with_volume())
@@ -124,7 +124,7 @@ def test_pin_resolves_volume_with_several_copies() -> None:
     assert [str(task.node_id) for task in swarm.running("db")] == ["n2"]
 
 
-def test_volume_pin_response_flags_services_that_have_pinning_disabled() -> None:
+def test_volume_pin_response_lists_services_that_will_not_follow_because_pinning_is_off() -> None:
     swarm = Swarm(2)
     swarm.create_service(with_volume("web", keep="no"))
     swarm.advance_time(5)
@@ -147,7 +147,7 @@ def test_forced_pin_replaces_missing_volume_with_empty_one() -> None:
     assert [str(task.node_id) for task in swarm.running("db")] == [node]
 
 
-def test_volume_removal_is_rejected_when_in_use_but_not_when_task_waits() -> None:
+def test_volume_can_be_removed_when_its_task_is_pending_but_not_when_it_is_running() -> None:
     swarm, node = a_database()
     request = RemoveLocalVolumeRequest(name="data", node=node, force=True)
     with pytest.raises(FailedPrecondition, match=r"is used by db\.1"):
@@ -156,7 +156,7 @@ def test_volume_removal_is_rejected_when_in_use_but_not_when_task_waits() -> Non
     assert is_removable(swarm.state, volume_to_remove(swarm.state, request))
 
 
-def test_volume_on_down_node_requires_force_and_tasks_are_rescheduled() -> None:
+def test_removing_volume_on_down_node_requires_force_and_reschedules_its_tasks() -> None:
     swarm, node = a_database()
     swarm.lose_node(node)
     swarm.advance_time(60)
@@ -224,7 +224,7 @@ def test_removing_node_with_last_copy_requires_force_and_reschedules_service() -
     assert len(swarm.running("db")) == 1
 
 
-def test_node_with_only_cache_volumes_is_removed_without_force() -> None:
+def test_node_with_only_unpinned_volumes_can_be_removed_without_force() -> None:
     swarm = Swarm(2)
     swarm.create_service(with_volume("web", keep="no"))
     swarm.advance_time(5)

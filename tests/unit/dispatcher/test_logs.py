@@ -58,7 +58,7 @@ def test_each_node_gets_one_request_for_its_tasks() -> None:
         assert (request.options.tail, request.options.since, request.closed) == (5, 9.0, False)
 
 
-def test_selector_combines_tasks_and_nodes() -> None:
+def test_log_selector_matches_union_of_selected_tasks_and_nodes() -> None:
     swarm = swarm_with(3)
     first, second, third = swarm.running()
     assert first.node_id is not None
@@ -104,7 +104,7 @@ def test_log_subscription_reports_unavailable_node_without_waiting_for_it() -> N
 
 
 @pytest.mark.parametrize("how", ["stopped", "removed", "error"])
-def test_node_that_leaves_or_fails_early_is_reported_missing(how: str) -> None:
+def test_node_is_reported_unavailable_when_it_disconnects_or_fails_before_sending_all_logs(how: str) -> None:
     swarm, broker = swarm_with(), LogBroker()
     broker.subscribe(swarm.state, SUBSCRIPTION_ID, by_service())
     swarm.on_events.append(lambda events: [broker.on_store_event(event) for event in events])
@@ -160,7 +160,7 @@ def test_subscription_without_follow_ignores_new_tasks() -> None:
     assert broker.on_store_event(event) == []
 
 
-def test_node_joining_log_subscription_late_is_asked_only_for_its_own_tasks() -> None:
+def test_node_that_connects_after_log_subscription_starts_is_asked_only_for_its_own_tasks() -> None:
     swarm, broker = swarm_with(), LogBroker()
     broker.subscribe(swarm.state, SUBSCRIPTION_ID, by_service(follow=True))
     (request,) = broker.on_node_connected(NodeId("n2"))

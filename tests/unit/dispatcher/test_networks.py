@@ -342,7 +342,7 @@ def test_released_addresses_are_not_reused_immediately() -> None:
     }
 
 
-def test_task_waits_for_free_address_and_why_reports_it() -> None:
+def test_task_waits_for_free_ip_address_and_why_command_reports_it() -> None:
     swarm = Swarm(1)
     swarm.create_network("small", "10.9.0.0/29")
     swarm.create_service(spec_on_networks("small", replicas=6))
@@ -498,7 +498,7 @@ def test_static_address_in_task_template_is_rejected() -> None:
         swarm.create_service(a_service_spec(task=TaskSpec(driver="fake", networks=(attachment,))))
 
 
-def test_overlay_router_uses_address_that_docker_engine_can_reserve() -> None:
+def test_overlay_router_gets_address_that_docker_engine_can_reserve() -> None:
     """In a /64, engines can allocate every address except the last."""
     ipam = (IpamConfig(subnet="fd05::/64"), IpamConfig(subnet="10.9.0.0/24"))
     spec = NetworkSpec(annotations=Annotations(name="back"), driver=DriverConfig(name="overlay"), ipv6=True, ipam=ipam)

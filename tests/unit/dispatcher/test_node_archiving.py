@@ -78,7 +78,7 @@ def test_repeated_down_status_leaves_node_archived() -> None:
     assert archived(swarm) == ["n1"]
 
 
-def test_early_archiving_orphans_tasks() -> None:
+def test_tasks_are_orphaned_when_their_node_is_archived_before_orphan_timeout() -> None:
     swarm = Swarm(2)
     swarm.set_orchestration(archive_nodes_after_s=3600)
     swarm.create_service(replicas=4)
@@ -107,7 +107,7 @@ def test_scheduler_does_not_count_archived_node() -> None:
         swarm.become_leader()
 
 
-def test_archived_node_is_listed_only_on_request_and_loses_hostname_to_active_node() -> None:
+def test_archived_node_is_hidden_by_default_and_hostname_lookup_prefers_active_node() -> None:
     swarm = Swarm(1)
     swarm.lose_node("n1")
     swarm.advance_time(WEEK_S)
@@ -174,7 +174,7 @@ def test_bulk_node_removal_revokes_every_node() -> None:
     assert len({each.public_key for each in swarm.state.cluster.revoked}) == count
 
 
-def test_node_returning_in_time_is_neither_archived_nor_removed() -> None:
+def test_node_that_returns_before_timeout_is_neither_archived_nor_removed() -> None:
     swarm = Swarm(2)
     swarm.set_orchestration(archive_nodes_after_s=3600, ghost_nodes_after_s=7200)
     swarm.lose_node("n1")

@@ -92,7 +92,7 @@ def test_one_off_service_is_removed_when_no_command_starts(constraints: tuple[st
     assert service.id not in swarm.state.services
 
 
-def test_new_leader_removes_one_off_service_whose_command_was_lost() -> None:
+def test_new_leader_removes_one_off_service_whose_exec_session_ended_with_old_leader() -> None:
     swarm = start_cluster(web_spec())
     service = start_one_off(swarm)
     count_command(swarm, service, 1)
@@ -102,7 +102,7 @@ def test_new_leader_removes_one_off_service_whose_command_was_lost() -> None:
 
 
 @pytest.mark.parametrize("source", ["data", "{{.Service.Name}}-{{.Task.Slot}}"])
-def test_one_off_task_follows_pinned_volume_when_no_task_runs(source: str) -> None:
+def test_one_off_task_runs_on_node_with_pinned_volume_even_when_service_has_no_tasks(source: str) -> None:
     mounts = (Mount(type=MountType.VOLUME, source=source, target="/data"),)
     swarm = start_cluster(web_spec(mounts=mounts, placement=Placement(constraints=("node.id==n3",))))
     swarm.update_service("web", web_spec(mounts=mounts, replicas=0))
@@ -118,7 +118,7 @@ def test_one_off_task_does_not_pin_volume() -> None:
     assert not any(each.kept for each in swarm.state.local_volumes.values())
 
 
-def test_one_off_service_has_nothing_that_routes_traffic_and_expires_with_stack() -> None:
+def test_one_off_service_receives_no_traffic_and_expires_with_its_stack() -> None:
     spec = web_spec(hostname="www", labels={"traefik.enable": "true"}, env=('A={{.Task.Port "admin"}}',))
     labels = {STACK_LABEL: "shop", EXPIRY_LABEL: expiry_label_value("shop"), "traefik.enable": "true"}
     spec = replace(
@@ -134,7 +134,7 @@ def test_one_off_service_has_nothing_that_routes_traffic_and_expires_with_stack(
     assert expires_with_stack(one_off.annotations.labels, "shop")
 
 
-def test_one_off_command_loads_profile_of_procfile_process(tmp_path: Path) -> None:
+def test_one_off_command_sources_profile_script_like_procfile_process_does(tmp_path: Path) -> None:
     (tmp_path / ".profile").write_text("export GREETING=hello")
     source = web_spec(command=parse_procfile_command("serve", tmp_path))
     for command in ("sh", "-c", 'echo "$GREETING" "$0"', "a 'b"), ('true && echo "$GREETING" "a \'b"',):

@@ -66,7 +66,7 @@ def certificates(swarm: Swarm) -> list[tuple[str, str, str]]:
     return [(each.state, each.waits_for, each.mend) for each in found if "certificate" in each.state]
 
 
-def test_acme_service_is_rejected_without_acme_server() -> None:
+def test_service_with_automatic_tls_is_rejected_when_no_acme_server_is_configured() -> None:
     swarm = swarm_with(AcmeConfig())
     with pytest.raises(InvalidArgument, match="requires an ACME server") as caught:
         create_service(swarm.state, CreateServiceRequest(spec=site(SITE)), ServiceId("web"), 1.0)
@@ -90,7 +90,7 @@ def test_wildcard_certificate_requires_dns_driver() -> None:
     ]
 
 
-def test_service_is_rejected_when_pending_certificate_orders_would_exceed_size_limit() -> None:
+def test_service_is_rejected_when_its_certificate_orders_would_exceed_size_limit() -> None:
     """An operator can publish any hostnames, and a full cluster object would prevent removing nodes."""
     swarm = swarm_with(ACME)
     errors: list[str] = []

@@ -221,7 +221,7 @@ def is_in_use(swarm: Swarm) -> bool:
 
 
 @pytest.mark.parametrize("mode", [Replicated(replicas=2), Replicated(replicas=0), Global()])
-def test_secret_of_rollback_target_is_retained_throughout_update(mode: ServiceMode) -> None:
+def test_secret_needed_for_rollback_cannot_be_removed_during_update(mode: ServiceMode) -> None:
     swarm = Swarm(2)
     swarm.create_service(a_service_spec(mode=mode, task=task_spec_using(add_secret(swarm))))
     swarm.settle()
@@ -238,7 +238,7 @@ def test_secret_of_rollback_target_is_retained_throughout_update(mode: ServiceMo
     assert not is_in_use(swarm), "this update must not change any task"
 
 
-def test_secret_stays_in_use_by_rollback_target_of_paused_update_but_not_by_failed_spec() -> None:
+def test_secret_is_retained_for_rollback_of_paused_update_but_released_after_rollback() -> None:
     swarm = Swarm(1)
     secret = add_secret(swarm)
     swarm.create_service()
@@ -282,7 +282,7 @@ def test_secret_is_retained_while_tasks_of_older_spec_need_it() -> None:
     assert not is_in_use(swarm)
 
 
-def test_secret_is_retained_until_task_is_replaced_after_two_updates() -> None:
+def test_secret_is_retained_while_task_from_two_updates_ago_still_uses_it() -> None:
     swarm = Swarm(1)
     swarm.create_service(a_service_spec(replicas=2, task=task_spec_using(add_secret(swarm))))
     swarm.settle()
@@ -294,7 +294,7 @@ def test_secret_is_retained_until_task_is_replaced_after_two_updates() -> None:
     assert not is_in_use(swarm)
 
 
-def test_volume_secret_is_retained_and_driver_receives_newest_version() -> None:
+def test_secret_used_by_volume_cannot_be_removed_and_volume_gets_its_rotated_version() -> None:
     swarm = Swarm(1)
     secret = add_secret(swarm)
     spec = VolumeSpec(
@@ -313,7 +313,7 @@ def test_volume_secret_is_retained_and_driver_receives_newest_version() -> None:
     assert (users, list(swarm.state.secrets)) == ((), [created.id])
 
 
-def test_rotated_out_secret_version_is_retained_while_volume_uses_it() -> None:
+def test_old_secret_version_is_retained_while_volume_uses_it() -> None:
     swarm = Swarm(1)
     secret = add_secret(swarm)
     swarm.depose()
@@ -431,7 +431,7 @@ def test_failed_secret_rotation_rolls_back_all_services() -> None:
     assert secrets_of(swarm, "api", "worker") == {"two"}
 
 
-def test_later_failed_update_does_not_roll_back_secret_rotation_of_other_services() -> None:
+def test_failed_update_of_one_service_does_not_undo_earlier_secret_rotation() -> None:
     swarm = Swarm(2)
     secret = add_secret(swarm)
     for name in ("api", "worker"):
@@ -469,7 +469,7 @@ def test_secret_rotation_during_failing_update_preserves_rollback_target(
     assert set(swarm.images(swarm.tasks(where=is_task_active))) == images
 
 
-def test_service_referencing_just_rotated_secret_gets_newest_version() -> None:
+def test_service_created_during_secret_rotation_gets_newest_secret_version() -> None:
     swarm = Swarm(1)
     swarm.settle()
     old = add_secret(swarm)
@@ -483,7 +483,7 @@ def test_service_referencing_just_rotated_secret_gets_newest_version() -> None:
     assert secrets_of(swarm) == {"three"}
 
 
-def test_next_secret_rotation_updates_service_that_rolled_back_previous_one() -> None:
+def test_service_that_rolled_back_one_secret_rotation_still_gets_next_rotation() -> None:
     swarm = Swarm(2)
     swarm.create_service(a_service_spec(task=task_spec_using(add_secret(swarm))))
     swarm.settle()

@@ -54,7 +54,7 @@ def test_control_loop_finishes_large_backlog_in_batches_before_later_loops_run()
     assert calls == [("first", 1), ("many", KEYS_MAX), ("many", KEYS_MAX), ("many", 1), ("last", 1)]
 
 
-def test_changed_objects_are_reconciled_before_new_leader_initial_scan() -> None:
+def test_new_leader_reconciles_changed_objects_before_finishing_its_initial_scan() -> None:
     loop = RecordingLoop("loop", 2 * KEYS_MAX, [])
     planning = load_control_loop_runner(StoreState(), (loop,))
     reported = [f"reported-{number}" for number in range(KEYS_MAX + 1)]

@@ -112,7 +112,7 @@ def test_header_values_can_contain_commas_in_flags_and_labels() -> None:
         build_spec("response-header=Cache-Control: public, max-age=60")
 
 
-def test_stack_file_resolves_its_own_names_and_app_protocol() -> None:
+def test_stack_file_port_options_get_stack_prefixed_names_and_h2c_from_app_protocol() -> None:
     text = f"""
     services:
       web:
@@ -163,7 +163,7 @@ def test_invalid_port_policy_is_rejected(options: str, reason: str) -> None:
     assert "apr1" not in str(raised.value)
 
 
-def test_deployment_check_accepts_new_certificate_and_htpasswd_secrets_without_their_data() -> None:
+def test_deployment_check_accepts_new_tls_and_htpasswd_secrets_without_seeing_their_data() -> None:
     secrets = tuple(PlannedSecret(action="create", spec=build_secret(name, b"").spec) for name in ("cert", "users"))
     planned = PlannedService(name="shop_web", spec=build_spec("tls-secret=cert,basic-auth=users"))
     request = CheckDeploymentRequest(stack="shop", secrets=secrets, services=(planned,))
@@ -177,7 +177,7 @@ def test_htpasswd_accepts_comments_crlf_and_byte_order_mark() -> None:
             parse_htpasswd(data)
 
 
-def test_redirected_name_is_claimed_and_redirected_on_port_80() -> None:
+def test_redirect_from_hostname_is_reserved_for_service_and_redirected_on_port_80() -> None:
     spec = build_spec("host=example.org,redirect-from=www.example.org,tls=auto,basic-auth=shop_users", published=443)
     other = build_spec("host=www.example.org,tls=auto", published=443)
     assert "www.example.org" in find_port_sharing_conflict(get_effective_ports(spec)[0], get_effective_ports(other)[0])
@@ -187,7 +187,7 @@ def test_redirected_name_is_claimed_and_redirected_on_port_80() -> None:
     assert not front.password_hashes
 
 
-def test_routes_follow_secret_config_and_login_service() -> None:
+def test_routes_are_updated_when_password_secret_error_page_or_auth_service_changes() -> None:
     web = build_service(build_spec("basic-auth=shop_users,error-page=shop_page"))
     admin = build_service(build_spec("forward-auth=shop_login:80/verify", "shop_admin", 8081))
     state = build_state(web, admin)
@@ -214,7 +214,7 @@ def test_routes_follow_secret_config_and_login_service() -> None:
 
 
 @pytest.mark.parametrize("options", ["allow=10.0.0.0/8", "basic-auth=users", "forward-auth=login:80", "maintenance"])
-def test_older_gateways_and_external_proxies_get_no_tasks_of_protected_port(options: str) -> None:
+def test_port_with_access_control_has_no_backends_on_older_gateways_or_external_proxies(options: str) -> None:
     route = Route(
         service_id=ServiceId("web"),
         service_name="web",
@@ -231,7 +231,7 @@ def test_older_gateways_and_external_proxies_get_no_tasks_of_protected_port(opti
         assert repr(Zone([each]).find(("web",))).count("192.0.2.1") == count
 
 
-def test_port_stays_protected_until_allocator_applies_update_that_moves_label_to_port() -> None:
+def test_allow_list_stays_in_effect_while_it_moves_from_service_label_to_port_option() -> None:
     old = build_service(build_spec(allow="10.0.0.0/8"))
     pending = replace(old, spec=build_spec("http,allow=10.0.0.0/8"), previous_spec=old.spec)
     opened = replace(old, spec=build_spec(), previous_spec=old.spec)
@@ -239,7 +239,7 @@ def test_port_stays_protected_until_allocator_applies_update_that_moves_label_to
         assert RouteTableBuilder(build_state(service)).build_full_table().routes[0].ingress.allow == expected
 
 
-def test_deployment_check_follows_strip_prefix_and_skips_h2c_ports() -> None:
+def test_post_deploy_http_check_honors_strip_prefix_and_skips_h2c_ports() -> None:
     def list_addresses(options: str) -> list[PublishedAddress]:
         addresses = list_published_addresses(build_service(build_spec(f"host=shop,{options}")), ())
         return select_checked_addresses(addresses, ())
@@ -249,7 +249,7 @@ def test_deployment_check_follows_strip_prefix_and_skips_h2c_ports() -> None:
     assert list_addresses("h2c") == []
 
 
-def test_access_control_is_rejected_while_serving_node_has_older_gateway() -> None:
+def test_access_control_is_rejected_while_any_node_serving_port_has_older_gateway() -> None:
     state = build_state(Node(id=NodeId("old")))
     with pytest.raises(FailedPrecondition, match="node old runs an older release"):
         check_gateways_support(state, build_spec(allow="10.0.0.0/8"), {NodeId("old")})
@@ -257,13 +257,13 @@ def test_access_control_is_rejected_while_serving_node_has_older_gateway() -> No
     check_gateways_support(state, build_spec("allow=10.0.0.0/8,node=node.id!=old"), {NodeId("old")})
 
 
-def test_older_manager_cannot_store_service_with_policy_labels() -> None:
+def test_service_with_access_control_labels_requires_support_from_all_managers() -> None:
     for spec, is_required in ((build_spec(allow="10.0.0.0/8"), True), (build_spec(host="example.org"), False)):
         op = create_service(StoreState(), CreateServiceRequest(spec=spec), ServiceId("s"), 1.0).ops[0]
         assert ("Service.has_policy_labels" in set(required_schema_names(op))) is is_required
 
 
-def test_older_client_cannot_drop_access_control() -> None:
+def test_update_from_older_client_cannot_remove_access_control_from_port() -> None:
     state = build_state(build_service(build_spec("http,allow=10.0.0.0/8")))
     request = UpdateServiceRequest(service_id=ServiceId("shop_web"), version=state.version, spec=build_spec())
     with pytest.raises(FailedPrecondition, match="upgrade the client"):
@@ -282,7 +282,7 @@ def test_viewer_sees_header_names_but_no_values() -> None:
 
 
 @pytest.mark.parametrize("option", ["basic-auth={}_users", "error-page={}_page", "forward-auth={}_login:80"])
-def test_stack_scoped_user_can_name_only_own_objects(option: str) -> None:
+def test_stack_scoped_user_can_reference_only_own_stack_objects_in_port_options(option: str) -> None:
     inventory = ClusterObjectSnapshot(
         secrets=(build_secret(), build_secret("bank_users")), configs=(build_config(), build_config("bank_page"))
     )
@@ -294,7 +294,7 @@ def test_stack_scoped_user_can_name_only_own_objects(option: str) -> None:
             check_service_isolation(scope, spec)
 
 
-def test_operator_cannot_control_or_use_logins_of_admin_only_service() -> None:
+def test_operator_cannot_change_or_reuse_authentication_of_service_requiring_admin_role() -> None:
     def build_admin_service(options: str) -> list[Service]:
         spec = build_spec(options, "ops_console", 9000)
         return [build_service(replace(spec, task=replace(spec.task, driver="process")))]

@@ -44,7 +44,7 @@ def test_history_retains_tasks_needed_to_count_restart_attempts() -> None:
     assert len(swarm.tasks()) == 4
 
 
-def test_zero_history_retains_only_running_and_negative_retains_all() -> None:
+def test_task_history_limit_of_zero_keeps_only_running_tasks_and_negative_limit_keeps_all() -> None:
     for history, retained in ((0, 1), (-1, 4)):
         swarm = Swarm(1, history=history)
         swarm.create_service(replicas=1, restart=RestartPolicy(delay_s=0))
@@ -80,7 +80,7 @@ def test_task_marked_for_removal_is_deleted_only_after_stopping() -> None:
     assert len(swarm.tasks()) == 1
 
 
-def test_replaced_task_outlives_service_until_node_stops_it() -> None:
+def test_task_of_removed_service_is_deleted_only_after_its_node_stops_it() -> None:
     swarm = Swarm(1)
     swarm.create_service(replicas=1)
     swarm.settle()
@@ -152,7 +152,7 @@ def test_new_leader_finishes_cleanup_of_previous_leader() -> None:
     assert not swarm.state.get_spec_versions(service.id)
 
 
-def test_large_service_removal_deletes_stopped_tasks_before_stopping_rest() -> None:
+def test_removing_large_service_stops_and_deletes_its_tasks_in_batches() -> None:
     swarm = Swarm(3)
     swarm.create_service(replicas=3 * KEYS_MAX)
     swarm.settle()

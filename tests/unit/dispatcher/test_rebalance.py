@@ -82,7 +82,7 @@ def test_rebalance_requires_service_and_cluster_opt_in() -> None:
         assert tasks_per_node(swarm) == {"n1": 4}
 
 
-def test_rebalance_refills_reactivated_drained_node() -> None:
+def test_rebalance_moves_tasks_back_to_node_that_is_reactivated_after_drain() -> None:
     swarm = make_cluster(2)
     swarm.create_service(a_service_spec(replicas=4, rebalance=True))
     swarm.settle()
@@ -120,7 +120,7 @@ def test_rebalance_waits_for_interval_between_task_moves() -> None:
     assert tasks_per_node(swarm) == {"n1": 4, "n2": 2}
 
 
-def test_old_task_keeps_running_when_moved_task_fails() -> None:
+def test_rebalance_keeps_old_task_running_when_its_replacement_fails() -> None:
     swarm = make_cluster(1, moves_max=1)
     swarm.create_service(a_service_spec(replicas=2, rebalance=True))
     swarm.settle()

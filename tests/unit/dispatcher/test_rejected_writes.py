@@ -85,7 +85,7 @@ def test_permanently_rejected_write_backs_off_without_blocking_other_writes(reas
 
 
 @pytest.mark.parametrize("reason", [ConflictReason.BACKWARD, ConflictReason.NAME, ConflictReason.REFERENCE])
-def test_write_rejected_twice_for_same_reason_does_not_block_others(reason: ConflictReason) -> None:
+def test_repeatedly_rejected_write_does_not_block_other_writes(reason: ConflictReason) -> None:
     harness = Harness(reason)
     harness.run(PERSISTENT_REJECTION_RETRY_S / 2)
     assert harness.managers == ["w2"]
@@ -99,7 +99,7 @@ def test_write_rejected_twice_for_same_reason_does_not_block_others(reason: Conf
     assert harness.managers == ["w1", "w2"]
 
 
-def test_node_return_is_recorded_when_down_status_was_not_yet_written() -> None:
+def test_node_is_recorded_as_ready_when_it_returns_before_its_down_status_is_written() -> None:
     ready = Node(id=NodeId("n1"), status=NodeStatus(state=NodeState.READY))
     store, state = StoreState(), StoreState()
     for each in (store, state):
@@ -143,7 +143,7 @@ def test_write_rejected_until_managers_upgrade_does_not_block_other_writes() -> 
     assert swarm.tasks() == []
 
 
-def test_placement_unsupported_by_older_manager_is_retried_with_backoff() -> None:
+def test_task_assignment_rejected_by_older_manager_is_retried_with_backoff() -> None:
     swarm = Swarm(0)
     swarm.create_service(a_service_spec())
     swarm.settle()
@@ -163,7 +163,7 @@ def test_placement_unsupported_by_older_manager_is_retried_with_backoff() -> Non
     assert swarm.planning.next_pass_time() is not None
 
 
-def test_task_assignment_committed_before_retry_keeps_its_resource_reservation() -> None:
+def test_task_keeps_resource_reservation_when_rejected_assignment_commits_before_retry() -> None:
     swarm = Swarm(1)
     large_task = TaskSpec(driver="fake", resources=ResourceRequirements(reservations=Resources(nano_cpus=5 * 10**9)))
     swarm.create_service(a_service_spec("before", task=large_task))
@@ -234,7 +234,7 @@ def test_why_command_reports_full_store_until_write_succeeds() -> None:
     assert explanations() == []
 
 
-def test_slot_tasks_stay_in_creation_order_when_task_deletion_is_rejected() -> None:
+def test_tasks_in_slot_stay_in_creation_order_when_task_deletion_is_rejected() -> None:
     """Loops treat a slot's last task as the newest, and its outcome determines when the next task may start."""
     swarm = Swarm(1)
     swarm.create_service(replicas=1)

@@ -42,7 +42,7 @@ def start_search(
     return swarm, broker, dict(broker.search_removed_tasks(swarm.state, ID, connected))
 
 
-def test_every_node_is_searched_for_service_name_except_for_current_tasks() -> None:
+def test_search_for_logs_of_removed_tasks_goes_to_every_node_and_excludes_current_tasks() -> None:
     swarm, _, requests = start_search(LogSelector(service_ids=(WEB,), include_removed=True), follow=True)
     (task,) = swarm.running()
     assert tuple(requests) == ALL
@@ -53,11 +53,11 @@ def test_every_node_is_searched_for_service_name_except_for_current_tasks() -> N
         assert (request.task_ids, request.options.follow) == ((), False), "an older node must finish immediately"
 
 
-def test_subscription_without_include_removed_searches_no_nodes() -> None:
+def test_nodes_are_not_searched_for_logs_of_removed_tasks_unless_requested() -> None:
     assert start_search(LogSelector(service_ids=(WEB,)))[2] == {}
 
 
-def test_search_finishes_and_reports_unavailable_node_separately() -> None:
+def test_log_search_finishes_and_lists_unavailable_node_as_not_searched() -> None:
     swarm, broker, requests = start_search(GONE, (N1, N2))
     done = PublishLogs(subscription_id=requests[N1].subscription_id, done=True)
     assert broker.publish(N1, replace(done, lines=(LINE,), found_refs=("gone", "other"))) == (LINE,)
@@ -67,7 +67,7 @@ def test_search_finishes_and_reports_unavailable_node_separately() -> None:
     assert broker.pop_notices(swarm.state, ID) == LogBatch(unsearched=("n3",), found_refs=("gone",))
 
 
-def test_search_is_repeated_without_duplicate_lines_when_node_reconnects() -> None:
+def test_log_search_is_repeated_without_duplicate_lines_when_node_reconnects() -> None:
     _, broker, requests = start_search(GONE)
     batch = PublishLogs(subscription_id=requests[N1].subscription_id, lines=(LINE,))
     broker.publish(N1, batch)
@@ -76,7 +76,7 @@ def test_search_is_repeated_without_duplicate_lines_when_node_reconnects() -> No
     assert broker.publish(N1, replace(batch, lines=(LINE, older))) == (older,)
 
 
-def test_search_drops_lines_of_service_that_is_now_outside_users_stacks() -> None:
+def test_log_search_omits_service_that_has_moved_out_of_stacks_that_user_can_access() -> None:
     _, broker, requests = start_search(replace(GONE, stacks=("shop",)))
     batch = PublishLogs(subscription_id=requests[N1].subscription_id, lines=(replace(LINE, service_id=WEB), LINE))
     assert broker.publish(N1, batch) == (LINE,)
@@ -84,7 +84,7 @@ def test_search_drops_lines_of_service_that_is_now_outside_users_stacks() -> Non
         broker.publish(N2, batch)
 
 
-def test_follower_gets_all_lines_of_new_task_despite_tail() -> None:
+def test_following_logs_shows_all_lines_of_new_task_despite_tail_option() -> None:
     swarm, broker = Swarm(1), LogBroker()
     swarm.create_service(replicas=0)
     request = SubscribeLogs(selector=LogSelector(service_ids=(WEB,)), options=LogOptions(follow=True, tail=0))
@@ -95,7 +95,7 @@ def test_follower_gets_all_lines_of_new_task_despite_tail() -> None:
     assert [each.options.tail for _, each in broker.on_store_event(event)] == [-1]
 
 
-def test_slow_pattern_fails_subscription() -> None:
+def test_log_subscription_fails_when_grep_pattern_is_too_slow() -> None:
     swarm, broker, requests = start_search(GONE)
     broker.publish(N1, PublishLogs(subscription_id=requests[N1].subscription_id, done=True, is_pattern_slow=True))
     with pytest.raises(InvalidArgument, match="too much CPU time"):

@@ -43,7 +43,7 @@ def test_scale_up_adds_only_missing_tasks() -> None:
     assert swarm.service().update_status is None, "scaling is not an update"
 
 
-def test_scale_down_prefers_fullest_nodes_and_retains_low_slots() -> None:
+def test_scale_down_removes_tasks_from_busiest_nodes_and_keeps_lowest_slot_numbers() -> None:
     swarm = Swarm(1)
     swarm.create_service(replicas=4)
     swarm.settle()
@@ -69,7 +69,7 @@ def test_scale_down_removes_unassigned_task_first() -> None:
     assert len(swarm.tasks()) == 2
 
 
-def test_scale_down_removes_unassigned_before_starting_task_regardless_of_slot() -> None:
+def test_scale_down_removes_unassigned_task_in_preference_to_task_that_is_starting() -> None:
     swarm = Swarm(2)
     swarm.behavior = lambda task: TaskState.STARTING
     swarm.create_service(a_service_spec(replicas=2, task=TaskSpec(driver="fake", placement=Placement(max_replicas=1))))
@@ -84,7 +84,7 @@ def test_scale_down_removes_unassigned_before_starting_task_regardless_of_slot()
     assert [task.id for task in swarm.tasks(where=is_task_active)] == [second.id]
 
 
-def test_scale_down_retains_running_task() -> None:
+def test_scale_down_keeps_running_task_and_removes_task_waiting_to_restart() -> None:
     swarm = Swarm(1)
     swarm.create_service(replicas=2, restart=RestartPolicy(delay_s=60.0))
     swarm.settle()
@@ -130,7 +130,7 @@ def test_deleted_task_is_recreated_in_same_slot() -> None:
     assert [task.slot for task in swarm.running()] == [1, 2]
 
 
-def test_slot_with_non_restartable_finished_task_counts_as_replica_and_is_not_refilled() -> None:
+def test_finished_task_that_is_not_restarted_still_counts_as_replica() -> None:
     swarm = Swarm(1)
     swarm.create_service(replicas=1, restart=RestartPolicy(condition=RestartCondition.NONE))
     swarm.settle()

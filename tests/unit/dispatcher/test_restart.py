@@ -48,7 +48,7 @@ def test_low_task_history_limit_does_not_shorten_restart_delay(history: int) -> 
         assert len(swarm.running()) == len(swarm.tasks()) == 1, "terminated tasks must eventually be deleted"
 
 
-def test_restart_condition_on_failure_skips_completed_task_until_spec_changes() -> None:
+def test_on_failure_restart_condition_does_not_restart_completed_task_until_spec_changes() -> None:
     swarm = make_cluster(RestartPolicy(condition=RestartCondition.ON_FAILURE, delay_s=0))
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
     swarm.settle()
@@ -71,7 +71,7 @@ def test_restart_condition_none_does_not_restart_failed_task() -> None:
     assert len(swarm.tasks()) == 1
 
 
-def test_attempts_are_counted_per_slot_and_spec_across_leader_change() -> None:
+def test_restart_attempts_are_counted_per_slot_and_spec_version_across_leader_changes() -> None:
     swarm = make_cluster(RestartPolicy(max_attempts=2, delay_s=0))
     for _ in range(2):
         swarm.end_task(swarm.running()[0], TaskState.FAILED)
@@ -91,7 +91,7 @@ def test_attempts_are_counted_per_slot_and_spec_across_leader_change() -> None:
     assert len(swarm.running()) == 1
 
 
-def test_exhausted_slot_does_not_consume_attempts_of_other_slots() -> None:
+def test_each_slot_has_its_own_restart_attempt_limit() -> None:
     swarm = make_cluster(RestartPolicy(max_attempts=1, delay_s=0), replicas=2)
     for _ in range(2):
         swarm.end_task(next(task for task in swarm.running() if task.slot == 1), TaskState.FAILED)
@@ -103,7 +103,7 @@ def test_exhausted_slot_does_not_consume_attempts_of_other_slots() -> None:
 
 
 @pytest.mark.parametrize("is_down", [False, True])
-def test_drained_or_lost_node_does_not_consume_attempt(is_down: bool) -> None:
+def test_node_drain_or_loss_does_not_count_as_restart_attempt(is_down: bool) -> None:
     swarm = make_cluster(RestartPolicy(max_attempts=2, delay_s=0))
     for repair in range(6):
         (task,) = swarm.running()
@@ -126,7 +126,7 @@ def test_drained_or_lost_node_does_not_consume_attempt(is_down: bool) -> None:
     assert swarm.running() == [], "earlier failures must still count as attempts"
 
 
-def test_node_power_loss_does_not_consume_attempt() -> None:
+def test_node_power_loss_does_not_count_as_restart_attempt() -> None:
     swarm = make_cluster(RestartPolicy(max_attempts=1, delay_s=0))
     for _ in range(3):
         (task,) = swarm.running()
@@ -142,7 +142,7 @@ def test_node_power_loss_does_not_consume_attempt() -> None:
     assert len(swarm.running()) == 1
 
 
-def test_attempts_outside_window_are_not_counted() -> None:
+def test_restart_attempts_outside_restart_window_are_not_counted() -> None:
     swarm = make_cluster(RestartPolicy(max_attempts=1, window_s=60, delay_s=0))
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
     swarm.settle()
@@ -155,7 +155,7 @@ def test_attempts_outside_window_are_not_counted() -> None:
     assert swarm.running() == []
 
 
-def test_replacement_that_fails_to_prepare_is_not_replaced_until_restart_delay_ends() -> None:
+def test_restart_delay_applies_when_replacement_task_is_rejected() -> None:
     swarm = make_cluster(RestartPolicy(delay_s=10))
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
     swarm.settle()
@@ -202,7 +202,7 @@ def test_replacement_waits_at_most_one_minute_for_old_task() -> None:
     assert [task.node_id for task in swarm.running() if task.node_id != node]
 
 
-def test_second_replacement_still_waits_for_original_task_when_first_loses_its_node() -> None:
+def test_replacement_still_waits_for_old_task_to_stop_after_earlier_replacement_loses_node() -> None:
     swarm = make_cluster(RestartPolicy(), nodes=3)
     (old,) = swarm.running()
     assert old.node_id is not None
@@ -259,13 +259,13 @@ def fail_and_measure(swarm: Swarm) -> float:
     return swarm.now - before
 
 
-def test_backoff_grows_with_consecutive_restarts_up_to_limit() -> None:
+def test_restart_backoff_grows_with_consecutive_restarts_up_to_limit() -> None:
     swarm = make_cluster(RestartPolicy(delay_s=1, backoff_factor=3, delay_max_s=20), nodes=1)
     delays = [fail_and_measure(swarm) for _ in range(5)]
     assert delays == pytest.approx([1, 3, 9, 20, 20], abs=0.01)
 
 
-def test_backoff_survives_leader_change_and_resets_after_long_run() -> None:
+def test_restart_backoff_survives_leader_change_and_resets_after_task_runs_long_enough() -> None:
     swarm = make_cluster(RestartPolicy(delay_s=1, backoff_factor=2, delay_max_s=60), nodes=1)
     assert [fail_and_measure(swarm) for _ in range(2)] == pytest.approx([1, 2], abs=0.01)
     swarm.become_leader()
@@ -292,7 +292,7 @@ def test_jitter_spreads_delays_around_configured_delay() -> None:
     assert len({round(wait, 3) for wait in delays}) > 4
 
 
-def test_task_with_restart_condition_none_is_replaced_when_spec_changes() -> None:
+def test_task_is_replaced_on_spec_change_even_when_restart_is_disabled() -> None:
     swarm = make_cluster(RestartPolicy(condition=RestartCondition.NONE))
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
     swarm.settle()
@@ -301,7 +301,7 @@ def test_task_with_restart_condition_none_is_replaced_when_spec_changes() -> Non
     assert swarm.images(swarm.running()) == ["v2"]
 
 
-def test_new_leader_waits_only_for_remaining_delay() -> None:
+def test_new_leader_waits_only_for_remainder_of_restart_delay() -> None:
     swarm = make_cluster(RestartPolicy(delay_s=30))
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
     swarm.advance_time(20)
@@ -335,7 +335,7 @@ def test_task_is_rescheduled_when_node_is_drained_during_assignment() -> None:
 
 
 @pytest.mark.parametrize("mode", [Replicated(replicas=1), Global(), ReplicatedJob(), GlobalJob()])
-def test_reused_slot_starts_after_previous_task_stops(mode: ServiceMode) -> None:
+def test_task_in_reused_slot_starts_only_after_previous_task_stops(mode: ServiceMode) -> None:
     never = RestartPolicy(condition=RestartCondition.NONE, delay_s=100)
     swarm = Swarm(1 if isinstance(mode, Global | GlobalJob) else 2)
     swarm.create_service(mode=mode, restart=never)

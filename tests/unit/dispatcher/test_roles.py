@@ -120,7 +120,7 @@ def test_one_of_two_managers_can_leave() -> None:
     assert harness.leaving == ("m2",)
 
 
-def test_member_with_deleted_node_is_removed_even_after_leader_change() -> None:
+def test_raft_member_is_removed_when_its_node_is_deleted_even_after_leader_change() -> None:
     harness = three_managers()
     harness.write(build_remove_op(harness.state.nodes[NodeId("m3")]))
     assert harness.leaving == ("m3",)
@@ -140,7 +140,7 @@ def test_new_leader_resumes_pending_role_changes() -> None:
     assert harness.role("m2") is Role.WORKER
 
 
-def test_joining_manager_is_demoted_only_after_raft_confirms_it_is_not_member() -> None:
+def test_joining_manager_becomes_worker_only_after_raft_confirms_it_is_not_member() -> None:
     harness = Harness(m1=Role.MANAGER)
     harness.write(create(Node(id=NodeId("m2"), spec=NodeSpec(desired_role=Role.MANAGER), role=Role.MANAGER)))
     harness.set_desired_role("m2", Role.WORKER)
@@ -152,7 +152,7 @@ def test_joining_manager_is_demoted_only_after_raft_confirms_it_is_not_member() 
     assert not harness.leaving
 
 
-def test_stale_raft_removal_result_is_ignored_after_repromotion() -> None:
+def test_outdated_confirmation_of_raft_removal_is_ignored_after_node_is_promoted_again() -> None:
     harness = three_managers()
     harness.set_desired_role("m2", Role.WORKER)
     number = harness.roles.members_to_remove(harness.state, LOCAL_NODE_ID)[NodeId("m2")]

@@ -118,7 +118,7 @@ def test_port_without_constraints_is_served_on_all_nodes() -> None:
     assert Harness(IngressConfig()).route().nodes is None
 
 
-def test_service_drain_time_is_longest_among_its_ports() -> None:
+def test_service_uses_longest_drain_timeout_among_its_ports() -> None:
     builder = Harness(IngressConfig(drain_s=7.0)).builder
     assert builder.get_drain_timeout_s(ServiceId("s")) == 7.0
     assert builder.get_drain_timeout_s(ServiceId("other")) == 0.0
@@ -227,7 +227,7 @@ def test_ingress_settings_change_reaches_gateways() -> None:
 
 
 @pytest.mark.parametrize("port", [0, -1, 65_536, 1 << 40])
-def test_task_with_invalid_reported_port_is_not_routed(port: int) -> None:
+def test_task_that_reports_invalid_port_receives_no_traffic(port: int) -> None:
     harness = Harness(IngressConfig())
     task = harness.state.tasks[TaskId("t1")]
     status = _replace(task.status, ports=(PortStatus(target_port=80, port=port),))
@@ -271,7 +271,7 @@ def test_task_of_fake_driver_is_excluded_from_route_backends() -> None:
         (TaskSpec(driver="process"), "10.0.1.5", True),
     ],
 )
-def test_route_backend_is_marked_network_isolated_unless_on_host_network(
+def test_route_backend_is_marked_isolated_unless_task_uses_host_network(
     task: TaskSpec, address: str, is_isolated: bool
 ) -> None:
     harness = Harness(IngressConfig(), task)

@@ -33,7 +33,7 @@ def website(number: int) -> Service:
     return Service(id=ServiceId(f"s{number}"), spec=spec, endpoint=Endpoint(spec=spec.endpoint, ports=(port,)))
 
 
-def test_route_table_omits_newest_routes_when_port_settings_exceed_size_limit() -> None:
+def test_newest_routes_are_omitted_when_route_table_would_exceed_size_limit() -> None:
     secret = Secret(id=SecretId("long"), spec=SecretSpec(annotations=Annotations(name="long"), data=b"x" * 500_000))
     most = CONFIG_BYTES_MAX // 500_000
     services = [website(number) for number in range(1, most + 3)]
@@ -52,7 +52,7 @@ def test_route_table_omits_newest_routes_when_port_settings_exceed_size_limit() 
     assert [problem.port for problem in builder.get_port_problems()] == [f"{most + 2}/tcp"]
 
 
-def test_route_update_lists_all_revoked_keys_only_when_new_key_is_revoked() -> None:
+def test_route_update_includes_revoked_keys_only_when_they_change() -> None:
     old, new = cluster_with(b"a"), cluster_with(b"a", b"b")
     builder = RouteTableBuilder(state_with(old))
     event = ObjectChangeEvent(action=Action.UPDATE, table=Table.CLUSTER, old=old, new=new)

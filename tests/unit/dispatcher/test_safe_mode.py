@@ -55,7 +55,7 @@ def test_safe_mode_ends_even_when_clock_moves_backward() -> None:
     assert filter_recent_failures(stalls, NOW + EXPIRY_S) == ()
 
 
-def test_crash_is_attributed_to_removable_object_in_innermost_stack_frame() -> None:
+def test_crash_is_blamed_on_service_or_node_found_in_innermost_stack_frame() -> None:
     swarm = two_services()
     (node,) = swarm.state.nodes.values()
     frames = [["text", 1], [node], [node, swarm.tasks("db")[0]], [swarm.service("web")]]
@@ -83,7 +83,7 @@ def monitor(path: Path) -> FailureMonitor:
     return FailureMonitor(path, StoreReplica(dial=None), SystemClock())  # type: ignore[arg-type]
 
 
-def test_failure_monitor_counts_leader_kill_but_not_clean_end_of_term(tmp_path: Path) -> None:
+def test_dispatcher_kill_counts_as_failure_but_normal_loss_of_leadership_does_not(tmp_path: Path) -> None:
     path = tmp_path / "failures.json"
     first = monitor(path)
     first.on_leader_term_started()

@@ -99,14 +99,14 @@ def test_tasks_stay_pending_until_node_is_ready_and_active(spec: NodeSpec, state
     assert {task.status.error for task in swarm.running()} == {""}
 
 
-def test_no_suitable_node_error_has_no_details_when_cluster_has_no_nodes() -> None:
+def test_scheduling_error_has_no_details_when_cluster_has_no_nodes() -> None:
     swarm = Swarm(0)
     swarm.create_service()
     swarm.settle()
     assert only_error(swarm) == "no suitable node"
 
 
-def test_reservations_are_held_until_task_terminates() -> None:
+def test_resource_reservations_are_held_until_task_terminates() -> None:
     swarm = Swarm(1)
     swarm.create_service(a_service_spec(replicas=3, task=spec_with_reservations(memory_bytes=6 * GIB)))
     swarm.settle()
@@ -159,7 +159,7 @@ def test_volume_network_and_log_drivers_require_plugins(required: str) -> None:
     assert only_error(swarm) == f"no suitable node (1 node not available for new tasks; {missing})"
 
 
-def test_engine_overlay_driver_does_not_satisfy_cluster_overlay_network() -> None:
+def test_overlay_driver_of_docker_engine_does_not_qualify_node_for_cluster_overlay_network() -> None:
     swarm = make_cluster(
         node_with_plugins("engine", "Network/overlay"),
         node_with_plugins("quiet"),
@@ -175,7 +175,7 @@ def test_engine_overlay_driver_does_not_satisfy_cluster_overlay_network() -> Non
     assert "no fake driver or overlay networks on 2 nodes" in only_error(swarm)
 
 
-def test_engine_reporting_no_log_plugins_passes_plugin_filter() -> None:
+def test_node_that_reports_no_log_plugins_accepts_any_log_driver() -> None:
     swarm = make_cluster(node_with_plugins("quiet", "Volume/local"), node_with_plugins("other", "Log/json-file"))
     swarm.create_service(
         a_service_spec(replicas=2, task=TaskSpec(driver="fake", log_driver=DriverConfig(name="splunk")))
@@ -226,7 +226,7 @@ def test_max_replicas_limits_tasks_per_node() -> None:
     assert only_error(swarm) == "no suitable node (max replicas per node limit exceed)"
 
 
-def test_filter_failures_are_counted_and_sorted_by_frequency() -> None:
+def test_scheduling_error_counts_rejected_nodes_per_reason_most_frequent_first() -> None:
     small = a_node("n1", memory_bytes=GIB)
     drained = a_node("n2", spec=NodeSpec(availability=Availability.DRAIN))
     swarm = make_cluster(small, _replace(small, id=NodeId("n3")), drained)
@@ -256,7 +256,7 @@ def test_named_generic_resources_are_assigned_exclusively_and_survive_leader_cha
     assert sorted(task.generic[0].names for task in swarm.running()) == [("a",), ("b",), ("c",)]
 
 
-def test_task_waits_for_resource_requested_by_name() -> None:
+def test_task_that_requests_generic_resource_by_name_stays_pending() -> None:
     node = a_node("n1")
     named = (GenericResource(kind="gpu", names=("a",)),)
     resources = _replace(node.description.resources, generic=named)
@@ -305,7 +305,7 @@ def test_spread_preference_overflows_to_other_zones_when_one_zone_is_full() -> N
     assert tasks_per_node(swarm) == {"n1": 2, "n2": 5}
 
 
-def test_node_with_five_failures_is_deprioritized_until_spec_changes() -> None:
+def test_node_is_avoided_after_five_task_failures_until_service_spec_changes() -> None:
     swarm = Swarm(2, history=100)
     swarm.behavior = lambda task: TaskState.FAILED if task.node_id == "n1" else None
     swarm.create_service(a_service_spec("ballast", task=spec_with_placement(constraints=("node.hostname==n2",))))

@@ -116,7 +116,7 @@ def test_affinity_waits_for_target_service_and_follows_it() -> None:
     ("strategy", "expected"),
     [(PlacementStrategy.PACK, {"small": 2}), (PlacementStrategy.LOAD, {"large": 1, "small": 1})],
 )
-def test_pack_and_load_placement_strategies_choose_node_by_free_resources(
+def test_placement_strategies_pack_and_load_choose_node_by_free_resources(
     strategy: PlacementStrategy, expected: dict[str, int]
 ) -> None:
     swarm = Swarm(0)
@@ -127,7 +127,7 @@ def test_pack_and_load_placement_strategies_choose_node_by_free_resources(
     assert tasks_per_node(swarm, "web") == expected
 
 
-def test_load_strategy_avoids_half_full_node() -> None:
+def test_load_based_placement_prefers_empty_node_over_half_full_node() -> None:
     swarm = Swarm(0)
     swarm.add_node("n1", memory_bytes=16 * GIB)
     swarm.create_service(a_service_spec("ballast", task=template(memory_bytes=8 * GIB)))
@@ -140,7 +140,7 @@ def test_load_strategy_avoids_half_full_node() -> None:
         assert tasks_per_node(swarm, f"light{number}") == {"n2": 1}
 
 
-def test_pending_reason_is_written_immediately_then_with_backoff() -> None:
+def test_reason_for_pending_task_is_stored_immediately_and_later_updated_with_backoff() -> None:
     swarm = Swarm(1)
     swarm.create_service(a_service_spec(replicas=1, task=template(memory_bytes=64 * GIB)))
     swarm.settle()
@@ -152,7 +152,7 @@ def test_pending_reason_is_written_immediately_then_with_backoff() -> None:
     assert errors(swarm, "web") == {"no suitable node (insufficient resources on 2 nodes)"}
 
 
-def test_returning_node_retains_reservations_of_its_tasks() -> None:
+def test_reconnected_node_keeps_resource_reservations_of_its_tasks() -> None:
     swarm = Swarm(1)
     swarm.create_service(a_service_spec(replicas=2, task=template(memory_bytes=8 * GIB)))
     swarm.settle()
@@ -171,7 +171,7 @@ def allow_evictions(swarm: Swarm, limit: int) -> None:
     swarm.write(build_update_op(_replace(cluster, spec=spec)))
 
 
-def test_pending_task_is_retried_only_after_relevant_change() -> None:
+def test_scheduler_retries_pending_task_only_after_change_that_could_unblock_it() -> None:
     swarm = Swarm(2)
     large = swarm.create_service(a_service_spec("large", task=template(memory_bytes=20 * GIB)))
     small = swarm.create_service(a_service_spec("small", replicas=4, task=template(memory_bytes=5 * GIB)))
@@ -226,7 +226,7 @@ def test_host_port_goes_to_higher_priority_service() -> None:
     assert errors(swarm, "low") == {"no suitable node (host-mode port already in use on 1 node)"}
 
 
-def test_eviction_requires_opt_in_and_respects_budget() -> None:
+def test_task_eviction_must_be_enabled_and_respects_eviction_limit() -> None:
     swarm = Swarm(4)
     swarm.create_service(a_service_spec("low", replicas=8, task=template(memory_bytes=8 * GIB)))
     swarm.settle()
@@ -240,7 +240,7 @@ def test_eviction_requires_opt_in_and_respects_budget() -> None:
     assert len(evicted) == 3
 
 
-def test_new_leader_counts_evictions_in_progress_against_budget() -> None:
+def test_new_leader_counts_evictions_in_progress_toward_eviction_limit() -> None:
     swarm = Swarm(4)
     allow_evictions(swarm, 3)
     swarm.create_service(a_service_spec("low", replicas=8, task=template(memory_bytes=8 * GIB)))
@@ -260,7 +260,7 @@ def test_new_leader_counts_evictions_in_progress_against_budget() -> None:
     assert len(swarm.running("high")) == 8
 
 
-def test_evicted_tasks_cannot_reclaim_freed_capacity() -> None:
+def test_replacements_of_evicted_tasks_cannot_take_capacity_freed_for_higher_priority_task() -> None:
     swarm = Swarm(1)
     allow_evictions(swarm, 10)
     swarm.create_service(a_service_spec("low", replicas=4, task=template(memory_bytes=4 * GIB)))

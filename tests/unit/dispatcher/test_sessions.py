@@ -107,7 +107,7 @@ def test_session_expires_after_three_missed_periods(period_s: float) -> None:
     assert registry.register(N, SessionId("a"), SessionId("b"), 1e9) == "b"
 
 
-def test_shorter_period_applies_from_next_heartbeat() -> None:
+def test_shorter_heartbeat_period_applies_only_from_next_heartbeat() -> None:
     registry = make_sessions(5.0)
     registry.register(N, NO_SESSION, SessionId("a"), 0)
     registry.period_s = 0.5
@@ -116,7 +116,7 @@ def test_shorter_period_applies_from_next_heartbeat() -> None:
     assert registry.close_expired_sessions(12) == [N]
 
 
-def test_new_leader_doubles_heartbeat_timeout_and_does_not_wait_for_down_nodes() -> None:
+def test_new_leader_doubles_initial_heartbeat_timeout_and_skips_nodes_already_down() -> None:
     registry = make_sessions(5.0)
     down = Node(id=NodeId("down"), status=NodeStatus(state=NodeState.DOWN))
     ready = Node(id=N, status=NodeStatus(state=NodeState.READY))
@@ -125,14 +125,14 @@ def test_new_leader_doubles_heartbeat_timeout_and_does_not_wait_for_down_nodes()
     assert registry.close_expired_sessions(6 * 5) == [N]
 
 
-def test_idle_leader_sleep_is_not_mistaken_for_stall_that_extends_heartbeat_deadlines() -> None:
+def test_idle_leader_is_not_mistaken_for_stalled_leader() -> None:
     registry = make_sessions(5.0)
     registry.register(N, NO_SESSION, SessionId("a"), 0)
     assert not any(registry.detect_leader_pause(turn * registry.sleep_max_s) for turn in range(7))
     assert registry.close_expired_sessions(15) == [N]
 
 
-def test_leader_stall_extends_node_deadline_only_once_until_next_heartbeat() -> None:
+def test_leader_stall_extends_heartbeat_deadline_of_silent_node_only_once() -> None:
     registry = make_sessions(5.0)
     alive, restarts = NodeId("alive"), NodeId("restarts")
     for node in (N, alive, restarts):
@@ -158,7 +158,7 @@ def test_sessions_expire_in_order_and_heartbeats_postpone_expiry() -> None:
     assert len(registry.close_expired_sessions(100)) == 24
 
 
-def test_announced_restart_extends_deadline_by_requested_time() -> None:
+def test_announced_node_restart_extends_heartbeat_deadline_by_requested_time() -> None:
     registry = make_sessions(1.0)
     registry.register(N, NO_SESSION, SessionId("a"), 0)
     assert registry.close_session(N, SessionId("a"), 300, 1) == 301
@@ -168,7 +168,7 @@ def test_announced_restart_extends_deadline_by_requested_time() -> None:
     assert (registry.close_expired_sessions(300.9), registry.close_expired_sessions(301)) == ([], [N])
 
 
-def test_returned_node_gets_normal_heartbeat_timeout() -> None:
+def test_node_gets_normal_heartbeat_timeout_again_after_announced_restart() -> None:
     registry = make_sessions(1.0)
     registry.register(N, NO_SESSION, SessionId("a"), 0)
     registry.close_session(N, SessionId("a"), 300, 0)
@@ -177,7 +177,7 @@ def test_returned_node_gets_normal_heartbeat_timeout() -> None:
     assert registry.next_heartbeat_deadline() is None
 
 
-def test_ending_session_requires_matching_id_and_works_after_expiry() -> None:
+def test_closing_session_requires_matching_session_id_and_works_after_expiry() -> None:
     registry = make_sessions(1.0)
     registry.register(N, NO_SESSION, SessionId("a"), 0)
     with pytest.raises(InvalidArgument, match="session invalid"):
@@ -199,7 +199,7 @@ def test_new_leader_honors_restart_deadline_of_previous_leader() -> None:
     assert registry.next_heartbeat_deadline() == 1000
 
 
-def test_restart_deadline_is_not_extended_by_previous_leader_clock_skew() -> None:
+def test_clock_skew_of_previous_leader_does_not_extend_deadline_of_restarting_node() -> None:
     registry = make_sessions(1.0)
     status = NodeStatus(state=NodeState.DISCONNECTED, message=format_restarting_message(90_300.0), since=90_000.0)
     registry.start_heartbeat_deadlines([Node(id=N, status=status)], 3600)

@@ -115,7 +115,7 @@ def test_slot_dns_name_resolves_to_task_once_assigned() -> None:
     assert swarm.named == ["one"]
 
 
-def test_waiting_replacement_takes_slot_dns_name_after_previous_task_exits() -> None:
+def test_slot_dns_name_moves_to_replacement_task_after_previous_task_exits() -> None:
     swarm = Swarm()
     swarm.put("one", RUNNING)
     swarm.put("two", READY, READY)
@@ -125,7 +125,7 @@ def test_waiting_replacement_takes_slot_dns_name_after_previous_task_exits() -> 
     assert swarm.named == ["two"]
 
 
-def test_start_first_replacement_takes_slot_dns_name_once_running() -> None:
+def test_slot_dns_name_moves_to_start_first_replacement_once_it_is_running() -> None:
     swarm = Swarm()
     swarm.put("one", RUNNING)
     swarm.put("two", STARTING)
@@ -141,7 +141,7 @@ def test_slot_dns_name_moves_from_stuck_task_to_starting_replacement() -> None:
     assert swarm.named == ["two"]
 
 
-def test_slot_dns_name_stops_resolving_to_removed_task_or_task_on_down_node() -> None:
+def test_slot_dns_name_skips_removed_task_and_task_on_down_node() -> None:
     swarm = Swarm()
     swarm.put("one", RUNNING)
     swarm.put("two", ASSIGNED, node="n2")
@@ -162,7 +162,9 @@ def test_slot_dns_name_stops_resolving_to_removed_task_or_task_on_down_node() ->
         ("db-{{.Node.Hostname}}", []),  # reported by the node, which must not control DNS names
     ],
 )
-def test_hostname_is_published_only_when_managers_can_resolve_template(hostname: str, expected: list[str]) -> None:
+def test_task_hostname_is_added_to_dns_only_when_managers_can_expand_its_template(
+    hostname: str, expected: list[str]
+) -> None:
     swarm = Swarm(hostname)
     swarm.put("one", ASSIGNED)
     assert list(swarm.rows()[0].names) == ["db.1.one", *expected]

@@ -185,7 +185,7 @@ def test_stack_redeployed_without_ttl_retains_all_resources() -> None:
     assert harness.existing_names == before - {expiry_record_name(PREVIEW)}
 
 
-def test_stack_made_permanent_retains_volumes_after_service_removal() -> None:
+def test_stack_whose_ttl_was_removed_keeps_volumes_after_its_services_are_removed() -> None:
     harness = Harness()
     (web,) = (each for each in harness.swarm.state.services.values() if each.name == f"{PREVIEW}_web")
     spec = replace(web.spec, annotations=replace(web.spec.annotations, labels=labels(PREVIEW, ends=False)))
@@ -236,7 +236,7 @@ def test_resources_used_by_other_stacks_are_not_removed() -> None:
     assert harness.preview_names == {f"{PREVIEW}_key", f"{PREVIEW}_net"}
 
 
-def test_leader_with_wrong_clock_expires_nothing() -> None:
+def test_leader_with_wrong_clock_does_not_expire_stacks() -> None:
     harness = Harness()
     harness.swarm.now += 300 * DAY_S  # simulate a leader that starts with a wrong clock
     harness.elect_leader(n1=0.0, n2=-300 * DAY_S)
@@ -248,7 +248,7 @@ def test_leader_with_wrong_clock_expires_nothing() -> None:
     assert f"{PREVIEW}_db" not in harness.existing_names
 
 
-def test_nothing_expires_before_any_node_reports_its_clock() -> None:
+def test_no_stack_expires_until_some_node_has_reported_its_clock() -> None:
     harness = Harness()
     harness.swarm.become_leader()
     before = harness.existing_names
@@ -256,7 +256,7 @@ def test_nothing_expires_before_any_node_reports_its_clock() -> None:
     assert harness.existing_names == before
 
 
-def test_per_slot_volumes_are_removed_but_similar_names_remain() -> None:
+def test_stack_expiry_removes_per_slot_volumes_but_not_volumes_with_similar_names() -> None:
     harness = Harness()
     stack_labels = labels(PREVIEW)
     harness.run(PREVIEW, "slots", f"{PREVIEW}_v-{{{{.Task.Slot}}}}", stack_labels)
@@ -305,7 +305,7 @@ def test_malformed_expiry_record_is_ignored() -> None:
     )
 
 
-def test_volume_reported_late_is_still_removed() -> None:
+def test_stack_expiry_removes_volume_that_node_reports_after_stack_is_removed() -> None:
     """Otherwise, a stack removed right after deployment would leave its data behind."""
     harness = Harness()
     harness.end(harness.swarm.now)

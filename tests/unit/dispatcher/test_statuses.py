@@ -66,7 +66,7 @@ def test_repeated_terminal_status_with_different_message_is_ignored(end: TaskSta
     assert swarm.state.tasks[task.id] == stored
 
 
-def test_superseded_status_is_never_stored() -> None:
+def test_only_newest_of_several_queued_task_statuses_is_stored() -> None:
     swarm, task, node = make_assigned_task()
     before = swarm.state.version
     for state in (TaskState.ACCEPTED, TaskState.PREPARING, TaskState.STARTING, TaskState.RUNNING):
@@ -76,7 +76,7 @@ def test_superseded_status_is_never_stored() -> None:
     assert swarm.state.version == before + 1
 
 
-def test_status_lost_with_leader_is_reported_to_next_leader() -> None:
+def test_task_status_lost_in_leader_change_is_reported_again_to_new_leader() -> None:
     swarm, task, node = make_assigned_task()
     running = report(task, TaskState.RUNNING)
     swarm.report_task_statuses(node, [running])

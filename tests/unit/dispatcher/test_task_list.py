@@ -34,7 +34,7 @@ def test_tasks_are_counted_by_service_and_state() -> None:
 
 
 @pytest.mark.parametrize("most", [1, 2, 4, 5, 6])
-def test_limited_list_puts_pending_tasks_first_and_finished_last(most: int) -> None:
+def test_truncated_task_list_puts_pending_tasks_first_and_finished_tasks_last(most: int) -> None:
     swarm = make_cluster()
     listed = join_parts(list_tasks(swarm.state, ListRequest(most=most)))
     slots = [(task.slot, task.status.state is TaskState.RUNNING) for task in listed.tasks]

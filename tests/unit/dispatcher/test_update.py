@@ -103,7 +103,7 @@ def test_stop_first_starts_new_task_after_old_task_stops() -> None:
     assert swarm.tasks()[-1].desired_state is TaskState.RUNNING
 
 
-def test_stop_first_waits_for_old_task_when_second_update_supersedes_unassigned_task() -> None:
+def test_stop_first_order_still_waits_for_old_task_when_second_update_interrupts_first() -> None:
     swarm = Swarm(2)
     most_of_a_node = ResourceRequirements(reservations=Resources(memory_bytes=10 << 30))
     placement = Placement(constraints=("node.labels.a==b",))
@@ -198,7 +198,7 @@ def test_credential_change_replaces_preparing_task() -> None:
     assert (running.id != stuck.id, running.spec_version) == (True, 3)
 
 
-def test_stuck_old_task_blocks_slot_at_most_one_minute() -> None:
+def test_update_waits_at_most_one_minute_for_old_task_to_stop() -> None:
     swarm = make_cluster(1)
     swarm.responsive_nodes.clear()
     swarm.set_image("web", "v2")
@@ -225,7 +225,7 @@ def test_update_pauses_after_first_failure_and_stays_paused() -> None:
     assert swarm.images(swarm.running()) == ["v1"] * 3
 
 
-def test_task_ending_during_paused_update_restarts_with_same_spec() -> None:
+def test_task_that_exits_during_paused_update_restarts_with_its_old_spec() -> None:
     swarm = make_cluster(4)
     swarm.behavior = failing("bad", swarm)
     swarm.set_image("web", "bad")
@@ -304,7 +304,7 @@ def test_full_disk_fails_update_when_task_cannot_be_restarted() -> None:
 
 
 @pytest.mark.parametrize("order", UpdateOrder)
-def test_scaling_during_failing_update_preserves_rollback_target(order: UpdateOrder) -> None:
+def test_scaling_during_failing_update_does_not_change_spec_used_for_rollback(order: UpdateOrder) -> None:
     swarm = make_cluster(3)
     swarm.advance_time(1)
     swarm.behavior = failing("v2", swarm)
@@ -318,7 +318,7 @@ def test_scaling_during_failing_update_preserves_rollback_target(order: UpdateOr
     assert swarm.images(swarm.running()) == ["v1"] * 5
 
 
-def test_scaling_before_failing_update_starts_preserves_rollback_target() -> None:
+def test_scaling_just_before_failing_update_does_not_change_spec_used_for_rollback() -> None:
     swarm = make_cluster(3)
     swarm.behavior = failing("v2", swarm)
     swarm.set_image("web", "v2", UpdateConfig(failure_action=FailureAction.ROLLBACK))
@@ -329,7 +329,7 @@ def test_scaling_before_failing_update_starts_preserves_rollback_target() -> Non
     assert swarm.images(swarm.running()) == ["v1"] * 5
 
 
-def test_scaling_during_rollback_is_retained_despite_failures() -> None:
+def test_replica_count_set_during_rollback_is_kept_even_when_tasks_fail() -> None:
     swarm = make_cluster(3)
     swarm.advance_time(1)
     swarm.behavior = lambda task: TaskState.FAILED if task.slot == 1 else None
@@ -345,7 +345,7 @@ def test_scaling_during_rollback_is_retained_despite_failures() -> None:
     assert swarm.service().spec.mode == Replicated(replicas=5)
 
 
-def test_scaling_during_manual_rollback_never_restores_abandoned_spec() -> None:
+def test_scaling_during_manual_rollback_never_brings_back_spec_that_was_rolled_back() -> None:
     swarm = make_cluster(3)
     swarm.set_image("web", "v2", UpdateConfig(failure_action=FailureAction.ROLLBACK))
     swarm.advance_time(100)
@@ -513,7 +513,7 @@ def test_manually_paused_update_resumes_from_same_point() -> None:
     assert swarm.images(swarm.running()) == ["v2"] * 4
 
 
-def test_tasks_in_flight_before_pause_count_toward_parallelism_on_resume() -> None:
+def test_tasks_being_updated_before_pause_count_toward_parallelism_after_resume() -> None:
     swarm = make_cluster()
     swarm.set_image("web", "v2", UpdateConfig(parallelism=1, order=UpdateOrder.START_FIRST))
     swarm.settle(agents=False)
@@ -612,7 +612,7 @@ def test_start_first_falls_back_to_stop_first_with_host_port(mode: ServiceMode) 
     assert swarm.images(swarm.running()) == ["v2"]
 
 
-def test_only_failures_within_monitor_period_count() -> None:
+def test_only_task_failures_within_monitor_period_count_against_update() -> None:
     for after_s, expected in ((3, UpdateState.PAUSED), (20, UpdateState.UPDATING)):
         swarm = make_cluster()
         swarm.set_image("web", "v2", UpdateConfig(monitor_s=10, delay_s=30))
@@ -723,7 +723,7 @@ def test_scale_down_during_start_first_update_still_stops_old_tasks() -> None:
     assert swarm.images(swarm.running()) == ["v2"] * 3
 
 
-def test_successive_updates_retain_only_running_and_newest_tasks() -> None:
+def test_rapid_updates_keep_only_running_tasks_and_tasks_of_newest_spec() -> None:
     swarm = Swarm(2)
     swarm.create_service(replicas=2)
     swarm.settle()
@@ -737,7 +737,7 @@ def test_successive_updates_retain_only_running_and_newest_tasks() -> None:
     assert swarm.images(swarm.running()) == ["v4"] * 2
 
 
-def test_starting_global_task_counts_toward_parallelism_after_node_pause() -> None:
+def test_global_task_being_updated_counts_toward_parallelism_after_its_node_is_paused() -> None:
     swarm = Swarm(3)
     swarm.create_service(mode=Global())
     swarm.settle()
@@ -753,7 +753,7 @@ def test_starting_global_task_counts_toward_parallelism_after_node_pause() -> No
 
 
 @pytest.mark.parametrize("order", list(UpdateOrder))
-def test_repeatedly_failing_slot_does_not_block_others_when_failure_action_is_continue(order: UpdateOrder) -> None:
+def test_failing_slot_does_not_block_other_slots_when_failure_action_is_continue(order: UpdateOrder) -> None:
     swarm = Swarm(2)
     config = UpdateConfig(failure_action=FailureAction.CONTINUE, order=order)
     swarm.create_service(a_service_spec(replicas=4, restart=RestartPolicy(delay_s=2), update=config))
@@ -786,7 +786,7 @@ def test_update_completes_despite_repeated_failures_when_failure_action_is_conti
 
 
 @pytest.mark.parametrize("history", [0, 1])
-def test_failed_start_first_task_retries_after_delay_with_low_task_history_limit(
+def test_failed_start_first_update_waits_for_restart_delay_even_with_low_task_history_limit(
     history: int,
 ) -> None:
     swarm = Swarm(2, history=history)
@@ -819,7 +819,7 @@ def test_finished_update_does_not_restart(history: int) -> None:
 
 @pytest.mark.parametrize("order", UpdateOrder)
 @pytest.mark.parametrize("history", [0, 1])
-def test_update_counts_failure_that_is_stored_together_with_its_replacement(order: UpdateOrder, history: int) -> None:
+def test_update_counts_task_failure_even_when_task_is_replaced_in_same_write(order: UpdateOrder, history: int) -> None:
     swarm = Swarm(history=history)
     swarm.create_service(replicas=3, restart=RestartPolicy(delay_s=0))
     swarm.settle()
@@ -833,7 +833,7 @@ def test_update_counts_failure_that_is_stored_together_with_its_replacement(orde
     assert state_of(swarm) is UpdateState.ROLLBACK_COMPLETED
 
 
-def test_tolerated_update_failure_is_deleted_when_update_completes() -> None:
+def test_failed_task_tolerated_by_update_is_pruned_when_update_completes() -> None:
     swarm = Swarm(history=1)
     swarm.create_service(replicas=3, restart=RestartPolicy(delay_s=0))
     swarm.settle()

@@ -68,7 +68,7 @@ def track_running_counts(swarm: Swarm, name: str = "web") -> list[int]:
         (_replace(make_task_spec(), driver="docker", container=ContainerSpec(image="x")), "on 2 nodes"),
     ],
 )
-def test_unschedulable_spec_replaces_no_tasks(
+def test_update_replaces_no_tasks_when_new_spec_cannot_be_scheduled(
     order: UpdateOrder, parallelism: int, new_spec: TaskSpec, reason: str
 ) -> None:
     swarm = Swarm(2)
@@ -88,7 +88,7 @@ def test_unschedulable_spec_replaces_no_tasks(
     assert len(swarm.tasks(where=lambda task: task.desired_state <= task.desired_state.RUNNING)) == 3
 
 
-def test_paused_node_retains_task_until_another_node_accepts_replacement() -> None:
+def test_old_task_keeps_running_on_paused_node_until_replacement_can_be_scheduled_elsewhere() -> None:
     swarm = Swarm(1)
     swarm.create_service()
     swarm.settle()

@@ -96,7 +96,7 @@ def resume_agents(swarm: Swarm) -> None:
     swarm.advance_time(60)
 
 
-def test_final_copy_waits_for_task_shutdown_and_task_waits_for_copy() -> None:
+def test_final_volume_copy_starts_after_task_stops_and_task_restarts_after_copy() -> None:
     swarm, node, target = start_migration()
     assert copy_task(swarm).node_id is None, "the copy must wait while a task may be writing"
     finish_database_shutdown(swarm)
@@ -121,7 +121,7 @@ def test_failed_copy_restarts_task_on_source_node() -> None:
     assert pinned_volume(swarm).node_id == node, "the failed job must not move the volume later"
 
 
-def test_target_failure_aborts_migration_despite_later_copy_completion() -> None:
+def test_volume_move_stays_aborted_after_target_node_fails_even_if_copy_completes_later() -> None:
     swarm, node, target = start_migration()
     finish_database_shutdown(swarm)
     task = copy_task(swarm)
@@ -134,7 +134,7 @@ def test_target_failure_aborts_migration_despite_later_copy_completion() -> None
     assert [task.node_id for task in swarm.running("db")] == [node]
 
 
-def test_canceled_migration_makes_volume_available_again() -> None:
+def test_canceled_volume_move_makes_volume_available_again() -> None:
     swarm, node, _ = start_migration()
     swarm.remove_service("move")
     swarm.settle()
@@ -143,7 +143,7 @@ def test_canceled_migration_makes_volume_available_again() -> None:
     assert [task.node_id for task in swarm.running("db")] == [node]
 
 
-def test_migration_services_left_by_crashed_cli_are_eventually_removed() -> None:
+def test_helper_services_of_volume_move_are_removed_after_client_crashes() -> None:
     swarm, node = a_database()
     target = next(each for each in ("n1", "n2", "n3") if each != node)
     final_states = {"id-receiver": TaskState.FAILED, "id-move": TaskState.COMPLETE}
@@ -161,7 +161,7 @@ def test_migration_services_left_by_crashed_cli_are_eventually_removed() -> None
     assert {service.name for service in swarm.state.services.values()} == {"db"}
 
 
-def test_migration_cleanup_keeps_user_service_with_same_name_as_receiver_service() -> None:
+def test_volume_move_cleanup_keeps_user_service_named_like_its_receiver() -> None:
     swarm, node = a_database()
     target = next(each for each in ("n1", "n2", "n3") if each != node)
     swarm.behavior = lambda task: TaskState.COMPLETE if task.service_id == "id-move" else None
@@ -173,7 +173,7 @@ def test_migration_cleanup_keeps_user_service_with_same_name_as_receiver_service
 
 
 @pytest.mark.parametrize(("name", "remaining"), [("move-1a2b", []), (MOVE_SECRET, [MOVE_SECRET])])
-def test_abandoned_migration_removes_own_secret_but_not_shared_secret(name: str, remaining: list[str]) -> None:
+def test_abandoned_volume_move_removes_its_own_secret_but_not_shared_secret(name: str, remaining: list[str]) -> None:
     swarm, node = a_database()
     target = next(each for each in ("n1", "n2", "n3") if each != node)
     swarm.behavior = lambda task: TaskState.FAILED if task.service_id in {"id-receiver", "id-move"} else None
@@ -190,7 +190,7 @@ def test_abandoned_migration_removes_own_secret_but_not_shared_secret(name: str,
     assert [each.name for each in swarm.state.secrets.values()] == remaining
 
 
-def test_new_leader_continues_migration() -> None:
+def test_new_leader_continues_volume_move() -> None:
     swarm, _, target = start_migration()
     swarm.become_leader()
     swarm.settle()
@@ -203,7 +203,7 @@ def test_new_leader_continues_migration() -> None:
     assert pinned_volume(swarm).node_id == target
 
 
-def test_task_waits_for_source_node_lost_during_migration() -> None:
+def test_task_waits_for_source_node_that_goes_down_during_volume_move() -> None:
     swarm, node, _ = start_migration()
     finish_database_shutdown(swarm)
     swarm.lose_node(node)
@@ -213,7 +213,7 @@ def test_task_waits_for_source_node_lost_during_migration() -> None:
     assert task.status.message == f"waiting for node {node}, which has its volume data and is down"
 
 
-def test_migration_does_not_start_while_unpinned_service_uses_volume() -> None:
+def test_volume_move_does_not_start_while_unpinned_service_uses_volume() -> None:
     swarm, node = a_database()
     swarm.create_service(with_volume("web", keep="no", replicas=3))
     swarm.advance_time(5)
@@ -236,13 +236,13 @@ def complete_migration() -> tuple[Swarm, str, str]:
     return swarm, node, target
 
 
-def test_volume_can_migrate_before_node_is_drained() -> None:
+def test_volume_can_be_moved_before_node_is_drained() -> None:
     swarm, node, target = complete_migration()
     drain(swarm, node)
     assert [task.node_id for task in swarm.running("db")] == [target]
 
 
-def test_migration_completes_when_target_reports_new_volume_concurrently() -> None:
+def test_volume_move_completes_when_target_node_reports_new_volume_concurrently() -> None:
     """Both operations write the new copy's record, and the old copy must release its key before the new copy can take
     it.
     """
@@ -259,7 +259,7 @@ def test_migration_completes_when_target_reports_new_volume_concurrently() -> No
 
 
 @pytest.mark.parametrize("availability", [Availability.DRAIN, Availability.PAUSE])
-def test_volume_can_migrate_from_drained_or_paused_node(availability: Availability) -> None:
+def test_volume_can_be_moved_from_drained_or_paused_node(availability: Availability) -> None:
     swarm, node = a_database()
     target = next(each for each in ("n1", "n2", "n3") if each != node)
     swarm.change_node(node, spec=replace(swarm.state.nodes[NodeId(node)].spec, availability=availability))
@@ -276,7 +276,7 @@ def test_volume_can_migrate_from_drained_or_paused_node(availability: Availabili
     assert [task.node_id for task in swarm.running("db")] == [target]
 
 
-def test_stale_copy_is_never_used_as_current_data() -> None:
+def test_outdated_volume_copy_is_never_used_automatically() -> None:
     swarm, node, target = complete_migration()
     with pytest.raises(
         FailedPrecondition, match=f"{node} has an old copy of volume data: the current data is on {target}"
@@ -296,7 +296,7 @@ def test_stale_copy_is_never_used_as_current_data() -> None:
     assert [task.node_id for task in swarm.running("db")] == [node]
 
 
-def test_copy_left_by_aborted_migration_is_not_used_later() -> None:
+def test_copy_left_by_aborted_volume_move_is_not_used_later() -> None:
     swarm, node = a_database()
     target = next(each for each in ("n1", "n2", "n3") if each != node)
     add_copies(swarm, target)
@@ -307,7 +307,7 @@ def test_copy_left_by_aborted_migration_is_not_used_later() -> None:
     assert task.status.message.endswith(f"the data was abandoned, and node {target} has an old copy")
 
 
-def test_other_volume_copies_become_stale_when_volume_on_lost_node_is_force_removed() -> None:
+def test_force_removing_volume_on_lost_node_marks_its_other_copies_stale() -> None:
     swarm, node = a_database()
     target = next(each for each in ("n1", "n2", "n3") if each != node)
     add_copies(swarm, target)
@@ -321,7 +321,7 @@ def test_other_volume_copies_become_stale_when_volume_on_lost_node_is_force_remo
     assert [task.node_id for task in swarm.running("db")] == [target]
 
 
-def test_abandoned_volume_is_recreated_empty_once_no_stale_copy_remains() -> None:
+def test_force_removed_volume_is_recreated_empty_once_no_stale_copy_remains() -> None:
     swarm, node, target = complete_migration()
     swarm.lose_node(target)
     swarm.write(build_remove_op(pinned_volume(swarm)))

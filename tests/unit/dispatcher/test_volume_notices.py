@@ -40,7 +40,7 @@ def test_pinning_notice_is_shown_only_on_service_creation() -> None:
     assert notices_for(swarm, changed) == ()
 
 
-def test_no_notice_when_pinning_is_explicit_or_tasks_are_unpinned() -> None:
+def test_no_pinning_notice_is_shown_when_pinning_is_set_explicitly_or_does_not_apply() -> None:
     swarm = Swarm(3)
     for keep in ("yes", "no"):
         assert notices_for(swarm, with_volume(keep=keep)) == ()
@@ -50,7 +50,7 @@ def test_no_notice_when_pinning_is_explicit_or_tasks_are_unpinned() -> None:
     assert notices_for(swarm, with_volume()) == ()
 
 
-def test_new_service_notice_shows_location_of_existing_data() -> None:
+def test_notice_for_new_service_shows_node_that_has_existing_volume_data() -> None:
     swarm, node = a_database()
     swarm.remove_service("db")
     swarm.advance_time(60)
@@ -68,7 +68,7 @@ def test_notice_warns_against_start_first_for_databases() -> None:
     )
 
 
-def test_notice_names_constraint_excluding_node_with_data() -> None:
+def test_notice_names_constraint_that_excludes_node_with_volume_data() -> None:
     swarm, node = a_database()
     spec = with_volume()
     elsewhere = replace(
@@ -102,7 +102,7 @@ def test_notice_mentions_unused_volume_when_stack_is_renamed() -> None:
     assert any(f"; no service uses shop_data on {task.node_id} (" in notice for notice in notices_for(swarm, again))
 
 
-def test_notice_lists_copies_on_multiple_nodes_with_details() -> None:
+def test_notice_lists_size_and_age_of_each_copy_when_volume_is_on_several_nodes() -> None:
     swarm = Swarm(3)
     add_existing_volume(swarm, "n1", "data", 1_700_000_000.0)
     add_existing_volume(swarm, "n3", "data", 1_600_000_000.0)
@@ -120,7 +120,7 @@ def test_scale_up_notice_warns_that_only_one_replica_has_volume_data() -> None:
     )
 
 
-def test_no_notice_when_updating_service_waiting_for_its_node() -> None:
+def test_no_pinning_notice_is_shown_when_updating_service_whose_pinned_node_is_drained() -> None:
     swarm, node = a_database()
     drain(swarm, node)
     assert notices_for(swarm, with_volume()) == ()

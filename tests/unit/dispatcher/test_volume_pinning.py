@@ -125,7 +125,7 @@ def test_services_sharing_new_volume_run_on_same_node() -> None:
     assert nodes == {pinned_volume(swarm).node_id}
 
 
-def test_status_names_volumes_that_are_on_different_nodes() -> None:
+def test_task_status_lists_its_volumes_when_they_are_on_different_nodes() -> None:
     swarm = Swarm(3)
     swarm.held = {NodeId("n1"): {DATA: HeldVolume(name="data", made_at=1.0)}}
     cache = HeldVolume(name="cache", made_at=1.0)
@@ -151,7 +151,7 @@ def test_status_names_volumes_that_are_on_different_nodes() -> None:
         {"source": ""},
     ],
 )
-def test_cache_like_volume_is_not_pinned(fields: dict[str, object]) -> None:
+def test_volume_that_appears_to_be_cache_is_not_pinned(fields: dict[str, object]) -> None:
     swarm = Swarm(3)
     swarm.create_service(with_volume("web", **fields))  # type: ignore[arg-type]
     swarm.advance_time(5)
@@ -161,7 +161,7 @@ def test_cache_like_volume_is_not_pinned(fields: dict[str, object]) -> None:
     assert all(task.node_id != node for task in swarm.running("web"))
 
 
-def test_explicit_pin_overrides_cache_heuristic() -> None:
+def test_explicit_pin_option_pins_volume_that_appears_to_be_cache() -> None:
     swarm = Swarm(3)
     order = UpdateConfig(order=UpdateOrder.START_FIRST)
     swarm.create_service(with_volume("web", keep="yes", update=order))
@@ -171,7 +171,7 @@ def test_explicit_pin_overrides_cache_heuristic() -> None:
 
 
 @pytest.mark.parametrize("is_down", [True, False])
-def test_unpinning_releases_waiting_service_without_restarting_others(is_down: bool) -> None:
+def test_unpinning_volume_lets_pending_task_start_without_restarting_other_tasks(is_down: bool) -> None:
     swarm, node = a_database()
     swarm.create_service(with_volume("beside", source="other"))
     swarm.advance_time(5)
@@ -204,7 +204,7 @@ def test_disabling_cluster_pinning_releases_waiting_services(is_down: bool) -> N
     assert len(swarm.running("db")) == 1
 
 
-def test_enabling_pinning_pins_cache_volume_to_its_current_node() -> None:
+def test_enabling_pin_option_pins_volume_to_its_current_node_without_restart() -> None:
     swarm = Swarm(3)
     swarm.create_service(with_volume("web", keep="no"))
     swarm.advance_time(5)
@@ -219,7 +219,7 @@ def test_enabling_pinning_pins_cache_volume_to_its_current_node() -> None:
 
 
 @pytest.mark.parametrize("setting", ["order", "cluster"])
-def test_volume_is_pinned_once_settings_no_longer_classify_it_as_cache(setting: str) -> None:
+def test_volume_becomes_pinned_when_settings_that_exempted_it_are_changed(setting: str) -> None:
     swarm = Swarm(1)
     swarm.set_orchestration(keep_volumes=setting != "cluster")
     order = UpdateConfig(order=UpdateOrder.START_FIRST if setting == "order" else UpdateOrder.STOP_FIRST)
@@ -340,7 +340,7 @@ def test_pinned_task_waits_for_capacity_on_its_node() -> None:
     assert "memory" in task.status.error or "resources" in task.status.error
 
 
-def test_volume_report_is_written_after_older_managers_are_upgraded() -> None:
+def test_rejected_volume_report_is_stored_once_older_managers_are_upgraded() -> None:
     """While any manager runs an older release, the store rejects objects that the manager doesn't support."""
     swarm = Swarm(2)
     swarm.settle()
@@ -360,7 +360,7 @@ def test_volume_report_is_written_after_older_managers_are_upgraded() -> None:
     assert len(swarm.state.local_volumes) == 600
 
 
-def test_abandoning_volume_on_lost_node_reschedules_waiting_task() -> None:
+def test_force_removing_volume_on_lost_node_reschedules_its_task() -> None:
     swarm, node = a_database()
     swarm.lose_node(node)
     swarm.advance_time(60)

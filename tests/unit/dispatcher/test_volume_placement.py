@@ -87,7 +87,7 @@ def test_task_waits_for_volume_creation_and_is_assigned_volume() -> None:
     assert publication.node_id == task.node_id
 
 
-def test_exclusive_volume_passes_to_next_task_after_first_ends() -> None:
+def test_exclusive_volume_goes_to_next_task_after_first_task_exits() -> None:
     swarm = make_cluster(3, make_volume("data"))
     swarm.create_service(a_service_spec(replicas=2, task=spec_with_mounts("data")))
     swarm.settle()
@@ -136,7 +136,7 @@ def test_tasks_sharing_single_node_volume_run_on_same_node() -> None:
     assert len({task.node_id for task in swarm.running()}) == 1
 
 
-def test_start_first_update_does_not_wait_for_old_task_volume() -> None:
+def test_start_first_update_does_not_deadlock_on_volume_held_by_old_task() -> None:
     swarm = make_cluster(2, make_volume("data"))
     swarm.create_service(a_service_spec(task=spec_with_mounts("data")))
     swarm.settle()
@@ -162,7 +162,7 @@ def test_paused_volume_retains_tasks_and_accepts_no_new_tasks() -> None:
     assert placing.nearest.lacks == ("volume 'data' is set to pause",)
 
 
-def test_task_does_not_wait_for_volume_removed_during_assignment() -> None:
+def test_task_is_replaced_when_its_volume_is_removed_during_scheduling() -> None:
     leaving = Publication(node_id=NodeId("n1"), state=PublicationState.PENDING_NODE_UNPUBLISH)
     swarm = make_cluster(1, _replace(make_volume("data"), publications=(leaving,)))
     removal = remove_volume(swarm.state, VolumeId("id-data"), force=False)

@@ -115,13 +115,13 @@ def test_volume_is_detached_from_old_node_before_attaching_to_new_node() -> None
     assert steps.next_driver_operation(steps.mark_volume_detached(both, N1)) == steps.Attach(N2)
 
 
-def test_driver_error_is_recorded_in_node_publish_status_or_on_volume() -> None:
+def test_volume_driver_error_is_recorded_on_publish_status_of_node_or_on_volume() -> None:
     waiting = volume(publication_on(N1, PublicationState.PENDING_PUBLISH))
     assert steps.record_operation_failure(waiting, steps.Attach(N1), "no").publications[0].message == "no"
     assert steps.record_operation_failure(waiting, steps.Create(), "no").message == "no"
 
 
-def test_node_unpublish_report_is_ignored_unless_requested() -> None:
+def test_node_report_of_unpublished_volume_is_ignored_unless_leader_requested_unpublish() -> None:
     assert with_node_unpublished(volume(publication_on(N1, PublicationState.PUBLISHED)), N1) is None
     unpublishing = volume(publication_on(N1, PublicationState.PENDING_NODE_UNPUBLISH))
     assert with_node_unpublished(unpublishing, N2) is None

@@ -65,7 +65,7 @@ def test_unknown_reference_raises_not_found() -> None:
         findings(Swarm(1), "nothing")
 
 
-def test_identical_pending_task_findings_are_merged_and_name_closest_matching_node() -> None:
+def test_pending_tasks_with_same_cause_share_one_finding_that_names_closest_matching_node() -> None:
     swarm = Swarm(2)
     swarm.change_node("n2", spec=NodeSpec(availability=Availability.PAUSE))
     reservations = Resources(memory_bytes=40 << 30)
@@ -100,7 +100,7 @@ def test_finding_lists_constraints_that_closest_matching_node_fails() -> None:
     ("constraint", "remedy"),
     [("node.labels.disk==ssd", "label a node to satisfy"), ("node.hostname==m1", "add a node that satisfies")],
 )
-def test_constraint_remedy_depends_on_constraint_type(constraint: str, remedy: str) -> None:
+def test_suggested_fix_for_constraint_depends_on_its_type(constraint: str, remedy: str) -> None:
     swarm = Swarm(1)
     swarm.create_service(a_service_spec(task=TaskSpec(driver="fake", placement=Placement(constraints=(constraint,)))))
     swarm.settle()
@@ -167,7 +167,7 @@ def test_finding_reports_starting_task() -> None:
         ({"exit_code": 1}, "check `swarmctl logs --tail 50 web`"),
     ],
 )
-def test_remedy_hints_at_common_cause_of_failure(status: dict[str, object], remedy: str) -> None:
+def test_suggested_fix_mentions_common_cause_of_task_failure(status: dict[str, object], remedy: str) -> None:
     swarm = Swarm(1)
     swarm.create_service(restart=RestartPolicy(delay_s=30))
     swarm.settle()
@@ -177,7 +177,7 @@ def test_remedy_hints_at_common_cause_of_failure(status: dict[str, object], reme
     assert only_finding(swarm).mend.endswith(remedy)
 
 
-def test_repeated_exit_code_zero_suggests_running_in_foreground() -> None:
+def test_why_command_suggests_running_in_foreground_when_task_keeps_exiting_with_zero() -> None:
     """This is typical of a process that daemonizes. A shorter restart delay wouldn't help."""
     swarm = Swarm(1)
     swarm.behavior = lambda task: TaskState.COMPLETE
@@ -214,7 +214,7 @@ def test_finding_explains_why_task_is_not_restarted(policy: RestartPolicy, text:
     assert text in only_finding(swarm).waits_for
 
 
-def test_paused_update_finding_has_failure_and_remedy() -> None:
+def test_why_command_shows_failure_and_suggested_fix_for_paused_update() -> None:
     swarm = Swarm(1)
     swarm.create_service(replicas=2, restart=RestartPolicy(condition=RestartCondition.NONE))
     swarm.settle()
@@ -262,7 +262,7 @@ def test_finding_for_restarting_task_refers_to_last_failed_task() -> None:
     assert finding.failed_task == failed[-1]
 
 
-def test_node_findings_report_what_node_waits_for() -> None:
+def test_why_command_explains_paused_promoted_draining_and_down_nodes() -> None:
     swarm = Swarm(2)
     swarm.create_service(replicas=2)
     swarm.settle()
@@ -373,7 +373,7 @@ def test_port_problems_are_reported_for_service_and_node() -> None:
 # -- volumes
 
 
-def test_task_waiting_for_pinned_node_has_remedy() -> None:
+def test_why_command_suggests_fix_when_task_waits_for_drained_node_that_has_its_volume() -> None:
     swarm, node = a_database()
     drain(swarm, node)
     finding = only_finding(swarm, "db")
@@ -388,7 +388,7 @@ def test_task_waiting_for_pinned_node_has_remedy() -> None:
     assert findings(swarm, "db") == findings(swarm, node) == ()
 
 
-def test_task_on_unreachable_pinned_node_has_volume_finding() -> None:
+def test_why_command_explains_task_whose_volume_is_on_unreachable_node() -> None:
     swarm, node = a_database()
     swarm.lose_node(node)
     swarm.advance_time(60)
@@ -401,7 +401,7 @@ def test_task_on_unreachable_pinned_node_has_volume_finding() -> None:
     assert [each.volume for each in findings(swarm, node)] == ["", "data"]
 
 
-def test_finding_shows_resources_missing_on_pinned_node() -> None:
+def test_why_command_shows_resources_that_pinned_node_lacks() -> None:
     swarm, node = a_database()
     drain(swarm, node)
     spec = swarm.service("db").spec
@@ -414,7 +414,7 @@ def test_finding_shows_resources_missing_on_pinned_node() -> None:
     assert finding.mend == "reduce the reservations, or free resources on that node"
 
 
-def test_volume_problem_lists_waiting_tasks() -> None:
+def test_report_of_unavailable_volume_lists_tasks_that_wait_for_it() -> None:
     swarm, node = a_database()
     assert find_volume_problems(swarm.state) == ()
     drain(swarm, node)
@@ -435,7 +435,7 @@ def test_volume_problem_lists_waiting_tasks() -> None:
     assert not problem.tasks
 
 
-def test_ambiguous_volume_copies_are_reported() -> None:
+def test_volume_with_copies_on_several_nodes_is_reported_as_ambiguous() -> None:
     swarm = Swarm(3)
     for node in ("n1", "n2"):
         swarm.held[NodeId(node)] = {DATA: HeldVolume(name="data", made_at=1.0)}

@@ -29,7 +29,7 @@ def test_reservations_of_removed_node_count_again_when_node_returns() -> None:
     fleets.check(reservations.fleet)
 
 
-def test_index_position_of_removed_node_is_reused_only_after_its_last_task_ends() -> None:
+def test_index_slot_of_removed_node_is_reused_only_after_its_last_task_exits() -> None:
     reservations = ResourceReservations(NodeIndex())
     fleet = reservations.fleet
     fleet.add_or_update_node(a_node("old", cpus=4))
@@ -66,7 +66,7 @@ def test_undoing_placement_plan_restores_scheduler_index() -> None:
     fleets.check(fleet)
 
 
-def test_failure_penalized_node_gets_at_most_one_host_port_task_with_spread_preference() -> None:
+def test_node_with_recent_task_failures_still_gets_at_most_one_task_per_host_port() -> None:
     ports = ((80, Protocol.TCP),)
     group = SchedulingGroup(service=ServiceId("web"), name="web", host_ports=ports, preferences=("node.labels.dc",))
     fleet = NodeIndex()

@@ -14,7 +14,7 @@ from swarmbus.kit.model.ids import NodeId, TaskId
 from tests.support.tenants import HTTP, fleet_of, group, put
 
 
-def test_lowest_priority_tasks_are_evicted_within_budget() -> None:
+def test_lowest_priority_tasks_are_evicted_up_to_eviction_limit() -> None:
     fleet = fleet_of(4, 4, 4)
     usage = fleet.usage = ResourceUsageByPriority()
     low, middle = group("low", 0, 2), group("middle", 1, 2)
@@ -47,7 +47,7 @@ def test_host_port_is_preempted_only_from_lower_priority_task() -> None:
     assert [tenant.task for eviction in found for tenant in eviction.victims] == ["n0"]
 
 
-def test_preemption_spares_tasks_whose_eviction_is_unnecessary() -> None:
+def test_preemption_does_not_evict_more_tasks_than_necessary() -> None:
     fleet = fleet_of(11)
     row = fleet.row_of[NodeId("n0")]
     small, large = (

@@ -35,7 +35,7 @@ def grown_fleet(before: int, after: int, groups: Sequence[SchedulingGroup], task
     return fleet
 
 
-def test_new_node_gets_its_share_and_rebalancing_stops() -> None:
+def test_rebalancing_gives_new_node_its_share_of_tasks_and_then_stops() -> None:
     group = SchedulingGroup(service=ServiceId("web"), name="web")
     fleet = grown_fleet(4, 5, [group], 20)
     found = rebalance(fleet, [group], 100, 0.0)
@@ -55,14 +55,14 @@ def test_rebalance_respects_move_limit_and_can_be_reverted() -> None:
     fleets.check(fleet)
 
 
-def test_rebalance_evens_out_spread_preference_groups_before_nodes() -> None:
+def test_rebalance_evens_out_placement_preference_groups_before_individual_nodes() -> None:
     group = SchedulingGroup(service=ServiceId("web"), name="web", preferences=("node.labels.dc",))
     fleet = grown_fleet(2, 3, [group], 12)
     rebalance(fleet, [group], 100, 0.0)
     assert sorted(counts(fleet, "web").values()) == [4, 4, 4]
 
 
-def test_rebalance_evens_out_total_tasks_per_node_when_each_service_is_balanced() -> None:
+def test_rebalance_evens_out_total_tasks_per_node_even_when_each_service_is_balanced() -> None:
     groups = [SchedulingGroup(service=ServiceId(f"s{number}"), name=f"s{number}") for number in range(12)]
     fleet = grown_fleet(3, 4, groups, 1)
     assert len(rebalance(fleet, groups, 100, 0.0)) == 3

@@ -61,7 +61,7 @@ def test_backend_with_triple_weight_gets_triple_connections(algorithm: str) -> N
 
 
 @pytest.mark.parametrize("algorithm", [P2C, ROUND_ROBIN])
-def test_weights_apply_without_open_connections(algorithm: str) -> None:
+def test_backend_weights_apply_when_there_are_no_open_connections(algorithm: str) -> None:
     counts = count_choices(pool_of(LoadBalancingPolicy(algorithm), target("light"), target("heavy", weight=3.0)))
     assert 2.4 < counts["heavy"] / counts["light"] < 3.6
 
@@ -75,7 +75,7 @@ def test_load_balancer_skips_already_tried_draining_and_ejected_backends(algorit
     assert found == {"c", "d"}
 
 
-def test_least_conn_chooses_least_busy_task() -> None:
+def test_least_connections_policy_chooses_least_busy_task() -> None:
     pool = pool_of(LoadBalancingPolicy(LEAST_CONN), *map(target, "abcdefgh"))
     for one in pool.targets.values():
         one.open = 3
@@ -134,7 +134,7 @@ def test_slow_start_does_not_apply_to_initial_tasks() -> None:
     assert min(count_choices(pool).values()) > 1500
 
 
-def test_local_first_prefers_local_tasks_until_busier_than_remote() -> None:
+def test_local_first_policy_prefers_local_tasks_until_they_are_busier_than_remote_tasks() -> None:
     pool = pool_of(LoadBalancingPolicy(local_first=True), target("near", local=True), target("far"), target("farther"))
     assert set(count_choices(pool)) == {"near"}
     pool.targets["near"].open = LOCAL_LEEWAY + 1

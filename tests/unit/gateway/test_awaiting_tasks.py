@@ -57,7 +57,7 @@ def make_waiting_clients(monkeypatch, count: int):
     return clients, pass_time, (loop, queue, published)
 
 
-def test_one_waiting_client_retries_backend_and_all_are_served_when_it_succeeds(monkeypatch) -> None:
+def test_only_one_queued_client_retries_backend_and_all_are_served_once_it_succeeds(monkeypatch) -> None:
     clients, pass_time, _ = make_waiting_clients(monkeypatch, 100)
     pass_time(1.0)
     assert sum(client.dial_count for client in clients) == 100 + 10

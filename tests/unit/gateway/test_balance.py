@@ -82,7 +82,7 @@ def test_single_timeout_ejects_task() -> None:
     assert "a" not in count_choices(pool, 0.0)
 
 
-def test_ejected_task_recovers_through_sequential_probes() -> None:
+def test_ejected_task_gets_one_probe_connection_at_a_time_until_it_recovers() -> None:
     pool = pool_of("a", "b", "c")
     eject(pool, "a", 0.0)
     later = 2 * EJECTION_FIRST_S
@@ -138,7 +138,7 @@ def test_backend_list_update_preserves_connection_counts_and_returns_removed_bac
     assert a.open == 3
 
 
-def test_task_with_new_address_is_treated_as_new() -> None:
+def test_task_with_new_address_is_treated_as_new_backend() -> None:
     pool = pool_of("a")
     old = pool.targets["a"]
     assert pool.replace([BackendTarget("a", "127.0.0.2", 9)]) == [old]

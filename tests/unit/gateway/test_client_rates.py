@@ -11,7 +11,7 @@ def test_client_within_rate_is_never_rejected() -> None:
         assert rates.acquire_or_get_delay_s("192.0.2.1", "web", 5e6 + request * 0.1, per_s=10, burst=1) == 0
 
 
-def test_burst_is_limited_and_wait_time_is_exact() -> None:
+def test_rate_limiter_caps_burst_and_returns_exact_retry_delay() -> None:
     rates = ClientRateLimiter(bytearray(TABLE_BYTES))
 
     def request_wait_s(now: float, client: str = "192.0.2.1", service: str = "web") -> float:
@@ -32,7 +32,7 @@ def test_ipv6_clients_are_limited_per_network() -> None:
     assert not rates.acquire_or_get_delay_s("2001:db8:0:1::1", "web", 100.0, per_s=1, burst=1)
 
 
-def test_rate_limiter_blocks_no_client_after_flood_of_addresses_or_clock_reset() -> None:
+def test_rate_limiter_does_not_wrongly_block_after_many_distinct_clients_or_clock_reset() -> None:
     rates = ClientRateLimiter(bytearray(TABLE_BYTES))
     for number in range(ROWS * SLOTS_PER_ROW // 4):
         assert not rates.acquire_or_get_delay_s(

@@ -95,7 +95,7 @@ def test_path_that_can_resolve_to_another_service_is_rejected(harness: Harness, 
     assert harness.receive_body().startswith(b"redirecting" if is_routed else b"ambiguous path")
 
 
-def test_draining_waits_for_response_that_flow_control_blocks(harness: Harness) -> None:
+def test_graceful_close_waits_for_response_that_is_blocked_by_flow_control(harness: Harness) -> None:
     harness.send(frame(h2s.SETTINGS, 0, 0, struct.pack("!HI", 4, 0)) + frame(h2s.HEADERS, 5, 1, WITHOUT_HOST))
     harness.flow.close()
     harness.receive_until(lambda: frame(h2s.GOAWAY, 0, 0, struct.pack("!II", 1, h2s.NO_ERROR)) in harness.received)
@@ -105,7 +105,7 @@ def test_draining_waits_for_response_that_flow_control_blocks(harness: Harness) 
     harness.receive_until(lambda: not harness.flows)
 
 
-def test_reading_stops_at_one_mebibyte_unsent_and_resumes(harness: Harness) -> None:
+def test_proxy_stops_reading_requests_while_one_mebibyte_of_output_is_unsent(harness: Harness) -> None:
     harness.client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)
     harness.send(frame(h2s.WINDOW_UPDATE, 0, 0, struct.pack("!I", 1 << 30)))
     for first in range(1, 60_000, 1000):

@@ -65,7 +65,7 @@ def test_late_http2_trailers_are_not_treated_as_new_request() -> None:
     assert server.heads[3] == server.heads[1] + b"\r\na: b"
 
 
-def test_grpc_ping_after_each_message_is_not_a_flood() -> None:
+def test_grpc_ping_after_each_message_is_not_treated_as_flood() -> None:
     session = connect().session
     session.receive(OPEN, 0.0)
     for _ in range(3000):
@@ -144,7 +144,7 @@ def create_budget() -> http_compression.CompressionBudget:
         b"\r\ncontent-type: text/html\r\nCache-Control: private, no-transform",
     ],
 )
-def test_exempt_response_is_not_compressed(lines: bytes) -> None:
+def test_response_that_is_ineligible_for_compression_is_sent_uncompressed(lines: bytes) -> None:
     assert start_compression(create_budget(), lines) is None
 
 

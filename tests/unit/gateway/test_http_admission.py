@@ -22,7 +22,7 @@ from swarmbus.gateway.plane.access_log import append_with_rotation
         (b"192.0.2.1, unknown, 10.0.0.2", "10.0.0.2"),
     ],
 )
-def test_client_is_last_untrusted_forwarded_address(forwarded_for: bytes, client: str) -> None:
+def test_client_ip_is_last_untrusted_address_in_x_forwarded_for(forwarded_for: bytes, client: str) -> None:
     assert (
         parse_forwarded_client_ip({b"x-forwarded-for": forwarded_for}, "10.0.0.1", lambda host: host.startswith("10."))
         == client

@@ -134,7 +134,7 @@ def test_pipelined_requests_are_served_in_order_over_one_backend_connection(harn
     assert len(harness.take_actions(DialBackendAction)) == 1
 
 
-def test_partial_request_head_times_out(harness: Harness) -> None:
+def test_incomplete_request_headers_time_out(harness: Harness) -> None:
     harness.client_sends(GET[:9])
     assert harness.take_actions() == [HttpProxyAction.TIME_HEAD]
     assert harness.exchanges.has_no_request_yet
@@ -145,7 +145,7 @@ def test_partial_request_head_times_out(harness: Harness) -> None:
     )
 
 
-def test_complete_request_head_does_not_time_out(harness: Harness) -> None:
+def test_header_timeout_does_not_apply_once_request_headers_are_complete(harness: Harness) -> None:
     harness.client_sends(GET)
     harness.exchanges.on_header_timeout()
     assert harness.state is HttpConnectionState.AWAITING_RESPONSE
@@ -179,7 +179,7 @@ def test_expect_continue_is_relayed_between_client_and_task(harness: Harness) ->
     assert harness.state is HttpConnectionState.AWAITING_REQUEST
 
 
-def test_rejected_expect_continue_closes_connection(harness: Harness) -> None:
+def test_connection_closes_when_task_rejects_expect_100_continue(harness: Harness) -> None:
     harness.client_sends(POST.replace(b"\r\n\r\n", b"\r\nExpect: 100-continue\r\n\r\n"))
     harness.task_sends(b"HTTP/1.1 417 No\r\nContent-Length: 0\r\n\r\n")
     assert b"connection: close" in harness.client_receives()
@@ -196,7 +196,7 @@ def test_accepted_http_upgrade_hands_off_client_and_backend_connections(harness:
     assert harness.take_actions() == [], "an upgraded connection must cause no further actions"
 
 
-def test_unrequested_upgrade_closes_task_connection(harness: Harness) -> None:
+def test_client_gets_502_when_task_upgrades_protocol_without_being_asked(harness: Harness) -> None:
     harness.client_sends(GET)
     for _ in range(2):
         harness.task_sends(b"HTTP/1.1 101 Switching\r\nConnection: upgrade\r\nUpgrade: echo\r\n\r\n")
@@ -242,14 +242,14 @@ def test_truncated_response_is_not_treated_as_complete(harness: Harness) -> None
     assert end is HttpProxyAction.CLOSE_CLIENT, "Content-Length lets the client detect the truncation"
 
 
-def test_truncated_chunked_response_resets_http10_client(harness: Harness) -> None:
+def test_http_1_0_client_gets_reset_when_chunked_response_is_truncated(harness: Harness) -> None:
     harness.client_sends(b"GET / HTTP/1.0\r\n\r\n")
     harness.task_sends(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n")
     harness.task_sends(b"")
     assert harness.take_actions()[-1] is HttpProxyAction.RESET_CLIENT
 
 
-def test_close_delimited_response_keeps_client_connection_open(harness: Harness) -> None:
+def test_client_connection_stays_open_when_task_ends_response_by_closing_its_connection(harness: Harness) -> None:
     harness.client_sends(GET)
     harness.task_sends(b"HTTP/1.0 200 OK\r\n\r\nall")
     harness.task_sends(b"")
@@ -289,7 +289,7 @@ def test_draining_task_receives_no_further_requests(harness: Harness) -> None:
     assert harness.state is HttpConnectionState.AWAITING_REQUEST
 
 
-def test_non_retryable_request_opens_new_backend_connection_after_idle_period(harness: Harness) -> None:
+def test_non_retryable_request_does_not_reuse_backend_connection_that_has_been_idle(harness: Harness) -> None:
     harness.client_sends(GET)
     harness.task_sends(OK)
     harness.now += 2 * IDLE_REUSE_MAX_S
@@ -310,7 +310,7 @@ def test_client_gets_503_when_no_task_is_available(harness: Harness) -> None:
 
 
 @pytest.mark.parametrize(("data", "stays_open"), [(GET, True), (POST, False), (b"GET / HTTP/1.0\r\n\r\n", False)])
-def test_rejected_request_keeps_connection_open_when_nothing_is_unread(
+def test_connection_stays_open_after_rejected_request_when_no_request_data_is_unread(
     harness: Harness, data: bytes, stays_open: bool
 ) -> None:
     harness.client.reader.data = data
@@ -367,7 +367,7 @@ def test_response_trailers_are_forwarded_without_framing_fields(harness: Harness
 
 
 @pytest.mark.parametrize("line", ["GET /café?q=é HTTP/1.1".encode(), b"GET / HTTP/1.2"])
-def test_utf8_target_and_newer_minor_version_are_forwarded(harness: Harness, line: bytes) -> None:
+def test_request_with_utf8_path_or_newer_http_minor_version_is_forwarded(harness: Harness, line: bytes) -> None:
     harness.client_sends(line + b"\r\nHost: x\r\n\r\n")
     assert harness.task_receives().startswith(line[:-1] + b"1\r\n")
 
@@ -420,7 +420,7 @@ def test_graceful_close_waits_until_buffered_response_is_sent(harness: Harness) 
     assert harness.take_actions()[-1] is HttpProxyAction.CLOSE_CLIENT
 
 
-def test_client_is_reset_when_end_of_close_delimited_response_is_unsent(harness: Harness) -> None:
+def test_client_gets_reset_when_proxy_aborts_before_response_without_length_is_fully_sent(harness: Harness) -> None:
     harness.client_sends(b"GET / HTTP/1.0\r\n\r\n")
     harness.task_sends(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n")
     harness.exchanges.abort()
@@ -443,7 +443,7 @@ def test_truncated_request_gets_400(harness: Harness, data: bytes) -> None:
     assert harness.client_receives().startswith(b"HTTP/1.1 400 ")
 
 
-def test_reading_pauses_when_other_side_is_slow(harness: Harness) -> None:
+def test_proxy_stops_reading_from_one_side_when_other_side_is_slow(harness: Harness) -> None:
     harness.client_sends(POST.replace(b"4", b"999999") + b"x" * (BUFFERED_BYTES_MAX + 1))
     assert not harness.exchanges.wants_client_data()
     harness.task_receives()
@@ -492,7 +492,7 @@ TASK_INPUTS = (
 )
 
 
-def test_random_traffic_finishes_each_request_once_and_releases_each_backend() -> None:
+def test_every_request_finishes_once_and_releases_its_backend_under_random_traffic() -> None:
     rng = random.Random(SEED)
     final_states = set()
     for number in range(3000):
@@ -549,7 +549,7 @@ def test_request_without_reachable_task_is_counted_as_server_error(harness: Harn
     assert (harness.pool.responses, harness.pool.server_errors) == (1, 1)
 
 
-def test_malformed_request_is_not_counted_for_route_of_previous_request(harness: Harness) -> None:
+def test_malformed_request_is_not_counted_in_metrics_of_previous_route(harness: Harness) -> None:
     harness.client_sends(b"nonsense\r\n\r\n")
     assert harness.client_receives().startswith(b"HTTP/1.1 400 ")
     assert harness.pool.responses == 0

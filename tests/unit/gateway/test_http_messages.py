@@ -93,7 +93,9 @@ def test_upgrade_request_and_response_are_forwarded() -> None:
         (b"200 OK\nX: a\n b\nContent-Length: 5", b"GET", 5, False),
     ],
 )
-def test_response_length_is_determined_from_head(response: bytes, method: bytes, length: int, is_last: bool) -> None:
+def test_response_length_is_determined_from_status_and_headers(
+    response: bytes, method: bytes, length: int, is_last: bool
+) -> None:
     head = reader(b"HTTP/1.1 " + response + b"\r\n\r\n").read_response(method)
     assert head is not None
     assert (head.length, head.is_last) == (length, is_last)

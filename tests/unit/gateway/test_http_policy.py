@@ -66,12 +66,12 @@ def test_strip_prefix_preserves_encoding_of_remaining_path(target: str, expected
 
 
 @pytest.mark.parametrize("target", ["/api/../api/x", "/x/../api/y", "/api%2Fx", "/./api/x", "/api/%2e%2e/api/x"])
-def test_strip_prefix_rejects_path_that_crosses_prefix(target: str) -> None:
+def test_strip_prefix_rejects_ambiguous_path_that_could_escape_prefix(target: str) -> None:
     with pytest.raises(GatewayResponse, match="ambiguous path"):
         strip_path_prefix(target.encode(), "/api")
 
 
-def test_request_rules_replace_every_spelling_of_header() -> None:
+def test_request_header_rules_also_replace_variants_with_other_case_or_punctuation() -> None:
     settings = HttpPolicySettings(request_headers=["X-Tier: a, b", "Cookie:"], strip_prefix=True)
     admission = admit("/a/b/c", "x_tier: 1", "X.Tier: 2", "X-Tiers: 3", "Cookie: c", "X-Forwarded-Prefix: /other")
     HttpPolicy(settings, paths=["/a", "/a/b/"]).rewrite_request(admission)
@@ -109,7 +109,7 @@ def test_basic_credentials_are_parsed_or_ignored(value: str, expected: object) -
     assert parse_basic_credentials(admit("/", f"Authorization: {value}").request.lines) == expected
 
 
-def test_basic_login_replaces_user_header_from_trusted_proxy() -> None:
+def test_basic_auth_overwrites_x_forwarded_user_header_even_from_trusted_proxy() -> None:
     admission = admit("/", "Authorization: Basic YTo=", "X-Forwarded-User: root", "X.Forwarded.User: root")
     accept_basic_login(admission, "ada")
     assert admission.request.lines == b"\r\nx-forwarded-user: ada"
@@ -133,14 +133,14 @@ def test_forward_auth_rejects_path_with_parent_segment(target: str) -> None:
         rules.build_request(admit(target))
 
 
-def test_h2c_request_from_trusted_proxy_has_authority() -> None:
+def test_h2c_request_head_uses_authority_pseudo_header_instead_of_host() -> None:
     admission = admit()
     lines = format_request_head(admission.request, admission.forwarding_lines)
     assert b"\r\n:authority: example.org\r\n" in lines
     assert b"\r\nhost:" not in lines
 
 
-def test_forward_auth_removes_client_headers_that_login_service_does_not_set() -> None:
+def test_forward_auth_strips_client_supplied_headers_that_auth_service_should_set() -> None:
     admission = admit("/", "Remote_Groups: admins", "X-Forwarded-Email: a@b", "X-Forwarded-User: root")
     rules = ForwardAuthRules("/", ["Remote-Groups", "X-Forwarded-Email"])
     assert rules.apply_response(admission, Response(204, b"", {}, b"", 0, is_last=True), b"") is None

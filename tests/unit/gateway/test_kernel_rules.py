@@ -46,7 +46,7 @@ def test_each_address_family_has_own_rule() -> None:
     ]
 
 
-def test_draining_remote_and_loopback_tasks_get_no_rule() -> None:
+def test_no_nftables_rule_is_created_for_draining_remote_or_loopback_tasks() -> None:
     left_out = (task("a", draining=True), task("b", node="n2"), task("c", "127.0.0.1"))
     assert text(port(*left_out)) == EMPTY
 
@@ -64,7 +64,7 @@ def test_rules_match_only_gateway_listen_addresses() -> None:
     assert rules(port(task("a")), hosts=()) == [], "a port without listen addresses must have no rules"
 
 
-def test_rules_ignore_table_order_and_sanitize_table_name() -> None:
+def test_rules_are_independent_of_task_order_and_table_name_is_sanitized() -> None:
     one, other = task("a"), task("b", "10.0.0.2")
     assert text(port(one, other)) == text(port(other, one))
     assert table_name("a-b.c;d") == "swarmbus_a_b_c_d"

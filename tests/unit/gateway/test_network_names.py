@@ -88,7 +88,7 @@ def test_ordinary_service_deploys_on_shared_network(name: str, hostname: str) ->
         ("api.example.org", "could shadow another name"),
     ],
 )
-def test_dns_name_of_other_service_is_rejected_as_name_alias_or_hostname(name: str, reason: str) -> None:
+def test_dns_name_of_another_service_cannot_be_used_as_name_alias_or_hostname(name: str, reason: str) -> None:
     for each in (
         spec(f"site_{name}", "proxy"),
         spec("site_web", "proxy", alias=name),
@@ -109,14 +109,14 @@ def test_slot_templated_hostname_is_checked_for_conflicts_in_every_slot(hostname
     "hostname",
     [ESCAPED, '{{"front"}}', '{{if eq .Task.Slot "7"}}front{{end}}', "{{.Node.Hostname}}", "{{.Service.Labels.a}}" * 9],
 )
-def test_hostname_that_is_not_known_in_advance_is_rejected_on_shared_network(hostname: str) -> None:
+def test_unpredictable_templated_hostname_is_rejected_on_shared_network(hostname: str) -> None:
     deploy(spec("site_web", "site_default", hostname=hostname, a="a" * 500))
     with pytest.raises(InvalidArgument, match="must be known before deployment"):
         deploy(spec("site_web", "proxy", hostname=hostname, a="a" * 500))
 
 
 @pytest.mark.parametrize("hostname", ["{{.Service.Labels.host}}", '{{index .Service.Labels "host"}}'])
-def test_label_update_cannot_change_hostname_that_admin_set(hostname: str) -> None:
+def test_label_update_cannot_change_templated_hostname_that_admin_configured(hostname: str) -> None:
     before = spec("site_web", "proxy", hostname=hostname, host="site.example.org")
     deploy(replace(before, rebalance=True), before)
     with pytest.raises(InvalidArgument, match="network proxy"):
@@ -131,13 +131,13 @@ def test_existing_hostname_is_checked_when_service_joins_shared_network() -> Non
         )
 
 
-def test_service_short_name_used_by_other_stack_is_rejected_on_bridge_network() -> None:
+def test_service_is_rejected_on_bridge_network_when_another_stack_uses_its_short_name() -> None:
     deploy(spec("site_web", "proxy"), driver="bridge")
     with pytest.raises(InvalidArgument, match="taken on another network"):
         deploy(spec("site_db", "proxy"), driver="bridge")
 
 
-def test_dns_name_restrictions_apply_to_stack_network_once_outside_service_joins() -> None:
+def test_dns_name_restrictions_apply_to_stack_network_once_service_from_other_stack_joins() -> None:
     dotted = spec("site_web", "site_default", alias="api.example.org")
     deploy(dotted)
     with pytest.raises(InvalidArgument, match="could shadow another name on network site_default"):
@@ -145,7 +145,7 @@ def test_dns_name_restrictions_apply_to_stack_network_once_outside_service_joins
 
 
 @pytest.mark.parametrize("shared", ["site,Blog", "site,bl*", "*,blog"])
-def test_dns_name_prefix_of_known_stack_is_reserved_before_stack_is_deployed(shared: str) -> None:
+def test_dns_names_with_prefix_of_another_stack_are_reserved_before_that_stack_is_deployed(shared: str) -> None:
     deploy(spec("site_my_app", "proxy", alias="site_app"), shared=shared)
     for each in (spec("site_web", "proxy", alias="blog_db"), spec("site_blog_db", "proxy")):
         with pytest.raises(InvalidArgument, match="reserved on network proxy"):

@@ -163,7 +163,7 @@ def test_rollback_to_spec_with_host_access_requires_admin() -> None:
         operator_permissions.check_service_update(OPERATOR, update(rollback=True), (made_safe,))
 
 
-def test_operator_update_must_match_authorized_service_id_and_version() -> None:
+def test_operator_update_must_target_same_service_id_and_version_that_were_authorized() -> None:
     with pytest.raises(Conflict):
         operator_permissions.check_service_update(OPERATOR, update(version=8, pause=True), (service(docker()),))
     with pytest.raises(NotFound):  # a name or an ID prefix could refer to another service a moment later
@@ -173,7 +173,7 @@ def test_operator_update_must_match_authorized_service_id_and_version() -> None:
 
 
 @pytest.mark.parametrize("theirs", ["data", "da{{.Task.Slot}}", "{{.Service.Name}}"])
-def test_operator_cannot_write_data_that_admin_service_reads(theirs: str) -> None:
+def test_operator_cannot_write_volume_or_config_read_by_service_requiring_admin_role(theirs: str) -> None:
     config = ConfigReference(config_id=ConfigId("c1"), config_name="Script")
     admin_service = service(docker(mounts=(BIND, volume(theirs)), configs=(config,)))
     with pytest.raises(PermissionDenied, match="volume data"):
@@ -228,7 +228,7 @@ def site(*paths: str, host: str = "shop.example.org", **tls: Any) -> EndpointSpe
     return EndpointSpec(ports=(PortConfig(target_port=80, published_port=443, ingress=ingress),))
 
 
-def test_operator_cannot_use_hosts_or_certificates_of_admin_service() -> None:
+def test_operator_cannot_reuse_hostname_or_certificate_of_service_requiring_admin_role() -> None:
     theirs = replace(
         service(docker(mounts=(BIND,))), spec=spec(docker(mounts=(BIND,)), endpoint=site(tls_secret="site"))
     )
@@ -244,7 +244,7 @@ def test_operator_cannot_use_hosts_or_certificates_of_admin_service() -> None:
     )
 
 
-def test_wildcard_host_of_admin_service_is_protected() -> None:
+def test_operator_cannot_claim_hostname_under_wildcard_of_service_requiring_admin_role() -> None:
     theirs = replace(service(docker()), spec=spec(docker(mounts=(BIND,)), endpoint=site(host="*.example.org")))
     with pytest.raises(PermissionDenied, match=r"already serves shop\.example\.org on port 443"):
         operator_permissions.check_service_creation(OPERATOR, spec(docker(), endpoint=site()), [theirs])

@@ -24,7 +24,7 @@ def test_port_problems_are_attributed_to_their_service() -> None:
     )
 
 
-def test_port_problem_report_lists_lost_proxy_worker_first_and_is_size_limited() -> None:
+def test_port_problem_report_is_size_limited_and_lists_proxy_worker_failure_first() -> None:
     routes = [route(number, f"s{number}") for number in range(1, 200)]
     found = collect_port_problems(routes, {each.port_key: "x" * 5000 for each in routes}, [], "lost")
     assert found[0] == PortProblem(cause="lost")
@@ -32,7 +32,7 @@ def test_port_problem_report_lists_lost_proxy_worker_first_and_is_size_limited()
     assert all(len(each.cause) <= CAUSE_CHARACTERS_MAX for each in found)
 
 
-def test_missing_certificate_is_not_reported_on_node_that_does_not_listen() -> None:
+def test_missing_certificate_is_not_reported_on_node_that_does_not_serve_port() -> None:
     unserved = {"443/tcp/s": "the certificate in its secret is invalid"}
 
     def problem_count(*nodes: str) -> int:

@@ -37,7 +37,7 @@ def test_proxy_header_omits_interface_scope() -> None:
 
 
 @pytest.mark.parametrize("version", [V1, V2])
-def test_mixed_family_pair_is_encoded_as_ipv6(version: str) -> None:
+def test_mixed_ipv4_and_ipv6_addresses_are_both_encoded_as_ipv6(version: str) -> None:
     data = encode(version, IPV4_PAIR[0], IPV6_PAIR[1])
     assert b"TCP6 ::ffff:192.0.2.7 2001:db8::1" in data or data[13] == 0x21
     assert parse(data) == ProxyProtocolHeader(len(data), IPV4_PAIR[0], IPV6_PAIR[1])

@@ -92,7 +92,7 @@ def test_user_records_are_not_redacted() -> None:
     assert decode_user(redact_for_role(UserRole.VIEWER, resource)) == ana
 
 
-def test_alerts_need_no_redaction_because_their_addresses_are_stored_as_secrets() -> None:
+def test_alert_is_not_redacted_because_its_url_is_stored_in_separate_secret() -> None:
     alert = Alert(name="ops", to="https://example.org/…", format=AlertFormat.JSON)
     resource = Resource(id=ResourceId("r1"), spec=encode_alert_resource(alert))
     assert decode_alert(redact_for_role(UserRole.VIEWER, resource).spec) == alert
@@ -115,7 +115,7 @@ def test_viewer_redaction_hides_every_field_that_support_bundles_redact() -> Non
     assert (redacted_keys | redaction.VALUE_KEYS) - not_applicable - {"labels"} == set(_VALUES)
 
 
-def test_viewer_sees_no_fingerprint_of_rejected_config() -> None:
+def test_fingerprint_of_rejected_config_is_hidden_from_viewer_role() -> None:
     config = Config(
         id=ConfigId("c1"),
         spec=ConfigSpec(annotations=Annotations(labels={REJECTED_FINGERPRINT_LABEL: SENSITIVE}), data=b""),

@@ -153,7 +153,7 @@ def ports(*published: PortConfig) -> dict[str, Any]:
     ],
     ids=str,
 )  # fmt: skip
-def test_service_confined_to_own_stacks_is_accepted(good: dict[str, Any]) -> None:
+def test_service_that_references_only_stacks_of_its_user_is_accepted(good: dict[str, Any]) -> None:
     created(**good)
 
 
@@ -227,7 +227,7 @@ def updated(before: Service, **fields: Any) -> Any:
     return check_request(control.UPDATE_SERVICE, request, replace(INVENTORY, services=(PROD, before)))
 
 
-def test_scoped_user_can_keep_admin_granted_settings_but_not_restore_removed_ones() -> None:
+def test_scoped_user_can_keep_settings_granted_by_admin_but_cannot_restore_them_once_removed() -> None:
     placement = Placement(priority=9, affinity=("prod_www",))
     given = service("site", "db", replace(reading("prod-key", "prod_key"), placement=placement))
     updated(given, spec=replace(given.spec, rebalance=True))
@@ -276,7 +276,7 @@ def test_scoped_user_cannot_change_traefik_label_set_by_admin() -> None:
         updated(given, spec=replace(given.spec, task=task))
 
 
-def test_port_80_is_reserved_when_services_use_acme() -> None:
+def test_service_cannot_take_port_80_exclusively_while_other_services_use_acme() -> None:
     """A service with exclusive use of port 80 would block ACME challenges and HTTPS redirects."""
     auto = service("prod", "shop", ports=(http("shop.example.org", published=443, tls_auto=True),))
     inventory = replace(INVENTORY, services=(auto,))
@@ -300,7 +300,7 @@ def test_object_cannot_move_between_stacks() -> None:
             check_request(secrets_configs.UPDATE_SECRET, request)
 
 
-def test_shared_secret_is_usable_but_not_changeable() -> None:
+def test_scoped_user_can_use_but_not_change_secret_shared_by_another_stack() -> None:
     shared = SecretId("prod-lent")
     assert check_request(secrets_configs.GET_SECRET, control.GetRequest(ref="prod_lent")).ref == shared
     for method, request in (
@@ -378,7 +378,7 @@ def seen(*events: control.ObjectEvent, with_old: bool = True) -> list[tuple[str,
     return [] if filtered is None else [(each.action, each.table, bool(each.old)) for each in filtered.events]
 
 
-def test_scoped_user_sees_object_entering_stack_as_created_and_leaving_as_removed() -> None:
+def test_scoped_user_sees_create_or_remove_event_when_object_enters_or_leaves_stack() -> None:
     inside = secret("site", "x")
     outside = replace(inside, spec=SecretSpec(annotations=Annotations(name="site_x", labels={"password": "of others"})))
     assert seen(event("update", inside, outside)) == [("create", "secret", False)]
@@ -389,7 +389,7 @@ def test_scoped_user_sees_object_entering_stack_as_created_and_leaving_as_remove
     assert seen(event("update", outside, outside)) == []
 
 
-def test_spec_version_from_other_stack_is_hidden() -> None:
+def test_spec_version_from_when_service_was_in_another_stack_is_hidden() -> None:
     def version(stack: str, number: int, task: TaskSpec) -> SpecVersion:
         return SpecVersion(
             id=SpecVersionId(f"{MINE.id}.{number}"), service_id=MINE.id, version=number, annotations=named(stack, "www"),

@@ -49,7 +49,7 @@ def test_every_control_method_declares_required_user_role(method: Any) -> None:
 
 
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
-def test_user_can_call_only_methods_allowed_by_role_using_local_manager_identity(method: Any) -> None:
+def test_user_can_call_only_methods_that_role_allows_and_call_runs_as_local_manager(method: Any) -> None:
     least = MINIMUM_ROLE.get(method.name)
     for role, user in USERS.items():
         outcome = decided(method, user.public_key)

@@ -43,7 +43,7 @@ def test_routing_prefers_most_specific_host_then_most_specific_path(name: str, p
     assert virtual_hosts().owner(name, path) == owner
 
 
-def test_hostname_lookup_without_path_returns_service_that_serves_that_host() -> None:
+def test_lookup_by_hostname_alone_returns_service_that_serves_that_host() -> None:
     assert virtual_hosts().owner_of_name("shop.example.org") in {"shop", "api"}
     assert virtual_hosts().owner_of_name("x.example.org") == "wild"
     assert virtual_hosts().owner_of_name("elsewhere") == "status"
@@ -78,7 +78,7 @@ def hello(name: str | None) -> bytes:
 
 
 @pytest.mark.parametrize("name", ["shop.example.org", "a." * 100 + "example"])
-def test_server_name_is_parsed_and_partial_hello_needs_more_data(name: str) -> None:
+def test_sni_is_parsed_from_complete_client_hello_and_not_from_partial_one(name: str) -> None:
     data = hello(name)
     assert parse_server_name(data) == name
     assert all(parse_server_name(data[:length]) is None for length in range(len(data)))
@@ -141,7 +141,7 @@ def test_tls_client_hello_parser_never_crashes_on_arbitrary_bytes() -> None:
         ("/admin%2Fx", {"admin", "site"}),
     ],
 )
-def test_path_is_matched_in_every_interpretation(path: str, owners: set[str]) -> None:
+def test_routing_considers_every_way_that_backend_could_interpret_request_path(path: str, owners: set[str]) -> None:
     hosts: VirtualHosts[str] = VirtualHosts()
     for paths, owner in (((), "site"), (("/admin",), "admin"), (("/café",), "cafe")):
         hosts.add((), paths, owner)

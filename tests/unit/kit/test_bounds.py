@@ -41,23 +41,23 @@ def received(status: TaskStatus) -> TaskStatus:
     return clamp_message(report, NOW).updates[0].status
 
 
-def test_status_within_limits_is_returned_unchanged() -> None:
+def test_task_status_within_size_limits_is_left_unchanged() -> None:
     status = TaskStatus(state=TaskState.RUNNING, timestamp=NOW - 9e6, message="went\nwell", exit_code=-9)
     assert received(status) is status
     assert truncate_to_size_limit(status) is status
 
 
 @pytest.mark.parametrize("invalid_time", [math.nan, math.inf, -math.inf, -1.0, 1e300, NOW + AHEAD_MAX_S + 1])
-def test_invalid_or_far_future_timestamp_becomes_now(invalid_time: float) -> None:
+def test_invalid_or_far_future_status_timestamp_is_replaced_with_current_time(invalid_time: float) -> None:
     assert received(TaskStatus(timestamp=invalid_time)).timestamp == NOW
 
 
-def test_timestamp_hours_ahead_is_accepted() -> None:
+def test_status_timestamp_two_hours_in_future_is_accepted() -> None:
     assert received(TaskStatus(timestamp=NOW + 7200)).timestamp == NOW + 7200
 
 
 @pytest.mark.parametrize(("reported", "port"), [(80, 80), (65_535, 65_535), (65_536, 0), (-1, 0), (1 << 40, 0)])
-def test_invalid_port_becomes_zero(reported: int, port: int) -> None:
+def test_invalid_port_in_task_status_is_replaced_with_zero(reported: int, port: int) -> None:
     (status,) = received(TaskStatus(ports=(PortStatus(target_port=80, port=reported),))).ports
     assert (status.target_port, status.port) == (80, port)
 
@@ -79,7 +79,7 @@ def test_resource_amounts_are_clamped() -> None:
     assert (resources.nano_cpus, resources.memory_bytes) == (NUMBER_MAX, -NUMBER_MAX)
 
 
-def test_oversized_node_record_is_shrunk_by_truncating_text_before_lists() -> None:
+def test_oversized_node_description_is_shrunk_by_truncating_strings_before_lists() -> None:
     labels = {f"label-{number}": "x" * 100 for number in range(50)}
     engine = EngineDescription(labels=labels, version="v" * 100_000)
     small = truncate_to_size_limit(NodeDescription(hostname="host", engine=engine))
@@ -88,7 +88,7 @@ def test_oversized_node_record_is_shrunk_by_truncating_text_before_lists() -> No
     assert (many.hostname, many.drivers[:2]) == ("host", ("0", "1"))
 
 
-def test_every_node_message_is_clamped_to_record_limit() -> None:
+def test_every_message_from_node_can_be_truncated_to_fit_store_record() -> None:
     generator = MessageGenerator(random.Random(1))
     for method in NON_MANAGER_METHODS:
         for number in range(20):
@@ -113,7 +113,7 @@ def test_ca_requests_cannot_overfill_node_record() -> None:
             assert len(encode(clamp_message(message, NOW))) <= 3 * RECORD_BYTES_MAX, method.name
 
 
-def test_rpc_server_clamps_worker_requests_but_not_manager_only_requests() -> None:
+def test_rpc_server_truncates_requests_from_workers_but_not_requests_only_managers_can_send() -> None:
     received_texts: list[str] = []
 
     async def handle(context: Context, request: Word) -> Word:

@@ -36,7 +36,7 @@ def orders(has_records: bool = False) -> tuple[CertificateOrder, ...]:
     return tuple(replace(one, secret=str(number)) for number in range(ORDERS_BYTES_MAX // max_acme_order_bytes(NAMES)))
 
 
-def test_cluster_record_fits_ten_thousand_revoked_keys_by_evicting_certificate_orders() -> None:
+def test_cluster_record_drops_certificate_orders_to_fit_ten_thousand_revoked_keys() -> None:
     assert not validate_settings_size(FULL_SETTINGS)
     cluster = Cluster(id=ClusterId("c"), spec=FULL_SETTINGS, certificate_orders=orders())
     before = replace(cluster, revoked=tuple(map(removed, range(1_000))))
@@ -63,7 +63,7 @@ def test_revocation_prunes_long_expired_keys() -> None:
     assert with_revoked_certificate(cluster, removed(3), NOW).revoked == (recent, removed(3))
 
 
-def test_new_orders_leave_space_for_future_revocations() -> None:
+def test_new_certificate_orders_leave_space_in_cluster_record_for_future_revocations() -> None:
     cluster = Cluster(id=ClusterId("c"), revoked=tuple(map(removed, range(9_000))))
     assert (
         bytes_available_for_orders(cluster) < ORDERS_BYTES_MAX < bytes_available_for_orders(Cluster(id=ClusterId("c")))

@@ -85,7 +85,7 @@ def dst_fallback_time(zone: ZoneInfo) -> float:
 @pytest.mark.parametrize(
     "text", ["*/10 * * * *", "0 * * * *", "15 * * * *", "* 0-3 * * *", "5,35 */2 * * *", "@hourly"]
 )
-def test_frequent_cron_schedule_continues_during_repeated_hour(text: str, zone_name: str) -> None:
+def test_frequent_cron_schedule_keeps_running_during_hour_repeated_by_dst(text: str, zone_name: str) -> None:
     cron, zone = parse_cron(text), parse_zone(zone_name)
     change = dst_fallback_time(zone)
     first, last = int(change) - 4 * 3600, int(change) + 4 * 3600
@@ -155,7 +155,7 @@ def test_cron_previous_run_lookup_returns_latest_due_time_in_range() -> None:
 
 @pytest.mark.parametrize("text", ["* * * * * *", "*/7 * * * *", "0 4 * * *", "0 0 1 1 *"])
 @pytest.mark.parametrize("since_s", [0.01, 0.9, 40.0, 4000.0, 80_000.0, 1e7])
-def test_cron_previous_run_lookup_never_misses_later_due_time(text: str, since_s: float) -> None:
+def test_finding_previous_cron_run_returns_latest_due_time_without_skipping_any(text: str, since_s: float) -> None:
     cron, zone = parse_cron(text), parse_zone("UTC")
     for start in (
         datetime(2026, 1, 1, tzinfo=UTC).timestamp(),

@@ -20,7 +20,9 @@ LINK = {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "navigate", "Sec-Fetch
         ("GET", LINK),
     ],
 )
-def test_cross_origin_check_allows_non_browsers_same_origin_and_links(method: str, headers: dict[str, str]) -> None:
+def test_cross_origin_check_allows_non_browser_clients_same_origin_requests_and_navigation(
+    method: str, headers: dict[str, str]
+) -> None:
     assert not is_cross_origin(method, {**HOST, **headers}.items(), on_loopback=False)
 
 

@@ -28,7 +28,7 @@ from swarmbus.operations.stack.drift import REPLACED
         ("task: non-zero exit (1)", "task: non-zero exit (1)"),
     ],
 )
-def test_stored_status_text_is_reworded_for_display_only_for_known_phrases(stored: str, displayed: str) -> None:
+def test_only_known_phrases_in_stored_status_text_are_reworded_for_display(stored: str, displayed: str) -> None:
     assert format_status_message(stored) == displayed
 
 

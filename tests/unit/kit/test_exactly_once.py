@@ -14,7 +14,7 @@ def write(sequence: int, unanswered_from: int = 0) -> Transaction:
     return Transaction(client="c", sequence=sequence, at=1.0, ops=ops, unanswered_from=unanswered_from)
 
 
-def test_acknowledged_transaction_is_evicted_and_never_reapplied() -> None:
+def test_acknowledged_transaction_is_evicted_from_cache_but_never_applied_again() -> None:
     state = StoreState()
     first = write(1)
     state.apply(first)
@@ -52,7 +52,7 @@ def test_snapshot_preserves_client_sessions() -> None:
     assert loaded.dump() == state.sessions.dump()
 
 
-def test_deduplication_table_tracks_store_version_from_which_it_is_complete() -> None:
+def test_deduplication_table_records_highest_store_version_that_it_has_evicted() -> None:
     state = StoreState()
     wrote: dict[str, int] = {}
     for number in range(CLIENTS_MAX + 9):

@@ -16,7 +16,7 @@ def task_with_check(check: HealthCheck) -> TaskSpec:
     return TaskSpec(container=ContainerSpec(image="nginx", health_check=check))
 
 
-def test_omitting_default_health_times_does_not_replace_tasks() -> None:
+def test_omitting_default_health_check_timings_does_not_replace_tasks() -> None:
     assert are_task_specs_equivalent(task_with_check(WITH_DEFAULTS), task_with_check(UNSPECIFIED))
     assert not are_task_specs_equivalent(
         task_with_check(WITH_DEFAULTS), task_with_check(replace(UNSPECIFIED, interval_s=1.0))

@@ -61,7 +61,7 @@ def test_valid_certificate_identifies_caller(authority: Authority, me: Identity)
     assert Identity.key_in(certificate) == key.public
 
 
-def test_certificate_validity_period_is_rechecked_after_successful_verification(
+def test_certificate_validity_period_is_checked_even_when_verification_is_cached(
     authority: Authority, me: Identity
 ) -> None:
     key = generate_key()
@@ -74,7 +74,7 @@ def test_certificate_validity_period_is_rechecked_after_successful_verification(
     assert {type(late), type(early)} == {Unavailable}, "the error must be retryable, because clocks may be wrong"
 
 
-def test_certificate_public_key_is_rechecked_after_successful_verification(authority: Authority, me: Identity) -> None:
+def test_certificate_public_key_is_checked_even_when_verification_is_cached(authority: Authority, me: Identity) -> None:
     key = generate_key()
     certificate = authority.issue(public_key=key.public)
     me.check(certificate, key.public, now=NOW)
@@ -178,7 +178,7 @@ def test_certificate_with_wrong_key_type_is_rejected(me: Identity) -> None:
         Identity.key_in(me.roots)
 
 
-def test_identity_rejects_mismatched_own_certificate(authority: Authority) -> None:
+def test_node_identity_is_rejected_when_certificate_does_not_match_key_or_root_ca(authority: Authority) -> None:
     with pytest.raises(DataLoss, match="does not belong to its key"):
         Identity(generate_key(), authority.issue(public_key=generate_key().public), authority.pem)
     with pytest.raises(DataLoss, match="not usable"):
@@ -205,7 +205,7 @@ def test_identity_files_round_trip_with_correct_modes(authority: Authority, tmp_
 
 @pytest.mark.parametrize("same_key", [True, False])
 @pytest.mark.parametrize("steps", [1, 2, 3])
-def test_interrupted_identity_swap_leaves_old_or_new_pair(
+def test_interrupted_identity_update_leaves_matching_key_and_certificate(
     steps: int, same_key: bool, authority: Authority, tmp_path: Path
 ) -> None:
     old = authority.identity("n1")

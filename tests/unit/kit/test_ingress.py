@@ -173,7 +173,7 @@ def test_service_labels_set_port_options() -> None:
     assert changed.drain_s == 30
 
 
-def test_auto_tls_secret_is_named_after_first_host() -> None:
+def test_automatic_tls_secret_is_named_after_first_hostname() -> None:
     labels = {"swarmbus.ingress.80.host": "Shop.example.org, www.example.org", "swarmbus.ingress.80.tls": "auto"}
     port = effective_port(PortConfig(target_port=80), labels)
     assert port.ingress.tls_secret == "shop.example.org"
@@ -284,7 +284,7 @@ def test_port_is_not_shared_when_routes_overlap(one: PortConfig, other: PortConf
     assert index.find_conflict(service("other", other)) is None
 
 
-def test_port_sharing_considers_ingress_labels() -> None:
+def test_port_conflict_check_takes_ingress_labels_into_account() -> None:
     index = PortIndex()
     index.add(service("one", PLAIN, swarmbus__ingress__8000__host="a.example"))
     assert index.find_conflict(service("two", PLAIN, swarmbus__ingress__8000__host="b.example")) is None

@@ -29,7 +29,7 @@ def spec(isolation: str, driver: str = "process") -> ServiceSpec:
         (PROCESS_ISOLATION, "default", PROCESS_ISOLATION),
     ],
 )
-def test_default_isolation_is_stored_and_existing_value_is_preserved(
+def test_default_isolation_mode_is_stored_unless_service_already_has_one(
     specified: str, before: str | None, expected: str
 ) -> None:
     old = None if before is None else spec(before)

@@ -41,7 +41,7 @@ def test_invalid_argument_is_usage_error_only_during_startup() -> None:
 
 
 @pytest.mark.parametrize("kind", BY_CODE.values(), ids=lambda kind: kind.__name__)
-def test_remote_error_never_prevents_restart_of_serving_process(kind: type[SwarmError]) -> None:
+def test_running_process_is_always_restarted_after_exiting_on_error_from_remote_peer(kind: type[SwarmError]) -> None:
     assert not exit_code_from_error(from_wire(kind.code, "no"), is_serving=True).is_permanent
 
 

@@ -85,7 +85,7 @@ def test_metric_names_are_unique_and_include_swarmkit_names() -> None:
     } <= set(names)
 
 
-def test_metric_family_from_several_processes_is_merged() -> None:
+def test_same_metric_from_several_processes_is_merged_into_one_family() -> None:
     def family(value: float) -> MetricFamily:
         return MetricFamily(name="process_open_fds", text="Open", kind="gauge", samples=(MetricSample(value=value),))
 

@@ -46,7 +46,7 @@ def test_path_owned_by_other_user_is_untrusted(traversable_dir: Path) -> None:
 
 
 @needs_root
-def test_file_owner_is_ignored_under_private_directory(traversable_dir: Path) -> None:
+def test_ownership_check_ignores_owner_of_files_inside_private_directory(traversable_dir: Path) -> None:
     closed = directory(traversable_dir / "state", 0o700)
     directory(closed / "drivers", 0o755, UNPRIVILEGED_UID)
     assert find_ownership_problem(closed / "drivers") == ""

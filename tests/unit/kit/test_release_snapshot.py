@@ -63,7 +63,7 @@ def test_source_checkout_is_used_without_snapshot(tmp_path: Path) -> None:
     assert not (tmp_path / "releases").exists()
 
 
-def test_late_imports_come_from_release_snapshot(site: Path) -> None:
+def test_modules_imported_after_upgrade_come_from_snapshot_of_running_release(site: Path) -> None:
     snapshot_dir = take_snapshot(site)
     install(site, SECOND)
     source = Path(release_snapshot.__file__).read_text()

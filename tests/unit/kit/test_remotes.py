@@ -62,7 +62,7 @@ def test_replacing_manager_list_preserves_existing_weights() -> None:
     assert remotes.get_weight(NodeId("m2")) == 0
 
 
-def test_observation_of_unknown_manager_is_ignored() -> None:
+def test_connection_result_for_unknown_manager_is_ignored() -> None:
     remotes = WeightedManagerSelector([peer(1)])
     remotes.record_attempt(NodeId("m9"), SUCCEEDED)
     assert remotes.get_weight(NodeId("m9")) == 0

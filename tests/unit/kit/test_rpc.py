@@ -88,7 +88,7 @@ def test_local_calls_allow_all_methods_and_trust_forwarded_identity() -> None:
         assert outcome(method, peer, trusted=True, inside=True) == ""
 
 
-def test_trusted_rpc_server_still_checks_roles_on_network_listener() -> None:
+def test_trusted_rpc_server_still_checks_roles_for_calls_over_network() -> None:
     assert outcome("inside", MANAGER_CALLER, trusted=True, inside=False) == "PermissionDenied"
     assert outcome("nodes", WORKER_CALLER, Meta(caller=MANAGER_CALLER), trusted=True, inside=False) == "w"
 

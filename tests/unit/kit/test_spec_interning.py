@@ -54,7 +54,7 @@ def scaled(service: Service) -> Service:
     )
 
 
-def test_equal_spec_parts_share_one_object() -> None:
+def test_equal_parts_of_specs_share_one_object_in_memory() -> None:
     managers = Managers()
     managers.write(create(make_service()), create(build_spec_version(make_service())))
     managers.write(build_update_op(scaled(managers.store.services[WEB])))

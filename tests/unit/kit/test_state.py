@@ -214,7 +214,7 @@ def test_tasks_are_indexed_by_service_and_node(writer: Writer) -> None:
     assert not writer.state.tasks_of_node(NodeId("n2"))
 
 
-def test_result_cache_is_limited_and_evicts_oldest_first() -> None:
+def test_transaction_result_cache_is_size_limited_and_evicts_oldest_first() -> None:
     state = StoreState()
     for sequence in range(2100):
         state.apply(Transaction(client="c", sequence=sequence, at=0.0, ops=()))

@@ -63,7 +63,7 @@ def test_every_kind_of_system_task_is_recognized_and_requires_admin(spec: Servic
     assert task_host_access(spec.task), "the gateway must deny this task to operators"
 
 
-def test_restore_test_task_is_distinguished_from_real_restore() -> None:
+def test_task_of_test_restore_command_is_distinguished_from_real_restore() -> None:
     task = service("swarmctl volume fill old /srv", VolumeCopy(name="data", is_new=True)).task
     task = replace(task, container=replace(task.container, env=("SWARMBUS_RESTORE_TEST=old",)))
     assert classify_system_task(task) == Restore(volume=DATA, tested="old")
@@ -71,13 +71,13 @@ def test_restore_test_task_is_distinguished_from_real_restore() -> None:
 
 @pytest.mark.parametrize("driver", ["docker", "fake"])
 @pytest.mark.parametrize("spec", [spec for spec, _ in KINDS])
-def test_lookalike_task_that_operator_can_create_is_not_system_task(spec: ServiceSpec, driver: str) -> None:
+def test_task_that_imitates_system_task_is_not_classified_as_one(spec: ServiceSpec, driver: str) -> None:
     imitation = replace(spec.task, driver=driver, copies=None)
     assert not task_host_access(imitation)
     assert classify_system_task(imitation) is None
 
 
 @pytest.mark.parametrize("name", ["images", "backup-data", "restore-data", "move-data", "backups-n2-srv"])
-def test_names_and_labels_do_not_make_service_system_task(name: str) -> None:
+def test_service_is_not_classified_as_system_task_by_name_or_labels(name: str) -> None:
     annotations = Annotations(name=name, labels={"swarmbus.backups": "n2:/srv"})
     assert classify_system_task(replace(service("sleep 60"), annotations=annotations)) is None

@@ -110,7 +110,7 @@ def test_template_below_limits_is_expanded() -> None:
     ]
 
 
-def test_template_limit_fails_only_slot_that_exceeds_it() -> None:
+def test_template_that_is_too_large_for_one_slot_does_not_affect_other_slots() -> None:
     text = '{{if eq .Task.Slot "2"}}' + ALL_LABELS + "{{else}}small{{end}}"
     container = ContainerSpec(hostname=text, mounts=(volume(text),))
     spec = service(container)

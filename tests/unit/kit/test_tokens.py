@@ -25,12 +25,12 @@ def test_join_token_has_swarmkit_format() -> None:
     assert (len(digest), len(secret)) == (DIGEST_DIGITS, SECRET_DIGITS)
 
 
-def test_token_digest_covers_entire_ca_bundle() -> None:
+def test_join_token_digest_covers_entire_ca_bundle() -> None:
     assert int(compute_root_ca_digest(BUNDLE), 36) == int.from_bytes(hashlib.sha256(BUNDLE).digest(), "big")
     assert compute_root_ca_digest(BUNDLE) != compute_root_ca_digest(BUNDLE + BUNDLE)
 
 
-def test_token_secret_is_zero_padded() -> None:
+def test_join_token_secret_is_zero_padded() -> None:
     token = parse_token(build_join_token(compute_root_ca_digest(BUNDLE), bytes(16)))
     assert token.secret == "0" * SECRET_DIGITS
 
@@ -53,14 +53,14 @@ def test_join_token_round_trips() -> None:
         (f"SWMTKN-1-{'a' * 50}-{'é' * 25}", "other than 0-9 and a-z"),
     ],
 )
-def test_malformed_token_error_gives_reason_and_hides_secret(text: str, reason: str) -> None:
+def test_malformed_join_token_error_gives_reason_and_hides_secret(text: str, reason: str) -> None:
     with pytest.raises(InvalidArgument, match=reason) as caught:
         parse_token(text)
     assert "b" * 10 not in str(caught.value)
     assert caught.value.problems[0].hint
 
 
-def test_empty_token_never_matches() -> None:
+def test_empty_join_token_never_matches() -> None:
     assert not tokens_match("", "")
     assert tokens_match("x", "x")
     assert not tokens_match("x", "y")

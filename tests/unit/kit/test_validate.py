@@ -334,7 +334,7 @@ def test_template_error_names_unknown_field() -> None:
     assert ".Node.Hostname" in problem.hint
 
 
-def test_oversized_spec_is_rejected_and_size_limit_fits_in_one_transaction() -> None:
+def test_oversized_spec_is_rejected_and_largest_valid_spec_fits_in_one_transaction() -> None:
     (problem,) = validate_service_spec(with_container(env=("A=b", "BIG=" + "x" * SPEC_BYTES_MAX)))
     assert "'web'" in problem.reason
     assert 2 * SPEC_BYTES_MAX < BYTES_MAX

@@ -63,7 +63,7 @@ def test_wildcards_match_like_fnmatch(pattern: str, name: str) -> None:
 
 
 @given(st.sets(st.text("a.-", min_size=1, max_size=3), min_size=1), st.text("a.- ", max_size=12))
-def test_name_replacement_matches_longest_whole_word(words: set[str], text: str) -> None:
+def test_replacing_names_in_text_matches_longest_whole_word(words: set[str], text: str) -> None:
     alternatives = "|".join(map(re.escape, sorted(words, key=len, reverse=True)))
     expected = re.sub(rf"(?<![\w.-])(?:{alternatives})(?![\w-])", r"<\g<0>>", text)
     assert NameSet(words).replace(text, "<{}>".format) == expected
@@ -88,7 +88,7 @@ def test_slot_pattern_matches_only_when_all_placeholders_have_same_number(
     assert extract_slot_number(pattern, "*", name) == slot
 
 
-def test_stack_expiry_volume_pattern_does_not_backtrack_on_many_wildcards() -> None:
+def test_volume_pattern_with_many_wildcards_is_matched_without_backtracking() -> None:
     end = StackEnd(stack="site", at=0.0, volumes=(f"node/site_{'*' * 12}x",))
     assert not end.includes_volume(VolumeKey(engine="", name=f"site_{'1' * 60}"))
     assert end.includes_volume(VolumeKey(engine="", name=f"site_{'1' * 60}x"))
@@ -104,7 +104,9 @@ def test_templated_volume_name_matching_does_not_backtrack_on_many_placeholders(
 @pytest.mark.parametrize(
     ("volumes", "expected_count"), [(("node/site_a",) * 5000, VOLUMES_MAX), (("node/site_" + "*" * 300,), 0)]
 )
-def test_stack_expiry_volume_list_label_is_size_limited(volumes: tuple[str, ...], expected_count: int) -> None:
+def test_label_that_lists_volumes_of_expiring_stack_is_size_limited(
+    volumes: tuple[str, ...], expected_count: int
+) -> None:
     labels = StackEnd(stack="site", at=0.0, volumes=volumes).labels
     spec = ConfigSpec(annotations=Annotations(name=expiry_record_name("site"), labels=labels), data=b"x")
     for problems in (validate_config_spec(spec), validate_label_update(labels)):
@@ -148,7 +150,7 @@ def variable_patterns(source: str) -> Iterator[int]:
                         yield node.lineno
 
 
-def test_server_code_compiles_only_constant_patterns() -> None:
+def test_server_code_never_compiles_regular_expressions_from_user_input() -> None:
     assert list(variable_patterns("def f(text):\n    re.match(text, 'a')\n    re.match('a', text)")) == [2]
     root = Path(swarmbus.__file__).parent
     sources = {path: path.read_text() for package in SERVER_PACKAGES for path in (root / package).rglob("*.py")}

@@ -65,7 +65,7 @@ def response_code(server: NameServer, name: str, client_address: str) -> int:
     return resolve(server, name, client_address)[0][3] & 15
 
 
-def test_dns_query_waits_for_first_overlay_table_from_leader(known: KnownNetworks) -> None:
+def test_dns_query_waits_until_leader_sends_first_overlay_table(known: KnownNetworks) -> None:
     server, joined_only = NameServer(known.find_task_by_address, random.Random(1)), KnownNetworks(ME)
     joined_only.add_local_task(
         JoinNetworks(task_id=TASK.id, networks=(JoinedNetwork(network=INNER, addresses=("10.0.0.10",)),))

@@ -40,7 +40,7 @@ table inet harmless {
 """Rule sets like those of Debian's default firewall, firewalld, and others."""
 
 
-def test_missing_overlay_requirement_is_reported_with_remedy() -> None:
+def test_doctor_reports_missing_overlay_requirement_with_suggested_fix() -> None:
     found = next(check_overlay_support("overlay networks need the commands nft: install nftables"))
     assert (found.level, found.mend) == (FindingSeverity.WARNING, "install nftables")
     assert next(check_overlay_support("overlay networks need a node that runs as root")).level is FindingSeverity.FINE
@@ -60,7 +60,7 @@ def test_unresponsive_overlay_peer_is_reported_with_its_port() -> None:
     assert "1 of 3" in found[2].what
 
 
-def test_userspace_tunnel_and_overlay_problems_are_reported() -> None:
+def test_doctor_reports_overlay_problems_and_use_of_userspace_wireguard() -> None:
     levels = [
         each.level for each in check_overlay_status(OverlayStatus(epoch=1, carrier="wireguard-go", problem="no nft"))
     ]
@@ -72,7 +72,7 @@ def test_userspace_tunnel_and_overlay_problems_are_reported() -> None:
     assert (first.level, first.what) == (FindingSeverity.FINE, "attached to back: 3 tasks, 2 other nodes")
 
 
-def test_remedy_mentions_bridge_netfilter_when_it_is_enabled() -> None:
+def test_doctor_hint_mentions_bridge_netfilter_when_it_is_enabled() -> None:
     assert "bridge-nf-call-iptables" in build_unreachable_task_finding("10.0.0.1", is_bridged=True).mend
     assert "bridge-nf-call-iptables" not in build_unreachable_task_finding("10.0.0.1", is_bridged=False).mend
 

@@ -267,7 +267,7 @@ def test_virtual_ip_excludes_unreachable_tasks() -> None:
     assert known.compute_desired_kernel_state(KernelState()).balanced == {"10.0.0.2": ("10.0.0.11",)}
 
 
-def test_routes_survive_new_leader_that_lacks_node_info() -> None:
+def test_routes_are_kept_while_new_leader_has_no_information_about_nodes_yet() -> None:
     mine, far = task("t1", ME, 10, 0), task("t2", FAR, 12, 0)
     fresh = task("t3", FAR, 13, 0)
     known = KnownNetworks(ME)
@@ -310,7 +310,7 @@ def test_task_routes_switch_to_new_tunnel_key_when_node_key_changes() -> None:
     assert step.gone_ends == (node(FAR).public_key,)
 
 
-def test_local_task_keeps_existing_route_before_agent_reports_it() -> None:
+def test_existing_route_to_local_task_is_kept_until_agent_reports_task() -> None:
     mine = task("t1", ME, 10, 0)
     known = KnownNetworks(ME)
     known.apply(table(*NETWORKS, mine))
@@ -377,7 +377,7 @@ def test_unencrypted_path_is_used_only_when_both_nodes_accept_it() -> None:
     assert (step.closes, step.routes) == (True, {"10.0.0.11": TUNNEL})
 
 
-def test_reallocated_ip_address_is_not_mapped_until_new_interface_exists() -> None:
+def test_reused_ip_address_is_not_mapped_to_interface_until_new_task_has_one() -> None:
     old, new = task("t1", ME, 10, 0), task("t2", ME, 10, 0)
     known = KnownNetworks(ME)
     known.add_local_task(joined(old), {"10.0.0.10": "veth1"})
@@ -388,7 +388,7 @@ def test_reallocated_ip_address_is_not_mapped_until_new_interface_exists() -> No
     assert known.compute_desired_kernel_state(KernelState()).ports == {"10.0.0.10": "veth2"}
 
 
-def test_gateway_gets_routes_to_remote_overlay_namespaces_and_forwarded_ports() -> None:
+def test_node_gets_routes_and_forwarded_ports_that_gateway_needs_to_reach_overlay_tasks() -> None:
     mine, far = (replace(task(f"t{name}", name, 11, 0), entrances={2000: 80}) for name in (ME, FAR))
     known = KnownNetworks(ME)
     rows = (*NETWORKS, mine, far)
@@ -431,7 +431,7 @@ def test_gateway_gets_routes_to_remote_overlay_namespaces_and_forwarded_ports() 
     assert not diff_kernel_states(held, wanted).gone_networks
 
 
-def test_overlay_namespace_address_is_not_routed_when_two_nodes_share_it() -> None:
+def test_overlay_namespace_address_is_not_routed_when_two_nodes_claim_it() -> None:
     mine, other = (replace(task(f"t{host}", ME, host, 0), entrances={2000: 80}) for host in (11, 12))
     known = KnownNetworks(ME)
     both = (

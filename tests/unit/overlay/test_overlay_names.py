@@ -123,7 +123,7 @@ def test_task_resolves_by_task_name_container_id_and_shared_hostname() -> None:
     assert resolve("shared") == (0, {"10.0.0.11", "10.0.0.12"})
 
 
-def test_slot_name_resolves_for_each_service_name_on_network() -> None:
+def test_slot_dns_name_works_with_every_name_and_alias_of_service() -> None:
     assert resolve("web.1") == (0, {"10.0.0.11"})
     assert resolve("web.2") == (0, {"10.0.0.12"})
     assert resolve("web.1", dns.AAAA) == (0, {"fd05::11"})
@@ -146,7 +146,7 @@ def test_alias_takes_precedence_over_slot_name() -> None:
     assert resolve("taken.1") == (0, {"10.0.0.6"})
 
 
-def test_other_record_types_for_cluster_names_are_not_forwarded() -> None:
+def test_dns_queries_of_other_record_types_for_cluster_names_are_not_forwarded_upstream() -> None:
     assert resolve("web", dns.AAAA) == (0, {"fd05::2"})
     assert resolve("cache", dns.AAAA) == resolve("web", dns.SRV) == (0, set())
 

@@ -54,7 +54,7 @@ def ruleset(space: tuple[str, ...]) -> str:
 
 
 @pytest.mark.system
-def test_overlay_namespace_nftables_rules_load_idempotently_and_can_be_removed(space: tuple[str, ...]) -> None:
+def test_nftables_rules_in_overlay_namespace_load_idempotently_and_can_be_removed(space: tuple[str, ...]) -> None:
     load(space, nftables_rules.build_namespace_rules("tunnel", "plain"), "-c")
     load(space, nftables_rules.build_namespace_rules("tunnel", "plain"))
     empty = ruleset(space)

@@ -117,7 +117,7 @@ def test_dns_query_for_slot_without_task_does_not_resolve_to_other_stack() -> No
     assert cluster.resolve("shop_web", "db.2") == set()
 
 
-def test_dns_searches_own_stack_network_first_for_services_of_other_stacks() -> None:
+def test_dns_prefers_service_on_own_stack_network_over_same_name_on_shared_network() -> None:
     cluster = Cluster()
     cluster.add("shop_web", "proxy", "shop_default")
     cluster.add("data_main", "shop_default", alias="db")

@@ -72,7 +72,9 @@ class BusyHost:
                     self.leaders.append(name)
 
 
-def test_busy_host_keeps_its_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leader_is_not_replaced_just_because_host_is_overloaded(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     clock = ManualClock()
     use_clock(monkeypatch, clock)
     host = BusyHost(tmp_path, clock)
@@ -87,7 +89,9 @@ def test_busy_host_keeps_its_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     group.close()
 
 
-def test_busy_host_replaces_silent_leader_with_open_connection(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unresponsive_leader_is_replaced_on_overloaded_host_even_if_connection_stays_open(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     clock = ManualClock()
     use_clock(monkeypatch, clock)
     host = BusyHost(tmp_path, clock)
@@ -99,7 +103,7 @@ def test_busy_host_replaces_silent_leader_with_open_connection(tmp_path: Path, m
     group.close()
 
 
-def test_idle_host_replaces_crashed_leader_quickly(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_crashed_leader_is_replaced_quickly_on_idle_host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = ManualClock()
     use_clock(monkeypatch, clock)
     group = Group(tmp_path, ["a", "b", "c"], clock=clock)

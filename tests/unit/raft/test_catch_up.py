@@ -40,7 +40,7 @@ def test_restarted_member_hides_state_while_replaying_log(name: str, group: Grou
     group.close()
 
 
-def test_state_is_hidden_after_full_restart_until_leader_commits(
+def test_reads_are_blocked_after_all_members_restart_until_leader_commits(
     group: Group,
 ) -> None:
     version = fill(group)
@@ -55,7 +55,7 @@ def test_state_is_hidden_after_full_restart_until_leader_commits(
     group.close()
 
 
-def test_local_state_is_served_after_timeout_without_leader(group: Group) -> None:
+def test_member_serves_local_state_after_waiting_too_long_for_leader(group: Group) -> None:
     fill(group)
     group.write(group.leader(), "last")
     group.run(1)

@@ -110,7 +110,7 @@ def test_append_entries_skips_existing_entries_and_keeps_new_ones() -> None:
     assert (repaired.prev_index, [entry.index for entry in repaired.entries]) == (2, [3, 4])
 
 
-def test_append_entries_keeps_unverified_log_tail_without_acknowledging_it() -> None:
+def test_follower_keeps_but_does_not_acknowledge_entries_beyond_those_that_leader_verified() -> None:
     log = entries(1, 1, 1, 1)
     repaired = sanitize_append(log, 0, append(log, 1, 2, commit=9))
     assert (repaired.prev_index, repaired.verified, repaired.commit_index) == (4, 2, 2)
@@ -184,7 +184,7 @@ def test_read_index_requires_quorum_in_current_term() -> None:
     assert results == [7]
 
 
-def test_read_index_retries_pings_and_one_ack_confirms_earlier_rounds() -> None:
+def test_read_index_retries_pings_and_later_acknowledgment_confirms_earlier_reads() -> None:
     reads = ReadIndex(NodeId("a"), timeout_s=2, retry_s=0.06)
     results: list[int | None] = []
     reads.enqueue_read(results.append)
@@ -280,7 +280,7 @@ def test_watch_event_buffer_shrinks_gradually_to_target_size() -> None:
     assert sizes[-1] == 10
 
 
-def test_snapshot_is_due_when_log_outgrows_state_at_most_once_per_minute() -> None:
+def test_snapshot_is_taken_when_log_outgrows_state_but_at_most_once_per_minute() -> None:
     assert is_snapshot_worthwhile(5 << 20, 1 << 20, 61)
     assert not is_snapshot_worthwhile(5 << 20, 1 << 20, 59)
     assert not is_snapshot_worthwhile(3 << 20, 1 << 20, 61)

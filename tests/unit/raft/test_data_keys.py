@@ -52,7 +52,7 @@ def test_key_file_is_encrypted_from_creation_with_autolock(tmp_path: Path) -> No
         assert path.read_bytes() == before
 
 
-def test_data_key_rotates_only_when_autolock_is_enabled_on_plaintext_key(tmp_path: Path) -> None:
+def test_data_key_is_rotated_only_when_enabling_autolock_on_unencrypted_key(tmp_path: Path) -> None:
     path, source = tmp_path / "data.key", entropy()
     key = load_key_file(path, source)
     exposed_key = key.newest_key

@@ -336,7 +336,7 @@ def test_member_with_higher_term_is_directed_to_fetch_snapshot(group: Group) -> 
     group.until(lambda: snapshot_requests)
 
 
-def test_member_with_lost_log_does_not_count_toward_removal_quorum(group: Group) -> None:
+def test_member_with_lost_log_does_not_count_toward_quorum_needed_to_remove_another(group: Group) -> None:
     """Its process responds but acknowledges nothing, so the leader would permanently lack a quorum in a group of two."""
     leader = start_and_write(group)
     lost, other = [name for name in THREE if name != leader.me]
@@ -369,7 +369,7 @@ def add(group: Group, leader: Member, joiner: str) -> None:
 # -- H9
 
 
-def test_h9_long_divergent_tail_is_repaired_within_few_heartbeats(group: Group, tmp_path: Path) -> None:
+def test_h9_many_conflicting_log_entries_are_repaired_within_few_heartbeats(group: Group, tmp_path: Path) -> None:
     log = bootstrapped_log(tmp_path / "c", THREE, entropy=bytes)
     log.set_term(1, None)
     for index in range(5, 205):
@@ -472,7 +472,7 @@ def test_h13_leader_does_not_spin_when_follower_needs_snapshot(group: Group) -> 
     assert len(sent) <= 3 * 0.6 / TIMING.heartbeat_s
 
 
-def test_h13_leader_survives_former_leader_with_longer_log_needing_snapshot(group: Group) -> None:
+def test_h13_leader_keeps_leading_when_former_leader_with_longer_log_needs_snapshot(group: Group) -> None:
     former = start_and_write(group)
     others = "".join(name for name in THREE if name != former.me)
     group.split(former.me, others)
@@ -513,7 +513,7 @@ def test_h14_returning_member_does_not_depose_leader(group: Group) -> None:
     assert {member.term for member in group.members.values()} == {1}
 
 
-def test_h14_returning_target_of_earlier_leadership_transfer_does_not_depose_leader(group: Group) -> None:
+def test_h14_former_transfer_target_does_not_depose_leader_after_partition_heals(group: Group) -> None:
     first = start_and_write(group)
     offline = group.members[first.proposing.transfer_leadership(None)]
     group.until(lambda: offline.ready)
@@ -640,14 +640,14 @@ def assert_follows_after_restart(group: Group, offline: str, leader: str) -> Non
     group.until(lambda: "after" in names(group.members[offline]))
 
 
-def test_h16_returning_member_follows_newly_joined_leader(group: Group) -> None:
+def test_h16_restarted_member_follows_leader_that_joined_while_it_was_down(group: Group) -> None:
     offline = follower_of(group, start_and_write(group)).me
     group.kill(offline)
     admit_member(group, "d")
     assert_follows_after_restart(group, offline, "d")
 
 
-def test_h16_returning_member_follows_rejoined_leader(five: Group) -> None:
+def test_h16_restarted_member_follows_leader_that_was_wiped_and_rejoined_while_it_was_down(five: Group) -> None:
     leader = start_and_write(five)
     offline, wiped = [name for name in FIVE if name != leader.me][:2]
     five.kill(offline)

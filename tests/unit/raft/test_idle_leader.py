@@ -57,7 +57,7 @@ def test_idle_leader_is_replaced_quickly_after_host_failure(group: Group) -> Non
     assert max(took_s) < TIMING.idle_heartbeat_interval_s + 2 * TIMING.election_timeout_max_s
 
 
-def test_leader_keeps_normal_heartbeat_rate_when_member_lacks_idle_mode_support(group: Group) -> None:
+def test_leader_keeps_normal_heartbeat_rate_when_any_member_does_not_support_idle_mode(group: Group) -> None:
     leader = group.leader()
     other = next(member for member in group.members.values() if member is not leader)
     older = messages.Hello(incarnation=other.record.incarnation, run=other._run)

@@ -142,7 +142,7 @@ class DrivenGroup:
                 await asyncio.sleep(0.001)
 
 
-def test_idle_member_wakes_once_per_heartbeat_and_single_member_wakes_rarely(
+def test_idle_member_wakes_once_per_heartbeat_and_sole_member_wakes_rarely(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def idle(names: str, loop: VirtualLoop) -> Counter[str]:
@@ -175,7 +175,7 @@ def test_continuous_reads_do_not_delay_heartbeats(tmp_path: Path, monkeypatch: p
     run_virtual(read)
 
 
-def test_late_timer_increases_election_timeout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_election_timeout_grows_when_timers_fire_late(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def be_late(loop: VirtualLoop) -> None:
         driven = DrivenGroup(tmp_path, "abc", loop, monkeypatch)
         leader = driven.group.members[await driven.wait_for_leader()]

@@ -36,7 +36,7 @@ def test_other_pysyncobj_version_is_rejected() -> None:
         check_pysyncobj_version("0.3.18")
 
 
-def test_every_used_pysyncobj_private_name_is_checked_at_startup() -> None:
+def test_every_private_pysyncobj_attribute_in_use_is_checked_at_startup() -> None:
     source = Path(pysyncobj_adapter.__file__).read_text()
     used = set(re.findall(r"_SyncObj__\w+|(?<=transport\.)_\w+|(?<=self\.)_(?:is|get)Leader", source))
     assert len(used) > 15

@@ -47,7 +47,7 @@ def _never() -> None:
     return
 
 
-def test_entry_recovered_after_kill_survives_power_failure(tmp_path: Path) -> None:
+def test_unsynced_entry_recovered_after_process_kill_survives_later_power_failure(tmp_path: Path) -> None:
     disk = TornDisk()
     log = _open(tmp_path, disk)
     log.append(Entry(NO_OP, 1, 0))
@@ -64,7 +64,7 @@ def test_entry_recovered_after_kill_survives_power_failure(tmp_path: Path) -> No
     assert _open(tmp_path, disk).entries.last_index == 3
 
 
-def test_recovered_entries_are_rewritten_in_case_sync_failed(tmp_path: Path) -> None:
+def test_log_entries_are_rewritten_on_open_in_case_earlier_fsync_failed(tmp_path: Path) -> None:
     log = Log(tmp_path, KEY, entropy=bytes)
     log.append(Entry(NO_OP, 1, 0))
     log.close()
@@ -88,7 +88,7 @@ def test_power_failure_loses_only_unsynced_entries(tmp_path: Path) -> None:
     assert _open(tmp_path, disk).entries.last_index == 1
 
 
-def test_log_segment_encrypted_with_removed_key_stays_deleted_after_power_failure(tmp_path: Path) -> None:
+def test_deleted_log_segment_with_old_encryption_key_stays_deleted_after_power_failure(tmp_path: Path) -> None:
     disk, key = TornDisk(), bytes(range(32))
     log = _open(tmp_path, disk)
     log.append(Entry(NO_OP, 1, 0))

@@ -58,7 +58,7 @@ def test_large_snapshot_is_deleted_incrementally(tmp_path: Path) -> None:
     assert 0 < disk.max_freed_bytes <= UNSYNCED_BYTES_MAX
 
 
-def test_snapshot_in_transfer_is_retained_until_later_snapshot(tmp_path: Path) -> None:
+def test_snapshot_being_transferred_is_not_deleted_when_newer_one_is_written(tmp_path: Path) -> None:
     snapshots = RaftSnapshotStore(tmp_path, bytes(32), entropy=bytes)
     state = filled(10)
     write(snapshots, state, 5)
@@ -72,7 +72,7 @@ def test_snapshot_in_transfer_is_retained_until_later_snapshot(tmp_path: Path) -
     assert [path.stem for path in tmp_path.iterdir()] == [f"{7:020d}"]
 
 
-def test_snapshot_deleted_during_read_is_missing_not_corrupt(tmp_path: Path) -> None:
+def test_snapshot_deleted_during_read_is_reported_as_missing_instead_of_corrupt(tmp_path: Path) -> None:
     snapshots = RaftSnapshotStore(tmp_path, bytes(32), entropy=bytes)
     write(snapshots, filled(1), 5)
     (path,) = tmp_path.iterdir()

@@ -90,7 +90,7 @@ def test_two_members_elect_leader_when_neither_is_stale(tmp_path: Path, clock: M
     assert "acknowledged" in names(group.leader())
 
 
-def test_restore_of_disk_image_taken_while_running_is_detected_after_one_minute(
+def test_member_restored_from_live_disk_image_is_detected_as_stale_after_one_minute(
     tmp_path: Path, clock: ManualClock
 ) -> None:
     group = group_of("abc", tmp_path, clock)
@@ -151,7 +151,7 @@ def test_cluster_recovers_when_all_members_are_restored_from_disk_images(tmp_pat
     )
 
 
-def test_member_reports_data_loss_with_remedy_when_majority_was_restored_to_older_state(
+def test_member_reports_data_loss_when_majority_was_restored_from_older_disks(
     tmp_path: Path, clock: ManualClock
 ) -> None:
     group = group_of("abc", tmp_path, clock)
@@ -217,7 +217,7 @@ def hello_with_higher_counter(member: str, by: str) -> bytes:
     return encode(Hello(them, "1", memory=ReportedState({me: HandshakeCounter(written=99, seen=99)})))
 
 
-def test_stale_leader_steps_down(tmp_path: Path, clock: ManualClock) -> None:
+def test_leader_steps_down_when_it_learns_that_its_state_is_stale(tmp_path: Path, clock: ManualClock) -> None:
     group = group_of("abc", tmp_path, clock)
     leader = group.leader()
     other = next(name for name in group.members if name != leader.me)
@@ -227,7 +227,7 @@ def test_stale_leader_steps_down(tmp_path: Path, clock: ManualClock) -> None:
     assert not leader.is_leader
 
 
-def test_uncommitted_entry_from_leader_resumed_from_vm_snapshot_is_discarded(
+def test_leader_resumed_from_vm_snapshot_has_its_uncommitted_entry_discarded(
     tmp_path: Path, clock: ManualClock
 ) -> None:
     """Its entry has the same index and term as the one that the others committed."""
@@ -296,7 +296,7 @@ def test_stale_member_does_not_vote_for_candidate_running_older_release(tmp_path
         assert (voter.log.vote == candidate) == weighs
 
 
-def test_duplicate_member_is_distinguished_from_restart(tmp_path: Path, clock: ManualClock) -> None:
+def test_two_processes_with_same_member_id_are_distinguished_from_restart(tmp_path: Path, clock: ManualClock) -> None:
     group = group_of("abc", tmp_path, clock)
     restart(group, "b")
     peers = group.members["a"].peers
@@ -307,7 +307,7 @@ def test_duplicate_member_is_distinguished_from_restart(tmp_path: Path, clock: M
     assert not peers.has_duplicate_member(NodeId("b"), clock.monotonic() + DUPLICATE_TIMEOUT_S)
 
 
-def test_delayed_handshake_from_dead_process_is_not_treated_as_duplicate_member() -> None:
+def test_delayed_handshake_from_dead_process_is_not_mistaken_for_duplicate_member() -> None:
     peers, b = PeerTracker(silent_after_s=3), NodeId("b")
 
     def receive_hello(run: str, now: float, *, late_s: float = 0.0, paused_s: float = 0.0) -> bool:
@@ -345,7 +345,7 @@ def test_handshake_counter_is_sent_only_after_sync() -> None:
     assert counters.memory((1, 1), (1, 1)).meetings["them"].written == 1
 
 
-def test_least_recently_seen_peer_counter_is_evicted_first() -> None:
+def test_handshake_counter_of_least_recently_seen_peer_is_evicted_first() -> None:
     counters = HandshakeCounters("me")
     for number in range(PEERS_MAX + 1):
         counters.count_handshake(f"m{number}", ReportedState(), (1, 1), 0.0)
@@ -354,7 +354,9 @@ def test_least_recently_seen_peer_counter_is_evicted_first() -> None:
     assert "m0" not in known
 
 
-def test_membership_changes_during_absence_do_not_mark_members_stale(tmp_path: Path, clock: ManualClock) -> None:
+def test_member_is_not_marked_stale_when_membership_changed_while_it_was_down(
+    tmp_path: Path, clock: ManualClock
+) -> None:
     group = group_of("abc", tmp_path, clock)
     restart(group, "c")
     group.kill("c")

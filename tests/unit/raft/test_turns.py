@@ -81,7 +81,7 @@ def test_response_does_not_wait_for_sync_of_later_writes(tmp_path: Path, monkeyp
     group.close()
 
 
-def test_follower_acknowledges_before_applying(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_follower_acknowledges_entries_before_applying_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = ManualClock()
     use_clock(monkeypatch, clock)
     group = Group(tmp_path, ["a", "b", "c"], clock=clock)

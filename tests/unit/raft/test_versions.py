@@ -115,7 +115,7 @@ def test_leader_rejects_write_unsupported_by_older_member_and_names_that_member(
     assert group.leader().versions.check_members_support(writes(extension())) is None
 
 
-def test_retry_returns_cached_result_after_older_manager_joins(group: Group) -> None:
+def test_retried_write_returns_cached_result_even_after_older_manager_joins(group: Group) -> None:
     leader = group.leader()
     written = proposed(leader, extension())
     group.until(lambda: written)
@@ -123,7 +123,7 @@ def test_retry_returns_cached_result_after_older_manager_joins(group: Group) -> 
     assert proposed(leader, extension()) == written
 
 
-def test_field_unknown_to_older_member_can_be_written_only_with_default_value(group: Group) -> None:
+def test_field_that_older_member_does_not_know_can_be_written_only_with_default_value(group: Group) -> None:
     set_vocabulary(group, "b", collect_supported_schema_names() - {"NodeSpec.availability"})
     versions = group.leader().versions
     assert versions.check_members_support(writes(create(Node(id=NodeId("n"), spec=NodeSpec())))) is None

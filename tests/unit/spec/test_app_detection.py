@@ -121,7 +121,9 @@ def test_start_command_is_detected_and_reported(tmp_path: Path, files: dict[str,
         ),
     ],
 )
-def test_uncertain_start_command_is_suggested(tmp_path: Path, files: dict[str, str], lines: list[str]) -> None:
+def test_start_command_is_only_suggested_when_detection_is_uncertain(
+    tmp_path: Path, files: dict[str, str], lines: list[str]
+) -> None:
     with pytest.raises(InvalidArgument, match="no Procfile or stack file found") as caught:
         detect_app_definition(write_files(tmp_path, files), NO_DOCKER)
     assert [each.strip() for each in caught.value.problems[0].hint.splitlines()[1:-1]] == [f"web: {e}" for e in lines]
@@ -137,12 +139,12 @@ def test_python_framework_without_dependency_file_is_rejected(tmp_path: Path, ot
     assert caught.value.problems[0].hint.endswith(hint)
 
 
-def test_misspelled_procfile_is_not_replaced_by_detection(tmp_path: Path) -> None:
+def test_misspelled_procfile_name_causes_error_instead_of_automatic_detection(tmp_path: Path) -> None:
     with pytest.raises(InvalidArgument, match="must be named Procfile"):
         read_app_definition(write_files(tmp_path, {"app.py": FLASK, "procfile": "web: other"}))
 
 
-def test_supplied_servers_are_found_in_commands() -> None:
+def test_web_servers_that_deploy_installs_automatically_are_detected_in_commands() -> None:
     assert find_supplied_servers(["cd a&&gunicorn a:b -k uvicorn.workers.X", "celery"]) == ("gunicorn",)
 
 
@@ -154,7 +156,7 @@ def test_invalid_package_json_is_reported(tmp_path: Path, text: str, error: str)
         detect_app_definition(write_files(tmp_path, {"package.json": text}), NO_DOCKER)
 
 
-def test_procfile_with_only_build_line_gets_detected_command(tmp_path: Path) -> None:
+def test_web_command_is_detected_when_procfile_has_only_build_line(tmp_path: Path) -> None:
     assert read_app_definition(write_files(tmp_path, {"index.html": "", "Procfile": "build: make"})) is None
     assert extract_shell_line(find_procfile_command(tmp_path, "web")) == "swarmctl static ."
     assert read_app_definition(write_files(tmp_path, {"Procfile": "build: make\njobs: a"})).programs == {"jobs": "a"}

@@ -56,7 +56,7 @@ def test_child_starts_serves_and_stops() -> None:
     assert child.restarts == 0
 
 
-def test_stable_child_restarts_immediately_after_kill() -> None:
+def test_long_running_child_restarts_immediately_after_kill() -> None:
     child = after(new_child(), (0, StartRequested()), (1, ChildReady()))
     actions = child.step(STEADY_S + 1, ChildExited(code=-9))
     assert [type(action) for action in actions] == [LogExitAction, SpawnAction]
@@ -112,7 +112,7 @@ def test_child_is_killed_after_stop_grace_period() -> None:
     assert state_of(child) is ChildState.STOPPED
 
 
-def test_second_stop_sends_signal_only_when_forced() -> None:
+def test_second_stop_request_sends_signal_only_when_forced() -> None:
     child = after(new_child(), (0, StartRequested()), (1, StopRequested()))
     assert child.step(2, StopRequested()) == []
     assert child.step(3, StopRequested(force=True)) == [KillAction()]
@@ -178,7 +178,7 @@ def hang(child: ChildStateMachine, now: float) -> tuple[float, float]:
     return killed_at - now, again
 
 
-def test_unresponsive_child_is_killed_with_increasing_timeout() -> None:
+def test_timeout_before_killing_unresponsive_child_grows_with_each_hang() -> None:
     child = after(new_child(), (0, StartRequested()))
     waits, now = [], 100.0
     for _ in range(8):
@@ -197,7 +197,7 @@ def test_unresponsive_child_is_killed_with_increasing_timeout() -> None:
     )
 
 
-def test_unresponsive_child_timeout_is_reset_after_host_pause() -> None:
+def test_timeout_for_unresponsive_child_restarts_after_host_is_suspended() -> None:
     child = after(new_child(), (0, StartRequested()), (1, ChildReady()), (20, ChildDisconnected()))
     assert child.step(20 + UNRESPONSIVE_FIRST_S + 60, TimerExpired()) == []
     assert child.deadline() == 20 + 2 * UNRESPONSIVE_FIRST_S + 60
@@ -212,14 +212,14 @@ def test_child_restarts_immediately_when_disconnect_is_followed_by_exit() -> Non
     ]
 
 
-def test_unresponsive_child_is_stopped_normally() -> None:
+def test_unresponsive_child_gets_sigterm_and_grace_period_on_stop() -> None:
     child = after(new_child(), (0, StartRequested()), (1, ChildReady()), (20, ChildDisconnected()))
     assert child.step(21, StopRequested()) == [TerminateAction()]
     assert child.step(21 + STOP_GRACE_S, TimerExpired()) == [KillAction()]
 
 
 @pytest.mark.parametrize("code", [ExitCode.USAGE, ExitCode.LOCKED])
-def test_transient_child_error_does_not_stop_node_once_child_has_been_ready(code: ExitCode) -> None:
+def test_child_that_was_once_ready_is_restarted_after_transient_error_without_stopping_node(code: ExitCode) -> None:
     child = after(new_child(), (0, StartRequested()), (1, ChildReady()))
     assert [type(action) for action in child.step(STEADY_S + 1, ChildExited(code=code))] == [LogExitAction, SpawnAction]
     assert [type(action) for action in child.step(STEADY_S + 2, ChildExited(code=code))] == [LogExitAction], (

@@ -50,11 +50,11 @@ def test_existing_identity_is_loaded_despite_join_address() -> None:
     assert plan(COMPLETE, names_manager=True) == LoadIdentityPlan()
 
 
-def test_identity_is_loaded_with_or_without_matching_token() -> None:
+def test_existing_identity_is_loaded_with_or_without_matching_join_token() -> None:
     assert plan(COMPLETE) == plan(COMPLETE, "ours") == LoadIdentityPlan()
 
 
-def test_token_for_other_cluster_is_rejected() -> None:
+def test_join_token_for_other_cluster_is_rejected() -> None:
     rejection = plan(COMPLETE, "theirs")
     assert isinstance(rejection, RejectStartupPlan)
     assert "different clusters" in rejection.reason
@@ -65,7 +65,7 @@ def test_interrupted_bootstrap_is_resumed() -> None:
     assert plan(ExistingStateFiles(root_key=True, root_certificate=True, root_digest="ours")) == BootstrapClusterPlan()
 
 
-def test_interrupted_join_is_resumed_only_with_token() -> None:
+def test_interrupted_join_is_resumed_only_with_join_token() -> None:
     half = ExistingStateFiles(root_certificate=True, root_digest="ours")
     assert plan(half, "ours") == JoinClusterPlan()
     assert isinstance(plan(half), RejectStartupPlan)
@@ -86,7 +86,7 @@ def test_incomplete_identity_is_rejected(found: ExistingStateFiles) -> None:
     assert "missing" in rejection.reason or "without" in rejection.reason
 
 
-def test_existing_store_never_gets_new_identity() -> None:
+def test_node_with_existing_raft_store_never_gets_new_identity() -> None:
     for flags in product((False, True), repeat=4):
         root, root_key, certificate, key = flags
         found = ExistingStateFiles(
@@ -101,7 +101,7 @@ def test_existing_store_never_gets_new_identity() -> None:
             assert isinstance(plan(found, token), LoadIdentityPlan | RejectStartupPlan)
 
 
-def test_manager_without_raft_store_is_rejected_unless_it_can_rejoin_or_bootstrap() -> None:
+def test_manager_without_raft_store_fails_to_start_unless_it_can_rejoin_or_bootstrap() -> None:
     whole = {"root_certificate": True, "node_certificate": True, "node_key": True}
     lost = ExistingStateFiles(**whole)  # type: ignore[arg-type]
     assert "raft/ is empty" in lost_store_error(lost, is_manager=True, knows_others=False)
@@ -118,7 +118,7 @@ def test_force_new_cluster_requires_manager_directory() -> None:
     assert "requires an existing cluster" in force_new_cluster_error(JoinClusterPlan(), is_manager=False)
 
 
-def test_token_from_before_root_rotation_matches_same_cluster() -> None:
+def test_join_token_from_before_root_ca_rotation_still_matches_its_cluster() -> None:
     found = ExistingStateFiles(
         root_certificate=True,
         node_certificate=True,

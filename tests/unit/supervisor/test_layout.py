@@ -56,7 +56,7 @@ def test_driver_symlinked_from_world_writable_directory_is_rejected(traversable_
         claim(state)
 
 
-def test_world_writable_parent_is_allowed_only_for_existing_node(
+def test_world_writable_parent_directory_is_rejected_for_new_node_but_only_logged_otherwise(
     traversable_dir: Path,
 ) -> None:
     above = directory(traversable_dir / "shared", 0o777)

@@ -30,7 +30,7 @@ def test_web_process_runs_only_with_listen_http() -> None:
     assert list_optional_processes(listen_http=("unix:///run/docker.sock",)) == ("web",)
 
 
-def test_only_ca_process_starts_without_node_identity_during_bootstrap() -> None:
+def test_during_bootstrap_only_ca_process_can_start_before_node_has_identity() -> None:
     assert [child for child in CHILDREN if can_start(child, has_identity=False, bootstrapping=True)] == ["ca"]
     assert not any(can_start(child, has_identity=False) for child in CHILDREN)
 

@@ -74,7 +74,7 @@ def test_rotation_request_triggers_one_renewal() -> None:
     assert due_in(renewal) > DAY_S
 
 
-def test_urgent_renewal_backoff_is_capped_and_reset_by_new_request() -> None:
+def test_backoff_of_urgent_certificate_renewal_is_capped_and_reset_by_new_request() -> None:
     renewal = holding()
     renewal.set_desired_role_and_rotation(Role.MANAGER, rotate=False, now=NOW)
     pauses = []

@@ -95,7 +95,7 @@ def test_missing_settings_file_is_rejected(tmp_path: Path) -> None:
         {"state_dir": "/" + "d" * 100},
     ],
 )
-def test_invalid_settings_error_does_not_reveal_token(flags: dict[str, object]) -> None:
+def test_invalid_settings_error_does_not_reveal_join_token(flags: dict[str, object]) -> None:
     with pytest.raises(InvalidArgument) as caught:
         load_node_settings(flags, None)
     assert all(problem.reason for problem in caught.value.problems)
@@ -113,7 +113,7 @@ def test_existing_node_keeps_original_default_mesh_port(tmp_path: Path) -> None:
     assert default_mesh_port(settings) == MESH_PORT
 
 
-def test_external_ca_files_are_read_only_for_new_cluster(tmp_path: Path) -> None:
+def test_external_ca_files_are_loaded_only_when_bootstrapping_new_cluster(tmp_path: Path) -> None:
     flags: dict[str, object] = {"state_dir": str(tmp_path), "external_ca": (f"url=https://ca/,cacert={tmp_path}/gone",)}
     (tmp_path / "certificates").mkdir()
     (tmp_path / "certificates" / "swarm-root-ca.key").touch()
@@ -158,7 +158,7 @@ def test_setting_values_are_parsed_or_rejected_with_expected_format(
     assert str(found).startswith(str(read))
 
 
-def test_child_process_settings_use_same_sources_and_are_forwarded(
+def test_child_process_settings_are_loaded_from_file_and_environment_and_passed_to_children(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     file = tmp_path / "node.toml"
@@ -213,7 +213,7 @@ def test_pasted_secret_is_normalized(tmp_path: Path, pasted: str) -> None:
     assert secrets_of(settings)[0] == "SWMTKN-1-ab-c"
 
 
-def test_secret_precedence_is_file_flag_then_variable_then_file_variable(
+def test_token_file_flag_overrides_token_variable_which_overrides_token_file_variable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "token"
@@ -226,7 +226,7 @@ def test_secret_precedence_is_file_flag_then_variable_then_file_variable(
     assert secrets_of(load_secret_files(load_node_settings(flags, None), flags))[0] == "of-the-file"
 
 
-def test_missing_token_file_is_allowed_only_after_joining(tmp_path: Path) -> None:
+def test_missing_join_token_file_is_allowed_only_after_joining(tmp_path: Path) -> None:
     flags = {"join_token_file": str(tmp_path / "gone"), "join_addr": "m:1", "state_dir": tmp_path}
     settings = load_node_settings(flags, None)
     with pytest.raises(InvalidArgument, match="cannot be read: No such file"):
@@ -255,7 +255,9 @@ def test_removing_secret_flags_preserves_other_arguments(given: tuple[str, ...],
     assert remove_flags(given, ("join_token", "unlock_key")) == expected
 
 
-def test_proxy_variables_reach_only_alert_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_proxy_environment_variables_are_passed_only_as_settings_of_alerts_process(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delenv("https_proxy", raising=False)
     monkeypatch.setenv("HTTPS_PROXY", "http://proxy:3128")
     monkeypatch.setenv("no_proxy", "[::1],.example.org")

@@ -10,7 +10,7 @@ from swarmbus.supervisor.config import parse_grace_period_s
 from swarmbus.supervisor.core.shutdown_notice import build_shutdown_notice
 
 
-def test_announced_downtime_comes_from_request_or_settings() -> None:
+def test_announced_downtime_comes_from_stop_request_or_defaults_to_node_setting() -> None:
     assert build_shutdown_notice(StopRequest(), grace_s=300, tasks_keep_running=True, failed=False).back_within_s == 300
     assert (
         build_shutdown_notice(
@@ -24,7 +24,7 @@ def test_announced_downtime_comes_from_request_or_settings() -> None:
     ("request_", "tasks_keep_running", "failed"),
     [(StopRequest(ends_tasks=True), True, False), (StopRequest(), False, False), (StopRequest(), True, True)],
 )
-def test_shutdown_announces_no_restart_when_tasks_are_stopped_or_node_fails(
+def test_shutdown_announces_no_planned_restart_when_tasks_are_stopped_or_node_fails(
     request_: StopRequest, tasks_keep_running: bool, failed: bool
 ) -> None:
     assert (

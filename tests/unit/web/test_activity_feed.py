@@ -65,7 +65,7 @@ def test_task_starts_are_grouped_by_time() -> None:
     assert texts(later) == ["web.3 started on alpha", "web: 2 tasks started"]
 
 
-def test_briefly_running_task_is_not_reported_until_stable() -> None:
+def test_restarted_task_is_not_reported_as_started_until_it_is_stable() -> None:
     feed = ActivityFeed()
     feed.update_and_list_entries(dashboard_state(), 0.0)
     feed.update_and_list_entries(dashboard_state(task(1, "failed", attempt=3, status="bad", number=1)), 1.0)

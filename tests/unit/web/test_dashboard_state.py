@@ -226,7 +226,7 @@ def test_dashboard_shows_only_executable_when_command_arguments_are_hidden() -> 
     assert re.fullmatch(r"process: sh", entry["runs"])
 
 
-def test_volume_problem_is_failure_only_when_service_waits_for_it() -> None:
+def test_unavailable_volume_is_shown_as_failure_only_when_service_needs_it() -> None:
     waits = VolumeProblem(volume="data", node="n2", what="web.1 waits", mend="go", service="web", tasks=("web.1",))
     idle = VolumeProblem(volume="old", node="n2", what="volume old is away", mend="look")
     status = ServiceStatus(service_id=WEB.id, desired=1, running=1, unknown=1)

@@ -48,7 +48,7 @@ from swarmbus.web.core.from_docker import parse_swarm_spec
 from swarmbus.web.core.redaction import REDACTED, has_redacted_values, redact
 
 
-def test_global_job_desired_tasks_exclude_completed() -> None:
+def test_desired_task_count_of_global_job_excludes_completed_tasks() -> None:
     job = Service(id=ServiceId("job"), spec=replace(service_spec("job"), mode=GlobalJob()))
     counts = ServiceStatus(service_id=job.id, desired=5, running=1, completed=3)
     document = to_docker.service_to_json(job, NetworkAddressFormatter(), counts)["ServiceStatus"]

@@ -203,14 +203,14 @@ def test_spec_round_trips_through_docker_json(spec: ServiceSpec) -> None:
     assert parse_service_spec(service_spec(spec, defaults=False), spec) == spec
 
 
-def test_fields_missing_from_docker_api_are_dropped_only_on_service_create() -> None:
+def test_creating_service_through_docker_api_drops_only_fields_that_api_cannot_express() -> None:
     made = parse_service_spec(through_json(FULL), None)
     container = replace(FULL.task.container, registry_auth="", devices=())
     task = replace(FULL.task, driver="docker", container=container, driver_options={"network": "host"})
     assert made == replace(FULL, task=task)
 
 
-def test_ingress_options_stay_with_their_port() -> None:
+def test_ingress_options_stay_with_their_port_when_docker_client_edits_port_list() -> None:
     secure = PortConfig(target_port=80, published_port=443, ingress=IngressConfig(tls_secret="site"))
     plain = PortConfig(target_port=80, published_port=80)
     old = replace(FULL, endpoint=EndpointSpec(ports=(secure, plain)))
@@ -239,7 +239,7 @@ def test_minimal_request_gets_default_values() -> None:
     assert made == ServiceSpec(annotations=Annotations(name="x"), task=TaskSpec(container=ContainerSpec(image="nginx")))
 
 
-def test_explicit_values_from_older_clients_are_returned_unchanged() -> None:
+def test_explicit_health_check_and_restart_values_are_returned_unchanged() -> None:
     """The docker package's tests require this, and Ansible updates a service whenever it finds a difference."""
     check = {"Test": ["CMD", "true"], "Interval": 10**9, "Timeout": 10**9, "StartPeriod": 10**9, "Retries": 2}
     policy = {"Condition": "any", "Delay": 5, "MaxAttempts": 5, "Window": 0}
@@ -308,7 +308,7 @@ def test_json_keys_are_case_insensitive() -> None:
         ({"Nonsense": 1, "Zero": 0, "Nothing": None}, "Nonsense"),
     ],
 )
-def test_unsupported_service_field_is_rejected_by_name(body: dict[str, object], message: str) -> None:
+def test_unsupported_service_field_is_rejected_and_named_in_error(body: dict[str, object], message: str) -> None:
     with pytest.raises(Unimplemented) as caught:
         parse_service_spec({"Name": "x", **body}, None)
     assert message in str(caught.value)
@@ -332,7 +332,7 @@ def test_cluster_and_engine_networks_are_distinguished() -> None:
         ({"Nonsense": 1}, "Nonsense"),
     ],
 )
-def test_unsupported_network_field_is_rejected_by_name(body: dict[str, object], message: str) -> None:
+def test_unsupported_network_field_is_rejected_and_named_in_error(body: dict[str, object], message: str) -> None:
     with pytest.raises(Unimplemented, match=message):
         parse_network_spec({"Name": "x", **body})
 

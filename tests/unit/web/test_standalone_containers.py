@@ -74,7 +74,7 @@ def test_engine_request_uses_allocated_network_and_address() -> None:
     assert body["HostConfig"] == {"NetworkMode": "shop"}, "the requested HostConfig must be unchanged"
 
 
-def test_engine_dns_is_used_when_container_has_engine_networks() -> None:
+def test_container_uses_docker_dns_when_it_also_has_local_networks() -> None:
     mixed = engine_create_request(create_body("shop", shop={}, lan={}), {"shop": SHOP}, {}, FILE)
     assert (mixed["HostConfig"].get("Mounts"), mixed["HostConfig"]["Dns"]) == (None, ["10.0.0.254"])
     bridge = engine_create_request(create_body("back", back={"Aliases": ["a"]}), {"back": LAN}, {}, "")
@@ -118,7 +118,7 @@ def test_container_inspect_shows_cluster_network_names() -> None:
     assert task_if_last_network("swarmbus-n2", inspected) is None, "the container is still attached to another network"
 
 
-def test_compose_reconnect_reuses_allocated_address() -> None:
+def test_reconnecting_compose_container_to_network_reuses_its_allocated_address() -> None:
     admitted = AttachContainerReply(task_id=TaskId("t1"), places=(SHOP, LAN))
     container: Json = {"Config": {"Labels": build_attachment_labels(admitted)}, "State": {"Status": "created"}}
     assert is_never_started(container)
@@ -127,7 +127,7 @@ def test_compose_reconnect_reuses_allocated_address() -> None:
     assert find_recorded_attachment("swarmbus-n1", {"Config": {"Labels": None}}) is None
 
 
-def test_container_create_and_inspect_are_not_proxied_directly() -> None:
+def test_container_create_and_inspect_requests_are_intercepted_instead_of_proxied() -> None:
     assert not is_engine_request("POST", "/containers/create")
     assert not is_engine_request("GET", "/containers/box/json")
     assert is_engine_request("GET", "/containers/json")

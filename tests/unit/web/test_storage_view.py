@@ -114,7 +114,7 @@ def test_volume_view_lists_backups_and_next_scheduled_backup() -> None:
     assert [(each["name"], each["text"]) for each in result["next"]] == [("data", "is backed up")]
 
 
-def test_volume_includes_problem_and_remedy() -> None:
+def test_volume_view_includes_problem_and_suggested_fix() -> None:
     bare = VolumeProblem(volume="data", node="", what="never backed up: data (db.1)", mend="back it up")
     [volume] = seen(local=(VOLUME,), problems=(bare,))["volumes"]
     assert (volume["standing"], volume["why"], volume["mend"]) == ("warn", bare.what, "back it up")

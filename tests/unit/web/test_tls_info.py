@@ -22,7 +22,7 @@ ROTATING = RootCa(
 )
 
 
-def test_node_certificate_issuer_differs_from_cluster_issuer_during_root_rotation() -> None:
+def test_node_and_cluster_report_different_certificate_issuers_during_root_rotation() -> None:
     old, new = trust.build_swarm_tls_info(NOT_ROTATING), trust.build_swarm_tls_info(ROTATING)
     assert old["TrustRoot"] == new["TrustRoot"] == OLD.certificate.decode()
     assert old["CertIssuerPublicKey"] != new["CertIssuerPublicKey"]

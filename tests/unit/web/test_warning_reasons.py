@@ -15,13 +15,13 @@ def list_reasons(state: dict[str, Any], *issues: Need) -> list[tuple[str, str]]:
     return [(each["name"], each["text"]) for each in build_dashboard_issue_fields(issues, state)["needs"]]
 
 
-def test_failures_have_reasons_before_leader_reports_them() -> None:
+def test_dashboard_shows_reasons_for_failures_before_leader_reports_issues() -> None:
     reasons = list_reasons(sample_cluster(failing=True).dashboard_state())
     assert [name for name, _ in reasons] == ["delta", "report", "shop_db"]
     assert "insufficient memory" in dict(reasons)["report"]
 
 
-def test_volume_warning_has_exactly_one_reason() -> None:
+def test_volume_warning_is_listed_only_once() -> None:
     swarm, text = sample_cluster(), "never backed up: data (db.1)"
     swarm.data = StorageObjects(problems=(VolumeProblem(volume="data", node="", what=text),))
     state = swarm.dashboard_state()
@@ -31,7 +31,7 @@ def test_volume_warning_has_exactly_one_reason() -> None:
     ]
 
 
-def test_missing_leader_is_first_reason() -> None:
+def test_dashboard_lists_missing_leader_as_first_warning_reason() -> None:
     state = {**sample_cluster(failing=True).dashboard_state(), "leader": "", "reachable": 1}
     assert list_reasons(state)[0] == ("cluster", "the cluster has no leader, and 1 of 3 managers are reachable")
 
