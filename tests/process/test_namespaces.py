@@ -39,7 +39,7 @@ NAMESPACES_MODULE = "swarmbus.overlay.shell.namespaces"
 
 def run_script(script: str) -> list[str]:
     """Run a script on a simulated host, in which ``make`` and ``look`` create and check a namespace as a node does."""
-    make = f"import asyncio, {NAMESPACES_MODULE} as s; asyncio.run(s.make('room'))"
+    make = f"import asyncio, {NAMESPACES_MODULE} as s; asyncio.run(s.ensure_namespace('room'))"
     check = f"import {NAMESPACES_MODULE} as s; print(s.exists('room'))"
     setup = "mount -t tmpfs none /run; mount --make-rshared /; mkdir /run/netns"
     command = (*SIMULATED_HOST, f"{setup}; {script}", "sh", sys.executable, make, check)
