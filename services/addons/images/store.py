@@ -125,7 +125,7 @@ class BlobStore:
         return digest
 
     def reserve_space(self, temp_file: Path, size: int, *, since: float = _NOW) -> None:
-        """Make room for a blob of this size that is about to be written to ``temp_file``. Raises StoreFull."""
+        """Free disk space for a blob of this size that is about to be written to ``temp_file``. Raises StoreFull."""
         self.evict_to_free_space(size, since=since)
 
     def evict_to_free_space(self, size: int, *, since: float = _NOW) -> None:

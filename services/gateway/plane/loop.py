@@ -145,7 +145,7 @@ class EpollEventLoop:
             if handler is not None:
                 try:
                     handler(events)
-                except Exception:  # noqa: BLE001 - this is run_isolated, inlined for speed
+                except Exception:  # noqa: BLE001 - this is run_catching_errors, inlined for speed
                     self._handle_callback_error(handler)
         if self._deferred:
             deferred, self._deferred = self._deferred, []
