@@ -186,6 +186,12 @@ class UpdateServiceRequest(Order, frozen=True, kw_only=True):
 
     Clients set this only for a service that has such options, because older managers reject the field.
     """
+    promote: bool = False
+    """Whether to advance a canary release to its next step."""
+    promote_fully: bool = False
+    """With ``promote``, whether to skip all remaining steps."""
+    abort: bool = False
+    """Whether to roll back an update that is in progress. Unlike ``rollback``, it fails if there is none."""
 
 
 class RemoveServiceRequest(Order, frozen=True, kw_only=True):

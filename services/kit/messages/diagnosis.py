@@ -89,6 +89,8 @@ class WhyReply(Value, frozen=True, kw_only=True):
     """One of task, service, or node."""
     name: str
     findings: tuple[Finding, ...] = ()
+    notes: tuple[str, ...] = ()
+    """Explanations that aren't problems, such as the reason for an autoscaled service's number of replicas."""
 
 
 HISTORY = declare_user_list("control.history", HistoryRequest, HistoryReply)

@@ -66,6 +66,8 @@ class Backend(Value, frozen=True, kw_only=True):
 
     Set only for ports in ``TASK_PORTS``, because gateways don't try loopback for any other ports.
     """
+    is_canary: bool = False
+    """Whether the task runs the new version of a canary release."""
 
 
 class Route(Value, frozen=True, kw_only=True):
@@ -98,6 +100,16 @@ class Route(Value, frozen=True, kw_only=True):
     forward_auth_route: str = ""
     """The key of the login service's route, or empty if that service has no usable port."""
     error_page: bytes = b""
+    is_watched: bool = False
+    """Whether autoscaling or a canary release depends on the route's traffic, which is then reported more often."""
+    hold_s: float = 0.0
+    """For a service that can scale to zero, how long clients wait for a task. Otherwise, 0."""
+    is_asleep: bool = False
+    """Whether the service is scaled to zero, so that a gateway calls ``routes.wake`` when a client arrives."""
+    canary_version: int = 0
+    """The spec version of the canary tasks, or 0 if no canary release is in progress."""
+    canary_percent: float = 0.0
+    """The share of requests, or of TCP connections, that go to canary tasks."""
 
     @property
     def port_key(self) -> str:
@@ -129,6 +141,8 @@ class WatchRoutes(Value, frozen=True, kw_only=True):
     """Whether the gateway accepts large tables in parts."""
     has_policies: bool = False
     """Whether the gateway supports access controls and request rewriting. If not, such routes have no backends."""
+    reports_traffic: bool = False
+    """Whether the gateway reports load, wakes services, and splits traffic. If not, its table has no canary tasks."""
 
 
 class RouteTable(Part, frozen=True, kw_only=True):
@@ -198,6 +212,17 @@ class TrafficReport(Value, frozen=True, kw_only=True):
 
     rows: tuple[RouteTraffic, ...] = ()
     """One row for each route that had traffic, up to ``REPORT_ROWS_MAX``."""
+    duration_s: float = 0.0
+    """The length of the period that ``services`` covers."""
+    services: bytes = b""
+    """The packed ``ServiceTraffic`` rows (``service_load.py``), only for services that had traffic.
+
+    A report that isn't full has every watched service, so a missing row means that the service had no load.
+    """
+    other_duration_s: float = 0.0
+    """The length of the period that ``other_services`` covers."""
+    other_services: bytes = b""
+    """The rows of services that aren't watched (``Route.is_watched``). They are sent every ``REPORT_INTERVAL_S``."""
 
 
 class TrafficReportReply(Value, frozen=True, kw_only=True):
@@ -205,6 +230,14 @@ class TrafficReportReply(Value, frozen=True, kw_only=True):
 
     interval_s: float = REPORT_INTERVAL_S
     """The minimum time until the gateway's next report."""
+
+
+class WakeServices(Value, frozen=True, kw_only=True):
+    """Reports that clients are waiting for services that are scaled to zero. It is repeated while they wait."""
+
+    service_ids: tuple[ServiceId, ...] = ()
+    timed_out: tuple[ServiceId, ...] = ()
+    """The services for which a client waited ``Route.hold_s`` without getting a task."""
 
 
 REPORT = Call(
@@ -216,6 +249,7 @@ REPORT = Call(
     leader=True,
 )
 """This call isn't idempotent, because a repeated report would be counted twice."""
+WAKE = declare_node_report("routes.wake", WakeServices, Empty)
 WATCH = declare_leader_stream("routes.watch", WatchRoutes, RouteTable, NODES)
 ACK = declare_node_report("routes.ack", AckRoutes, Empty)
 

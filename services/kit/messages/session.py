@@ -19,6 +19,7 @@ from swarmbus.kit.messages.method import (
     declare_leader_stream,
     declare_node_report,
 )
+from swarmbus.kit.messages.service_load import MetricCommand, MetricValue
 from swarmbus.kit.model.ids import SessionId, TaskId, VolumeId
 from swarmbus.kit.model.objects import (
     Config,
@@ -98,12 +99,17 @@ class Heartbeat(Value, frozen=True, kw_only=True):
     """The node's current time, in seconds since the epoch, or 0 if it isn't reported."""
     host: HostUsage | None = None
     """The host's CPU and memory usage, or None if it isn't reported."""
+    usage: bytes | None = None
+    """The packed ``ServiceUsage`` rows (``service_load.py``), or None if this heartbeat has no new measurement."""
+    metrics: tuple[MetricValue, ...] = ()
 
 
 class HeartbeatReply(Value, frozen=True, kw_only=True):
     """The reply to a heartbeat, with the time until the next one is due."""
 
     period_s: float
+    metrics: tuple[MetricCommand, ...] = ()
+    """All of the metric commands that the node should run."""
 
 
 class AwayNotice(Value, frozen=True, kw_only=True):

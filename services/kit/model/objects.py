@@ -25,6 +25,7 @@ from swarmbus.kit.model.ids import (
     VolumeId,
 )
 from swarmbus.kit.model.quotas import Quota
+from swarmbus.kit.model.scaling_specs import CanaryStatus, ScaleStatus
 from swarmbus.kit.model.specs import (
     Annotations,
     ConfigSpec,
@@ -180,6 +181,7 @@ class UpdateStatus(Value, frozen=True, kw_only=True):
     message: str = ""
     on_failure: FailureAction | None = None
     """Overrides the spec's failure action for this update."""
+    canary: CanaryStatus | None = None
 
 
 class NetworkAddresses(Value, frozen=True, kw_only=True):
@@ -238,6 +240,8 @@ class Service(Named, frozen=True, kw_only=True):
     Such a manager would ignore the labels and serve the port without its access controls. Because it doesn't know this
     field either, it can't store the service.
     """
+    scale: ScaleStatus | None = None
+    """None unless the service is autoscaled."""
 
 
 class SpecVersion(Value, frozen=True, kw_only=True):

@@ -57,6 +57,7 @@ from swarmbus.kit.model.validation.spec_size_limits import build_spec_too_large_
 from swarmbus.kit.model.validation.template_limits import MountedPayload, mounted_payload_problems
 from swarmbus.kit.model.validation.validate import find_service_errors
 from swarmbus.kit.model.workloads.isolation import with_default_isolation
+from swarmbus.kit.model.workloads.scaling import get_desired_replicas
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import BYTES_MAX, Op, build_remove_op, build_update_op, create
 from swarmbus.kit.state.transaction_checks import is_being_updated
@@ -134,8 +135,8 @@ def compute_service_status(state: StoreState, service: Service) -> ServiceStatus
     unknown = sum(task_node is None or task_node.status.state is not NodeState.READY for task_node in nodes)
     completed = 0
     match service.spec.mode:
-        case Replicated(replicas=replicas):
-            desired = replicas
+        case Replicated():
+            desired = get_desired_replicas(service)
         case ReplicatedJob(max_concurrent=max_concurrent, total_completions=total):
             desired = max_concurrent
             done = [task for task, _ in current if task.status.state is TaskState.COMPLETE]

@@ -36,6 +36,7 @@ from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.specs import Replicated as ReplicatedMode
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.workloads.scaling import get_desired_replicas
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 
@@ -97,7 +98,7 @@ class Replicated:
             service = view.services.get(ServiceId(str(key)))
             if service is None or not isinstance(service.spec.mode, ReplicatedMode):
                 continue
-            replicas, slots = service.spec.mode.replicas, view.get_tasks_by_slot(service.id)
+            replicas, slots = get_desired_replicas(service), view.get_tasks_by_slot(service.id)
             vacant = yield from self._find_vacant_slots(view, service, now)
             missing = replicas - len(slots) + len(vacant)
             if missing > CREATED_MAX or -missing > REMOVED_SLOTS_MAX:
