@@ -13,7 +13,7 @@ from swarmbus.client.convergence import Progress, Stage
 from swarmbus.client.crud import Kind
 from swarmbus.client.waiting import IDLE_S, watch_progress
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition
-from swarmbus.kit.messages import control, deployments
+from swarmbus.kit.messages import control, deployments, metrics_history
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.networking.port_policies import has_policy_fields
 from swarmbus.kit.model.objects import Service, Task
@@ -56,6 +56,17 @@ class Services:
         """
         request = control.StatusesRequest(service_ids=service_ids, stale=stale)
         return (await self._connection.call(control.SERVICE_STATUSES, request)).statuses
+
+    async def metrics(self, *refs: str, since_s: float = 3600.0, stale: bool = False) -> metrics_history.MetricsReply:
+        """Return the history of services' traffic, resource usage, replicas, and custom metrics, for up to a week.
+
+        Without ``refs``, return it for all services. Raises Unimplemented if the manager runs an earlier release.
+
+        >>> (web,) = (await client.services.metrics("web", since_s=600)).services  # doctest: +SKIP
+        >>> [point.requests_per_s for point in web.points]  # doctest: +SKIP
+        """
+        request = metrics_history.MetricsRequest(services=refs, since_s=since_s, stale=stale)
+        return await self._connection.call(metrics_history.METRICS, request)
 
     async def tasks(self, ref: str, *, stale: bool = False) -> tuple[Task, ...]:
         """Return a service's tasks, including terminated ones."""

@@ -39,6 +39,7 @@ from swarmbus.kit.messages import (
     images,
     issues,
     logs,
+    metrics_history,
     networks,
     quotas,
     rebalance,
@@ -342,6 +343,10 @@ REQUESTS: dict[str, Callable[[Outside], list[Any]]] = {
         diagnosis.WhyRequest(ref=ref) for kind in ("service", "task", "node") for ref in outside.refs(kind)
     ],
     host_usage.NODE_USAGE.name: lambda _: [host_usage.NodeUsageRequest()],
+    metrics_history.METRICS.name: lambda outside: [
+        metrics_history.MetricsRequest(),
+        *(metrics_history.MetricsRequest(services=(ref,)) for ref in outside.refs("service")),
+    ],
     issues.NEEDS.name: lambda _: [issues.NeedsRequest()],
     logs.SUBSCRIBE.name: lambda outside: [
         *about("service", lambda r, o: logs.SubscribeLogs(selector=logs.LogSelector(service_ids=(r,))))(outside),

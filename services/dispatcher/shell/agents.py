@@ -108,6 +108,9 @@ class AgentStreamCallbacks(Protocol):
     def record_clock_skew(self, node: NodeId, ahead_s: float) -> None:
         """Record how many seconds a node's clock is ahead of the leader's."""
 
+    def record_node_load(self, node: NodeId, heartbeat: Heartbeat, now: float) -> None:
+        """Record the resource usage and metric values in a node's heartbeat."""
+
     def get_task_for_agent(self, task: Task) -> Task:
         """Return the version of a task to send to its node. Connection draining can withhold the task's shutdown."""
 
@@ -211,6 +214,7 @@ class AgentStreams:
             self.disks[node] = request.disks
         if request.host is not None:
             self.host_usage[node] = request.host
+        self._watcher.record_node_load(node, request, now)
         if request.at:
             self._watcher.record_clock_skew(node, request.at - now)
         known = self._state.nodes.get(node)

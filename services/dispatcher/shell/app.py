@@ -126,7 +126,8 @@ class DispatcherApp:
         table.on_call(session.UPDATE_VOLUMES, by(lambda term: term.handle_volumes_unpublished))
         table.on_feed(routes.WATCH, by_next(lambda term: term.routing.watch_routes))
         table.on_call(routes.ACK, by(lambda term: term.routing.acknowledge_routes))
-        table.on_call(routes.REPORT, by(lambda term: term.routing.record_traffic))
+        table.on_call(routes.REPORT, by(lambda term: term.handle_traffic_report))
+        table.on_call(routes.WAKE, by(lambda term: term.handle_wake_request))
         table.on_feed(overlay.WATCH, by_next(lambda term: term.routing.watch_overlays))
         table.on_call(overlay.ACK, by(lambda term: term.routing.acknowledge_overlays))
         table.on_feed(logs.SUBSCRIBE, by(lambda term: term.logs.subscribe))
@@ -216,7 +217,7 @@ class DispatcherApp:
 
     def traffic(self) -> TrafficHistory | None:
         """Return the services' recent HTTP responses. Only the leader has them."""
-        return None if self._term is None else self._term.routing.traffic
+        return None if self._term is None else self._term.intake.traffic
 
     def rejected_writes(self) -> Mapping[Key, RejectedWrite]:
         """Return the writes that the store rejected, with the reasons. Only the leader has them."""

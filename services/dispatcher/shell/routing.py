@@ -18,7 +18,6 @@ from msgspec import Struct, field
 from swarmbus.dispatcher.core.sessions.connection_draining import ConnectionDraining
 from swarmbus.dispatcher.core.sessions.overlay_table import OverlayTableBuilder
 from swarmbus.dispatcher.core.sessions.routes import RouteTableBuilder, filter_table_for_node, split_large_routes
-from swarmbus.dispatcher.core.sessions.traffic import TrafficHistory
 from swarmbus.dispatcher.shell.stream_signals import StreamSignal, StreamSignalGroup
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import SwarmError
@@ -28,11 +27,9 @@ from swarmbus.kit.messages.routes import (
     AckRoutes,
     PortProblem,
     RouteTable,
-    TrafficReport,
-    TrafficReportReply,
     WatchRoutes,
 )
-from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId
+from swarmbus.kit.model.ids import NetworkId, NodeId, TaskId
 from swarmbus.kit.model.objects import Object, Task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.runtime.clock import Clock
@@ -65,7 +62,6 @@ class RoutingTablePublisher:
         self._release = release
         self._routes = _RouteStreams(RouteTableBuilder(state), interval_s)
         self._overlays = _OverlayStreams(OverlayTableBuilder(state), interval_s)
-        self.traffic = TrafficHistory()
         self.outdated_gateways: set[NodeId] = set()
         """The nodes whose gateway, when it last connected, didn't support access controls and request rewriting."""
         self._gateways = ConnectionDraining()
@@ -90,8 +86,6 @@ class RoutingTablePublisher:
             self.defer_task_shutdown(event.old, event.new)
         elif event.table is Table.NODE and event.new is None:
             self.remove_node(NodeId(event.object.id))
-        elif event.table is Table.SERVICE and event.new is None:
-            self.traffic.remove_service(ServiceId(event.object.id))
         self._routes.builder.on_store_event(self._state, event)
         self._overlays.builder.on_store_event(event)
 
@@ -199,10 +193,6 @@ class RoutingTablePublisher:
         self._gateways.record_route_table_ack(NodeId(context.caller.node_id), ack)
         self._wake()
         return Empty()
-
-    async def record_traffic(self, context: Context, report: TrafficReport) -> TrafficReportReply:
-        self.traffic.record_report(self._state, report, self._clock.wall())
-        return TrafficReportReply()
 
     # -- nodes with overlay networks
 

@@ -17,6 +17,7 @@ from typing import TypeVar
 from swarmbus.dispatcher.config import DispatcherSettings
 from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
 from swarmbus.dispatcher.core.control_loops import create_control_loops
+from swarmbus.dispatcher.core.metrics.intake import ReportIntake
 from swarmbus.dispatcher.core.orchestrator.one_off_tasks import OneOffCleanupLoop
 from swarmbus.dispatcher.core.orchestrator.roles import NodeRoleLoop
 from swarmbus.dispatcher.core.orchestrator.stack_expiry import StackExpiryLoop
@@ -41,7 +42,8 @@ from swarmbus.kit.bus.reconnect import make_local_dialer
 from swarmbus.kit.errors import DeadlineExceeded, ResourceExhausted, SwarmError, Unavailable
 from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages.method import Empty
-from swarmbus.kit.messages.session import AwayNotice, ReportVolumes, UpdateTaskStatus, UpdateVolumes
+from swarmbus.kit.messages.routes import TrafficReport, TrafficReportReply, WakeServices
+from swarmbus.kit.messages.session import AwayNotice, Heartbeat, ReportVolumes, UpdateTaskStatus, UpdateVolumes
 from swarmbus.kit.model.ids import NodeId, ServiceId, SessionId, TaskId
 from swarmbus.kit.model.objects import Cluster, Node, Task
 from swarmbus.kit.model.states import NodeState
@@ -98,6 +100,7 @@ class LeaderTerm:
             lambda: TaskId(runtime.ids.new("task")), (self.presence, self.statuses, self.roles)
         )
         self.planning = ControlLoopRunner(state, loops)
+        self.intake = ReportIntake(state, self.planning)
         self.sessions = AgentSessions(runtime.rng)
         self.agents = AgentStreams(state, runtime.clock, runtime.ids, reads, self.sessions, leadership, self)
         self.routing = RoutingTablePublisher(
@@ -185,6 +188,7 @@ class LeaderTerm:
             elif event.table is Table.CLUSTER and isinstance(event.new, Cluster):
                 self._apply_heartbeat_period(event.new)
             self.routing.on_store_event(event)
+            self.intake.on_store_event(event)
         self.agents.on_store_events(batch.events)
         self.logs.on_store_events(batch.events)
         self.volumes.on_store_events(batch.events)
@@ -258,6 +262,30 @@ class LeaderTerm:
         cleanup = self.planning.loop(OneOffCleanupLoop)
         self.planning.enqueue_keys(cleanup, cleanup.count_command(self.state, service_id, change))
         self._wake.set()
+
+    # -- load reports
+
+    async def handle_traffic_report(self, context: Context, report: TrafficReport) -> TrafficReportReply:
+        now = self.runtime.clock.wall()
+        reply = self.intake.record_traffic(NodeId(context.caller.node_id), report, now)
+        self._wake_if_keys_are_due(now)
+        return reply
+
+    async def handle_wake_request(self, context: Context, request: WakeServices) -> Empty:
+        now = self.runtime.clock.wall()
+        self.intake.record_wake(NodeId(context.caller.node_id), request, now)
+        self._wake_if_keys_are_due(now)
+        return Empty()
+
+    def record_node_load(self, node: NodeId, heartbeat: Heartbeat, now: float) -> None:
+        self.intake.record_heartbeat(node, heartbeat, now)
+        self._wake_if_keys_are_due(now)
+
+    def _wake_if_keys_are_due(self, now: float) -> None:
+        """Wake the control loops only if they have work, because most reports change nothing."""
+        due = self.planning.next_pass_time()
+        if due is not None and due <= now:
+            self._wake.set()
 
     # -- callbacks for agent streams
 

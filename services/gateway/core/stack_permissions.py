@@ -44,6 +44,7 @@ from swarmbus.kit.messages import (
     images,
     issues,
     logs,
+    metrics_history,
     networks,
     quotas,
     rebalance,
@@ -148,6 +149,15 @@ def _restrict_task_list_request(bounds: StackScope, request: control.ListRequest
 def _authorize_service_statuses(bounds: StackScope, request: control.StatusesRequest) -> control.StatusesRequest:
     found = (bounds.find("service", bounds.inventory.services, each) for each in request.service_ids)
     return replace(request, service_ids=tuple(each.id for each in found))
+
+
+def _authorize_metrics(bounds: StackScope, request: metrics_history.MetricsRequest) -> metrics_history.MetricsRequest:
+    found = (bounds.find("service", bounds.inventory.services, each) for each in request.services)
+    return replace(request, services=tuple(each.id for each in found))
+
+
+def _filter_metrics(bounds: StackScope, reply: metrics_history.MetricsReply) -> metrics_history.MetricsReply:
+    return replace(reply, services=tuple(each for each in reply.services if each.service_id in bounds.own_services))
 
 
 def _authorize_log_subscription(bounds: StackScope, request: logs.SubscribeLogs) -> logs.SubscribeLogs:
@@ -382,6 +392,7 @@ RULES: dict[str, StackAccessRule | None] = {
     # ``deployment_permissions`` then applies the rules in this table to each planned write.
     deployments.CHECK_DEPLOYMENT.name: StackAccessRule(reads=(), check=_authorize_planned_stack),
     control.SERVICE_STATUSES.name: StackAccessRule(check=_authorize_service_statuses),
+    metrics_history.METRICS.name: StackAccessRule(check=_authorize_metrics, filter_reply=_filter_metrics),
     control.LIST_TASKS.name: StackAccessRule(check=_restrict_task_list_request),
     control.COUNT_TASKS.name: StackAccessRule(),
     control.GET_TASK.name: StackAccessRule(reads=_TASKS, check=_authorize_get_task),

@@ -1,0 +1,139 @@
+"""Decodes and validates the load that nodes report to the leader, and passes it to each consumer.
+
+The consumers are the metrics history and the control loops that depend on load. Each report is decoded only once.
+
+Invariant: consumers receive only plausible durations, rows of services that exist, and usage and metric values from a
+node that has a task of that service.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from swarmbus.dispatcher.core.metrics.pacing import ReportPacer
+from swarmbus.dispatcher.core.planning.loop_runner import ControlLoopRunner
+from swarmbus.dispatcher.core.sessions.traffic import TrafficHistory
+from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.messages.routes import TrafficReport, TrafficReportReply, WakeServices
+from swarmbus.kit.messages.service_load import MetricValue, ServiceTraffic, ServiceUsage, unpack_traffic, unpack_usage
+from swarmbus.kit.messages.session import Heartbeat
+from swarmbus.kit.model.ids import NodeId, ServiceId
+from swarmbus.kit.model.objects import Task
+from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.state.state import ObjectChangeEvent
+from swarmbus.kit.state.view import StoreView
+
+DURATION_MIN_S, DURATION_MAX_S = 0.001, 60.0
+"""The plausible lengths of the period that a traffic report covers."""
+
+
+class ReportIntake:
+    """The entry point for the load reports of one leadership term. It adds keys to the loops' work queues."""
+
+    def __init__(self, state: StoreView, planning: ControlLoopRunner) -> None:
+        self._state = state
+        self._planning = planning
+        self.pacer = ReportPacer()
+        self.traffic = TrafficHistory()
+        self._node_services: dict[NodeId, frozenset[ServiceId]] = {}
+        """A cache of the services that have an unfinished task on each node."""
+
+    # -- consumers
+
+    def _deliver_traffic(self, node: NodeId, duration_s: float, rows: Sequence[ServiceTraffic], now: float) -> None:
+        """Deliver a gateway's rows of watched services. Without rows, the gateway had no traffic for them."""
+
+    def _deliver_wake(
+        self, node: NodeId, waiting: Sequence[ServiceId], timed_out: Sequence[ServiceId], now: float
+    ) -> None:
+        """Deliver the services for which a gateway holds clients, and those for which a client waited too long."""
+
+    def _deliver_usage(self, node: NodeId, rows: Sequence[ServiceUsage], now: float) -> None:
+        """Deliver a node's CPU and memory usage. The rows replace all of the node's earlier rows."""
+
+    def _deliver_metric(self, service_id: ServiceId, value: MetricValue, now: float) -> None:
+        """Deliver the result of one of a service's metric commands: a finite value, or an error."""
+
+    # -- inputs
+
+    def record_traffic(self, node: NodeId, report: TrafficReport, now: float) -> TrafficReportReply:
+        """Process a gateway's report. Raises InvalidArgument, without using any row, if the rows can't be decoded."""
+        watched = self._decode_traffic(report.services)
+        self.traffic.record_report(self._state, report, now)
+        if not report.duration_s and not report.other_duration_s:
+            return (
+                TrafficReportReply()
+            )  # Gateways of earlier releases would report every service at the paced interval.
+        if _is_plausible(report.duration_s):
+            self.pacer.record_report(node, len(watched), now)
+            self._deliver_traffic(node, report.duration_s, watched, now)
+        return TrafficReportReply(interval_s=self.pacer.interval_s)
+
+    def record_wake(self, node: NodeId, request: WakeServices, now: float) -> None:
+        services = self._state.services
+        waiting = [each for each in dict.fromkeys(request.service_ids) if each in services]
+        timed_out = [each for each in dict.fromkeys(request.timed_out) if each in services]
+        self._deliver_wake(node, waiting, timed_out, now)
+
+    def record_heartbeat(self, node: NodeId, heartbeat: Heartbeat, now: float) -> None:
+        """Process a heartbeat's usage and metric values. Invalid ones are ignored, so that the node stays up."""
+        if heartbeat.usage is not None and (rows := self._decode_usage(node, heartbeat.usage)) is not None:
+            self._deliver_usage(node, rows, now)
+        for value in heartbeat.metrics:
+            task = self._state.tasks.get(value.task_id)
+            if task is None or task.node_id != node or not _is_unfinished(task) or not math.isfinite(value.value):
+                continue
+            service = self._state.services.get(task.service_id)
+            if service is not None and value.name in service.spec.metrics:
+                self._deliver_metric(service.id, value, now)
+
+    def on_store_event(self, event: ObjectChangeEvent) -> None:
+        obj = event.object
+        if isinstance(obj, Task):
+            if obj.node_id is not None:
+                self._node_services.pop(obj.node_id, None)
+        elif event.new is None:
+            self._node_services.pop(NodeId(obj.id), None)
+            self.traffic.remove_service(ServiceId(obj.id))
+
+    # -- validation
+
+    def _decode_traffic(self, data: bytes) -> list[ServiceTraffic]:
+        services = self._state.services
+        return [
+            row
+            for row in unpack_traffic(data)
+            if row.service_id in services and row.responses.errors <= row.responses.total
+        ]
+
+    def _decode_usage(self, node: NodeId, data: bytes) -> list[ServiceUsage] | None:
+        """Return a node's valid rows, at most one per service, or None if the rows can't be decoded."""
+        try:
+            rows = unpack_usage(data)
+        except InvalidArgument:
+            return None
+        if not rows:
+            return rows
+        running, services = self._get_node_services(node), self._state.services
+        valid = {
+            row.service_id: row
+            for row in rows
+            if row.service_id in running and row.service_id in services and row.young_tasks <= row.tasks
+        }
+        return list(valid.values())
+
+    def _get_node_services(self, node: NodeId) -> frozenset[ServiceId]:
+        found = self._node_services.get(node)
+        if found is None:
+            tasks = self._state.tasks_of_node(node).values()
+            found = self._node_services[node] = frozenset(task.service_id for task in tasks if _is_unfinished(task))
+        return found
+
+
+def _is_plausible(duration_s: float) -> bool:
+    return DURATION_MIN_S <= duration_s <= DURATION_MAX_S
+
+
+def _is_unfinished(task: Task) -> bool:
+    return task.status.state <= TaskState.RUNNING

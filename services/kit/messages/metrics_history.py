@@ -1,0 +1,80 @@
+"""Messages for the history of each service's traffic, resource usage, replicas, and custom metrics.
+
+Part of the control API. Managers retain the history outside of the cluster store.
+"""
+
+from __future__ import annotations
+
+from swarmbus.kit.messages.method import declare_user_list
+from swarmbus.kit.model.ids import ServiceId
+from swarmbus.kit.model.value import Value
+
+HISTORY_MAX_S = 7 * 86_400.0
+"""How long the history is retained."""
+
+
+class MetricsPoint(Value, frozen=True, kw_only=True):
+    """A service's averages over one step. A value of None wasn't measured, which is different from 0."""
+
+    at: float
+    """The start of the step, in seconds since the epoch."""
+    requests_per_s: float | None = None
+    """The rate of responses, or of connections on a TCP port."""
+    errors_per_s: float | None = None
+    """The rate of 5xx statuses and failed connections. They are included in ``requests_per_s``."""
+    p50_s: float | None = None
+    """The median time to the response head."""
+    p95_s: float | None = None
+    p99_s: float | None = None
+    cpu_cores: float | None = None
+    """The total of all tasks."""
+    memory_bytes: float | None = None
+    """The total of all tasks."""
+    replicas: float | None = None
+    """The number of running tasks."""
+    metrics: dict[str, float] = {}
+    """The values of the service's metric commands, by name."""
+
+
+class MetricsMark(Value, frozen=True, kw_only=True):
+    """A change to a service that can explain a change in its metrics."""
+
+    at: float
+    kind: str
+    """One of deploy, rollback, canary, or scale. Later releases can add others."""
+    text: str = ""
+
+
+class ServiceMetrics(Value, frozen=True, kw_only=True):
+    """The history of one service, oldest first."""
+
+    service_id: ServiceId
+    name: str
+    step_s: float
+    """The length of each point: 10 seconds for up to an hour, 5 minutes for up to a day, and otherwise an hour."""
+    points: tuple[MetricsPoint, ...] = ()
+    """Steps in which nothing was measured are omitted. The newest point can cover only a part of its step."""
+    marks: tuple[MetricsMark, ...] = ()
+    notice: str = ""
+    """Why the history is missing or incomplete, if the cluster has reached its limit of series."""
+
+
+class MetricsRequest(Value, frozen=True, kw_only=True):
+    """Request the recent history of services."""
+
+    services: tuple[str, ...] = ()
+    """IDs, names, or ID prefixes. Empty means all services."""
+    since_s: float = 3600.0
+    """How far back the history starts, up to ``HISTORY_MAX_S``."""
+    stale: bool = False
+
+
+class MetricsReply(Value, frozen=True, kw_only=True):
+    """The history of each requested service."""
+
+    services: tuple[ServiceMetrics, ...] = ()
+    until: float = 0.0
+    """The end of the requested period. It trails the current time by up to 22 seconds, while reports still arrive."""
+
+
+METRICS = declare_user_list("control.metrics", MetricsRequest, MetricsReply)
