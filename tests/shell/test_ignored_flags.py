@@ -122,7 +122,21 @@ def test_every_declared_flag_is_used_by_some_code() -> None:
 
 KNOWN = ObjectIdsByName(secrets={"a": "s1"}, configs={"a": "c1"}, networks={"a": "n1"})
 SAMPLES = (
-    *("7", "0.5", "7m", "a=7", "a", "true", "/a", "10.0.0.7", "a:10.0.0.7", "node.role==worker", "nofile=7"),
+    *(
+        "7",
+        "7%",
+        "cpu=7",
+        "0.5",
+        "7m",
+        "a=7",
+        "a",
+        "true",
+        "/a",
+        "10.0.0.7",
+        "a:10.0.0.7",
+        "node.role==worker",
+        "nofile=7",
+    ),
     *("spread=node.labels.a", "type=tmpfs,target=/a", "no-new-privileges", "none", "rollback", "continue"),
     *(
         "start-first",
@@ -141,6 +155,7 @@ SAMPLES = (
 NOT_IN_SPEC = {"--socket", "--no-resolve", "--detach", "--quiet", "--timeout", "--stable", "--json", "--rollback"}
 NOT_IN_SPEC |= {"--resolve-image", "--no-resolve-image", "--with-registry-auth", "--env-file"}
 NATIVE = "--driver=process"
+AUTOSCALED = ("--replicas=1..1",)
 JOB = ("--mode=replicated-job", "--schedule=@hourly")
 
 
@@ -183,6 +198,8 @@ def test_every_service_flag_changes_spec_and_causes_no_spurious_warning(verb: st
                 if name.startswith(("--schedule", "--max-concurrent"))
                 else (NATIVE,)
                 if name == "--isolation"
+                else AUTOSCALED
+                if name in {"--target", "--scale-down-delay"}
                 else ()
             )
             argument = find_effective_argument(verb, name, base)

@@ -28,7 +28,7 @@ SECRET_KEYS = frozenset(
     }
 )
 """Fields that are redacted entirely."""
-VALUE_KEYS = frozenset({"labels", "options", "driver_options", "volume_driver_options", "context"})
+VALUE_KEYS = frozenset({"labels", "options", "driver_options", "volume_driver_options", "context", "metrics"})
 """Mappings whose keys are kept and whose values are redacted."""
 LINE_KEYS = frozenset({"env"})
 """Fields that contain lists of ``NAME=value`` entries. The names are kept and the values are redacted."""

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 from swarmbus.cli.formatting.json_view import to_json_value
 from swarmbus.kit.model.languages.flatten import flatten_json
+from swarmbus.kit.model.languages.scaling_syntax import format_canary_steps
 from swarmbus.kit.model.specs import (
     ContainerSpec,
     FileTarget,
@@ -106,7 +107,8 @@ def _format_restart_policy(restart: RestartPolicy) -> list[tuple[str, object]]:
 
 
 def format_update_config(update: UpdateConfig) -> list[tuple[str, object]]:
-    return format_section_settings(UPDATE, update, parallelism=update.parallelism or "all at once")
+    canary = format_canary_steps(update.canary, ", ")
+    return format_section_settings(UPDATE, update, parallelism=update.parallelism or "all at once", canary=canary)
 
 
 _DEDICATED_SETTINGS = (

@@ -140,6 +140,15 @@ REPEATABLE_FLAGS = (
         remove_text="remove the dependency on SERVICE",
     ),
     RepeatableFlag(
+        name="metric",
+        value="NAME=COMMAND",
+        key="NAME",
+        text="define a metric for --target: a shell command that runs in one task every 5s and prints a number",
+        add_text="add or update a metric for --target: a shell command that runs in one task every 5s and prints "
+        "a number",
+        remove_text="remove a metric",
+    ),
+    RepeatableFlag(
         name="affinity",
         value="SERVICE",
         key="SERVICE",
@@ -233,7 +242,12 @@ REPEATABLE_FLAGS = (
     ),
 )
 SCALARS = (
-    ("--replicas", "NUMBER", "number of tasks (default 1)"),
+    ("--replicas", "NUMBER|MIN..MAX", "number of tasks (default 1), or a range to autoscale in; MIN can be 0"),
+    (
+        "--scale-down-delay",
+        "DURATION",
+        "how long the load must stay lower before autoscaling removes tasks (default 5m)",
+    ),
     ("--max-concurrent", "NUMBER", "maximum number of job tasks to run concurrently (default: --replicas)"),
     ("--replicas-max-per-node", "NUMBER", "maximum number of tasks per node (default 0: no limit)"),
     ("--image", "IMAGE", "container image to run"),
@@ -314,6 +328,13 @@ SCALARS = (
         "ORDER",
         "'stop-first' stops each old task before its replacement starts (default), and 'start-first' does the reverse",
     ),
+    (
+        "--update-canary",
+        "STEPS",
+        "send a rising share of requests to each new version before replacing tasks, such as "
+        "5%%,25%%:10m,50%%:manual; "
+        "a step without a duration lasts 2m, and 'none' removes the steps",
+    ),
     ("--rollback-parallelism", "NUMBER", "number of tasks to roll back at a time, 0 for all (default 1)"),
     ("--rollback-delay", "DURATION", "delay between task rollbacks (default 0s)"),
     ("--rollback-failure-action", "ACTION", "action if a rollback fails: pause or continue (default pause)"),
@@ -351,6 +372,12 @@ SWITCHES = (
     ("--no-new-privileges", "prevent gaining privileges through setuid executables"),
 )
 SHARED_LIST_FLAGS = (
+    (
+        "--target",
+        "NAME=VALUE",
+        "load per task that autoscaling aims for: requests=20 (in flight), rps=200, cpu=70%%, memory=512m, or "
+        "SERVICE.METRIC=100; replaces all earlier targets, and 'none' removes them",
+    ),
     ("--cap-add", "CAPABILITY", "add a Linux capability to the container engine's default set"),
     ("--cap-drop", "CAPABILITY", "drop a Linux capability"),
     ("--log-opt", "KEY=VALUE", "log driver option"),
@@ -403,7 +430,8 @@ def add_service_update_flags(parser: CommandParser) -> None:
     _add_common_flags(parser, is_update=True)
     parser.declare_clearable(*_CLEARABLE)
     for repeatable in REPEATABLE_FLAGS:
-        add_repeatable_flag(parser, f"--{repeatable.name}-add", metavar=repeatable.value, help=repeatable.add_text)
+        names = (f"--{repeatable.name}-add", *(["--metric"] if repeatable.name == "metric" else []))
+        add_repeatable_flag(parser, *names, metavar=repeatable.value, help=repeatable.add_text)
         add_repeatable_flag(parser, f"--{repeatable.name}-rm", metavar=repeatable.key, help=repeatable.remove_text)
     parser.set_defaults(env_file=[])
     add_convergence_wait_flags(parser)

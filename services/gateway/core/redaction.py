@@ -4,7 +4,8 @@ values.
 Every response to a non-admin user passes through this module.
 
 Invariant: a viewer never receives secrets, the contents of configs and resources, the values of environment variables,
-driver options, and HTTP headers, or command arguments. Names, other labels, numbers, and states remain visible.
+driver options, and HTTP headers, metric commands, or command arguments. Names, other labels, numbers, and states
+remain visible.
 """
 
 from __future__ import annotations
@@ -81,6 +82,7 @@ _VALUES: Mapping[str, Callable[[Any], object]] = {
     "driver_options": _redact_options,
     "volume_driver_options": _redact_options,
     "context": _redact_options,
+    "metrics": _redact_options,
     "request_headers": _redact_header_rules,
     "response_headers": _redact_header_rules,
     "data": lambda _: b"",

@@ -50,6 +50,7 @@ def apply_list_flags(reading: ErrorCollector, spec: ServiceSpec, flags: argparse
         ),
         endpoint=replace(spec.endpoint, ports=(*remaining, *dict.fromkeys(ports))),
         task=_apply_task_list_flags(reading, spec.task, flags),
+        metrics=_apply_key_value_flags(reading, spec.metrics, flags, "metric"),
     )
 
 

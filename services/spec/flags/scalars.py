@@ -9,6 +9,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from swarmbus.client import parsing
+from swarmbus.kit.model.languages.scaling_syntax import parse_canary_steps
 from swarmbus.kit.model.specs import (
     HealthCheck,
     Privileges,
@@ -31,6 +32,7 @@ def apply_scalar_flags(reading: ErrorCollector, spec: ServiceSpec, flags: argpar
     mode = reading.parse_or_default(
         parsing.make_enum_parser(EndpointMode), flags.endpoint_mode, "--endpoint-mode", spec.endpoint.mode
     )
+    canary = reading.parse_or_default(parse_canary_steps, flags.update_canary, "--update-canary", spec.update.canary)
     return replace(
         spec,
         task=replace(
@@ -49,7 +51,7 @@ def apply_scalar_flags(reading: ErrorCollector, spec: ServiceSpec, flags: argpar
             restart=apply_flags_to_section(RESTART, reading, task.restart, flags, "restart-"),
             placement=apply_flags_to_section(PLACEMENT, reading, task.placement, flags),
         ),
-        update=apply_flags_to_section(UPDATE, reading, spec.update, flags, "update-"),
+        update=apply_flags_to_section(UPDATE, reading, spec.update, flags, "update-", canary=canary),
         rollback=apply_flags_to_section(UPDATE, reading, spec.rollback, flags, "rollback-"),
         endpoint=replace(spec.endpoint, mode=mode),
         rebalance=reading.parse_or_default(YES_NO.parse, flags.rebalance, "--rebalance", spec.rebalance),

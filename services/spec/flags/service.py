@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from swarmbus.client import parsing
 from swarmbus.client.random_name import ENTROPY_BYTES, random_name
+from swarmbus.kit.model.languages.scaling_syntax import is_replica_range
 from swarmbus.kit.model.specs import (
     Annotations,
     ContainerSpec,
@@ -28,6 +29,7 @@ from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.spec.error_collector import ErrorCollector
 from swarmbus.spec.flags.lists import apply_list_flags
 from swarmbus.spec.flags.scalars import apply_scalar_flags
+from swarmbus.spec.flags.scaling import apply_autoscale_flags
 from swarmbus.spec.flags.swarm import ObjectIdsByName, apply_cluster_reference_flags
 from swarmbus.spec.registry import add_registry_auth
 
@@ -60,7 +62,7 @@ def apply_update_flags(
 def _apply_service_flags(
     reading: ErrorCollector, spec: ServiceSpec, flags: argparse.Namespace, known: ObjectIdsByName
 ) -> ServiceSpec:
-    spec = apply_flags_unchecked(reading, spec, flags, known)
+    spec = apply_autoscale_flags(reading, apply_flags_unchecked(reading, spec, flags, known), flags)
     if flags.with_registry_auth:
         spec = add_registry_auth(spec)
     reading.raise_if_errors(validate_service_spec(spec))
@@ -123,6 +125,8 @@ def _parse_mode_flag(reading: ErrorCollector, flags: argparse.Namespace) -> Serv
 def _apply_replica_flags(reading: ErrorCollector, mode: ServiceMode, flags: argparse.Namespace) -> ServiceMode:
     if flags.max_concurrent is not None and not isinstance(mode, ReplicatedJob):
         reading.add_error("--max-concurrent", "applies only to replicated-job services", flags.max_concurrent)
+    if flags.replicas is not None and is_replica_range(flags.replicas):
+        return mode
     match mode:
         case Replicated():
             return Replicated(

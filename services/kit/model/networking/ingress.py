@@ -124,6 +124,7 @@ _HTTP_SINGLE: Mapping[str, tuple[str, Read]] = {
     "forward-auth": ("forward_auth", _parse_text_option),
     "error-page": ("error_page_config", _parse_text_option),
     "maintenance": ("maintenance", _parse_flag_option),
+    "canary-header": ("canary_header", _parse_text_option),
 }
 HEADER_OPTIONS: Mapping[str, str] = {"request-header": "request_headers", "response-header": "response_headers"}
 """The list options whose values can contain commas. A label has one value on each line."""
@@ -134,6 +135,7 @@ _HTTP_LISTS: Mapping[str, str] = {
     "trusted-proxy": "trusted_proxies",
     "redirect-from": "redirect_from",
     "forward-auth-header": "forward_auth_headers",
+    "no-wake": "no_wake",
     **HEADER_OPTIONS,
 }
 """Options of HTTP ports. Setting any of them enables HTTP on the port."""

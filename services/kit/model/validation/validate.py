@@ -64,6 +64,7 @@ from swarmbus.kit.model.validation.template_limits import PATH_LENGTH_MAX, paylo
 from swarmbus.kit.model.validation.validate_external_servers import check_external_servers
 from swarmbus.kit.model.validation.validate_ingress import check_ingress_config
 from swarmbus.kit.model.validation.validate_port_policies import check_port_policies
+from swarmbus.kit.model.validation.validate_scaling import check_scaling_settings
 from swarmbus.kit.model.validation.validate_tls import HTTPS
 from swarmbus.kit.model.workloads.confinement import find_confinement_problems
 from swarmbus.kit.model.workloads.constraints import KEYS, is_known_key, parse_constraint
@@ -126,6 +127,7 @@ def validate_service_spec(spec: ServiceSpec) -> tuple[Problem, ...]:
     else:
         problems.found += template_size_problems(spec)
     _check_dependencies(problems, "depends_on", spec)
+    check_scaling_settings(problems, spec, REPLICAS_MAX)
     if isinstance(spec.mode, ReplicatedJob | GlobalJob) and spec.update != UpdateConfig():
         problems.add(
             "update", "a job cannot have an update configuration", hint="remove it: updating a job runs it again"

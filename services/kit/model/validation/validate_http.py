@@ -18,6 +18,8 @@ _REQUEST_PROTOCOLS = frozenset({"h2c", "http", "tls"})
 gateway can't inspect.
 """
 _PATH = re.compile(r"/[!-~]*")
+NO_WAKE_PATHS_MAX = 32
+_NO_WAKE_PATH = re.compile(r"/(?:(?![?#*])[!-~]){0,1023}")
 
 
 def check_http_config(problems: Problems, path: str, http: HttpConfig) -> None:
@@ -36,7 +38,17 @@ def check_http_config(problems: Problems, path: str, http: HttpConfig) -> None:
     for index, text in enumerate(http.paths):
         if not _PATH.fullmatch(text):
             problems.add(f"{path}.paths[{index}]", "is not a path prefix", text, "use a path such as /shop")
+    _check_no_wake_paths(problems, f"{path}.no_wake", http.no_wake)
     _check_upgrade_protocols(problems, f"{path}.upgrades", http)
+
+
+def _check_no_wake_paths(problems: Problems, path: str, paths: tuple[str, ...]) -> None:
+    if len(paths) > NO_WAKE_PATHS_MAX:
+        problems.add(path, f"must have at most {NO_WAKE_PATHS_MAX} paths", len(paths))
+    for index, text in enumerate(paths[:NO_WAKE_PATHS_MAX]):
+        if not _NO_WAKE_PATH.fullmatch(text):
+            hint = "use a path such as /healthz, without a query or wildcard, of at most 1024 characters"
+            problems.add(f"{path}[{index}]", "is not a path", text, hint)
 
 
 def _check_upgrade_protocols(problems: Problems, path: str, http: HttpConfig) -> None:

@@ -43,6 +43,8 @@ def check_port_policies(problems: Problems, path: str, port: PortConfig) -> None
     _check_header_rules(problems, f"{path}.request_headers", http.request_headers, _FORWARDING_HEADER)
     _check_header_rules(problems, f"{path}.response_headers", http.response_headers, None)
     _check_forward_auth(problems, path, http)
+    if http.canary_header:
+        _check_header_name(problems, f"{path}.canary_header", http.canary_header, _ADDRESS_HEADER)
     if http.strip_prefix and not any(prefix.strip("/") for prefix in http.paths):
         problems.add(f"{path}.strip_prefix", "has no effect without a path", hint="add path=/api, for example")
 

@@ -35,6 +35,12 @@ def with_autoscale(spec: ServiceSpec, autoscale: Autoscale) -> ServiceSpec:
     )
 
 
+def with_replica_range(spec: ServiceSpec, minimum: int, maximum: int) -> ServiceSpec:
+    """Return a spec that autoscales in this range. Its targets and its delay are preserved, and a pin is removed."""
+    old = spec.autoscale or Autoscale(max_replicas=maximum)
+    return with_autoscale(spec, replace(old, min_replicas=minimum, max_replicas=maximum, is_pinned=False))
+
+
 def get_desired_replicas(service: Service) -> int:
     """Return the number of slots that a replicated service should have now."""
     assert isinstance(service.spec.mode, Replicated), "only replicated services have a number of replicas"
