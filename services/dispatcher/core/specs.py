@@ -11,6 +11,8 @@ from swarmbus.kit.model.networking.ingress import LABELS
 from swarmbus.kit.model.objects import Service, SpecVersion
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, ServiceSpec
 from swarmbus.kit.model.states import FailureAction, UpdateState
+from swarmbus.kit.model.validation.validate import find_service_errors
+from swarmbus.kit.model.workloads.service_size import is_same_except_size, is_same_size, with_size_of
 from swarmbus.kit.model.workloads.spec_equivalence import endpoint_of_tasks
 from swarmbus.kit.state.view import StoreView
 
@@ -79,6 +81,27 @@ def roll_back_service(service: Service, *, keep_previous: bool) -> Service:
     )
 
 
+def get_rollback_target(service: Service, spec: ServiceSpec) -> tuple[ServiceSpec, int]:
+    """Return the spec and the spec version that a rollback restores after a service is updated to ``spec``.
+
+    That is usually the service's current spec. But an update that only scales the service, or changes nothing, keeps an
+    earlier version as the target, so that a bad release can still be rolled back.
+    """
+    previous = service.previous_spec
+    if previous is None or not is_same_except_size(service.spec, spec) or is_same_except_size(previous, spec):
+        return service.spec, service.spec_version
+    return _resize_rollback_target(previous, service.spec, spec), service.previous_spec_version
+
+
+def _resize_rollback_target(previous: ServiceSpec, old: ServiceSpec, new: ServiceSpec) -> ServiceSpec:
+    """Return the rollback target with the new size, if the service was scaled and the target is valid at that size."""
+    if is_same_size(old, new):
+        return previous
+    resized = with_size_of(previous, new)
+    # A rollback isn't validated, and the target may lack something that a range needs, such as a published port.
+    return previous if len(find_service_errors(resized)) > len(find_service_errors(previous)) else resized
+
+
 def preserve_rollback_target(old: Service, new: Service) -> Service:
     """Return a service that was changed during an update, with its original rollback target preserved.
 
@@ -96,8 +119,8 @@ def preserve_rollback_target(old: Service, new: Service) -> Service:
     is_rollback = old.update_status.state in {UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED}
     on_failure = FailureAction.PAUSE if is_rollback else old.update_status.on_failure
     previous = old.previous_spec
-    if previous is not None and new.spec.mode != old.spec.mode:
-        previous = replace(previous, mode=new.spec.mode)
+    if previous is not None:
+        previous = _resize_rollback_target(previous, old.spec, new.spec)
     return replace(
         new,
         previous_spec=previous,

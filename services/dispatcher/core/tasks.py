@@ -29,6 +29,10 @@ FUTURE_TOLERANCE_S = 60.0
 """A timestamp that is further in the future than this is assumed to come from a wrong clock."""
 CREATED = "created"
 PENDING = "pending task scheduling"
+IDLE_REASON = "idle"
+"""The shutdown reason of the last tasks of a service that scales to zero."""
+CANARY_ENDED_REASON = "canary ended"
+"""The shutdown reason of a canary task that wasn't promoted."""
 
 
 def is_job(spec: ServiceSpec) -> bool:

@@ -15,7 +15,11 @@ from typing import Generic, TypeVar
 
 from msgspec import Struct, field
 
-from swarmbus.dispatcher.core.sessions.connection_draining import ConnectionDraining
+from swarmbus.dispatcher.core.sessions.connection_draining import (
+    ConnectionDraining,
+    cancels_minimum_drain,
+    get_minimum_drain_s,
+)
 from swarmbus.dispatcher.core.sessions.overlay_table import OverlayTableBuilder
 from swarmbus.dispatcher.core.sessions.routes import RouteTableBuilder, filter_table_for_node, split_large_routes
 from swarmbus.dispatcher.shell.stream_signals import StreamSignal, StreamSignalGroup
@@ -30,7 +34,7 @@ from swarmbus.kit.messages.routes import (
     WatchRoutes,
 )
 from swarmbus.kit.model.ids import NetworkId, NodeId, TaskId
-from swarmbus.kit.model.objects import Object, Task
+from swarmbus.kit.model.objects import Object, Service, Task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.state.state import ObjectChangeEvent
@@ -64,6 +68,8 @@ class RoutingTablePublisher:
         self._overlays = _OverlayStreams(OverlayTableBuilder(state), interval_s)
         self.outdated_gateways: set[NodeId] = set()
         """The nodes whose gateway, when it last connected, didn't support access controls and request rewriting."""
+        self.gateways_without_reports: set[NodeId] = set()
+        """The nodes whose gateway, when it last connected, didn't report load. Control loops hold this same set."""
         self._gateways = ConnectionDraining()
         self._overlay_nodes = ConnectionDraining()
         self._gateway_waiters: dict[TaskId, asyncio.Event] = {}
@@ -86,11 +92,18 @@ class RoutingTablePublisher:
             self.defer_task_shutdown(event.old, event.new)
         elif event.table is Table.NODE and event.new is None:
             self.remove_node(NodeId(event.object.id))
+        elif isinstance(event.old, Service) and cancels_minimum_drain(
+            event.old, self._state.services.get(event.old.id)
+        ):
+            drain_s = self._routes.builder.get_drain_timeout_s(event.old.id)
+            for task_id in self._state.tasks_of_service(event.old.id):
+                self._gateways.shorten_drain(task_id, drain_s)
         self._routes.builder.on_store_event(self._state, event)
         self._overlays.builder.on_store_event(event)
 
     def remove_node(self, node: NodeId) -> None:
         self.outdated_gateways.discard(node)
+        self.gateways_without_reports.discard(node)
         self._gateways.remove_gateway(node)
         self._overlay_nodes.remove_gateway(node)
 
@@ -101,7 +114,9 @@ class RoutingTablePublisher:
         for draining, builder in ((self._gateways, routes), (self._overlay_nodes, self._overlays.builder)):
             if isinstance(new, Task) and new.desired_state > TaskState.COMPLETE and builder.routes_to(new):
                 if is_newly_stopping:
-                    draining.defer_task_shutdown(new.id, self._clock.wall(), routes.get_drain_timeout_s(new.service_id))
+                    minimum_s = get_minimum_drain_s(self._state.services.get(new.service_id), new)
+                    drain_s = routes.get_drain_timeout_s(new.service_id, minimum_s)
+                    draining.defer_task_shutdown(new.id, self._clock.wall(), drain_s)
             elif isinstance(old, Task):
                 draining.remove_task(old.id)
 
@@ -173,13 +188,19 @@ class RoutingTablePublisher:
             self.outdated_gateways.discard(node)
         else:
             self.outdated_gateways.add(node)
+        if request.reports_traffic:
+            self.gateways_without_reports.discard(node)
+        else:
+            self.gateways_without_reports.add(node)
         if request.mesh_port:
             self._routes.builder.record_gateway_mesh_port(self._state, node, request.mesh_port)
             self._wake()
         try:
             async with aclosing(self._routes.watch()) as tables:
                 async for table in tables:
-                    node_table = filter_table_for_node(table, node, has_policies=request.has_policies)
+                    node_table = filter_table_for_node(
+                        table, node, has_policies=request.has_policies, reports_traffic=request.reports_traffic
+                    )
                     for part in (
                         split_stream_message(split_large_routes(node_table)) if request.in_parts else (node_table,)
                     ):

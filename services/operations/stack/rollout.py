@@ -20,6 +20,7 @@ from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Dependency
 from swarmbus.kit.model.states import DependencyCondition, TaskState, UpdateState
+from swarmbus.kit.model.workloads.service_size import is_same_except_size
 from swarmbus.kit.runtime import lazy_event_loop
 from swarmbus.operations.stack import verification
 from swarmbus.operations.stack.addresses import PublishedAddress, list_published_addresses
@@ -310,6 +311,9 @@ class Rollout:
         )
         if self._is_replaced(step) and (step.name in self._built or not is_needed):
             self._note(f"{'' if service.name in self._waiter.failures else 'also '}rolling back {service.name}")
+            if (old := step.old) is not None and is_same_except_size(old, service.spec):
+                # Scaling keeps the rollback target, so a rollback would restore a version from before this deployment.
+                return [await services.put(service.id, service.meta.version, old)]
             return [await services.rollback(service.id)]
         is_new_process = step.verb is PlanAction.CREATE and step.name in self._built
         # Don't remove a newly added process if the deployment already removed another service, because the new process

@@ -151,8 +151,9 @@ def test_update_stores_previous_spec_and_clears_update_status() -> None:
     swarm.advance_time(100)
     assert swarm.service().update_status is not None
     before = swarm.service()
-    swarm.scale("web", 2)
-    after = swarm.service()
+    after = swarm.update_service(
+        "web", _replace(before.spec, mode=Replicated(replicas=2), update=UpdateConfig(delay_s=1))
+    )
     assert (after.previous_spec, after.previous_spec_version) == (before.spec, before.spec_version)
     assert after.spec_version == before.spec_version, "scaling must not create a spec version"
     assert after.update_status is None

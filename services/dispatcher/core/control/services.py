@@ -24,6 +24,7 @@ from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
 from swarmbus.dispatcher.core.orchestrator.rolling_update import IN_PROGRESS
 from swarmbus.dispatcher.core.specs import (
     build_spec_version,
+    get_rollback_target,
     get_unstored_spec_version,
     needs_new_version,
     needs_task_update,
@@ -171,6 +172,7 @@ def _apply_new_spec(
         raise Unimplemented("a service cannot change its mode; create a new service instead")
     spec = with_default_isolation(with_network_ids(view, spec), service.spec)
     _validate_spec(view, spec, raft, service.spec)
+    previous_spec, previous_spec_version = get_rollback_target(service, spec)
     fresh = replace(
         service,
         endpoint=_without_released_ports(service.endpoint, spec.endpoint),
@@ -178,8 +180,8 @@ def _apply_new_spec(
         spec_version=next_spec_version(view, service)
         if needs_new_version(service.spec, spec)
         else service.spec_version,
-        previous_spec=service.spec,
-        previous_spec_version=service.spec_version,
+        previous_spec=previous_spec,
+        previous_spec_version=previous_spec_version,
         update_status=None,
         job_status=_job_status_after_update(service, spec, now),
     )

@@ -86,4 +86,10 @@ def _build_https_redirect_route(route: Route, hosts: tuple[str, ...], peer: Rout
         error_page=b"",
         redirect_port=route.published_port,
         is_uncertified=not route.certificate,
+        # A redirect isn't load on the service, and doesn't need a task.
+        is_watched=False,
+        hold_s=0.0,
+        is_asleep=False,
+        canary_version=0,
+        canary_percent=0.0,
     )

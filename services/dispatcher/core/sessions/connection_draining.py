@@ -10,6 +10,9 @@ The task is released when every live gateway has acknowledged that route table, 
 allow extra time for open connections to finish (``get_drain_timeout_s``). After a leader change, gateways have up to
 ``LEADER_DISCOVERY_S`` to connect to the new leader.
 
+Scaling in and canary releases stop healthy tasks under load, so these tasks get at least ``MINIMUM_DRAIN_S``, whatever
+their ports specify. A new leader derives this from the stored task, and starts the time again.
+
 Invariants:
 
 - A held task appears to its agent with the desired state RUNNING.
@@ -25,9 +28,11 @@ from collections.abc import Iterable, Sequence
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.tasks import CANARY_ENDED_REASON, IDLE_REASON
 from swarmbus.kit.messages.routes import PROBLEMS_MAX, AckRoutes, PortProblem
 from swarmbus.kit.model.ids import NodeId, TaskId
-from swarmbus.kit.model.objects import Task
+from swarmbus.kit.model.objects import Service, Task
+from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import TaskState
 
 ACK_TIMEOUT_S = 3.0
@@ -37,7 +42,27 @@ LEADER_DISCOVERY_S = 10.0
 A busy node takes several seconds to find the new leader. Until then, its gateway uses the previous leader's route
 table.
 """
+MINIMUM_DRAIN_S = 30.0
 NO_EPOCH = -1
+
+
+def get_minimum_drain_s(service: Service | None, task: Task) -> float:
+    """Return how long a stopping task's requests have to finish, even if its ports specify a shorter time."""
+    if service is None or not isinstance(service.spec.mode, Replicated):
+        return 0.0
+    is_scaled_in = task.desired_state is TaskState.REMOVE or task.reason == IDLE_REASON
+    is_released_by_canary = task.reason == CANARY_ENDED_REASON or bool(service.spec.update.canary)
+    return MINIMUM_DRAIN_S if is_scaled_in or is_released_by_canary else 0.0
+
+
+def cancels_minimum_drain(old: Service, new: Service | None) -> bool:
+    """Return whether a change removes a service, or restarts it after a user scaled it to zero.
+
+    The new tasks wait for the old ones in their slots, so one idle TCP connection would otherwise prolong the outage.
+    """
+    if new is None:
+        return True
+    return old.spec.mode == Replicated(replicas=0) and new.spec.mode != old.spec.mode
 
 
 class _GatewayDrainState(Struct):
@@ -56,8 +81,8 @@ class _DeferredShutdown(Struct):
     drain_s: float
     epoch: int | None = None
     """The first route table version that marks the task as draining, or None until that version is published."""
-    release_at: float | None = None
-    """The deadline for open connections to finish. None until all gateways have acknowledged."""
+    acknowledged_at: float | None = None
+    """When open connections started to use ``drain_s``. None until all gateways have acknowledged."""
 
 
 class ConnectionDraining:
@@ -119,6 +144,11 @@ class ConnectionDraining:
         if task not in self._held:
             self._held[task] = _DeferredShutdown(until=now + ACK_TIMEOUT_S, drain_s=drain_s)
 
+    def shorten_drain(self, task: TaskId, drain_s: float) -> None:
+        """Limit the time that a held task's connections have to finish."""
+        if (held := self._held.get(task)) is not None:
+            held.drain_s = min(held.drain_s, drain_s)
+
     def remove_task(self, task: TaskId) -> None:
         """Stop holding a task that has terminated or was deleted."""
         self._held.pop(task, None)
@@ -153,7 +183,8 @@ class ConnectionDraining:
         if not self._held:
             return None
         ends = [
-            self._ack_deadline(held) if held.release_at is None else held.release_at for held in self._held.values()
+            self._ack_deadline(held) if held.acknowledged_at is None else held.acknowledged_at + held.drain_s
+            for held in self._held.values()
         ]
         ends += [gateway.expires_at for gateway in self._gateways.values() if gateway.expires_at is not None]
         return min(ends)
@@ -177,9 +208,10 @@ class ConnectionDraining:
         return min((gateway.epoch for gateway in self._gateways.values()), default=float("inf"))
 
     def _can_release(self, task: TaskId, held: _DeferredShutdown, min_epoch: float, now: float) -> bool:
-        if held.release_at is None:
+        if held.acknowledged_at is None:
             acknowledged = held.epoch is not None and held.epoch <= min_epoch
             if not acknowledged and now < self._ack_deadline(held):
                 return False
-            held.release_at = now + held.drain_s
-        return now >= held.release_at or not any(g.connections.get(task) for g in self._gateways.values())
+            held.acknowledged_at = now
+        is_overdue = now >= held.acknowledged_at + held.drain_s
+        return is_overdue or not any(g.connections.get(task) for g in self._gateways.values())

@@ -1,7 +1,8 @@
 """Builds the route table, which lists the backend tasks of each published port. It is streamed to every gateway.
 
 A backend is a RUNNING task that reported the port. A backend is marked as draining if its task is being stopped. It is
-also marked as draining if its node is stopping or restarting, as long as other backends are available.
+also marked as draining if its node is stopping or restarting, as long as other backends are available. The route of
+a service that is scaled to zero stays in the table without backends, so that gateways can hold its clients.
 
 Invariants:
 
@@ -18,6 +19,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.sessions.acme_routes import build_port_80_routes
 from swarmbus.dispatcher.core.sessions.addresses import is_routable_address
+from swarmbus.dispatcher.core.sessions.canary_traffic import CanaryTasks, find_canary_tasks
 from swarmbus.dispatcher.core.sessions.forwarded_ports import get_forwarded_port, overlay_namespace_address
 from swarmbus.dispatcher.core.sessions.route_policies import (
     get_served_port,
@@ -40,15 +42,18 @@ from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.networking.port_policies import list_required_options
 from swarmbus.kit.model.objects import Cluster, Config, Node, PortStatus, RevokedCertificate, Secret, Service, Task
 from swarmbus.kit.model.specs import IngressConfig, PortConfig
-from swarmbus.kit.model.states import NodeState, PublishMode, TaskState
+from swarmbus.kit.model.states import NodeState, Protocol, PublishMode, TaskState
 from swarmbus.kit.model.validation.validate import PORT_MAX
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
+from swarmbus.kit.model.workloads.scaling import get_active_autoscale, get_canary_status, is_asleep
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.view import StoreView
 
 _encode = msgspec.msgpack.Encoder().encode
 WEIGHT_MAX = 1000.0
 PROXY_LABELS = "traefik."
+WAKE_HOLD_S = 60.0
+"""How long clients wait for a task of a service that can scale to zero."""
 BACKENDS_MAX = 1000
 """The maximum number of backends per table entry. Larger routes are split, if the reader supports that."""
 CONFIG_BYTES_MAX = 16 << 20
@@ -99,8 +104,9 @@ class RouteTableBuilder:
             if obj.service_id in self._of_service and _backend_changed(old, event.new):
                 self._stale[obj.service_id] = None
         elif isinstance(obj, Service):
-            self._stale[obj.id] = None
-            self._mark_dependent_services_stale(obj)
+            if _service_fields_for_routes(old) != _service_fields_for_routes(event.new):
+                self._stale[obj.id] = None
+                self._mark_dependent_services_stale(obj)
         elif isinstance(obj, Node):
             self._on_node_change(view, event, obj)
         elif isinstance(obj, Secret | Config):
@@ -218,10 +224,16 @@ class RouteTableBuilder:
             and bool(_get_task_ports(task))
         )
 
-    def get_drain_timeout_s(self, service_id: ServiceId) -> float:
-        """Return the time that open connections have to finish before a task of this service is stopped."""
-        keys = self._of_service.get(service_id, ())
-        return max((self._routes[key].ingress.drain_s for key in keys if key in self._routes), default=0.0)
+    def get_drain_timeout_s(self, service_id: ServiceId, minimum_s: float = 0.0) -> float:
+        """Return the time that open connections have to finish before a task of this service is stopped.
+
+        ``minimum_s`` applies only if the service has a TCP port, because a UDP flow has no end to wait for.
+        """
+        routes = (self._routes[key] for key in self._of_service.get(service_id, ()) if key in self._routes)
+        return max(
+            (max(route.ingress.drain_s, minimum_s if route.protocol is Protocol.TCP else 0.0) for route in routes),
+            default=0.0,
+        )
 
     def _mark_dependent_services_stale(self, obj: Secret | Config | Service) -> None:
         """Mark the services whose ports name an object: a certificate, htpasswd file, error page, or login service."""
@@ -248,7 +260,10 @@ class RouteTableBuilder:
             return
         tasks = [task for task in view.tasks_of_service(service.id).values() if task.status.state is TaskState.RUNNING]
         tasks.sort(key=lambda task: (task.slot, task.id))
+        canary_tasks = find_canary_tasks(view, service, tasks)
+        autoscale, canary = get_active_autoscale(service.spec), get_canary_status(service)
         for port in ports:
+            backends = list(self._build_backends(view, port, tasks, canary_tasks))
             route = Route(
                 service_id=service.id,
                 service_name=service.spec.annotations.name,
@@ -259,8 +274,13 @@ class RouteTableBuilder:
                 ingress=self._resolve_ingress_config(port),
                 labels=_get_reverse_proxy_labels(service),
                 nodes=_find_nodes_serving_port(view, port),
-                backends=_drain_disconnected_backends(view, list(self._build_backends(view, port, tasks))),
+                backends=_drain_disconnected_backends(view, backends),
                 certificate=read_current_data(view.secrets, port.ingress.tls_secret),
+                is_watched=autoscale is not None or canary is not None,
+                hold_s=WAKE_HOLD_S if autoscale is not None and autoscale.min_replicas == 0 else 0.0,
+                is_asleep=is_asleep(service),
+                canary_version=0 if canary is None else service.spec_version,
+                canary_percent=0.0 if canary is None else canary.percent,
             )
             yield with_policy_data(view, route)
 
@@ -270,7 +290,9 @@ class RouteTableBuilder:
             return port.ingress
         return replace(port.ingress, transparent=True)
 
-    def _build_backends(self, view: StoreView, port: PortConfig, tasks: Sequence[Task]) -> Iterable[Backend]:
+    def _build_backends(
+        self, view: StoreView, port: PortConfig, tasks: Sequence[Task], canary_tasks: CanaryTasks
+    ) -> Iterable[Backend]:
         for task in tasks:
             node = None if task.node_id is None else view.nodes.get(task.node_id)
             reported = _find_reported_port(port, task)
@@ -284,12 +306,13 @@ class RouteTableBuilder:
                 node_id=node.id,
                 addr=reported.address if is_routable_address(reported.address) else node.status.addr,
                 port=reported.port,
-                draining=task.desired_state > TaskState.COMPLETE,
+                draining=task.desired_state > TaskState.COMPLETE or task.id in canary_tasks.withdrawn,
                 is_private=is_private,
                 via=self._get_gateway_mesh_address(node) if is_private else "",
                 entrance=f"{overlay_namespace_address(node.id)}:{forwarded_port}" if forwarded_port else "",
                 weight=_get_node_backend_weight(node, port.ingress.weight_label) if port.ingress.weight_label else 1.0,
                 is_isolated=reported.port in TASK_PORTS and _has_own_network_namespace(view, task, reported),
+                is_canary=task.id in canary_tasks.current,
             )
 
     def _get_gateway_mesh_address(self, node: Node) -> str:
@@ -332,21 +355,27 @@ def _revoked_node_ids(revoked: tuple[RevokedCertificate, ...]) -> tuple[NodeId, 
     return tuple(each.node_id for each in revoked)
 
 
-def filter_table_for_node(table: RouteTable, node: NodeId, *, has_policies: bool = True) -> RouteTable:
+def filter_table_for_node(
+    table: RouteTable, node: NodeId, *, has_policies: bool = True, reports_traffic: bool = True
+) -> RouteTable:
     """Return a table for one node, without the certificates and password hashes of ports that the node doesn't serve.
 
     An older gateway would ignore a route's access controls, so unless ``has_policies`` is set, such a route has no
-    backends. The route stays in the table, so that its requests don't go to another service.
+    backends. The route stays in the table, so that its requests don't go to another service. Unless
+    ``reports_traffic`` is set, the table has no canary tasks, because the gateway would give them a full share.
     """
 
     def filter_route(route: Route) -> Route:
         if not has_policies and list_required_options(route.ingress):
             route = replace(route, backends=(), password_hashes={})
+        if not reports_traffic and route.canary_version:
+            stable = tuple(backend for backend in route.backends if not backend.is_canary)
+            route = replace(route, backends=stable, canary_version=0, canary_percent=0.0)
         if (route.certificate or route.password_hashes) and route.nodes is not None and node not in route.nodes:
             route = replace(route, certificate=b"", password_hashes={})
         return route
 
-    if has_policies and all(route.nodes is None for route in table.routes):
+    if has_policies and reports_traffic and all(route.nodes is None for route in table.routes):
         return table
     return replace(table, routes=tuple(map(filter_route, table.routes)))
 
@@ -394,17 +423,29 @@ def _cluster_ingress_config(view: StoreView) -> ClusterIngressConfig:
     return ClusterIngressConfig() if view.cluster is None else view.cluster.spec.ingress
 
 
+def _service_fields_for_routes(service: object) -> object:
+    """Return the service fields that its routes depend on. The number of replicas matters only if it is zero."""
+    if not isinstance(service, Service):
+        return None
+    status = service.update_status
+    update = None if status is None else (status.state, status.canary)
+    return service.spec, service.spec_version, service.previous_spec, service.endpoint, update, is_asleep(service)
+
+
 def _node_fields_for_backends(node: Node) -> object:
     """Return the node fields that the routes to its tasks depend on."""
     return node.status.addr, node.status.state is NodeState.DISCONNECTED, node.spec
 
 
 def _drain_disconnected_backends(view: StoreView, backends: Sequence[Backend]) -> tuple[Backend, ...]:
-    """Mark the backends on disconnected nodes as draining, unless no other backend is available."""
+    """Mark the backends on disconnected nodes as draining, unless no other backend is available.
+
+    Canary tasks don't count as available, because they must not receive more than their share of the traffic.
+    """
     disconnected = {
         each.node_id for each in backends if view.nodes[each.node_id].status.state is NodeState.DISCONNECTED
     }
-    if all(each.draining or each.node_id in disconnected for each in backends):
+    if all(each.draining or each.is_canary or each.node_id in disconnected for each in backends):
         return tuple(backends)
     return tuple(replace(each, draining=True) if each.node_id in disconnected else each for each in backends)
 
