@@ -215,6 +215,8 @@ class ServiceStatus(Value, frozen=True, kw_only=True):
     completed: int = 0
     unknown: int = 0
     """The number of running tasks whose node isn't responding."""
+    canary: int = 0
+    """The number of running canary tasks, which ``running`` doesn't include."""
 
 
 class TaskCount(Value, frozen=True, kw_only=True):

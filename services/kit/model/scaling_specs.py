@@ -56,3 +56,7 @@ class CanaryStatus(Value, frozen=True, kw_only=True):
     """The share of requests that gateways send to the new version. It changes when the step's tasks are running."""
     started_at: float = 0.0
     """When the step's tasks were running, or 0 while they are starting."""
+    version: int = 0
+    """The spec version with which the release started. Later versions differ only in ways that keep tasks running."""
+    failure: str = ""
+    """Why the canary failed, if the release continues because its failure action is ``continue``."""

@@ -50,13 +50,14 @@ from swarmbus.kit.model.networking.ingress import (
     port_limit_problems,
 )
 from swarmbus.kit.model.networking.port_policies import has_policy_labels
-from swarmbus.kit.model.objects import Endpoint, JobStatus, Service, UpdateStatus
+from swarmbus.kit.model.objects import Endpoint, JobStatus, Service, Task, UpdateStatus
 from swarmbus.kit.model.security.certificates import find_certificate_problem
 from swarmbus.kit.model.specs import EndpointSpec, GlobalJob, Replicated, ReplicatedJob, SecretSpec, ServiceSpec
 from swarmbus.kit.model.states import NodeState, Protocol, TaskState, UpdateState
 from swarmbus.kit.model.validation.spec_size_limits import build_spec_too_large_problem, estimate_endpoint_bytes
 from swarmbus.kit.model.validation.template_limits import MountedPayload, mounted_payload_problems
 from swarmbus.kit.model.validation.validate import find_service_errors
+from swarmbus.kit.model.workloads.canary import find_canary_versions
 from swarmbus.kit.model.workloads.isolation import with_default_isolation
 from swarmbus.kit.model.workloads.scaling import get_desired_replicas
 from swarmbus.kit.state.state import StoreState
@@ -127,11 +128,11 @@ def compute_service_status(state: StoreState, service: Service) -> ServiceStatus
     iteration = 0 if service.job_status is None else service.job_status.iteration
     outlines = state.tasks.get_service_tasks(service.id).values().iter_task_summaries()
     current = [(task, node) for task, _, node in outlines if task.job_iteration == iteration]
-    live = [
-        node
-        for task, node in current
-        if task.status.state is TaskState.RUNNING and task.desired_state <= TaskState.COMPLETE
-    ]
+    live, canaries = [node for task, node in current if _is_running(task)], 0
+    if versions := find_canary_versions(service, state.get_spec_versions(service.id)):
+        running = state.tasks.get_service_tasks(service.id).values().filter_by_template(_is_running)
+        live = [task.node_id for task in running if task.spec_version not in versions]
+        canaries = len(running) - len(live)
     nodes = (None if node is None else state.nodes.get(node) for node in live)
     unknown = sum(task_node is None or task_node.status.state is not NodeState.READY for task_node in nodes)
     completed = 0
@@ -158,8 +159,12 @@ def compute_service_status(state: StoreState, service: Service) -> ServiceStatus
         case _:
             desired = sum(task.desired_state is TaskState.RUNNING for task, _ in current)
     return ServiceStatus(
-        service_id=service.id, desired=desired, running=len(live), completed=completed, unknown=unknown
+        service_id=service.id, desired=desired, running=len(live), completed=completed, unknown=unknown, canary=canaries
     )
+
+
+def _is_running(task: Task) -> bool:
+    return task.status.state is TaskState.RUNNING and task.desired_state <= TaskState.COMPLETE
 
 
 def _apply_new_spec(

@@ -6,7 +6,7 @@ that they do and not by version number, because a changed label also creates a v
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from math import ceil
 
 from msgspec.structs import replace
@@ -15,7 +15,7 @@ from swarmbus.kit.model.objects import Service, SpecVersion, Task
 from swarmbus.kit.model.scaling_specs import CanaryStep
 from swarmbus.kit.model.states import UpdateState
 from swarmbus.kit.model.workloads.scaling import get_canary_status
-from swarmbus.kit.model.workloads.spec_equivalence import is_task_up_to_date
+from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, is_task_up_to_date
 
 CANARY_FAILED = "the canary failed"
 """Starts the part of an update's status message that explains why its canary failed."""
@@ -27,6 +27,13 @@ def is_canary_task(task: Task, service: Service, template: SpecVersion | None) -
     ``template`` is the template that the task was created from, if known.
     """
     return get_canary_status(service) is not None and is_task_up_to_date(task, service, template)
+
+
+def find_canary_versions(service: Service, templates: Mapping[int, SpecVersion]) -> set[int]:
+    """Return the spec versions of a service's canary tasks. Use it instead of ``is_canary_task`` for many tasks."""
+    if get_canary_status(service) is None:
+        return set()
+    return {service.spec_version, *(number for number, each in templates.items() if is_same_work(each, service.spec))}
 
 
 def with_stable_spec(service: Service) -> Service:
