@@ -32,6 +32,7 @@ from swarmbus.kit.messages.logs import LogBatch, LogLine
 from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.kit.model.objects import Cluster, Node, SavedVolume, Service, Task
 from swarmbus.kit.model.quotas import QuotaLimits, QuotaStatus, QuotaUsage
+from swarmbus.kit.model.scaling_specs import Autoscale, CanaryStep, ScaleTarget
 from swarmbus.kit.model.specs import (
     Annotations,
     ContainerSpec,
@@ -72,9 +73,11 @@ They are imported on first use, so that they don't slow down programs that only 
 __all__ = [
     "AlreadyExists",
     "Annotations",
+    "Autoscale",
     "Availability",
     "BackupResult",
     "BlockingClient",
+    "CanaryStep",
     "Cancelled",
     "Client",
     "Cluster",
@@ -123,6 +126,7 @@ __all__ = [
     "RestoreResult",
     "Role",
     "SavedVolume",
+    "ScaleTarget",
     "Service",
     "ServiceSpec",
     "ServiceStatus",

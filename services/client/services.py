@@ -10,14 +10,14 @@ from msgspec.structs import replace
 
 from swarmbus.client.connection import ControlConnection
 from swarmbus.client.convergence import Progress, Stage
-from swarmbus.client.crud import Kind
+from swarmbus.client.crud import CONFLICTS_MAX, Kind
 from swarmbus.client.waiting import IDLE_S, watch_progress
-from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition
+from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument
 from swarmbus.kit.messages import control, deployments, metrics_history
 from swarmbus.kit.model.ids import ServiceId
-from swarmbus.kit.model.networking.port_policies import has_policy_fields
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.specs import Replicated, ReplicatedJob, ServiceSpec
+from swarmbus.kit.model.workloads.scaling import get_canary_status, with_fixed_replicas, with_replica_range
 from swarmbus.kit.runtime import lazy_event_loop
 
 
@@ -84,12 +84,7 @@ class Services:
         """
 
         def build_request(service: Service) -> control.UpdateServiceRequest:
-            return control.UpdateServiceRequest(
-                service_id=service.id,
-                version=service.meta.version,
-                spec=change(service.spec),
-                knows_port_policies=has_policy_fields(service.spec),
-            )
+            return control.build_spec_update(service, change(service.spec))
 
         return await self._all.update(ref, control.UPDATE_SERVICE, build_request)
 
@@ -99,12 +94,11 @@ class Services:
         try:
             return await self._all.put(service_id, control.UPDATE_SERVICE, request)
         except FailedPrecondition:
-            if has_policy_fields(spec) or not has_policy_fields((await self.get(service_id)).spec):
+            # The leader rejects an update that removes newer settings, unless the request names them.
+            explicit = replace(control.build_spec_update(await self.get(service_id), spec), version=version)
+            if not explicit.knows_port_policies and not explicit.known_features:
                 raise
-        request = control.UpdateServiceRequest(
-            service_id=service_id, version=version, spec=spec, knows_port_policies=True
-        )
-        return await self._all.put(service_id, control.UPDATE_SERVICE, request)
+        return await self._all.put(service_id, control.UPDATE_SERVICE, explicit)
 
     async def put_rollback(self, service_id: ServiceId, version: int) -> Service:
         """Roll back a service that was read at this version. Raises the same errors as ``put``."""
@@ -133,12 +127,15 @@ class Services:
         return await self._all.update(ref, control.UPDATE_SERVICE, resume)
 
     async def scale(self, ref: str, replicas: int) -> Service:
-        """Set the number of replicas. Raises FailedPrecondition for a global service."""
+        """Set the number of replicas. Raises FailedPrecondition for a global service.
+
+        An autoscaled service is pinned at this number until ``autoscale`` is called.
+        """
 
         def set_replica_count(spec: ServiceSpec) -> ServiceSpec:
             match spec.mode:
                 case Replicated():
-                    return replace(spec, mode=Replicated(replicas=replicas))
+                    return with_fixed_replicas(spec, replicas)
                 case ReplicatedJob():
                     mode = replace(spec.mode, max_concurrent=replicas, total_completions=replicas)
                     return replace(spec, mode=mode)
@@ -147,6 +144,60 @@ class Services:
                     raise FailedPrecondition(f"service {name!r} is global: it runs one task on every eligible node")
 
         return await self.update(ref, set_replica_count)
+
+    async def autoscale(self, ref: str, min_replicas: int | None = None, max_replicas: int | None = None) -> Service:
+        """Resume autoscaling after ``scale``, and optionally change the range. The targets are unchanged.
+
+        Raises InvalidArgument if the service has no range and none is given, or if the range needs a target.
+        """
+
+        def set_range(spec: ServiceSpec) -> ServiceSpec:
+            old = spec.autoscale
+            minimum = min_replicas if min_replicas is not None else 1 if old is None else old.min_replicas
+            if max_replicas is not None:
+                return with_replica_range(spec, minimum, max_replicas)
+            if old is None:
+                name = spec.annotations.name
+                hint = f"run `swarmctl service update --replicas 2..10 --target requests=20 {name}`, for example"
+                raise InvalidArgument.at("autoscale", "the service has no range of replicas", name, hint)
+            return with_replica_range(spec, minimum, old.max_replicas)
+
+        return await self.update(ref, set_range)
+
+    async def promote(self, ref: str, *, full: bool = False, version: int | None = None) -> Service:
+        """Advance a canary release to its next step. With ``full``, skip all remaining steps.
+
+        Raises FailedPrecondition if no canary release is in progress, or if it moves on during the call. With
+        ``version``, raises Conflict if the service has changed since it was read at that version.
+        """
+        return await self._steer_update(ref, version, promote=True, promote_fully=full)
+
+    async def abort(self, ref: str, *, version: int | None = None) -> Service:
+        """Roll back an update that is in progress. Raises FailedPrecondition if there is none.
+
+        With ``version``, raises Conflict if the service has changed since it was read at that version.
+        """
+        return await self._steer_update(ref, version, promote=False, promote_fully=False)
+
+    async def _steer_update(self, ref: str, version: int | None, *, promote: bool, promote_fully: bool) -> Service:
+        """Promote or abort an update. A retry after a concurrent write never applies to another version or step."""
+        seen: set[tuple[int, int | None]] = set()
+
+        def build_request(service: Service) -> control.UpdateServiceRequest:
+            canary = get_canary_status(service) if promote and not promote_fully else None
+            seen.add((service.spec_version, None if canary is None else canary.step))
+            if len(seen) > 1:
+                raise FailedPrecondition(f"the update of service {service.name!r} has changed: check it, and try again")
+            return control.UpdateServiceRequest(
+                service_id=service.id,
+                version=service.meta.version if version is None else version,
+                promote=promote,
+                promote_fully=promote_fully,
+                abort=not promote,
+            )
+
+        attempts = CONFLICTS_MAX if version is None else 1
+        return await self._all.update(ref, control.UPDATE_SERVICE, build_request, conflicts_max=attempts)
 
     async def rollback(self, ref: str) -> Service:
         """Roll back to the previous spec.

@@ -153,20 +153,24 @@ def _check_login_services(
 def check_service_update(
     user: User, request: UpdateServiceRequest, services: Sequence[Service], system: SystemSecrets = BUILT_IN
 ) -> None:
-    """Check an update or a rollback. An operator may only scale, restart, and pause an admin-only service."""
+    """Check an update or a rollback. An operator may only scale and restart an admin-only service.
+
+    Scaling includes the autoscaling settings, and pausing, promoting, or aborting an update. Each part of a request is
+    checked, regardless of which part the leader applies.
+    """
     before = _find_service(request.service_id, services)
     check_version_unchanged("service", before, request.version)
     check_not_system_service(user, before.spec.task, before.name)
-    is_scaled = request.spec is not None and _reset_replicas_and_force_update(
-        request.spec
-    ) == _reset_replicas_and_force_update(before.spec)
-    if (is_scaled or request.pause or request.resume) and not request.rollback:
-        return
-    if reason := _get_admin_only_reason(before, system):
+    changed = None if request.spec is None or _is_scaled_or_restarted(before.spec, request.spec) else request.spec
+    if (changed is not None or request.rollback) and (reason := _get_admin_only_reason(before, system)):
         raise _admin_required_error(user, f"service {before.name} {reason}, so you can only scale and restart it")
-    spec = before.previous_spec if request.rollback else request.spec
-    if spec is not None:
-        _check_spec(user, spec, before.spec, services, system)
+    if changed is not None:
+        _check_spec(user, changed, before.spec, services, system)
+    restored = before.previous_spec if request.rollback or request.abort else None
+    # An abort may restore a spec that only an admin can have written. Any other spec could give the operator control of
+    # the service, so it must pass the operator's own checks.
+    if restored is not None and not (task_host_access(restored.task) or _find_system_secret(restored.task, system)):
+        _check_spec(user, restored, before.spec, services, system)
 
 
 def get_planned_service_specs(user: User, plan: CheckQuotasRequest) -> list[ServiceSpec]:
@@ -186,9 +190,7 @@ def check_deployment_plan(
     stored = {each.name: each.spec for each in services}
     for spec in get_planned_service_specs(user, plan):
         old = stored.get(spec.annotations.name)
-        if task_host_access(spec.task) or (
-            old is not None and _reset_replicas_and_force_update(spec) == _reset_replicas_and_force_update(old)
-        ):
+        if task_host_access(spec.task) or (old is not None and _is_scaled_or_restarted(old, spec)):
             # Skip this service. Scaling is always allowed, and a separate check rejects a service with host access.
             continue
         if denial := service_label_denial(spec, old):
@@ -343,9 +345,14 @@ def _get_admin_only_reason(service: Service, system: SystemSecrets) -> str:
     return ""
 
 
-def _reset_replicas_and_force_update(spec: ServiceSpec) -> ServiceSpec:
-    mode = replace(spec.mode, replicas=1) if isinstance(spec.mode, Replicated) else spec.mode
-    return replace(spec, mode=mode, task=replace(spec.task, force_update=0))
+def _is_scaled_or_restarted(old: ServiceSpec, new: ServiceSpec) -> bool:
+    """Return whether an update changes nothing but the size and the restart counter.
+
+    Metrics must never count as size, because their commands run with the privileges of the service's tasks.
+    """
+    mode = old.mode if isinstance(old.mode, Replicated) and isinstance(new.mode, Replicated) else new.mode
+    task = replace(new.task, force_update=old.task.force_update)
+    return replace(new, mode=mode, autoscale=old.autoscale, task=task) == old
 
 
 def _may_share_volume(mount: Mount, theirs: Iterable[Mount]) -> bool:

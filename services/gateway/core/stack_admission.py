@@ -37,9 +37,11 @@ from swarmbus.kit.model.security.certificates import ORDERED_FROM
 from swarmbus.kit.model.specs import Annotations, HttpConfig, IngressConfig, Mount, PortConfig, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
 from swarmbus.kit.model.states import MountType, Protocol, PublishMode
+from swarmbus.kit.model.workloads.scaling import list_target_services
 from swarmbus.kit.model.workloads.stack_expiry import ANY_SLOT, VOLUMES
 
 _CONTACT_ADMIN = "ask an admin"
+_TARGETS = "autoscale.targets"
 ACME_HTTP_PORT = 80
 """The HTTP port, which is also reserved for every hostname that has an ACME certificate.
 
@@ -283,17 +285,16 @@ class _StackIsolationChecker:
         return ORDERED_FROM in secret.spec.annotations.labels and secret.name.lower() not in others
 
     def _check_service_references(self) -> Iterator[Problem]:
-        """Reject affinity, dependency, and forward-auth references to services outside the user's stacks.
+        """Reject affinity, dependency, forward-auth, and metric references to services outside the user's stacks.
 
         Such a reference could keep the other service off a node, or reveal information about it.
         """
         previous = self._get_previous_spec_values(_referenced_services)
+        foreign = {each.name.lower() for each in self._bounds.others}
         for path, name in _referenced_services(self._spec):
-            if (
-                (path, name) not in previous
-                and name not in self._bounds.own_service_names
-                and not self._bounds.is_own_name(name)
-            ):
+            is_own = name in self._bounds.own_service_names or self._bounds.is_own_name(name)
+            # A name can have this stack's prefix even though an admin created the service outside the stack.
+            if (path, name) not in previous and (not is_own or (path == _TARGETS and name.lower() in foreign)):
                 yield self._not_found_problem(path, "service", name)
 
     def _check_priority_and_labels(self) -> Iterator[Problem]:
@@ -334,6 +335,7 @@ def _referenced_services(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     yield from (("task.placement.affinity", name) for name in placement.affinity)
     yield from (("task.placement.anti_affinity", name) for name in placement.anti_affinity)
     yield from (("depends_on", each.service) for each in spec.depends_on)
+    yield from ((_TARGETS, name) for name in list_target_services(spec))
     for _, http in iter_http_configs(spec):
         if http.forward_auth:
             yield "endpoint.ports", http.forward_auth.partition(":")[0]

@@ -261,8 +261,7 @@ def _authorize_update_service(
     before = _find_own_service(bounds, request.service_id)
     if before.meta.version != request.version:
         raise Conflict(f"service {before.name} was modified concurrently: try again")
-    spec = before.previous_spec if request.rollback else request.spec
-    if spec is not None:
+    for spec in filter(None, (request.spec, before.previous_spec if request.rollback or request.abort else None)):
         check_stack_label_unchanged(bounds, before, spec.annotations)
         check_service_isolation(bounds, spec, before.spec)
     return replace(request, service_id=before.id)

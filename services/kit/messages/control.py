@@ -26,6 +26,7 @@ from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import NodeSpec, ServiceSpec
 from swarmbus.kit.model.states import Membership, Role, TaskState
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.spec_features import PORT_POLICIES, list_removed_features
 
 
 class Filters(Value, frozen=True, kw_only=True):
@@ -192,6 +193,20 @@ class UpdateServiceRequest(Order, frozen=True, kw_only=True):
     """With ``promote``, whether to skip all remaining steps."""
     abort: bool = False
     """Whether to roll back an update that is in progress. Unlike ``rollback``, it fails if there is none."""
+    known_features: tuple[str, ...] = ()
+    """The features in ``spec_features.py`` that the update removes on purpose, other than port policies."""
+
+
+def build_spec_update(service: Service, spec: ServiceSpec) -> UpdateServiceRequest:
+    """Return the request that replaces a service's spec. It has no field that the service's managers don't know."""
+    removed = list_removed_features(service.spec, spec)
+    return UpdateServiceRequest(
+        service_id=service.id,
+        version=service.meta.version,
+        spec=spec,
+        knows_port_policies=PORT_POLICIES in removed,
+        known_features=tuple(each for each in removed if each != PORT_POLICIES),
+    )
 
 
 class RemoveServiceRequest(Order, frozen=True, kw_only=True):

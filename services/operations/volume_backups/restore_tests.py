@@ -257,6 +257,8 @@ def restore_test_spec(
         rollback=UpdateConfig(),
         depends_on=(),
         rebalance=False,
+        autoscale=None,
+        metrics={},
     )
 
 

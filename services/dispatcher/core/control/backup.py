@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.object_lookup import find_cluster
 from swarmbus.dispatcher.core.control.results import RequestResult
-from swarmbus.dispatcher.core.specs import build_spec_version, iter_secret_and_config_ids
+from swarmbus.dispatcher.core.specs import build_spec_version, iter_secret_and_config_ids, roll_back_service
 from swarmbus.dispatcher.core.tasks import get_job_iteration
 from swarmbus.kit.errors import InvalidArgument, reject
 from swarmbus.kit.messages.backup import GROUP_BYTES_MAX, ITEM_BYTES_MAX, ITEM_OBJECTS_MAX, StoredObject
@@ -29,6 +29,7 @@ from swarmbus.kit.model.security.users import is_user_resource
 from swarmbus.kit.model.specs import ReplicatedJob
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.validation.validate import find_service_errors
+from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.standalone_containers import is_standalone
 from swarmbus.kit.state.state import StateSnapshot, StoreState
 from swarmbus.kit.state.tables import TABLE_OF, Table, decode_object, encode_object, with_meta
@@ -196,7 +197,12 @@ def _restore_node_labels(state: StoreState, backed_up: Node) -> Iterator[Op]:
 
 
 def _recreate_service(backed_up: Service) -> Iterator[Op]:
-    """Recreate a service with its published ports. All tasks are new, so any update in progress is dropped."""
+    """Recreate a service with its published ports. All tasks are new, so any update in progress is dropped.
+
+    A canary release that wasn't promoted is rolled back, because its version isn't approved for all requests.
+    """
+    if get_canary_status(backed_up) is not None and backed_up.previous_spec is not None:
+        backed_up = roll_back_service(backed_up, keep_previous=True)
     reject(find_service_errors(backed_up.spec))
     fresh = replace(with_meta(backed_up, Meta()), update_status=None)
     yield create(build_spec_version(fresh))

@@ -14,7 +14,11 @@ from swarmbus.dispatcher.core.control.results import RequestResult, conflict_to_
 from swarmbus.dispatcher.core.control.secrets_configs import create_secret_or_config
 from swarmbus.dispatcher.core.control.services import create_service, remove_service, update_service
 from swarmbus.dispatcher.core.secret_rotation import CONFIGS, SECRETS
-from swarmbus.kit.messages.control import CreateServiceRequest, RemoveServiceRequest, UpdateServiceRequest
+from swarmbus.kit.messages.control import (
+    CreateServiceRequest,
+    RemoveServiceRequest,
+    build_spec_update,
+)
 from swarmbus.kit.messages.deployments import CHECKED_OBJECTS_MAX, CheckDeploymentRequest
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.messages.networks import CreateNetworkRequest
@@ -73,7 +77,4 @@ def _plan_service_write(
         return create_service(state, CreateServiceRequest(spec=planned.spec), fresh_id, now, raft)
     if planned.spec is None:
         return remove_service(state, RemoveServiceRequest(service_id=old.id))
-    request = UpdateServiceRequest(
-        service_id=old.id, version=old.meta.version, spec=planned.spec, knows_port_policies=True
-    )
-    return update_service(state, request, now, raft)
+    return update_service(state, build_spec_update(old, planned.spec), now, raft)

@@ -16,6 +16,7 @@ from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
+from swarmbus.kit.model.workloads.scaling import get_desired_replicas
 from swarmbus.kit.state.view import StoreView
 
 QUORUM_MEMBERS_MIN = 3
@@ -35,7 +36,7 @@ def describe_quorum_losses(view: StoreView, node: Node) -> Iterator[str]:
 
 def _is_quorum_based_service(view: StoreView, service: Service) -> bool:
     spec = service.spec
-    if not isinstance(spec.mode, Replicated) or spec.mode.replicas < QUORUM_MEMBERS_MIN:
+    if not isinstance(spec.mode, Replicated) or get_desired_replicas(service) < QUORUM_MEMBERS_MIN:
         return False
     return any(
         each.is_slots_own and not is_volume_unpinned(view, spec, each)
@@ -44,8 +45,7 @@ def _is_quorum_based_service(view: StoreView, service: Service) -> bool:
 
 
 def _describe_service_quorum_loss(view: StoreView, service: Service, node: Node) -> Iterator[str]:
-    assert isinstance(service.spec.mode, Replicated)
-    replicas = service.spec.mode.replicas
+    replicas = get_desired_replicas(service)
     running = [task for task in view.tasks_of_service(service.id).values() if _is_running(task) and task.slot]
     left = {task.slot for task in running if task.node_id != node.id and _will_task_keep_running(view, task)}
     stopping = sorted({task.slot for task in running if task.node_id == node.id} - left)

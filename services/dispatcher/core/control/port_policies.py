@@ -15,11 +15,10 @@ from swarmbus.kit.model.networking.port_policies import (
     find_htpasswd_problem,
     get_basic_auth_secret_names,
     get_error_page_config_names,
-    has_policy_fields,
     iter_http_configs,
     list_required_options,
 )
-from swarmbus.kit.model.objects import Config, Secret, Service
+from swarmbus.kit.model.objects import Config, Secret
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
@@ -70,15 +69,6 @@ def _describe_invalid_data(obj: Secret | Config, data: bytes) -> str:
         if obj.spec.driver.name
         else find_htpasswd_problem(data)
     )
-
-
-def check_client_knows_policies(service: Service, spec: ServiceSpec, *, knows_policies: bool) -> None:
-    """Reject an update that may have lost a service's port options because the client is too old to read them."""
-    if not knows_policies and has_policy_fields(service.spec) and not has_policy_fields(spec):
-        raise FailedPrecondition(
-            f"cannot update service {service.name}: this client is too old for the options of its published ports, "
-            "and would remove them: upgrade the client"
-        )
 
 
 def check_gateways_support(view: StoreView, spec: ServiceSpec | None, outdated: Collection[NodeId]) -> None:

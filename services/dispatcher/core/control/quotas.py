@@ -34,6 +34,7 @@ from swarmbus.kit.model.specs import Global, GlobalJob, Replicated, ReplicatedJo
 from swarmbus.kit.model.stacks import is_stack_pattern, matches_any_stack
 from swarmbus.kit.model.states import FailureAction, Overlap, UpdateState
 from swarmbus.kit.model.validation.cluster_size_limits import trim_to_size_limit
+from swarmbus.kit.model.workloads.canary import count_peak_canary_tasks
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.kit.state.tables import TABLE_OF
 from swarmbus.kit.state.transaction import Action, build_update_op
@@ -286,21 +287,25 @@ class _QuotaUsageMeter:
         status = service.update_status
         if service.previous_spec is not None and status is not None and is_being_updated(service):
             actions = {status.on_failure, service.spec.update.failure_action, service.spec.rollback.failure_action}
-            if FailureAction.ROLLBACK in actions:
+            if FailureAction.ROLLBACK in actions or service.spec.update.canary:
                 usage |= self._spec_usage(service.previous_spec)
+            if service.spec.update.canary and isinstance(service.spec.mode, Replicated):
+                # During a canary release, every slot runs the stable version, including the slots that are added.
+                stable = _reserved_by_tasks(service.previous_spec, service.spec.mode.replicas)
+                usage |= stable + _reserved_by_tasks(service.spec, count_peak_canary_tasks(service.spec))
         return usage | held
 
     def _spec_usage(self, spec: ServiceSpec) -> Usage:
         match spec.mode:
             case Replicated(replicas=replicas):
-                tasks = replicas
+                # Count canary tasks at all times, because rotating a secret starts a release without a quota check.
+                tasks = replicas + count_peak_canary_tasks(spec)
             case ReplicatedJob(max_concurrent=concurrent, total_completions=completions):
                 # Count the job's tasks even between runs, because the job can run again at any time.
                 tasks = min(concurrent, completions)
             case _:
                 tasks = self._count_eligible_nodes(spec.task.placement.constraints)
-        reserved = spec.task.resources.reservations
-        return Counter(tasks=tasks, nano_cpus=tasks * reserved.nano_cpus, memory_bytes=tasks * reserved.memory_bytes)
+        return _reserved_by_tasks(spec, tasks)
 
     def _count_eligible_nodes(self, constraints: tuple[str, ...]) -> int:
         """Return the number of tasks of a global service with these constraints.
@@ -339,6 +344,11 @@ class _QuotaUsageMeter:
             nano_cpus=sum(nlargest(count, (each.nano_cpus for each in held))),
             memory_bytes=sum(nlargest(count, (each.memory_bytes for each in held))),
         )
+
+
+def _reserved_by_tasks(spec: ServiceSpec, tasks: int) -> Usage:
+    reserved = spec.task.resources.reservations
+    return Counter(tasks=tasks, nano_cpus=tasks * reserved.nano_cpus, memory_bytes=tasks * reserved.memory_bytes)
 
 
 def _allows_overlapping_runs(spec: ServiceSpec) -> bool:

@@ -12,11 +12,11 @@ from swarmbus.dispatcher.core.control.networks import validate_network_attachmen
 from swarmbus.dispatcher.core.control.object_lookup import find_service, find_task
 from swarmbus.dispatcher.core.control.placeholders import PLACEHOLDER_DATA
 from swarmbus.dispatcher.core.control.port_policies import (
-    check_client_knows_policies,
     find_invalid_policy_data,
     find_missing_policy_objects,
 )
 from swarmbus.dispatcher.core.control.results import ENVELOPE_BYTES, RequestResult, check_version, derive_object_id
+from swarmbus.dispatcher.core.control.scaling_requests import find_canary_volume_conflicts, normalize_replicas
 from swarmbus.dispatcher.core.control.secrets_configs import use_latest_secrets_and_configs
 from swarmbus.dispatcher.core.orchestrator.backups import clear_backup_history, is_same_repository
 from swarmbus.dispatcher.core.orchestrator.dependencies import find_dependency_cycle
@@ -60,6 +60,7 @@ from swarmbus.kit.model.validation.validate import find_service_errors
 from swarmbus.kit.model.workloads.canary import find_canary_versions
 from swarmbus.kit.model.workloads.isolation import with_default_isolation
 from swarmbus.kit.model.workloads.scaling import get_desired_replicas
+from swarmbus.kit.model.workloads.spec_features import FEATURES, PORT_POLICIES, list_removed_features
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import BYTES_MAX, Op, build_remove_op, build_update_op, create
 from swarmbus.kit.state.transaction_checks import is_being_updated
@@ -76,6 +77,7 @@ def create_service(
 ) -> RequestResult:
     """Return the writes that create a service, or no writes if this request already created it."""
     spec = with_default_isolation(use_latest_secrets_and_configs(view, with_network_ids(view, request.spec)), None)
+    spec = normalize_replicas(spec, None)
     _validate_spec(view, spec, raft)
     service_id = ServiceId(derive_object_id("service", request.request_id, fresh_id))
     known = view.services.get(service_id)
@@ -101,7 +103,7 @@ def update_service(
     else:
         if request.spec is None:
             raise InvalidArgument.at("spec", "is required", hint="provide a spec, or request a rollback")
-        check_client_knows_policies(service, request.spec, knows_policies=request.knows_port_policies)
+        _check_client_knows_features(service, request.spec, request)
         fresh = _apply_new_spec(view, service, request.spec, now, raft)
     fresh = replace(fresh, has_policy_labels=has_policy_labels(fresh.spec) or has_policy_labels(fresh.previous_spec))
     template = get_unstored_spec_version(view, fresh)
@@ -167,6 +169,17 @@ def _is_running(task: Task) -> bool:
     return task.status.state is TaskState.RUNNING and task.desired_state <= TaskState.COMPLETE
 
 
+def _check_client_knows_features(service: Service, spec: ServiceSpec, request: UpdateServiceRequest) -> None:
+    """Reject an update that may have lost some of a service's settings because the client is too old to read them."""
+    known = (*request.known_features, PORT_POLICIES if request.knows_port_policies else "")
+    for feature in list_removed_features(service.spec, spec):
+        if feature not in known:
+            raise FailedPrecondition(
+                f"cannot update service {service.name}: this client is too old for {FEATURES[feature][0]}, "
+                "and would remove them: upgrade the client"
+            )
+
+
 def _apply_new_spec(
     view: StoreView, service: Service, spec: ServiceSpec, now: float, raft: RaftStatus | None
 ) -> Service:
@@ -175,7 +188,7 @@ def _apply_new_spec(
         raise Unimplemented(f"a service cannot be renamed ({old!r} to {new!r}); create a new service instead")
     if type(service.spec.mode) is not type(spec.mode):
         raise Unimplemented("a service cannot change its mode; create a new service instead")
-    spec = with_default_isolation(with_network_ids(view, spec), service.spec)
+    spec = normalize_replicas(with_default_isolation(with_network_ids(view, spec), service.spec), service.spec)
     _validate_spec(view, spec, raft, service.spec)
     previous_spec, previous_spec_version = get_rollback_target(service, spec)
     fresh = replace(
@@ -280,9 +293,10 @@ def _validate_spec(
     """
     reject(port_limit_problems(spec))
     existing = set() if before is None else get_tls_secret_names(before)
+    errors = find_service_errors(spec)
     reject(
         (
-            *find_service_errors(spec),
+            *(errors or find_canary_volume_conflicts(view, spec)),
             *_find_dangling_references(view, spec),
             *mounted_payload_problems(spec, _mounted_secrets_and_configs(view, spec)),
             *_validate_no_dependency_cycle(view, spec),

@@ -14,7 +14,7 @@ from swarmbus.kit.model.scaling_specs import Autoscale, ScaleTarget
 from swarmbus.kit.model.specs import Global, Replicated, ServiceSpec
 from swarmbus.kit.model.states import DataPlane, Protocol, PublishMode, RestartCondition, UpdateOrder
 from swarmbus.kit.model.storage.local_volumes import NO_PIN_OPTION, find_local_volume_mounts, get_requested_pinning
-from swarmbus.kit.model.workloads.scaling import CPU, MEMORY, REQUEST_RATE, REQUESTS
+from swarmbus.kit.model.workloads.scaling import CPU, MEMORY, REQUEST_RATE, REQUESTS, list_target_services
 
 TARGETS_MAX: Final = 16
 METRICS_MAX: Final = 16
@@ -71,7 +71,7 @@ def _check_autoscale(problems: Problems, spec: ServiceSpec, autoscale: Autoscale
         if any(each.metric.lower() == target.metric.lower() for each in targets[:index]):
             problems.add(path, "repeats a target", target.metric, "remove one of them")
     # A service's own metrics can't wake it, because it has no task to run their commands in.
-    sources = {each.metric.partition(".")[0].lower() for each in targets if "." in each.metric}
+    sources = {name.lower() for name in list_target_services(spec)}
     if autoscale.min_replicas == 0 and not sources - {spec.annotations.name.lower()} and not _has_counted_port(spec):
         reason = f"nothing can wake the service: scaling to zero {_NO_PORT}"
         problems.add("autoscale", reason, shown, f"{_PORT_HINT}, or add a target on another service's metric")
@@ -147,14 +147,20 @@ def _check_canary(problems: Problems, spec: ServiceSpec) -> None:
         if not (step.percent == 0 or TARGET_MIN <= step.percent <= 100):
             problems.add(f"{path}[{index}]", f"must be 0%, or between {TARGET_MIN:g}% and 100%", f"{step.percent:g}%")
         _check_duration(problems, f"{path}[{index}].duration_s", step.duration_s)
+    if len(steps) == 1 and steps[0].percent == 0 and not steps[0].is_manual:
+        problems.add(path, "sends no requests to the canary", "0%", "add a higher step, or use 0%:manual")
     for index, (before, step) in enumerate(pairwise(steps), 1):
         if step.percent <= before.percent:
             reason = f"must be greater than the previous step ({before.percent:g}%)"
             problems.add(f"{path}[{index}]", reason, f"{step.percent:g}%", "list the steps in rising order")
+    _check_canary_volumes(problems, path, spec, spec.mode.replicas)
+
+
+def _check_canary_volumes(problems: Problems, path: str, spec: ServiceSpec, replicas: int) -> None:
     for mount in find_local_volume_mounts(spec.task):
         is_pinned = get_requested_pinning(mount)
         if is_pinned is None:  # These are the conditions under which the dispatcher pins a volume automatically.
-            has_one_writer = SLOT in mount.source or spec.mode.replicas == 1
+            has_one_writer = SLOT in mount.source or replicas == 1
             is_pinned = has_one_writer and spec.update.order is not UpdateOrder.START_FIRST
         if is_pinned:
             problems.add(path, describe_canary_volume_conflict(mount.source), hint=CANARY_VOLUME_HINT)

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from swarmbus.kit.model.objects import Service, SpecVersion, Task
 from swarmbus.kit.model.scaling_specs import CanaryStep
+from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.states import UpdateState
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, is_task_up_to_date
@@ -61,6 +62,14 @@ def count_canary_tasks(steps: Sequence[CanaryStep], index: int, replicas: int) -
     """Return how many canary tasks a step needs. A step without traffic is sized for the next step that has some."""
     percent = next((step.percent for step in steps[index:] if step.percent > 0), 0.0)
     return min(replicas, max(1, ceil(round(percent * replicas / 100, 6))))
+
+
+def count_peak_canary_tasks(spec: ServiceSpec) -> int:
+    """Return the most tasks that a canary release can add to a service. The spec doesn't have to be valid."""
+    steps = [step for step in spec.update.canary if 0 <= step.percent <= 100]
+    if not steps or not isinstance(spec.mode, Replicated):
+        return 0
+    return count_canary_tasks([max(steps, key=lambda step: step.percent)], 0, spec.mode.replicas)
 
 
 def describe_canary_step(service: Service) -> str:

@@ -41,6 +41,18 @@ def with_replica_range(spec: ServiceSpec, minimum: int, maximum: int) -> Service
     return with_autoscale(spec, replace(old, min_replicas=minimum, max_replicas=maximum, is_pinned=False))
 
 
+def with_fixed_replicas(spec: ServiceSpec, replicas: int) -> ServiceSpec:
+    """Return a spec with this number of replicas. If the spec is autoscaled, the number is pinned."""
+    autoscale = None if spec.autoscale is None else replace(spec.autoscale, is_pinned=True)
+    return replace(spec, mode=Replicated(replicas=replicas), autoscale=autoscale)
+
+
+def list_target_services(spec: ServiceSpec) -> list[str]:
+    """Return the names of the services whose metrics a spec's targets use."""
+    targets = () if spec.autoscale is None else spec.autoscale.targets
+    return [each.metric.rpartition(".")[0] for each in targets if "." in each.metric]
+
+
 def get_desired_replicas(service: Service) -> int:
     """Return the number of slots that a replicated service should have now."""
     assert isinstance(service.spec.mode, Replicated), "only replicated services have a number of replicas"

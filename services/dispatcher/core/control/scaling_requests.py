@@ -1,0 +1,56 @@
+"""Checks the autoscaling and canary settings of a request against the stored service and the cluster's volumes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from swarmbus.dispatcher.core.volume_affinity import volume_pins_slot
+from swarmbus.kit.errors import InvalidArgument, Problem
+from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
+from swarmbus.kit.model.specs import Mount, Replicated, ServiceSpec
+from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.storage.volumes import GROUP, AccessSharing
+from swarmbus.kit.model.validation.validate_scaling import CANARY_VOLUME_HINT, describe_canary_volume_conflict
+from swarmbus.kit.model.workloads.scaling import get_active_autoscale, with_autoscale
+from swarmbus.kit.state.view import StoreView
+
+
+def normalize_replicas(spec: ServiceSpec, before: ServiceSpec | None) -> ServiceSpec:
+    """Return a spec whose ``mode.replicas`` is the maximum of its range, if it is autoscaled.
+
+    Raises InvalidArgument if the request sets another number, which would have no effect.
+    """
+    autoscale = get_active_autoscale(spec)
+    if autoscale is None or not isinstance(spec.mode, Replicated):
+        return spec
+    unchanged = Replicated() if before is None else before.mode
+    if spec.mode != unchanged and spec.mode.replicas != autoscale.max_replicas:
+        hint = "set it to autoscale.max_replicas; for a fixed number, scale the service or remove autoscale"
+        raise InvalidArgument.at("mode.replicas", "cannot be set while autoscaling", str(spec.mode.replicas), hint)
+    return with_autoscale(spec, autoscale)
+
+
+def find_canary_volume_conflicts(view: StoreView, spec: ServiceSpec) -> Iterator[Problem]:
+    """Yield a problem for each existing volume that a canary task couldn't use alongside the stable task."""
+    if not spec.update.canary:
+        return
+    for mount in spec.task.container.mounts:
+        if _is_exclusive_cluster_volume(view, mount):
+            hint = "remove the canary steps, or use a volume that tasks can share"
+            yield Problem(path="update.canary", reason=describe_canary_volume_conflict(mount.source), hint=hint)
+    # A service that was scaled up from one replica still has the pinned volume of that replica.
+    service = view.find_service_by_name(spec.annotations.name)
+    for mounted in () if service is None else list_slot_volume_mounts(spec, service.id, 1):
+        volume = view.find_pinned_volume(mounted.key)
+        if volume is not None and volume.slot and volume_pins_slot(view, spec, mounted, volume, volume.slot):
+            reason = describe_canary_volume_conflict(mounted.mount.source)
+            yield Problem(path="update.canary", reason=reason, hint=CANARY_VOLUME_HINT)
+
+
+def _is_exclusive_cluster_volume(view: StoreView, mount: Mount) -> bool:
+    """Return whether only one task can use a mount's cluster volume. A group can have a volume for each task."""
+    if mount.type is not MountType.CLUSTER or mount.source.startswith(GROUP):
+        return False
+    exclusive = {AccessSharing.NONE} if mount.read_only else {AccessSharing.NONE, AccessSharing.ONE_WRITER}
+    volumes = (each for each in view.volumes.values() if each.name.lower() == mount.source.lower())
+    return any(each.spec.access_mode.sharing in exclusive for each in volumes)

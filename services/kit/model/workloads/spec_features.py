@@ -1,0 +1,35 @@
+"""Names the groups of spec fields that older clients don't know.
+
+Such a client drops these fields when it reads a spec, so its update would remove them. A client therefore lists the
+features that it knows in an update, and the leader rejects an update that removes any other feature.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from swarmbus.kit.model.networking.port_policies import has_policy_fields
+from swarmbus.kit.model.specs import ServiceSpec
+
+PORT_POLICIES: Final = "port-policies"
+
+
+def _has_scaling_port_options(spec: ServiceSpec) -> bool:
+    configs = (port.ingress.http for port in spec.endpoint.ports)
+    return any(http is not None and (http.no_wake or http.canary_header) for http in configs)
+
+
+FEATURES: Final[Mapping[str, tuple[str, Callable[[ServiceSpec], object]]]] = {
+    PORT_POLICIES: ("the options of its published ports", has_policy_fields),
+    "autoscale": ("its autoscaling settings", lambda spec: spec.autoscale),
+    "metrics": ("its metrics", lambda spec: spec.metrics),
+    "canary": ("its canary steps", lambda spec: spec.update.canary),
+    "scaling-port-options": ("the options of its published ports", _has_scaling_port_options),
+}
+"""Each feature's description, and the test for whether a spec uses it. The keys are sent to other releases."""
+
+
+def list_removed_features(old: ServiceSpec, new: ServiceSpec) -> tuple[str, ...]:
+    """Return the features that the old spec uses and the new one doesn't."""
+    return tuple(name for name, (_, is_used) in FEATURES.items() if is_used(old) and not is_used(new))
