@@ -192,7 +192,13 @@ class BlockingServices:
     def remove(self, ref: str) -> Service: ...
     def check_deployment(self, plan: deployments.CheckDeploymentRequest) -> None: ...
     def progress(
-        self, ref: str, *, stable_s: float = 0.0, rollback: bool = False, idle_s: float | None = IDLE_S
+        self,
+        ref: str,
+        *,
+        stable_s: float = 0.0,
+        rollback: bool = False,
+        idle_s: float | None = IDLE_S,
+        ignore_canary: bool = False,
     ) -> Iterator[Progress]: ...
     def wait(
         self,
@@ -202,6 +208,7 @@ class BlockingServices:
         stable_s: float = 0.0,
         rollback: bool = False,
         idle_s: float = IDLE_S,
+        ignore_canary: bool = False,
         on_progress: Callable[[Progress], None] | None = None,
     ) -> Progress: ...
 

@@ -17,7 +17,9 @@ from swarmbus.kit.model.objects import Object, Service, SpecVersion, Task
 from swarmbus.kit.model.specs import Global, GlobalJob, Replicated, ReplicatedJob, RestartPolicy
 from swarmbus.kit.model.states import RestartCondition, TaskState, UpdateState
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.canary import describe_canary_step, is_waiting_for_promotion
 from swarmbus.kit.model.workloads.images_in_use import SHORT_DIGEST
+from swarmbus.kit.model.workloads.scaling import get_canary_status, get_desired_replicas, is_asleep
 from swarmbus.kit.model.workloads.spec_equivalence import is_task_up_to_date
 from swarmbus.kit.state.transaction import Action
 
@@ -31,6 +33,8 @@ class Stage(StrEnum):
     CONVERGED = "converged"
     FAILED = "failed"
     """The service won't converge without intervention. ``message`` gives the reason."""
+    AWAITING_PROMOTION = "awaiting_promotion"
+    """A canary release is at a manual step. The update isn't complete until a user promotes it."""
 
 
 class SlotProgress(Value, frozen=True, kw_only=True):
@@ -66,8 +70,8 @@ class Progress(Value, frozen=True, kw_only=True):
 
     @property
     def ended(self) -> bool:
-        """Whether the service has converged or failed."""
-        return self.stage in {Stage.CONVERGED, Stage.FAILED}
+        """Whether the service has converged, has failed, or waits for a user to promote its canary release."""
+        return self.stage in {Stage.CONVERGED, Stage.FAILED, Stage.AWAITING_PROMOTION}
 
 
 ATTEMPTS_MAX = 10
@@ -84,16 +88,36 @@ _IN_PROGRESS = {UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED}
 
 
 class Convergence:
-    """Tracks one service and its tasks. Set ``rollback`` if the user requested a rollback."""
+    """Tracks one service and its tasks. Set ``rollback`` if the user requested a rollback.
+
+    With ``ignore_canary``, a service converges during a canary release once each slot runs either version.
+    """
 
     def __init__(
-        self, service: Service, tasks: Iterable[Task], specs: Iterable[SpecVersion], *, rollback: bool = False
+        self,
+        service: Service,
+        tasks: Iterable[Task],
+        specs: Iterable[SpecVersion],
+        *,
+        rollback: bool = False,
+        ignore_canary: bool = False,
     ) -> None:
         self._service = service
         self._tasks: dict[TaskId, Task] = {task.id: task for task in tasks}
         self._specs: dict[SpecVersionId, SpecVersion] = {spec.id: spec for spec in specs}
         self._rollback = rollback
+        self._ignore_canary = ignore_canary
         self._removed = False
+
+    @property
+    def is_canary_running(self) -> bool:
+        """Whether a canary step is in progress, during which no task is expected to change."""
+        canary = get_canary_status(self._service)
+        return canary is not None and canary.started_at > 0 and not self._ignore_canary
+
+    @property
+    def _is_canary_ignored(self) -> bool:
+        return self._ignore_canary and get_canary_status(self._service) is not None
 
     def absorb(self, action: str, thing: Object) -> None:
         """Apply one change. Outdated changes and those of other services are ignored."""
@@ -175,9 +199,13 @@ class Convergence:
     def _count_done_and_desired(self, groups: tuple[Group, ...]) -> tuple[int, int]:
         complete = sum(group[0].status.state == TaskState.COMPLETE for group in groups)
         ready = sum(self._is_running_current_spec(group[0]) or self._is_slot_completed(group) for group in groups)
+        if self._is_canary_ignored:
+            ready = sum(
+                any(task.status.state == task.desired_state == TaskState.RUNNING for task in group) for group in groups
+            )
         match self._service.spec.mode:
-            case Replicated(replicas=replicas):
-                return ready, replicas
+            case Replicated():
+                return ready, get_desired_replicas(self._service)
             case Global():
                 return ready, len(groups)
             case ReplicatedJob(total_completions=total):
@@ -188,22 +216,17 @@ class Convergence:
     def _compute_stage(self, groups: tuple[Group, ...], done: int, desired: int) -> tuple[Stage, str]:
         if self._removed:
             return Stage.FAILED, "the service was removed"
+        if self._is_canary_ignored:
+            stage = Stage.CONVERGED if done == desired == len(groups) else Stage.WORKING
+            return stage, f"the update continues: {describe_canary_step(self._service)}"
         update = self._service.update_status
         if update is not None and update.state in _FAILED_UPDATES and not self._is_requested_rollback(update.state):
             why = f": {update.message}" if update.message else ""
             return Stage.FAILED, _FAILED_UPDATES[update.state] + why
-        for group in groups:
-            if (
-                group[0].attempt >= ATTEMPTS_MAX
-                and self._has_current_spec(group[0])
-                and not self._is_running_current_spec(group[0])
-            ):
-                why = next((task.status.error for task in group if task.status.error), _CLEAN_EXIT_HINT)
-                return Stage.FAILED, f"a task exited {group[0].attempt} times in a row and is being restarted: {why}"
-            if self._has_slot_exited_permanently(group) and not self._is_slot_completed(group):
-                status = group[0].status
-                why = status.error or f"its final state is {status.state.name.lower()}"
-                return Stage.FAILED, f"a task failed and its restart policy does not replace it: {why}"
+        if failure := self._find_slot_failure(groups):
+            return Stage.FAILED, failure
+        if is_waiting_for_promotion(self._service):
+            return Stage.AWAITING_PROMOTION, describe_canary_step(self._service)
         if update is not None and update.state in _IN_PROGRESS:
             return Stage.WORKING, update.message
         if self._is_idle_until_next_run(groups):
@@ -211,8 +234,24 @@ class Convergence:
         if not groups and isinstance(self._service.spec.mode, Global | GlobalJob):
             return Stage.WORKING, "waiting for the first task"
         if done == desired and (self._is_job or len(groups) == desired):
-            return Stage.CONVERGED, ""
+            return Stage.CONVERGED, "asleep" if is_asleep(self._service) else ""
         return Stage.WORKING, ""
+
+    def _find_slot_failure(self, groups: tuple[Group, ...]) -> str:
+        """Return the reason that a slot won't converge, or an empty string."""
+        for group in groups:
+            if (
+                group[0].attempt >= ATTEMPTS_MAX
+                and self._has_current_spec(group[0])
+                and not self._is_running_current_spec(group[0])
+            ):
+                why = next((task.status.error for task in group if task.status.error), _CLEAN_EXIT_HINT)
+                return f"a task exited {group[0].attempt} times in a row and is being restarted: {why}"
+            if self._has_slot_exited_permanently(group) and not self._is_slot_completed(group):
+                status = group[0].status
+                why = status.error or f"its final state is {status.state.name.lower()}"
+                return f"a task failed and its restart policy does not replace it: {why}"
+        return ""
 
     def _is_idle_until_next_run(self, groups: tuple[Group, ...]) -> bool:
         """Return whether a scheduled job has nothing to do until its next run."""

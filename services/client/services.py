@@ -221,7 +221,13 @@ class Services:
         await self._connection.call(deployments.CHECK_DEPLOYMENT, plan)
 
     async def progress(
-        self, ref: str, *, stable_s: float = 0.0, rollback: bool = False, idle_s: float | None = IDLE_S
+        self,
+        ref: str,
+        *,
+        stable_s: float = 0.0,
+        rollback: bool = False,
+        idle_s: float | None = IDLE_S,
+        ignore_canary: bool = False,
     ) -> AsyncGenerator[Progress, None]:
         """Yield the service's progress, immediately and after each change, until it converges or fails.
 
@@ -229,11 +235,21 @@ class Services:
         expected outcome. The service also fails if there is no progress for ``idle_s`` because no node is suitable. If
         ``idle_s`` is None, there is no such limit.
 
+        At a manual canary step, the last stage is ``AWAITING_PROMOTION``. With ``ignore_canary``, a
+        canary release is not waited for, and tasks of either version count.
+
         >>> async for progress in client.services.progress("web"):  # doctest: +SKIP
         ...     print(f"{progress.done} of {progress.desired}")
         """
         service_id = (await self.get(ref)).id
-        steps = watch_progress(self._connection, service_id, stable_s=stable_s, rollback=rollback, idle_s=idle_s)
+        steps = watch_progress(
+            self._connection,
+            service_id,
+            stable_s=stable_s,
+            rollback=rollback,
+            idle_s=idle_s,
+            ignore_canary=ignore_canary,
+        )
         async with aclosing(steps):
             async for step in steps:
                 yield step
@@ -246,9 +262,13 @@ class Services:
         stable_s: float = 0.0,
         rollback: bool = False,
         idle_s: float = IDLE_S,
+        ignore_canary: bool = False,
         on_progress: Callable[[Progress], None] | None = None,
     ) -> Progress:
         """Wait until the service converges. The service isn't changed.
+
+        The wait lasts through a canary release, unless ``ignore_canary`` is set. At a manual step, it returns the stage
+        ``AWAITING_PROMOTION``, and the update is not complete.
 
         Raises FailedPrecondition if it can't converge: its update was paused or rolled back, a task failed permanently,
         or no node was suitable for ``idle_s``. That last limit doesn't apply if ``timeout_s`` is set. Raises
@@ -261,7 +281,11 @@ class Services:
                 asyncio.timeout(timeout_s),
                 aclosing(
                     self.progress(
-                        ref, stable_s=stable_s, rollback=rollback, idle_s=idle_s if timeout_s is None else None
+                        ref,
+                        stable_s=stable_s,
+                        rollback=rollback,
+                        idle_s=idle_s if timeout_s is None else None,
+                        ignore_canary=ignore_canary,
                     )
                 ) as steps,
             ):

@@ -59,6 +59,7 @@ async def watch_progress(
     stable_s: float,
     rollback: bool,
     idle_s: float | None = IDLE_S,
+    ignore_canary: bool = False,
 ) -> AsyncGenerator[Progress, None]:
     """Yield the progress immediately and after each change, until the service converges or fails.
 
@@ -74,13 +75,15 @@ async def watch_progress(
         while last_reported is None or not last_reported.ended:
             item = await changes.next(timeout_s=left_s)
             if item is OPENED or view is None:
-                view = await _load_convergence_tracker(connection, service_id, rollback=rollback)
+                view = await _load_convergence_tracker(
+                    connection, service_id, rollback=rollback, ignore_canary=ignore_canary
+                )
             elif isinstance(item, control.ObjectEvents):
                 for change in changes_of(item):
                     view.absorb(change.action, change.object)
             progress, left_s = stability.judge(view.progress())
             now = connection.clock.monotonic()
-            changed_at = changed_at if progress == last else now
+            changed_at = changed_at if progress == last and not view.is_canary_running else now
             last = progress
             if progress.stage is Stage.WORKING:
                 left_s = DIAGNOSE_AFTER_S
@@ -96,7 +99,7 @@ async def _add_diagnosis_to_progress(
     connection: ControlConnection, progress: Progress, *, stalled_s: float, idle_s: float | None
 ) -> Progress:
     """Add the findings of ``swarmctl why`` to the progress report if the service has converged, failed, or stalled."""
-    if progress.ended:
+    if progress.stage in {Stage.CONVERGED, Stage.FAILED}:
         return await _with_final_details(connection, progress)
     if progress.stage is Stage.WORKING and stalled_s >= DIAGNOSE_AFTER_S:
         return await _diagnose_stall(connection, progress, is_timed_out=idle_s is not None and stalled_s >= idle_s)
@@ -153,9 +156,9 @@ async def _with_final_details(connection: ControlConnection, progress: Progress)
 
 
 async def _load_convergence_tracker(
-    connection: ControlConnection, service_id: ServiceId, *, rollback: bool
+    connection: ControlConnection, service_id: ServiceId, *, rollback: bool, ignore_canary: bool
 ) -> Convergence:
     service = await connection.call(control.GET_SERVICE, control.GetRequest(ref=service_id))
     filters = control.Filters(service_ids=(service_id,))
     tasks = await connection.call(control.LIST_TASKS, control.ListRequest(filters=filters))
-    return Convergence(service.service, tasks.tasks, tasks.specs, rollback=rollback)
+    return Convergence(service.service, tasks.tasks, tasks.specs, rollback=rollback, ignore_canary=ignore_canary)

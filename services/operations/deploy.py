@@ -49,7 +49,11 @@ class DeployResult(Value, frozen=True, kw_only=True):
     services: tuple[Service, ...]
     """The stack's services when the call returned."""
     converged: bool
-    """Whether the call waited until all services converged. False only with ``wait=False`` or ``dry_run=True``."""
+    """Whether the call waited until all services converged. False with ``wait=False`` or ``dry_run=True``, and if a
+    service awaits promotion.
+    """
+    awaiting_promotion: tuple[str, ...] = ()
+    """The names of the services whose canary release is at a manual step, so that their update is not complete."""
 
 
 class DeployFailed(FailedPrecondition):
@@ -216,4 +220,8 @@ async def _build_deploy_result(deployment: Deployment, plan: DeploymentPlan) -> 
         DeployChange(action=verb, kind=kind, name=name) for verb, kind, name in steps if verb != PlanAction.LEAVE
     )
     services = await list_stack_services(deployment.context, plan.stack)
-    return DeployResult(stack=plan.stack, changes=changes, services=services, converged=deployment.options.wait)
+    awaiting = tuple(sorted(deployment.awaiting_promotion))
+    is_converged = deployment.options.wait and not awaiting
+    return DeployResult(
+        stack=plan.stack, changes=changes, services=services, converged=is_converged, awaiting_promotion=awaiting
+    )

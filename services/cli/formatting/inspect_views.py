@@ -13,6 +13,8 @@ from swarmbus.kit.model.objects import Cluster, NetworkAddresses, Node, RootCa, 
 from swarmbus.kit.model.specs import DriverConfig, Replicated, ReplicatedJob, format_mode
 from swarmbus.kit.model.status.display_text import format_status_message
 from swarmbus.kit.model.status.node_status_messages import format_node_state
+from swarmbus.kit.model.status.scaling_text import list_autoscale_fields
+from swarmbus.kit.model.workloads.scaling import get_desired_replicas
 
 Field = tuple[str, object]
 """A label and its value. An empty value omits the line, and a list of fields becomes a nested block."""
@@ -198,7 +200,9 @@ def format_service_details(service: Service) -> list[str]:
             ("Updated", format_timestamp(service.meta.updated_at)),
             ("Version", service.meta.version),
             ("Mode", format_mode(spec.mode)),
-            ("Replicas", spec.mode.replicas if isinstance(spec.mode, Replicated) else ""),
+            ("Replicas", get_desired_replicas(service) if isinstance(spec.mode, Replicated) else ""),
+            ("Autoscaling", list_autoscale_fields(service)),
+            ("Metrics", tuple(f"{name}: {command}" for name, command in spec.metrics.items())),
             ("Completions", spec.mode.total_completions if isinstance(spec.mode, ReplicatedJob) else ""),
             ("Update status", update),
             *format_task_template_fields(spec.task),

@@ -113,7 +113,7 @@ def format_update_config(update: UpdateConfig) -> list[tuple[str, object]]:
 
 _DEDICATED_SETTINGS = (
     *("annotations", "mode.type", "mode.replicas", "mode.total_completions", "endpoint.mode", "endpoint.ports"),
-    *("update", "rollback", "spelled_out", "task.driver", "task.networks", "task.force_update"),
+    *("update", "rollback", "autoscale", "metrics", "spelled_out", "task.driver", "task.networks", "task.force_update"),
     *("task.container", "task.restart", "task.resources", "task.placement"),
 )
 """Spec paths that have their own line in the inspect output, with their nested fields.

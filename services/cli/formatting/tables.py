@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from types import MappingProxyType
 
 from swarmbus.cli.formatting.certificates import format_certificate_expiry_cell
 from swarmbus.cli.formatting.output import Row, TableCell, TextStyle
 from swarmbus.kit.messages.control import ServiceStatus
-from swarmbus.kit.model.ids import NodeId, ServiceId
+from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.languages.image_names import split_image
 from swarmbus.kit.model.languages.time_format import format_time_ago
 from swarmbus.kit.model.objects import Cluster, Node, Service, Task
@@ -23,6 +23,7 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.states import Availability, NodeState, PublishMode, Reachability, TaskState
 from swarmbus.kit.model.status.display_text import format_status_message
 from swarmbus.kit.model.status.node_status_messages import expected_by, format_node_state
+from swarmbus.kit.model.status.scaling_text import list_replica_notes
 
 SHORT_ID = 12
 RUNS_MAX = 44
@@ -83,14 +84,17 @@ def format_manager_status(node: Node) -> str:
     return labels.get(node.manager_status.reachability, "Unknown")
 
 
-def build_service_rows(services: Iterable[Service], statuses: Iterable[ServiceStatus], *, no_trunc: bool) -> list[Row]:
+def build_service_rows(
+    services: Iterable[Service], statuses: Iterable[ServiceStatus], *, no_trunc: bool, is_plain: bool = False
+) -> list[Row]:
+    """Return the rows of ``service ls``. With ``is_plain``, a replica count has no notes, for scripts."""
     counts = {status.service_id: status for status in statuses}
     return [
         (
             truncate_id(service.id, no_trunc=no_trunc),
             service.name,
             format_mode(service.spec.mode),
-            _format_replicas_cell(service, counts.get(service.id)),
+            _format_replicas_cell(service, counts.get(service.id), is_plain=is_plain),
             format_image_or_command(service.spec.task, no_trunc=no_trunc),
             format_ports(_get_service_ports(service)),
         )
@@ -98,7 +102,7 @@ def build_service_rows(services: Iterable[Service], statuses: Iterable[ServiceSt
     ]
 
 
-def _format_replicas_cell(service: Service, status: ServiceStatus | None) -> TableCell:
+def _format_replicas_cell(service: Service, status: ServiceStatus | None, *, is_plain: bool) -> TableCell:
     if status is None:
         return TableCell("?", TextStyle.WAITING)
     style = TextStyle.GOOD if status.running >= status.desired else TextStyle.WAITING
@@ -107,13 +111,15 @@ def _format_replicas_cell(service: Service, status: ServiceStatus | None) -> Tab
             return TableCell(f"{status.running}/{status.desired} ({status.completed}/{total} completed)")
         case GlobalJob():
             return TableCell(f"{status.running}/{status.desired} ({status.completed}/{status.desired} completed)")
+        case _ if is_plain:
+            return TableCell(f"{status.running}/{status.desired}", style)
         case _:
             # Count tasks on unreachable nodes separately, because they may still be running or may have stopped with
             # their node.
-            if status.unknown:
-                reachable = status.running - status.unknown
-                return TableCell(f"{reachable}/{status.desired} ({status.unknown} unreachable)", TextStyle.WAITING)
-            return TableCell(f"{status.running}/{status.desired}", style)
+            unreachable = [f"{status.unknown} unreachable"] if status.unknown else []
+            notes = ", ".join((*unreachable, *list_replica_notes(service, status.canary)))
+            text = f"{status.running - status.unknown}/{status.desired}" + (notes and f" ({notes})")
+            return TableCell(text, TextStyle.WAITING if unreachable else style)
 
 
 def format_image_or_command(task: TaskSpec, *, no_trunc: bool) -> str:
@@ -153,6 +159,7 @@ def build_task_rows(
     now: float,
     no_trunc: bool,
     node_states: Mapping[NodeId, str] = MappingProxyType({}),
+    canaries: Container[TaskId] = (),
 ) -> list[Row]:
     """Return the rows of ``service ps`` and ``task ls``, sorted by service and slot, with each slot's newest task
     first.
@@ -164,6 +171,7 @@ def build_task_rows(
     for task in sort_tasks(tasks, names):
         key = _slot_sort_key(task, names)
         name = format_task_name(task, names.get(task.service_id, task.service_id), nodes)
+        name += " (canary)" if task.id in canaries else ""
         rows.append(
             (
                 truncate_id(task.id, no_trunc=no_trunc),

@@ -12,14 +12,17 @@ from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.client import parsing
+from swarmbus.client.convergence import Stage
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, SwarmError
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.status.scaling_text import describe_promotion
 
 
 class WaitOptions:
     """The options for waiting until a service converges. They are parsed before the command changes anything."""
 
-    def __init__(self, flags: argparse.Namespace) -> None:
+    def __init__(self, flags: argparse.Namespace, *, ignore_canary: bool = False) -> None:
+        self.ignore_canary = ignore_canary
         self.detach: bool = flags.detach
         self.quiet: bool = flags.quiet
         self.json: bool = flags.json
@@ -53,13 +56,16 @@ async def wait_and_report_convergence(
     """Wait until a service converges, and report the result."""
     display, outcome = start_progress_display(context.output, service, quiet=wait_options.quiet), CommandExitCode.OK
     try:
-        await context.client.services.wait(
+        progress = await context.client.services.wait(
             service.name,
             timeout_s=wait_options.timeout_s,
             stable_s=wait_options.stable_s,
             rollback=rollback,
+            ignore_canary=wait_options.ignore_canary,
             on_progress=display.show,
         )
+        if progress.stage is Stage.AWAITING_PROMOTION:
+            context.output.print_to_stderr(describe_promotion(service.name))
     except (FailedPrecondition, DeadlineExceeded) as error:
         report_failure(context.output, service.name, error)
         outcome = exit_code_for_error(error)

@@ -117,6 +117,7 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
         "swarmctl service update --env-add LEVEL=debug --env-rm OLD web",
         "swarmctl service update --update-order start-first --update-failure-action rollback web",
     ),
+    "swarmctl service promote": ("swarmctl service promote shop", "swarmctl service promote --full shop"),
     "swarmctl service inspect": (
         "swarmctl service inspect web",
         "swarmctl service inspect --json web",

@@ -8,6 +8,7 @@ from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.messages.control import Filters, TaskReply
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import TaskState
+from swarmbus.operations.scaling import build_no_task_error
 
 MAX_LISTED_TASKS = 5
 TASK_HELP = "task ID, SERVICE.SLOT, or a service with one running task"
@@ -33,7 +34,7 @@ async def find_task(context: Context, ref: str) -> TaskReply:
     if len(running) == 1:
         return await tasks.get(running[0].id)
     if not running:
-        raise FailedPrecondition(f"service {ref!r} has no running task")
+        raise build_no_task_error(service)
     names = ", ".join(f"{ref}.{task.slot or task.node_id}" for task in running[:MAX_LISTED_TASKS])
     more = ", …" if len(running) > MAX_LISTED_TASKS else ""
     raise FailedPrecondition(f"service {ref!r} has {len(running)} running tasks: specify one of {names}{more}")

@@ -22,6 +22,7 @@ from swarmbus.operations.stack.plan import (
     PlanAction,
     ServiceStep,
     TaskImpact,
+    describe_scaling_effects,
     describe_task_impact,
     format_field_difference,
     format_plan,
@@ -67,6 +68,7 @@ def _summary_lines(plan: DeploymentPlan) -> Iterator[str]:
     for step in plan.steps:
         if step.verb is not PlanAction.LEAVE:
             yield f"{SIGNS[step.verb].replace('~', '!')} {step.name} {_VERB_DESCRIPTIONS[step.verb]}{_format_step_effect(plan, step)}"
+            yield from (f"!   {each}" for each in describe_scaling_effects(step))
             effect = (plan.effects or {}).get(step.name, TaskImpact())
             yield from (f"!   waiting: {why}" for why in effect.waiting)
     own = {step.name for step in plan.steps}
@@ -86,7 +88,7 @@ def _format_step_effect(plan: DeploymentPlan, step: ServiceStep) -> str:
     before, after = (getattr(spec.mode, "replicas", 0) for spec in (step.old, step.spec))
     return (
         ": no tasks are affected"
-        if before == after
+        if before == after or step.current_replicas is not None
         else f": {before} → {format_count(after, 'task')}, the others keep running"
     )
 

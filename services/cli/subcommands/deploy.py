@@ -113,7 +113,7 @@ async def _deploy_application(context: Context, flags: argparse.Namespace) -> Co
         plan = await roll_back(deployment, Path(), flags.to or "")
     else:
         plan = await deployment.run(*await load_app_directory(context, Path(), options, files))
-    if not deployment.failures:
+    if not deployment.failures and not deployment.awaiting_promotion:
         # Omit one-time jobs from the report, because a rollback leaves them at the newer version.
         services = await list_stack_services(context, plan.stack)
         running = [each for each in services if not is_unscheduled_job(each.spec)] or services

@@ -7,8 +7,6 @@ import contextlib
 from collections.abc import Iterable
 from contextlib import aclosing
 
-from msgspec.structs import replace
-
 from swarmbus.cli.formatting import waiting
 from swarmbus.cli.formatting.filters import (
     SERVICE_KEYS,
@@ -48,9 +46,15 @@ from swarmbus.kit.errors import NotFound, SwarmError
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service, Task
-from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.images_in_use import describe_running_images
+from swarmbus.operations.scaling import (
+    ServiceSize,
+    find_canary_task_ids,
+    list_spec_notices,
+    parse_service_size,
+    scale_service,
+)
 
 
 def _add_service_argument(parser: CommandParser) -> None:
@@ -79,7 +83,7 @@ async def _create_service(context: Context, flags: argparse.Namespace) -> Comman
     spec = build_spec_from_create_flags(flags, known)
     context.output.print_warnings(find_ignored_flags(None, spec, flags, known))
     (spec,) = await resolve_image_digests(context, [spec], {}, parse_image_resolve_mode(flags, ALWAYS))
-    notices = await context.client.volumes.notices(spec)
+    notices = await list_spec_notices(context.client, spec)
     service = await context.client.services.create(spec)
     return await waiting.report_change_and_wait(context, service, wait_options, notices=notices)
 
@@ -112,7 +116,7 @@ async def _update_service(context: Context, flags: argparse.Namespace) -> Comman
         wanted = apply_update_flags(before.spec, flags, known)
         context.output.print_warnings(find_ignored_flags(before.spec, wanted, flags, known))
         with_its_image = await build_image_updater(context, before.spec, wanted, flags)
-        notices = await context.client.volumes.notices(wanted)
+        notices = await list_spec_notices(context.client, wanted, before.spec)
         service = await services.update(
             flags.service, lambda spec: with_its_image(apply_update_flags(spec, flags, known))
         )
@@ -132,6 +136,23 @@ async def _roll_back_service(context: Context, flags: argparse.Namespace) -> Com
     return await waiting.report_change_and_wait(context, service, wait_options, rollback=True)
 
 
+def _add_promote_arguments(parser: CommandParser) -> None:
+    add_boolean_flag(parser, "--full", help="skip all remaining canary steps, and replace the old tasks")
+    _add_rollback_arguments(parser)
+
+
+async def _promote_canary(context: Context, flags: argparse.Namespace) -> CommandExitCode:
+    wait_options = WaitOptions(flags)
+    service = await context.client.services.promote(flags.service, full=flags.full)
+    return await waiting.report_change_and_wait(context, service, wait_options)
+
+
+async def _abort_update(context: Context, flags: argparse.Namespace) -> CommandExitCode:
+    wait_options = WaitOptions(flags)
+    service = await context.client.services.abort(flags.service)
+    return await waiting.report_change_and_wait(context, service, wait_options, rollback=True)
+
+
 async def _list_services(context: Context, flags: argparse.Namespace) -> None:
     await print_services(context, await context.client.services.list(), flags)
 
@@ -141,9 +162,8 @@ async def print_services(context: Context, services: tuple[Service, ...], flags:
     ids = tuple(service.id for service in services)
     needed = ids and not (flags.json or flags.quiet)
     statuses = await context.client.services.statuses(ids) if needed else ()
-    if flags.format:  # Hide the count of tasks on unreachable nodes, because scripts compare the output literally.
-        statuses = tuple(replace(status, unknown=0) for status in statuses)
-    show_list(context, flags, services, SERVICE_HEADER, build_service_rows(services, statuses, no_trunc=flags.no_trunc))
+    rows = build_service_rows(services, statuses, no_trunc=flags.no_trunc, is_plain=bool(flags.format))
+    show_list(context, flags, services, SERVICE_HEADER, rows)
 
 
 def _add_ps_arguments(parser: CommandParser) -> None:
@@ -198,7 +218,10 @@ async def print_tasks(
         )
     ordered = sort_tasks(tasks, names)
     now = context.clock.wall()
-    rows = build_task_rows(ordered, names=names, nodes=nodes, now=now, no_trunc=flags.no_trunc, node_states=node_states)
+    canaries = () if flags.format or flags.json or flags.quiet else await find_canary_task_ids(context.client, services)
+    rows = build_task_rows(
+        ordered, names=names, nodes=nodes, now=now, no_trunc=flags.no_trunc, node_states=node_states, canaries=canaries
+    )
     show_list(context, flags, ordered, TASK_HEADER, rows)
 
 
@@ -225,21 +248,23 @@ async def _inspect_service(context: Context, flags: argparse.Namespace) -> None:
 
 def _add_scale_arguments(parser: CommandParser) -> None:
     parser.add_argument(
-        "scales", nargs="+", metavar="SERVICE=REPLICAS", help="service name and its new number of replicas"
+        "scales",
+        nargs="+",
+        metavar="SERVICE=REPLICAS",
+        help="service name and its number of replicas, which pins an autoscaled service; or a range such as 2..10; "
+        "or auto to resume autoscaling",
     )
     add_convergence_wait_flags(parser)
 
 
 async def _scale_services(context: Context, flags: argparse.Namespace) -> CommandExitCode:
-    wait_options = WaitOptions(flags)
+    wait_options = WaitOptions(flags, ignore_canary=True)
     wanted = [_parse_scale_argument(argument) for argument in flags.scales]
     scaled: list[tuple[Service, tuple[str, ...]]] = []
     outcome = CommandExitCode.OK
-    for ref, replicas in wanted:
+    for ref, size in wanted:
         try:
-            spec = (await context.client.services.get(ref)).spec
-            notices = await context.client.volumes.notices(replace(spec, mode=Replicated(replicas=replicas)))
-            scaled.append((await context.client.services.scale(ref, replicas), notices))
+            scaled.append(await scale_service(context.client, ref, size))
         except SwarmError as error:
             print_error_with_hints(context.output, error)
             outcome = outcome or exit_code_for_error(error)
@@ -249,11 +274,11 @@ async def _scale_services(context: Context, flags: argparse.Namespace) -> Comman
     return outcome
 
 
-def _parse_scale_argument(argument: str) -> tuple[str, int]:
+def _parse_scale_argument(argument: str) -> tuple[str, ServiceSize]:
     ref, equals, replicas = argument.rpartition("=")
     if not equals or not ref:
         raise UsageError(f"{argument!r} is not SERVICE=REPLICAS", "for example, web=6")
-    return ref, parsing.parse_int(replicas, argument)
+    return ref, parse_service_size(replicas, argument)
 
 
 def _add_logs_arguments(parser: CommandParser) -> None:
@@ -399,6 +424,18 @@ COMMANDS = (
         run=_roll_back_service,
     ),
     Command(
+        name="promote",
+        summary="advance a canary release to its next step and wait",
+        arguments=_add_promote_arguments,
+        run=_promote_canary,
+    ),
+    Command(
+        name="abort",
+        summary="roll back an update that is in progress and wait",
+        arguments=_add_rollback_arguments,
+        run=_abort_update,
+    ),
+    Command(
         name="pause", summary="pause service updates", arguments=_add_services_argument, run=_pause_service_updates
     ),
     Command(
@@ -406,7 +443,7 @@ COMMANDS = (
     ),
     Command(
         name="scale",
-        summary="set the number of replicas of services",
+        summary="set the number or range of replicas of services",
         arguments=_add_scale_arguments,
         run=_scale_services,
     ),

@@ -20,6 +20,7 @@ from swarmbus.kit.messages.exec import Measured
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.languages.time_format import size
 from swarmbus.kit.runtime import lazy_event_loop
+from swarmbus.operations.scaling import build_no_task_error
 
 INTERVAL_S = 1.0
 HEADER = ("TASK", "CPU", "MEMORY", "PROCESSES")
@@ -84,7 +85,7 @@ async def _resolve_task_names(context: Context, refs: list[str]) -> Mapping[Task
             continue
         running = await list_running_tasks(context.client, service)
         if not running:
-            raise FailedPrecondition(f"service {ref!r} has no running task")
+            raise build_no_task_error(service)
         name = service.name
         names |= {task.id: f"{name}.{task.slot or task.node_id}" for task in running}
     return names

@@ -23,6 +23,7 @@ from swarmbus.kit.model.specs import Global, Replicated
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.runtime import lazy_event_loop
 from swarmbus.operations.context import Context
+from swarmbus.operations.scaling import skip_canary
 from swarmbus.operations.stack.apply import list_stack_services
 from swarmbus.operations.stack.deployment import Deployment
 from swarmbus.operations.stack.plan import is_unscheduled_job
@@ -77,7 +78,7 @@ async def change_variables(deployment: Deployment, app: str, changes: Changes) -
         previous = {name: old.values.get(name) for name in changes}
         await store(partial(apply_changes, changes=previous, unapproved=old.unapproved if is_admin else changes))
         failures, deployment.failures = deployment.failures, {}
-        await _update_processes(deployment, app)
+        await _update_processes(deployment, app, is_rollback=True)
         note(f"the variables of {app} are unchanged")
         deployment.failures = {**deployment.failures, **failures}
 
@@ -94,6 +95,7 @@ async def change_variables(deployment: Deployment, app: str, changes: Changes) -
         await restore()
     elif deployment.failures:
         note(f"the variables are stored, but not all processes run with them; `swarmctl env ls {app}` lists those")
+    deployment.report_pending_promotions()
 
 
 def check_variables(changes: Changes) -> None:
@@ -157,7 +159,7 @@ async def _is_working(context: Context, service: Service) -> bool:
     return progress.done >= progress.desired
 
 
-async def _update_processes(deployment: Deployment, app: str) -> None:
+async def _update_processes(deployment: Deployment, app: str, *, is_rollback: bool = False) -> None:
     """Give the stored variables to each process: first to the one-time jobs, which must succeed, then to the others."""
     context = deployment.context
     for _ in range(WRITE_ATTEMPTS_MAX):
@@ -175,7 +177,7 @@ async def _update_processes(deployment: Deployment, app: str) -> None:
                 )
         await _update_services(deployment, jobs, variables, must_wait=bool(others))
         if not deployment.failures:
-            await _update_services(deployment, others, variables, must_wait=False)
+            await _update_services(deployment, others, variables, must_wait=False, is_rollback=is_rollback)
         # Check that the variables are still the same. If another client changed them in the meantime, the service
         # updates above may have overwritten that client's updates.
         if deployment.failures or await fetch_variables(context.client, app) == variables:
@@ -188,7 +190,12 @@ def _get_version(service: Service) -> str:
 
 
 async def _update_services(
-    deployment: Deployment, services: Sequence[Service], variables: AppVariables, *, must_wait: bool
+    deployment: Deployment,
+    services: Sequence[Service],
+    variables: AppVariables,
+    *,
+    must_wait: bool,
+    is_rollback: bool = False,
 ) -> None:
     context = deployment.context
     interrupted = "interrupted: the variables are stored. Run the command again to update the remaining processes"
@@ -197,6 +204,8 @@ async def _update_services(
         context.output.on_interrupt = interrupted
         context.output.print_to_stderr(f"updating {service.name}")
         updated.append(await context.client.services.update(service.id, partial(add_variables, variables=variables)))
+        if is_rollback:
+            await skip_canary(context.client, updated[-1])
     for service in updated if deployment.options.wait or must_wait else ():
         # A scheduled job has nothing to wait for, because it receives the variables in its next run.
         if isinstance(service.spec.mode, Replicated | Global) or is_unscheduled_job(service.spec):

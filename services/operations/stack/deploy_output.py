@@ -66,6 +66,8 @@ def _format_differences(differences: Iterable[FieldDifference]) -> Iterator[str]
             yield f"{format_short_image(each.old)} → {format_short_image(each.new)}"
         elif each.field == _REPLICAS:
             yield f"replicas {each.old or 0} → {each.new or 0}"
+        elif each.field == "autoscale.is_pinned" and not each.new:
+            yield "removes the pinned replica count"
         elif not each.field.startswith(_INTERNAL_FIELDS):
             others[next(part for part in each.field.split(".") if part not in _SPEC_SECTIONS).replace("_", " ")] = None
     yield from others

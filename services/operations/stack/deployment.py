@@ -83,8 +83,8 @@ class Deployment(ServiceWaiter):
         if not await self.roll_out(plan, built=None if app is None else file.builds, release=find_release_job(file)):
             return plan
         await apply_backup_jobs(context, file.backups, file.services)
-        if app is not None and self.failures:
-            # After a failed deployment, remove no unused objects, because the previous version may need them.
+        if (app is not None and self.failures) or self.awaiting_promotion:
+            # After a failed or incomplete deployment, remove no objects, because the previous version may need them.
             return plan
         plan = replace(plan, payloads=tuple([await self._prune_resource(step) for step in plan.payloads]))
         # Report a preview environment's ports last, because they are assigned automatically and weren't known earlier.
@@ -92,9 +92,11 @@ class Deployment(ServiceWaiter):
             await self._report_published_urls(file.name)
         return plan
 
-    async def roll_out(self, plan: DeploymentPlan, *, built: Collection[str] | None, release: str = "") -> bool:
+    async def roll_out(
+        self, plan: DeploymentPlan, *, built: Collection[str] | None, release: str = "", is_rollback: bool = False
+    ) -> bool:
         """Apply and verify the plan's service steps, as ``Rollout.run`` does."""
-        rollout = Rollout(self, plan, built=built, release=release)
+        rollout = Rollout(self, plan, built=built, release=release, is_rollback=is_rollback)
         is_complete = await rollout.run()
         self.addresses = rollout.addresses
         return is_complete

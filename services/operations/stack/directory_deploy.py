@@ -17,6 +17,7 @@ from swarmbus.kit.errors import (
     NotFound,
 )
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.security.host_access import task_host_access
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.operations.context import Context, run_blocking
@@ -66,7 +67,7 @@ def check_app_name(name: str) -> None:
 async def find_stack_file(context: Context, directory: Path, name: str, *, is_offline: bool = False) -> AppDefinition:
     """Return the stack file of a directory. For a Procfile, the text is that of the equivalent stack file.
 
-    That file has the replica counts from the cluster, unless ``is_offline`` is set.
+    That file has the replica counts and the scaling settings from the cluster, unless ``is_offline`` is set.
     """
     found = await run_blocking(read_app_definition, directory)
     if found is not None and not found.programs:
@@ -77,7 +78,8 @@ async def find_stack_file(context: Context, directory: Path, name: str, *, is_of
         no_docker = "" if is_offline else await _explain_no_docker(context, existing)
         found = await run_blocking(detect_app_definition, directory, no_docker)
     replicas = _get_current_replica_counts(name, existing)
-    return found._replace(text=render_stack_file(name, found.programs, replicas, found.container_port))
+    scaling = _get_current_scaling(context, name, existing, is_native=not found.container_port)
+    return found._replace(text=render_stack_file(name, found.programs, replicas, found.container_port, scaling))
 
 
 async def _explain_no_docker(context: Context, existing: Sequence[Service]) -> str:
@@ -222,7 +224,9 @@ async def roll_back(deployment: Deployment, directory: Path, version: str = "") 
         )
         for each in services
     )
-    await deployment.roll_out(DeploymentPlan(stack=name, steps=steps), built=[each.name for each in services])
+    await deployment.roll_out(
+        DeploymentPlan(stack=name, steps=steps), built=[each.name for each in services], is_rollback=True
+    )
     moved = {each.name for each in services if each.spec.task.container.image != wanted[each.id]}
     return DeploymentPlan(stack=name, steps=tuple(step for step in steps if step.name in moved))
 
@@ -252,3 +256,19 @@ def _get_current_replica_counts(name: str, existing: Iterable[Service]) -> dict[
         for each in existing
         if isinstance(each.spec.mode, Replicated)
     }
+
+
+def _get_current_scaling(
+    context: Context, name: str, existing: Iterable[Service], *, is_native: bool
+) -> dict[str, ServiceSpec]:
+    """Return the specs whose autoscaling, metrics, and canary steps are preserved, by process type."""
+    specs = {}
+    for service in existing:
+        spec = service.spec
+        # An operator may have written the metric commands, so they must not gain a native process's host access.
+        if spec.metrics and is_native and not task_host_access(spec.task):
+            warning = f"warning: the metrics of {service.name} are not kept, because it gains access to its host"
+            context.output.print_to_stderr(warning)
+            spec = replace(spec, metrics={})
+        specs[service.name.removeprefix(f"{name}_")] = spec
+    return specs

@@ -13,13 +13,16 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from enum import StrEnum
 from typing import Any
 
+from msgspec import convert
 from msgspec.structs import replace
 
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.languages.flatten import flatten_json, to_json_value
+from swarmbus.kit.model.languages.scaling_syntax import format_canary_steps, format_replica_range, format_target
 from swarmbus.kit.model.languages.time_format import format_timestamp
 from swarmbus.kit.model.objects import Network, Service
+from swarmbus.kit.model.scaling_specs import CanaryStep, ScaleTarget
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
 from swarmbus.kit.model.specs import (
     Dependency,
@@ -33,8 +36,10 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import UpdateOrder
 from swarmbus.kit.model.status.display_text import format_status_message
+from swarmbus.kit.model.status.scaling_text import describe_canary_plan
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.isolation import with_default_isolation
+from swarmbus.kit.model.workloads.scaling import get_active_autoscale, get_desired_replicas
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, with_default_timings
 from swarmbus.operations.stack.docker_equivalence import IMAGE_LABEL, keep_equivalent_lists
 from swarmbus.operations.stack.last_applied import compute_fingerprint, get_stored_fingerprint, with_fingerprint
@@ -78,6 +83,8 @@ class ServiceStep(Value, frozen=True, kw_only=True):
     """The services of earlier steps that must meet a condition before this step is applied."""
     after_backing: tuple[str, ...] = ()
     """The services that a release job may need. It waits for them, but runs even if they fail."""
+    current_replicas: int | None = None
+    """The number of replicas before the step, if the step updates a service that autoscales afterward."""
 
 
 class ManualChange(Value, frozen=True, kw_only=True):
@@ -239,6 +246,7 @@ def _plan_service_step(wanted: ServiceSpec, old: Service | None, *, by_default: 
         old=old.spec,
         differences=diff_specs(old.spec, spec),
         joins_later=joins_later,
+        current_replicas=get_desired_replicas(old) if get_active_autoscale(spec) and not stays else None,
     )
 
 
@@ -281,6 +289,8 @@ def _with_docker_labels(wanted: dict[str, str], old: dict[str, str], image: str)
 
 
 def diff_specs(old: ServiceSpec, new: ServiceSpec) -> tuple[FieldDifference, ...]:
+    if get_active_autoscale(new) is not None:
+        old = replace(old, mode=new.mode)  # The number in the mode only repeats the maximum of the range.
     before, after = dict(flatten_json(to_json_value(old))), dict(flatten_json(to_json_value(new)))
     return tuple(
         FieldDifference(field=field, old=before.get(field), new=after.get(field))
@@ -322,6 +332,7 @@ def format_plan(
                 if not each.field.startswith(_INTERNAL_LABEL_PREFIX)
             ]
             lines += [] if step.differences else ["    runs again because it failed"]
+            lines += [f"    {each}" for each in describe_scaling_effects(step)]
         if plan.effects is not None and (step.name in plan.effects or step.verb is not PlanAction.LEAVE):
             lines += _format_task_impact(plan.effects.get(step.name, TaskImpact()), step.spec)
     own, effects = {step.name for step in plan.steps}, plan.effects or {}
@@ -335,6 +346,22 @@ def format_plan(
         f"{verbs[verb]} to {verb.value}" for verb in (PlanAction.CREATE, PlanAction.UPDATE, PlanAction.REMOVE)
     )
     return [*lines, "nothing to do: the stack matches the file" if plan.has_no_changes else counts]
+
+
+def describe_scaling_effects(step: ServiceStep) -> Iterator[str]:
+    """Yield what an update does to an autoscaled service's replicas, and the steps of its canary release."""
+    if step.spec is None or step.old is None:
+        return
+    autoscale, count = step.spec.autoscale, step.current_replicas
+    if autoscale is not None and count is not None:
+        clamped = min(max(count, autoscale.min_replicas), autoscale.max_replicas)
+        replicas = "1 replica" if clamped == 1 else f"{clamped} replicas"
+        effect = f"keeps its {replicas}" if clamped == count else f"scales from {count} to {replicas}"
+        if not clamped:
+            effect = "stays at 0 replicas" if is_same_work(step.old, step.spec) else "wakes for the update"
+        yield f"{effect} (auto {format_replica_range(autoscale)})"
+    if step.spec.update.canary and not is_same_work(step.old, step.spec):
+        yield describe_canary_plan(step.spec)
 
 
 def manual_change_lines(
@@ -397,6 +424,10 @@ def _format_change(difference: FieldDifference, versions: Mapping[str, int]) -> 
     old, new = difference.old, difference.new
     if difference.field == IMAGE and format_short_image(old) != format_short_image(new):
         old, new = format_short_image(old), format_short_image(new)
+    if difference.field == "update.canary":
+        old, new = (format_canary_steps(convert(each or [], list[CanaryStep])) for each in (old, new))
+    elif difference.field == "autoscale.targets":
+        old, new = ([format_target(one) for one in convert(each or [], list[ScaleTarget])] for each in (old, new))
     if isinstance(old or new, list):
         removed, added = (
             [_format_list_item(each, versions) for each in found]

@@ -29,6 +29,7 @@ from swarmbus.kit.model.workloads.app_variables import VARIABLES_LABEL, is_app_p
 from swarmbus.kit.model.workloads.stack_expiry import StackEnd, expiry_record_name
 from swarmbus.operations.context import Context, run_blocking
 from swarmbus.operations.images.resolution import resolve_image_digests
+from swarmbus.operations.scaling import list_scaling_warnings
 from swarmbus.operations.stack.admission import admit_plan
 from swarmbus.operations.stack.apply import (
     concurrent_change_error,
@@ -212,7 +213,7 @@ class DeploymentPlanner:
             plan,
             steps=order_steps(plan.steps, file, await self._list_running_services(file)),
             backups=await plan_backups(self._context, file.backups, file.services, coming),
-            notices=(*file.remarks, *notices, *leftovers),
+            notices=(*file.remarks, *notices, *await list_scaling_warnings(client, changed), *leftovers),
         )
         return await admit_plan(client, plan, file, self._plan_expiry_write(file.name))
 

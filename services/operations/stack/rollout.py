@@ -22,6 +22,7 @@ from swarmbus.kit.model.specs import Dependency
 from swarmbus.kit.model.states import DependencyCondition, TaskState, UpdateState
 from swarmbus.kit.model.workloads.service_size import is_same_except_size
 from swarmbus.kit.runtime import lazy_event_loop
+from swarmbus.operations.scaling import skip_canary
 from swarmbus.operations.stack import verification
 from swarmbus.operations.stack.addresses import PublishedAddress, list_published_addresses
 from swarmbus.operations.stack.apply import (
@@ -41,10 +42,17 @@ class Rollout:
     """One run of a plan's service steps. Failures of services are recorded in ``waiter.failures``."""
 
     def __init__(
-        self, waiter: ServiceWaiter, plan: DeploymentPlan, *, built: Collection[str] | None, release: str = ""
+        self,
+        waiter: ServiceWaiter,
+        plan: DeploymentPlan,
+        *,
+        built: Collection[str] | None,
+        release: str = "",
+        is_rollback: bool = False,
     ) -> None:
         """``built`` names the services that run an application's code. It is None for a stack that isn't an
-        application, whose services are neither verified nor rolled back together.
+        application, whose services are neither verified nor rolled back together. With ``is_rollback``, the steps
+        restore an earlier version, so canary releases are skipped.
         """
         self._waiter = waiter
         self._context = waiter.context
@@ -55,6 +63,7 @@ class Rollout:
         self._is_app = built is not None
         self._built = built or ()
         self._release = release
+        self._is_rollback = is_rollback
         self._applied: dict[str, Service] = {}
         self._converged: dict[str, Progress] = {}
         self._started_at = waiter.context.clock.monotonic()
@@ -82,8 +91,11 @@ class Rollout:
             await self._verify()
         if failures and is_verified:
             await self._roll_back()
+        self._waiter.report_pending_promotions()
+        if is_verified and (failures or self._waiter.awaiting_promotion):
+            reason = "did not succeed" if failures else "is not complete; deploy again after the promotion"
             for step in removals:
-                self._note(f"{step.name} was not removed, because the deployment did not succeed")
+                self._note(f"{step.name} was not removed, because the deployment {reason}")
             return is_complete
         return is_complete and await self._apply_steps(removals, existing)
 
@@ -100,7 +112,8 @@ class Rollout:
             if not self._is_app or (step.spec is None and not self._options.quiet):
                 self._note(f"{PROGRESS_VERBS[step.verb]} service {step.name}")
             if (service := await apply_service_step(self._context, step, by_id)) is not None:
-                self._applied[step.name] = service
+                is_restored = self._is_rollback and step.spec != step.old
+                self._applied[step.name] = await skip_canary(self._context.client, service) if is_restored else service
                 if not self._is_app:
                     self._waiter.observer.on_service_applied(service)
         return True
@@ -118,6 +131,11 @@ class Rollout:
                 if self._waiter.failures:
                     return False
                 await self._check_not_replaced((need.service,))
+            if need.service in self._waiter.awaiting_promotion:
+                error = FailedPrecondition(f"{step.name} needs the new version of {need.service}, which is a canary")
+                error.add_note("promote it, and then deploy again")
+                self._waiter.record_failure(self._applied[need.service], error)
+                return False
         for name in step.after_backing:
             if name not in self._converged and (problem := await self._waiter.try_wait(self._applied[name], pending)):
                 self._note(f"warning: running {step.name} although {name} is not ready: {problem}")
@@ -221,10 +239,15 @@ class Rollout:
             tasks = verification.list_running_tasks(self._converged[name]) if name in names else []
             if not tasks or not self._options.check_path or self._waiter.failures:
                 continue
-            result = await verification.check_http(self._context, tasks[0], address, self._options)
+            service = self._applied[name]
+            checked = await verification.check_http_of_any_task(self._context, service, tasks, address, self._options)
+            if checked is None:
+                self._note(f"warning: {name} got no test request, because autoscaling stopped its tasks")
+                continue
+            task_id, result = checked
             is_silent = not result.status and result.is_conclusive and verification.must_serve_http(address)
             if result.is_server_error or is_silent:
-                task = (await self._context.client.tasks.get(tasks[0])).task
+                task = (await self._context.client.tasks.get(task_id)).task
                 if task.desired_state > TaskState.RUNNING:  # The task may have been replaced by another deployment.
                     await self._check_not_replaced((name,))
                 error = await (
@@ -232,7 +255,7 @@ class Rollout:
                     if task.status.state is TaskState.FAILED
                     else describe_http_failure(self._context, name, task.id, result)
                 )
-                self._waiter.record_failure(self._applied[name], error)
+                self._waiter.record_failure(service, error)
                 continue
             if result.status or result.is_conclusive or verification.must_serve_http(address):
                 is_http = bool(result.status) or address.port.ingress.http is not None or not result.is_conclusive

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TextIO
 
-from swarmbus.client.convergence import Progress
+from swarmbus.client.convergence import Progress, Stage
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, SwarmError
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.status.scaling_text import describe_promotion
 from swarmbus.operations.context import Context
 from swarmbus.operations.stack.options import DeployOptions
 from swarmbus.operations.stack.startup_watch import ServiceStartupMonitor
@@ -47,6 +48,8 @@ class ServiceWaiter:
         self.observer = observer
         self.failures: dict[str, SwarmError] = {}
         """The error of each service that failed, by service name, in the order in which they were detected."""
+        self.awaiting_promotion: set[str] = set()
+        """The names of the services whose wait stopped at a manual canary step, so their update isn't complete."""
 
     def record_failure(self, service: Service, error: SwarmError) -> None:
         self.failures[service.name] = error
@@ -94,7 +97,15 @@ class ServiceWaiter:
         # Don't clear this message in the finally block: that block runs before an interrupt is reported, which needs
         # the message.
         self.context.output.on_interrupt = ""
+        self.awaiting_promotion.discard(service.name)
+        if converged is not None and converged.stage is Stage.AWAITING_PROMOTION:
+            self.awaiting_promotion.add(service.name)
         return converged
+
+    def report_pending_promotions(self) -> None:
+        """Print how to complete each update that is at a manual canary step."""
+        for name in sorted(self.awaiting_promotion):
+            self.context.output.print_to_stderr(describe_promotion(name))
 
     async def try_wait(self, service: Service, pending: Sequence[str]) -> str:
         """Wait until a service converges or a task fails, and return the problem, if any. No failure is recorded."""

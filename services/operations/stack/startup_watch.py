@@ -18,6 +18,7 @@ from swarmbus.client.convergence import Progress, Stage
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import TaskState, UpdateState
+from swarmbus.kit.model.workloads.canary import CANARY_FAILED
 from swarmbus.operations.context import Context
 from swarmbus.operations.stack.app_detection import PORT_HINT
 from swarmbus.operations.stack.http_check import HttpResult
@@ -77,7 +78,7 @@ class ServiceStartupMonitor:
             failed = (each.task_id for each in progress.slots if each.state in {TaskState.FAILED, TaskState.REJECTED})
             self.failed_task = self.failed_task or next(failed, "")
             return
-        self._show(progress if progress.ended else replace(progress, message=""))
+        self._show(progress if progress.ended or "canary" in progress.message else replace(progress, message=""))
         if self._is_watched and not progress.job:
             self._check_repeated_failures(progress)
         if self._needs_port and any(slot.state is TaskState.STARTING for slot in progress.slots):
@@ -124,6 +125,8 @@ class ServiceStartupMonitor:
             reason = self.last.message
         else:
             reason = await _describe_task_exit(self._context, name, task)
+        if CANARY_FAILED in self.last.message and reason != self.last.message:
+            reason = f"{self.last.message[self.last.message.index(CANARY_FAILED) :]}; {reason}"
         error = StartupFailed(f"{name}: {'rolled back' if is_rolled_back else 'failed'}: {reason}")
         await _add_log_lines(self._context, error, task_id, JOB_LINES if self.last.job else LINES)
         if self._needs_port and _UNHEALTHY in reason:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from swarmbus.client.convergence import Progress
 from swarmbus.client.failure_details import describe_finding
-from swarmbus.kit.errors import DeadlineExceeded, SwarmError, Unimplemented
+from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, NotFound, SwarmError, Unimplemented
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.diagnosis import Finding
 from swarmbus.kit.model.ids import TaskId
@@ -46,7 +46,9 @@ def get_watch_period(spec: ServiceSpec, options: DeployOptions) -> float:
 
 
 def list_running_tasks(progress: Progress) -> list[TaskId]:
-    return [] if progress.job else [slot.task_id for slot in progress.slots if slot.state is TaskState.RUNNING]
+    """Return the running tasks of the new version. During a canary release, other slots run the stable version."""
+    slots = () if progress.job else progress.slots
+    return [slot.task_id for slot in slots if slot.state is TaskState.RUNNING and slot.current]
 
 
 async def watch_for_crash(
@@ -119,6 +121,34 @@ async def check_http(
         ):
             return result
         await asyncio.sleep(POLL_S)
+
+
+async def check_http_of_any_task(
+    context: Context, service: Service, task_ids: Iterable[TaskId], address: PublishedAddress, options: DeployOptions
+) -> tuple[TaskId, HttpResult] | None:
+    """Check the first task that autoscaling hasn't stopped. Return None if it has stopped all of them."""
+    for task_id in task_ids:
+        try:
+            if await _is_scaled_in(context, service, task_id):
+                continue
+            result = await check_http(context, task_id, address, options)
+        except (NotFound, FailedPrecondition):
+            if not await _is_scaled_in(context, service, task_id):
+                raise
+        else:
+            if result.status or not await _is_scaled_in(context, service, task_id):
+                return task_id, result
+    return None
+
+
+async def _is_scaled_in(context: Context, service: Service, task_id: TaskId) -> bool:
+    if service.spec.autoscale is None:
+        return False
+    try:
+        task = (await context.client.tasks.get(task_id)).task
+    except NotFound:
+        return True
+    return task.desired_state > TaskState.RUNNING and not _has_crashed(task, service.spec)
 
 
 def get_check_path(address: PublishedAddress, options: DeployOptions) -> str:

@@ -10,7 +10,9 @@ from shutil import which
 from typing import Final
 
 from swarmbus.kit.errors import InvalidArgument, Problem
+from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.spec.apps.detection import detect_start_command
+from swarmbus.spec.stack.scaling import render_scaling_keys
 from swarmbus.spec.text_files import read_user_file
 
 PROCFILE: Final = "Procfile"
@@ -118,11 +120,18 @@ def collect_command_warnings(processes: Mapping[str, str], directory: Path) -> l
     return found
 
 
-def render_stack_file(name: str, processes: Iterable[str], replicas: Mapping[str, int], container_port: int = 0) -> str:
+def render_stack_file(
+    name: str,
+    processes: Iterable[str],
+    replicas: Mapping[str, int],
+    container_port: int = 0,
+    deployed: Mapping[str, ServiceSpec] | None = None,
+) -> str:
     """Return a stack file that is equivalent to a Procfile.
 
     ``replicas`` has the current replica count of each process type. The commands aren't copied, and are still read from
     the Procfile. With ``container_port``, the services run the image of the Dockerfile, which listens on that port.
+    ``deployed`` has the current specs, whose autoscaling settings, metrics, and canary steps are copied.
     """
     port = container_port or 80
     header = (_DOCKERFILE_HEADER if container_port else _PROCFILE_HEADER) + _EXAMPLES.replace("PORT", str(port))
@@ -138,6 +147,10 @@ def render_stack_file(name: str, processes: Iterable[str], replicas: Mapping[str
         if process_type == RELEASE:
             lines += ["    deploy: {mode: replicated-job, restart_policy: {condition: none}}"]
             continue
-        update = "{order: start-first, failure_action: rollback}"
-        lines += [f"    deploy: {{replicas: {replicas.get(process_type, 1)}, update_config: {update}}}"]
+        keys = render_scaling_keys((deployed or {}).get(process_type))
+        canary = f", x-canary: {keys.pop('x-canary')}" if "x-canary" in keys else ""
+        if "x-autoscale" not in keys:
+            keys = {"replicas": str(replicas.get(process_type, 1)), **keys}
+        keys["update_config"] = f"{{order: start-first, failure_action: rollback{canary}}}"
+        lines += ["    deploy: {" + ", ".join(f"{key}: {value}" for key, value in keys.items()) + "}"]
     return "\n".join(lines) + "\n"

@@ -1,4 +1,4 @@
-"""Parses ``x-autoscale``, ``x-metrics``, and ``x-canary`` in the ``deploy`` section of a stack file."""
+"""Parses and renders the autoscaling and canary keys in the ``deploy`` section of a stack file."""
 
 from __future__ import annotations
 
@@ -9,15 +9,18 @@ from msgspec.structs import replace
 
 from swarmbus.client import parsing
 from swarmbus.kit.model.languages.scaling_syntax import (
+    format_canary_steps,
+    format_target_value,
     parse_canary_steps,
     parse_replica_range,
     parse_target,
     parse_target_value,
 )
+from swarmbus.kit.model.languages.value_parsing import format_duration
 from swarmbus.kit.model.scaling_specs import Autoscale, CanaryStep, ScaleTarget
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.spec.stack.scalars import parse_field
-from swarmbus.spec.stack.yaml_nodes import YamlElement
+from swarmbus.spec.stack.yaml_nodes import YamlElement, dump_inline_yaml
 
 AUTOSCALE_KEYS = ("min", "max", "target", "scale_down_delay")
 _DEFAULTS = Autoscale(max_replicas=1)
@@ -76,3 +79,22 @@ def resolve_target_references(spec: ServiceSpec, stack: str, services: Container
         for each in spec.autoscale.targets
     )
     return replace(spec, autoscale=replace(spec.autoscale, targets=targets))
+
+
+def render_scaling_keys(spec: ServiceSpec | None) -> dict[str, str]:
+    """Return the values of a spec's ``x-autoscale``, ``x-metrics``, and ``x-canary`` as YAML. A pin is omitted."""
+    if spec is None:
+        return {}
+    values: dict[str, object] = {}
+    if (autoscale := spec.autoscale) is not None:
+        values["x-autoscale"] = {
+            "min": autoscale.min_replicas,
+            "max": autoscale.max_replicas,
+            "target": {each.metric: format_target_value(each) for each in autoscale.targets},
+            "scale_down_delay": format_duration(autoscale.scale_down_delay_s),
+        }
+    if spec.metrics:
+        values["x-metrics"] = {name: command.replace("$", "$$") for name, command in spec.metrics.items()}
+    if spec.update.canary:
+        values["x-canary"] = format_canary_steps(spec.update.canary).split(",")
+    return {key: dump_inline_yaml(value) for key, value in values.items()}

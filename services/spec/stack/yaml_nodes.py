@@ -300,6 +300,19 @@ def dump_yaml(element: YamlElement, *, interpolates: bool, is_unicode: bool = Tr
     return text
 
 
+def dump_inline_yaml(value: object) -> str:
+    """Serialize a mapping or list in flow style, with every string on one line."""
+
+    def represent_text(dumper: yaml.SafeDumper, text: str) -> yaml.Node:
+        return dumper.represent_scalar("tag:yaml.org,2002:str", text, style=None if text.isprintable() else '"')
+
+    class InlineDumper(yaml.SafeDumper):
+        pass
+
+    InlineDumper.add_representer(str, represent_text)
+    return yaml.dump(value, Dumper=InlineDumper, default_flow_style=True, sort_keys=False, width=VALUES_MAX).strip()
+
+
 def _copy_scalar_with_text(node: yaml.Node, text: str) -> yaml.ScalarNode:
     assert isinstance(node, yaml.ScalarNode), "mappings and sequences are handled by the caller"
     return yaml.ScalarNode("tag:yaml.org,2002:str" if node.tag == OVERRIDE else node.tag, text, style=node.style)
