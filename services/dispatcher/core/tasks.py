@@ -142,6 +142,11 @@ def is_task_active(task: Task) -> bool:
     return task.desired_state <= TaskState.COMPLETE
 
 
+def is_stopped_for_sleep(task: Task) -> bool:
+    """Return whether a task was shut down because its service scaled to zero, and is retained as history."""
+    return task.desired_state is TaskState.SHUTDOWN and task.reason == IDLE_REASON
+
+
 def needs_no_stop(task: Task) -> bool:
     """Return whether a task has terminated or isn't assigned, so that it doesn't need to be stopped."""
     return task.status.state.terminal or task.status.state < TaskState.ASSIGNED

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from swarmbus.gateway.core.traefik import build_traefik_config, format_backend_address, list_non_draining_backends
+from swarmbus.gateway.core.traefik import build_traefik_config, format_backend_address, list_discoverable_backends
 from swarmbus.kit.messages.routes import IngressStatus, LatencyCounts, Route
 from swarmbus.kit.messages.supervise import MetricFamily, MetricSample
 from swarmbus.kit.model.ids import TaskId
@@ -29,7 +29,7 @@ _ESCAPED = re.compile("[\x7f-\uffff]")
 def render_prometheus_targets(routes: Iterable[Route]) -> bytes:
     groups = [
         {
-            "targets": [format_backend_address(backend) for backend in list_non_draining_backends(route)],
+            "targets": [format_backend_address(backend) for backend in list_discoverable_backends(route)],
             "labels": {
                 "__meta_swarmbus_service": route.service_name,
                 "__meta_swarmbus_service_id": str(route.service_id),

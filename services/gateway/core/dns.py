@@ -1,6 +1,6 @@
 """Serves the ``swarm.`` DNS zone from the route table, as pure functions of the query bytes.
 
-- ``web.swarm`` and ``tasks.web.swarm`` resolve to all tasks that accept connections.
+- ``web.swarm`` and ``tasks.web.swarm`` resolve to all tasks that accept connections, except canary tasks.
 - ``2.web.swarm`` resolves to the task in slot 2.
 - ``<task>.tasks.web.swarm`` resolves to one task.
 - ``_http._tcp.web.swarm`` (port name) and ``_8080._tcp.web.swarm`` (published port) have SRV records for the tasks'
@@ -78,7 +78,9 @@ class Zone:
             # Omit the task addresses from DNS if the port has access controls, because an external proxy that connected
             # to the tasks directly would bypass those controls.
             is_hidden = bool(list_access_controls(route.ingress))
-            backends = [backend for backend in route.backends if not (backend.draining or is_hidden)]
+            backends = [
+                backend for backend in route.backends if not (backend.draining or backend.is_canary or is_hidden)
+            ]
             self._services.setdefault(service, {}).update((backend.task_id.lower(), backend) for backend in backends)
             for port in {str(route.published_port), route.port_name.lower()} - {""}:
                 self._ports[f"_{port}", f"_{route.protocol.value}", service] = backends

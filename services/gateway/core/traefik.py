@@ -247,14 +247,15 @@ def _build_load_balancer_config(wanted: object, ports: Sequence[Route]) -> Tree:
     more = {key: value for key, value in server.items() if key not in {"port", "scheme"}}
     servers = [
         {"url": f"{server.get('scheme', 'http')}://{format_backend_address(each)}", **more}
-        for each in list_non_draining_backends(route)
+        for each in list_discoverable_backends(route)
     ]
     settings = {key: value for key, value in tree.items() if key != "server"}
     return {**settings, "servers": servers}  # type: ignore[dict-item]
 
 
-def list_non_draining_backends(route: Route) -> Sequence[Backend]:
-    return [backend for backend in route.backends if not backend.draining]
+def list_discoverable_backends(route: Route) -> Sequence[Backend]:
+    """Return the tasks that accept connections, except canary tasks, which a proxy would give a full share."""
+    return [backend for backend in route.backends if not (backend.draining or backend.is_canary)]
 
 
 def format_backend_address(backend: Backend) -> str:

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.object_lookup import find_node, format_name_list
 from swarmbus.dispatcher.core.control.results import RequestResult
-from swarmbus.dispatcher.core.tasks import is_global, is_task_active, with_task_state
+from swarmbus.dispatcher.core.tasks import is_global, is_stopped_for_sleep, is_task_active, with_task_state
 from swarmbus.dispatcher.core.volume_affinity import iter_local_volume_mounts, mark_copies_stale, volume_pins_slot
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.messages.control import Filters
@@ -38,6 +38,7 @@ from swarmbus.kit.model.storage.local_volumes import (
     get_volume_key,
     get_volume_reference_names,
 )
+from swarmbus.kit.model.workloads.scaling import is_asleep
 from swarmbus.kit.model.workloads.system_tasks import find_system_volume
 from swarmbus.kit.state.transaction import OPS_MAX, Op, build_remove_op, build_update_op, create
 from swarmbus.kit.state.view import StoreView, get_node_name
@@ -154,6 +155,12 @@ def volume_to_remove(view: StoreView, request: RemoveLocalVolumeRequest) -> Loca
         users = format_name_list(f"{use.service.name}.{use.task.slot or node.name}" for use in uses)
         hint = f"first scale {uses[0].service.name} to 0 or remove it"
         raise FailedPrecondition(f"volume {volume.name} on {get_node_name(view, node.id)} is used by {users}: {hint}")
+    sleeping = _find_sleeping_user(view, volume) if is_ready and not volume.missing else None
+    if sleeping is not None:
+        raise FailedPrecondition(
+            f"volume {volume.name} on {get_node_name(view, node.id)} is used by {sleeping.name}, which is asleep: "
+            f"first scale {sleeping.name} to 0 or remove it"
+        )
     if volume.held.made_at and not is_removable(view, volume) and not request.force:
         reason = "cannot find it" if is_ready else f"is {node.status.state.name.lower()}"
         raise FailedPrecondition(
@@ -161,6 +168,12 @@ def volume_to_remove(view: StoreView, request: RemoveLocalVolumeRequest) -> Loca
             "--force to abandon the volume, so that its tasks start on another node with an empty one"
         )
     return volume
+
+
+def _find_sleeping_user(view: StoreView, volume: LocalVolume) -> Service | None:
+    """Return a service that is scaled to zero by autoscaling, and needs a pinned volume when it wakes."""
+    names = (slot.rpartition(".")[0] for pinned, slot in _iter_pinned_volume_slots(view) if pinned.id == volume.id)
+    return next((each for each in map(view.find_service_by_name, names) if each is not None and is_asleep(each)), None)
 
 
 def _check_not_moving(view: StoreView, volume: LocalVolume) -> None:
@@ -260,7 +273,8 @@ def _iter_pinned_volume_slots(view: StoreView) -> Iterator[tuple[LocalVolume, st
     for service in view.services.values() if pinned else ():
         if is_global(service.spec) or not service.spec.task.container.mounts:
             continue
-        slots = {task.slot for task in view.tasks_of_service(service.id).values() if is_task_active(task)} or {1}
+        tasks = view.tasks_of_service(service.id).values()
+        slots = {task.slot for task in tasks if is_task_active(task) or is_stopped_for_sleep(task)} or {1}
         for mounted in list_slot_volume_mounts(service.spec, service.id, _ANY_SLOT):
             if not mounted.is_slots_own:
                 found = [(pinned[mounted.key], slot) for slot in slots if mounted.key in pinned]

@@ -21,6 +21,8 @@ from swarmbus.kit.model.specs import (
     ServiceSpec,
 )
 from swarmbus.kit.model.states import DependencyCondition, TaskState
+from swarmbus.kit.model.workloads.canary import is_canary_task
+from swarmbus.kit.model.workloads.scaling import get_active_autoscale, get_desired_replicas
 from swarmbus.kit.state.view import StoreView
 
 WAITING = "waiting for "
@@ -66,7 +68,10 @@ def _describe_unmet_dependency(view: StoreView, dependency: Dependency) -> str:
     if service is None:
         return f"service {name} to exist"
     tasks = [
-        task for task in view.tasks_of_service(service.id).values() if task.job_iteration == get_job_iteration(service)
+        task
+        for task in view.tasks_of_service(service.id).values()
+        if task.job_iteration == get_job_iteration(service)
+        and not is_canary_task(task, service, view.spec(service.id, task.spec_version))
     ]
     match dependency.condition:
         case DependencyCondition.COMPLETED:
@@ -80,14 +85,16 @@ def _describe_unmet_dependency(view: StoreView, dependency: Dependency) -> str:
 def _describe_missing_tasks(service: Service, tasks: list[Task], min_state: TaskState, goal_text: str) -> str:
     """Describe the unmet dependency on a service if too few of its tasks have reached ``min_state``.
 
-    A completed job task counts as started and healthy.
+    A completed job task counts as started and healthy. So does a service that is scaled to zero, because a request
+    wakes it. An autoscaled service that is awake needs only one task.
     """
     ready_count = sum(
         is_task_active(task)
         and (min_state <= task.status.state <= TaskState.RUNNING or task.status.state is TaskState.COMPLETE)
         for task in tasks
     )
-    needed = _expected_task_count(service.spec.mode, tasks)
+    is_autoscaled = get_active_autoscale(service.spec) is not None
+    needed = min(1, get_desired_replicas(service)) if is_autoscaled else _expected_task_count(service.spec.mode, tasks)
     if ready_count >= needed and (ready_count or (needed == 0 and isinstance(service.spec.mode, Replicated))):
         return ""
     return f"service {service.name} to {goal_text}"

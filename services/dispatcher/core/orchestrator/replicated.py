@@ -1,8 +1,10 @@
 """The control loop for replicated services, which have one slot per replica. Its work queue is keyed by service ID.
 
-To scale up, the loop creates tasks in the lowest-numbered free slots. To scale down, it removes slots in this order:
+To scale up, the loop creates tasks in the lowest-numbered free slots (for autoscaled services, see
+``sleeping_slots.py``). To scale down, it removes slots in this order:
 
 - Slots without a running task. SwarmKit would instead stop a running task to keep nodes balanced.
+- During a canary release, slots without a canary task.
 - Slots with several tasks.
 - Slots on the nodes with the most tasks of the service, so that the rest stay balanced.
 
@@ -11,15 +13,19 @@ first.
 
 A slot whose last task exited and must not be restarted still counts as a replica, so that a finished service isn't
 started again.
+
+When autoscaling scales a service to zero, its last tasks are shut down but not removed, so that their logs remain
+available. The next wake removes the slots that it doesn't reuse.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Container, Iterable, Mapping, Sequence
-from itertools import count, islice
+from collections.abc import Container, Iterable, Mapping, Sequence
+from itertools import islice
 from operator import itemgetter
 
+from swarmbus.dispatcher.core.orchestrator.sleeping_slots import iter_free_slots
 from swarmbus.dispatcher.core.orchestrator.task_replacement import build_task_for_empty_slot
 from swarmbus.dispatcher.core.planning.control_loop import (
     AtomicWriteStep,
@@ -30,13 +36,21 @@ from swarmbus.dispatcher.core.planning.control_loop import (
     get_slot_key,
 )
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
-from swarmbus.dispatcher.core.tasks import NewId, is_task_active, may_restart, with_desired_state
+from swarmbus.dispatcher.core.tasks import (
+    IDLE_REASON,
+    NewId,
+    is_stopped_for_sleep,
+    is_task_active,
+    may_restart,
+    with_desired_state,
+)
 from swarmbus.dispatcher.core.volume_affinity import slots_with_data
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.specs import Replicated as ReplicatedMode
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.workloads.scaling import get_desired_replicas
+from swarmbus.kit.model.workloads.canary import is_canary_task
+from swarmbus.kit.model.workloads.scaling import get_canary_status, get_desired_replicas, is_asleep
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 
@@ -103,7 +117,7 @@ class Replicated:
             missing = replicas - len(slots) + len(vacant)
             if missing > CREATED_MAX or -missing > REMOVED_SLOTS_MAX:
                 wakes[key] = now
-            free = (number for number in count(1) if number not in slots or number in vacant)
+            free = iter_free_slots(view, service, vacant)
             for number in islice(free, min(max(missing, 0), CREATED_MAX)):
                 yield
                 vacant.pop(number, None)
@@ -119,11 +133,8 @@ class Replicated:
                 )
             for slot in (*vacant, *surplus):
                 yield
-                steps += (
-                    AtomicWriteStep(key=key, puts=(with_desired_state(task, TaskState.REMOVE),))
-                    for task in view.get_slot_tasks(service.id, slot)
-                    if task.desired_state < TaskState.REMOVE
-                )
+                stopped = _stop_slot_tasks(service, view.get_slot_tasks(service.id, slot))
+                steps += (AtomicWriteStep(key=key, puts=(task,)) for task in stopped)
         return ReconcilePlan(steps=steps, wakes=wakes)
 
     def check_invariants(self, view: PlannerView) -> None:
@@ -134,14 +145,14 @@ class Replicated:
             slot_key for slot_key in slot_keys if not any(map(is_task_active, view.get_slot_tasks(*slot_key)))
         }
 
-    def _find_vacant_slots(self, view: PlannerView, service: Service, now: float) -> Slices[dict[SlotKey, None]]:
-        """Return the slots that have old tasks but need a new one (see ``is_slot_filled``)."""
+    def _find_vacant_slots(self, view: PlannerView, service: Service, now: float) -> Slices[dict[SlotKey, bool]]:
+        """Return the slots that have old tasks but need a new one, each with whether the service slept in it."""
         slots = view.get_tasks_by_slot(service.id)
-        vacant: dict[SlotKey, None] = {}
+        vacant: dict[SlotKey, bool] = {}
         for slot in self._idle.get(service.id, ()):
             yield
-            if not is_slot_filled(view, slots[slot], now):
-                vacant[slot] = None
+            if not is_slot_filled(view, tasks := slots[slot], now):
+                vacant[slot] = is_stopped_for_sleep(list(tasks.values())[-1])
         return vacant
 
     def _next_slots_to_remove(
@@ -152,7 +163,7 @@ class Replicated:
         chosen = self._surplus.pop(service.id, [])
         to_remove = [slot for slot in chosen[-count:] if slot in slots and slot not in vacant]
         if len(to_remove) < count:
-            chosen = yield from _choose_scale_down_slots(slots, vacant, replicas, slots_with_data(view, service))
+            chosen = yield from _choose_scale_down_slots(view, service, vacant, replicas)
             to_remove = chosen[-count:]
         del chosen[-count:]
         if chosen:
@@ -182,26 +193,42 @@ def is_slot_filled(view: PlannerView, slot: Slot, now: float) -> bool:
     if any(is_task_active(task) for task in tasks):
         return True
     last = tasks[-1]
-    return last.desired_state is TaskState.SHUTDOWN and not may_restart(view, last, tasks, now)
+    if last.desired_state is not TaskState.SHUTDOWN or is_stopped_for_sleep(last):
+        return False
+    return not may_restart(view, last, tasks, now)
+
+
+def _stop_slot_tasks(service: Service, tasks: Sequence[Task]) -> list[Task]:
+    """Return the changed tasks of a slot that the service no longer needs."""
+    if is_asleep(service) and tasks and (is_task_active(tasks[-1]) or is_stopped_for_sleep(tasks[-1])):
+        return [with_desired_state(task, TaskState.SHUTDOWN, IDLE_REASON) for task in tasks if is_task_active(task)]
+    return [with_desired_state(task, TaskState.REMOVE) for task in tasks if task.desired_state < TaskState.REMOVE]
 
 
 def _choose_scale_down_slots(
-    slots: Mapping[SlotKey, Slot], vacant: Container[SlotKey], replicas: int, with_data: Collection[SlotKey] | None
+    view: PlannerView, service: Service, vacant: Container[SlotKey], replicas: int
 ) -> Slices[list[SlotKey]]:
     """Return the filled slots to remove in a scale-down: all except the ``replicas`` slots with the highest priority.
 
     If slots have their own volumes, the choice must not depend on task placement, so the highest-numbered slots are
     removed.
     """
+    slots, with_data = view.get_tasks_by_slot(service.id), slots_with_data(view, service)
     if with_data is not None:
         filled = [slot for slot in slots if slot not in vacant]
         return sorted(filled, key=lambda slot: (slot not in with_data, slot))[replicas:]
     live: list[tuple[bool, SlotKey, str | None]] = []
+    has_canary = get_canary_status(service) is not None
+    canary_slots: set[SlotKey] = set()
     for key, slot in slots.items():
         yield
         if key not in vacant:
             tasks = [task for task in slot.values() if is_task_active(task)]
             is_running = any(task.status.state is TaskState.RUNNING for task in tasks)
+            if has_canary and any(
+                is_canary_task(task, service, view.spec(service.id, task.spec_version)) for task in tasks
+            ):
+                canary_slots.add(key)
             live.append((not is_running, key, tasks[0].node_id if len(tasks) == 1 else None))
     live.sort(key=itemgetter(0, 1))
     on_node: Counter[str] = Counter()
@@ -210,7 +237,8 @@ def _choose_scale_down_slots(
         yield
         if node is not None:
             on_node[node] += 1
-        order.append((is_idle, float("inf") if node is None else on_node[node], rank, key))
+        crowding = 0 if key in canary_slots else float("inf") if node is None else on_node[node]
+        order.append((is_idle, crowding, rank, key))
     order.sort()
     chosen = order[replicas:]
     if len(chosen) > REMOVED_SLOTS_MAX:  # Group the slots by node, so that each node gets a few large updates.

@@ -22,6 +22,7 @@ from swarmbus.dispatcher.core.tasks import (
     get_task_finish_time,
     is_global,
     is_in_future,
+    is_stopped_for_sleep,
     is_task_active,
     may_restart,
     restart_delay,
@@ -280,8 +281,12 @@ class Progress:
         return SlotProgress(is_todo=True, old=_get_task_ids(old)) if old else _NO_PROGRESS
 
     def _stopped_on_old_version(self, last: Task) -> bool:
-        """Return whether the last task of a slot with no active task was shut down with an outdated spec."""
-        return last.desired_state is TaskState.SHUTDOWN and not self._spec_match.matches(last)
+        """Return whether the last task of a slot with no active task was shut down with an outdated spec.
+
+        The slots of a service that is scaled to zero don't count, because they must stay without a task.
+        """
+        is_stopped = last.desired_state is TaskState.SHUTDOWN and not is_stopped_for_sleep(last)
+        return is_stopped and not self._spec_match.matches(last)
 
     def _compute_retry_time(self, tasks: list[Task], last: Task, now: float) -> float | None:
         """Return when the restart policy allows retrying a slot whose new task failed while the old one runs."""

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, IndependentTaskWrites, Key, PlannerView
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
+from swarmbus.dispatcher.core.scheduler.node_index.bitsets import Bits
 from swarmbus.dispatcher.core.scheduler.node_index.queue import GroupClass, compute_equivalence_key, is_scarce
 from swarmbus.dispatcher.core.scheduler.node_index.rejection_reasons import (
     NO_SUITABLE_NODE,
@@ -21,9 +22,9 @@ from swarmbus.dispatcher.core.scheduler.node_index.task_group import GroupKey, S
 from swarmbus.dispatcher.core.scheduler.pending_tasks import group_key
 from swarmbus.dispatcher.core.scheduler.preemption import find_evictions, remaining_eviction_budget
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
-from swarmbus.dispatcher.core.tasks import PENDING
+from swarmbus.dispatcher.core.tasks import IDLE_REASON, PENDING, is_task_active
 from swarmbus.dispatcher.core.tasks import with_desired_state as wanted_state
-from swarmbus.kit.model.ids import NodeId, TaskId
+from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Task, TaskStatus
 from swarmbus.kit.model.states import TaskState
 
@@ -139,11 +140,7 @@ class SchedulingPass:
         ids = [] if cls in self._pending_reasons else self._take_unplaced_task_ids(group, limit)
         tasks = self._view.get_tasks(ids)
         within = ~self._scheduler.evictions.nodes_held_for_higher_priority(group.priority)
-        placements = (
-            self._scheduler.reservations.place_tasks(group, [task.id for task in tasks], self.now, within)
-            if tasks
-            else []
-        )
+        placements = self._place_tasks(group, [task.id for task in tasks], within) if tasks else []
         self._left -= GROUP_WORK + len(placements)
         if len(placements) >= TASKS_PER_TURN:
             self._left -= self._scheduler.fleet.size // ROWS_PER_WORK_UNIT
@@ -169,6 +166,15 @@ class SchedulingPass:
             self._scheduler.queue.remove(group.key)
             return False
         return True
+
+    def _place_tasks(self, group: SchedulingGroup, ids: Sequence[TaskId], within: Bits) -> Sequence[Placement]:
+        """Place tasks in order. A service that wakes prefers its last node, which already has its image."""
+        reservations, last_node = self._scheduler.reservations, _find_node_before_sleep(self._view, group.service)
+        row = None if last_node is None else self._scheduler.fleet.row_of.get(last_node)
+        first = () if row is None else reservations.place_tasks(group, ids[:1], self.now, within & (1 << row))
+        if not first:
+            return reservations.place_tasks(group, ids, self.now, within)
+        return (*first, *(reservations.place_tasks(group, ids[1:], self.now, within) if len(ids) > 1 else ()))
 
     def _take_unplaced_task_ids(self, group: SchedulingGroup, limit: int) -> list[TaskId]:
         """Return a group's next unplaced tasks. Each is returned once per pass."""
@@ -233,6 +239,23 @@ class SchedulingPass:
 
     def _schedule_reason_refresh(self, at: float) -> None:
         self.wakes[EXPLAIN] = min(at, self.wakes.get(EXPLAIN, at))
+
+
+def _find_node_before_sleep(view: PlannerView, service_id: ServiceId) -> NodeId | None:
+    """Return the node of a service's last task, if the service is waking and none of its new tasks has a node yet."""
+    service = view.services.get(service_id)
+    if service is None or service.spec.autoscale is None:
+        return None
+    last: Task | None = None
+    for slot in view.get_tasks_by_slot(service_id).values():
+        for task in slot.values():
+            if task.node_id is None:
+                continue
+            if is_task_active(task):
+                return None
+            if last is None or task.meta.created_at > last.meta.created_at:
+                last = task
+    return last.node_id if last is not None and last.reason == IDLE_REASON else None
 
 
 def _build_assigned_status(now: float, message: str) -> TaskStatus:

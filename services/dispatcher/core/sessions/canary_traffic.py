@@ -45,6 +45,14 @@ def find_canary_tasks(view: StoreView, service: Service, tasks: Collection[Task]
     return CanaryTasks(current, frozenset(task.id for task in others if get_slot_key(task) in serving))
 
 
+def is_hidden_canary_task(view: StoreView, task: Task) -> bool:
+    """Return whether a task is a canary task that receives traffic only from gateways."""
+    service = view.services.get(task.service_id)
+    if service is None or get_canary_status(service) is None or not has_gateway_port(service):
+        return False
+    return is_task_up_to_date(task, service, view.spec(service.id, task.spec_version))
+
+
 def has_gateway_port(service: Service) -> bool:
     """Return whether gateways divide a service's traffic. If so, canary tasks receive only that traffic."""
     return any(port.publish_mode is PublishMode.INGRESS for port in service.spec.endpoint.ports)

@@ -7,7 +7,8 @@ or leaves a network, and otherwise only changes.
 Invariants:
 
 - A task is in the table as soon as it is assigned to a node, so that other nodes have a route to it before it starts.
-- A task is listed as a backend of its service while it is running and isn't being stopped.
+- A task is listed as a backend of its service while it is running and isn't being stopped. If the service has a
+  published port, its canary tasks aren't listed until they are promoted.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple, TypeVar
 
+from swarmbus.dispatcher.core.sessions.canary_traffic import find_canary_tasks, has_gateway_port
 from swarmbus.dispatcher.core.sessions.forwarded_ports import get_task_forwarded_ports, overlay_namespace_address
 from swarmbus.dispatcher.core.sessions.slot_dns_names import SlotDnsNames, is_task_on_live_node
 from swarmbus.kit.errors import InvalidArgument
@@ -34,6 +36,7 @@ from swarmbus.kit.model.networking.network_drivers import is_overlay
 from swarmbus.kit.model.objects import Cluster, Network, Node, Service, Task
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.view import StoreView
 
@@ -75,7 +78,7 @@ class OverlayTableBuilder:
         self._tasks: dict[TaskId, None] = {}
         self._services: dict[ServiceId, None] = {}
         self._published: dict[ServiceId, None] = {}
-        """Services whose published ports changed, which changes their tasks' forwarded ports."""
+        """Services whose published ports or canary version changed, which changes their tasks' rows."""
         self._members: dict[NodeId, None] = {}
         """The nodes whose rows may have changed since the last refresh.
 
@@ -104,7 +107,7 @@ class OverlayTableBuilder:
         elif isinstance(obj, Service):
             if obj.spec.task.networks or obj.id in self._of_service:
                 self._services[obj.id] = None
-                if _get_service_ports(event.old) != _get_service_ports(event.new):
+                if _get_service_fields_for_tasks(event.old) != _get_service_fields_for_tasks(event.new):
                     self._published[obj.id] = None
         elif isinstance(obj, Node):
             self._on_node_change(event, obj)
@@ -344,6 +347,9 @@ def _build_service_entries(view: StoreView, service: Service) -> Iterable[_Servi
     if not attachment_configs:
         return
     tasks = [task for task in view.tasks_of_service(service.id).values() if _accepts_connections(view, task)]
+    if has_gateway_port(service):
+        canary = find_canary_tasks(view, service, tasks)
+        tasks = [task for task in tasks if task.id not in canary.current and task.id not in canary.withdrawn]
     for network_id, config in attachment_configs.items():
         row = OverlayService(
             id=service.id,
@@ -365,8 +371,12 @@ def _accepts_connections(view: StoreView, task: Task) -> bool:
     return node is not None and node.status.state is not NodeState.DOWN
 
 
-def _get_service_ports(service: object) -> object:
-    return service.endpoint.ports if isinstance(service, Service) and service.endpoint is not None else ()
+def _get_service_fields_for_tasks(service: object) -> object:
+    """Return the fields that determine the forwarded ports of a service's tasks, and which tasks have slot names."""
+    if not isinstance(service, Service):
+        return (), 0
+    canary_version = 0 if get_canary_status(service) is None else service.spec_version
+    return () if service.endpoint is None else service.endpoint.ports, canary_version
 
 
 def _is_overlay_encrypted(cluster: object) -> bool:

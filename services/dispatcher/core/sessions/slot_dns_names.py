@@ -4,13 +4,14 @@ A slot can have several tasks at the same time: a task that is stopping, and its
 already running.
 
 Invariant: while a slot has an assigned task that hasn't terminated, the name resolves to such a task. It resolves to a
-reachable task if there is one.
+reachable task if there is one. A canary task of a service with a published port has the name only if it is alone.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
+from swarmbus.dispatcher.core.sessions.canary_traffic import is_hidden_canary_task
 from swarmbus.dispatcher.core.tasks import is_task_active
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import Task
@@ -56,12 +57,15 @@ class SlotDnsNames:
             return False
         others = (view.tasks.get(each) for each in self.get_tasks_in_slot(task) if each != task.id)
         return not any(
-            other and is_task_on_live_node(view, other) and _dns_name_priority(other) > _dns_name_priority(task)
+            other
+            and is_task_on_live_node(view, other)
+            and _dns_name_priority(view, other) > _dns_name_priority(view, task)
             for other in others
         )
 
 
-def _dns_name_priority(task: Task) -> tuple[bool, bool, bool, float, TaskId]:
+def _dns_name_priority(view: StoreView, task: Task) -> tuple[bool, bool, bool, bool, float, TaskId]:
     has_started = task.status.state >= TaskState.STARTING
     wanted = is_task_active(task)
-    return wanted and task.status.state is TaskState.RUNNING, has_started, wanted, task.meta.created_at, task.id
+    is_serving = wanted and task.status.state is TaskState.RUNNING
+    return not is_hidden_canary_task(view, task), is_serving, has_started, wanted, task.meta.created_at, task.id
