@@ -19,7 +19,7 @@ import zmq
 
 from swarmbus.gateway.config import GatewaySettings
 from swarmbus.gateway.core.route_table import RouteTableChange
-from swarmbus.gateway.plane.messages import WorkerCounters
+from swarmbus.gateway.plane.messages import WorkerCounters, WorkerTraffic
 from swarmbus.gateway.shell.app import GatewayApp
 from swarmbus.kit.bus.api import Caller, Context, LocalAddress, Meta, RemoteAddress
 from swarmbus.kit.bus.connection import Connection
@@ -70,6 +70,9 @@ class NoPlane:
 
     def apply(self, change: RouteTableChange) -> None:
         """Ignore the change."""
+
+    async def collect_traffic(self) -> list[WorkerTraffic] | None:
+        return []
 
     async def collect_counters(self) -> list[WorkerCounters]:
         return []

@@ -9,7 +9,7 @@ import asyncio
 from typing import TYPE_CHECKING
 
 from swarmbus.gateway.core.route_table import RouteTableChange
-from swarmbus.gateway.plane.messages import WorkerCounters
+from swarmbus.gateway.plane.messages import WorkerCounters, WorkerTraffic
 from swarmbus.gateway.shell.data_plane_workers import Confirmed
 from swarmbus.kit.messages.routes import Route
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -52,6 +52,10 @@ class SimPlane:
 
     async def collect_counters(self) -> list[WorkerCounters]:
         """Return no counts, because there is no traffic."""
+        return []
+
+    async def collect_traffic(self) -> list[WorkerTraffic] | None:
+        """Return no samples, because there is no traffic."""
         return []
 
     async def drain(self, within_s: float) -> None:

@@ -50,6 +50,7 @@ from swarmbus.gateway.core.http_states import (
     WriteAccessLogAction,
 )
 from swarmbus.gateway.core.load_balancer import BackendPool, BackendTarget
+from swarmbus.gateway.core.traffic_counters import RequestMeter
 
 if TYPE_CHECKING:
     from swarmbus.gateway.core.http_compression import CompressionBudget, Compressor
@@ -73,7 +74,7 @@ class HttpProxyStateMachine:
     __slots__ = (
         "_body_bytes", "_body_left", "_format_date", "_is_encrypted", "_is_last", "_is_stopping", "_may_repeat", "_pool",
         "_requested_at", "_response", "_settings", "accepts_http2", "acts", "admission", "client", "compression",
-        "compressor", "forwarding", "moved", "request", "state", "target", "task",
+        "compressor", "forwarding", "meter", "moved", "request", "state", "target", "task",
     )  # fmt: skip
 
     def __init__(
@@ -82,6 +83,7 @@ class HttpProxyStateMachine:
         forwarding: ForwardingHeaders,
         settings: HttpProxySettings,
         pool: BackendPool,
+        meter: RequestMeter,
         *,
         is_encrypted: bool,
         format_date: Callable[[], bytes] = bytes,
@@ -93,6 +95,8 @@ class HttpProxyStateMachine:
         self.state = AWAITING_REQUEST
         self.acts: list[HttpProxyAction | DialBackendAction | SwitchProtocolAction | WriteAccessLogAction] = []
         self.client = client
+        self.meter = meter
+        """Measures a request if the caller has started it. This class records the outcome and the completion."""
         self.task: HttpPeerBuffers | None = None
         self.target: BackendTarget | None = None
         """The backend that ``task`` is connected to."""
@@ -192,6 +196,7 @@ class HttpProxyStateMachine:
         self._is_stopping = True
         if self._is_encrypted or (self._response is not None and self._response.length < 0):
             self._finish_connection()
+        self.meter.record_client_eof()
 
     def _wait_for_request_headers(self) -> bool:
         client = self.client
@@ -229,7 +234,7 @@ class HttpProxyStateMachine:
 
     def defer_request(self) -> None:
         """Hold the request while the route's policy checks it."""
-        self._release_task_connection()
+        self.release_task_connection()
         self.state = DEFERRED
 
     def reject(self, response: GatewayResponse) -> None:
@@ -242,11 +247,10 @@ class HttpProxyStateMachine:
         closes = (
             request is None or request.is_last or self._is_stopping or not (is_routine and client.reader.is_complete)
         )
-        # Count the response in the service's statistics only if the request was already routed to that service.
-        if self.state in {DIALING, AWAITING_RESPONSE}:
-            self._pool.count_response(response.status >= 500)
+        self.meter.record_response(response.status >= 500)
+        self.meter.finish()
         self._queue_access_log_entry(response.status)
-        self._release_task_connection()
+        self.release_task_connection()
         self.request = None
         lines = response.encoded_headers
         lines = self._rewrite_headers(lines if b"\r\ndate:" in lines.lower() else lines + self._format_date())
@@ -295,18 +299,21 @@ class HttpProxyStateMachine:
         self.task, self.target = task, target
         self._send_request()
 
-    def on_task_unavailable(self) -> None:
-        self.reject(self._build_error_page(503))
+    def on_task_unavailable(self, retry_after_s: int = 0) -> None:
+        response = self._build_error_page(503)
+        response.retry_after_s = retry_after_s
+        self.reject(response)
 
     def _queue_dial_action(self, dial: DialBackendAction) -> None:
-        self._release_task_connection()
+        self.release_task_connection()
         self.state = DIALING
         self.acts.append(dial)
 
     def _send_request(self) -> None:
         request, task = self.request, self.task
         assert request is not None, "there is a request to send"
-        assert task is not None, "there is a task to send it to"
+        assert task is not None and self.target is not None, "there is a task to send it to"  # noqa: PT018
+        self.meter.record_sent(self.target)
         upgrade = self._get_allowed_upgrade(request) if b"upgrade" in request.known else b""
         # Require timely TCP acknowledgments only for a request without a body or upgrade. Otherwise, a task that reads
         # slowly would appear to be unreachable.
@@ -315,7 +322,7 @@ class HttpProxyStateMachine:
             task.needs_ack = needs_receipt
             self.acts.append(HttpProxyAction.REQUIRE_RECEIPT)
         if request.binds_connection:
-            task.is_shared = False
+            task.is_shared, task.is_bound = False, True
         self._count_transferred_bytes(
             task.send_request(request, self.forwarding.header_lines(request.known), upgrade), 0
         )
@@ -372,7 +379,8 @@ class HttpProxyStateMachine:
         target = self.target
         assert target is not None, "a task has responded"
         target.response_latency.record(now - self._requested_at)
-        self._pool.count_response(raw_response.startswith(b"5", 9))
+        self.meter.record_response(raw_response.startswith(b"5", 9))
+        self.meter.finish()
         self._count_transferred_bytes(0, len(raw_response))
         self.client.send_complete_response(raw_response, self._settings.hsts_s if self._is_encrypted else 0)
         if self._settings.logged_as:
@@ -387,13 +395,13 @@ class HttpProxyStateMachine:
         """After a complete exchange, pool the task connection, keep it for this client, or close it."""
         task, target = self.task, self.target
         if task is None or target is None or not self._is_task_connection_reusable():
-            self._release_task_connection()
+            self.release_task_connection()
         elif task.is_shared and task.is_clean_after(request, status):
             self.acts.append(HttpProxyAction.POOL_TASK)
             target.open -= 1
             self.task = self.target = None
         elif task.is_shared or self.state is CLOSING:
-            self._release_task_connection()
+            self.release_task_connection()
 
     def _start_response(self, response: Response, request: Request, now: float, *, is_complete: bool) -> None:
         client, target = self.client, self.target
@@ -405,7 +413,7 @@ class HttpProxyStateMachine:
         self._body_bytes = 0
         self.state = FORWARDING_RESPONSE
         target.response_latency.record(now - self._requested_at)
-        self._pool.count_response(response.status >= 500)
+        self.meter.record_response(response.status >= 500)
         self._is_last = self._is_stopping or request.is_last or not client.reader.is_complete
         client.send_response(response, request, closes=self._is_last, is_complete=is_complete)
 
@@ -430,12 +438,13 @@ class HttpProxyStateMachine:
         client = self.client
         if self._settings.logged_as:
             self._queue_access_log_entry(response.status, self._body_bytes)
+        self.meter.finish()
         self.request = self._response = None
         is_last = self._is_last or client.at_eof or not client.reader.is_complete
         self.state = CLOSING if is_last else AWAITING_REQUEST
         self._close_compressor()
         if response.is_last or not client.reader.is_complete:
-            self._release_task_connection()
+            self.release_task_connection()
         else:
             self._finish_with_task(request, response.status)
 
@@ -452,6 +461,7 @@ class HttpProxyStateMachine:
         self.client.send(serialize_response_headers(response, chunked=False, upgrade=chosen))
         self._queue_access_log_entry(response.status)
         assert self.target is not None, "a task has responded"
+        self.meter.record_response(is_error=False)
         self.acts.append(SwitchProtocolAction(self.target))
         self.task = self.target = None
         self.state = SWITCHED
@@ -459,7 +469,9 @@ class HttpProxyStateMachine:
     def on_task_connection_lost(self) -> None:
         """Handle a closed task connection: abort the response, retry the request, or send an error."""
         reset_code = self.client.reset_code = 0 if self.task is None else self.task.reset_code
-        self._release_task_connection()
+        if self.target is not None:
+            self.meter.record_failed_attempt(self.target)
+        self.release_task_connection()
         if self._response is not None:
             self._abort_response()
         elif self.request is None:
@@ -470,7 +482,7 @@ class HttpProxyStateMachine:
         elif reset_code and self.request.version == b"2":
             # Pass the stream's reset code on to an HTTP/2 client, because gRPC derives the call's status from that
             # code.
-            self._pool.count_response(is_server_error=True)
+            self.meter.record_response(is_error=True)
             self._queue_access_log_entry(502, broke_off=True)
             self.request, self.state = None, CLOSING
         else:
@@ -529,7 +541,8 @@ class HttpProxyStateMachine:
             self._queue_access_log_entry(self._response.status, self._body_bytes, broke_off=True)
         elif self.request is not None:
             self._queue_access_log_entry(CLIENT_CLOSED_REQUEST, broke_off=True)
-        self._release_task_connection()
+        self.meter.finish()
+        self.release_task_connection()
         self._close_compressor()
         if lingers:
             self.state = LINGERING
@@ -557,7 +570,7 @@ class HttpProxyStateMachine:
             and not task.is_leaving
         )
 
-    def _release_task_connection(self) -> None:
+    def release_task_connection(self) -> None:
         if self.state is DEFERRED and self.admission is not None:
             self.admission.cancel()
         if self.task is not None or self.state is DIALING:

@@ -11,6 +11,7 @@ from swarmbus.gateway.core.http_messages import Request
 from swarmbus.gateway.core.http_peer import HttpPeerBuffers
 from swarmbus.gateway.core.http_states import AWAITING_REQUEST, AWAITING_RESPONSE, HttpProxySettings
 from swarmbus.gateway.core.load_balancer import BackendPool, BackendTarget
+from swarmbus.gateway.core.traffic_counters import TrafficCounters
 
 
 class FastPathStateMachine(HttpProxyStateMachine):
@@ -21,6 +22,7 @@ class FastPathStateMachine(HttpProxyStateMachine):
         request: Request,
         settings: HttpProxySettings,
         pool: BackendPool,
+        traffic: TrafficCounters,
         task: HttpPeerBuffers,
         target: BackendTarget,
         now: float,
@@ -47,6 +49,7 @@ class FastPathStateMachine(HttpProxyStateMachine):
                 b"\r\n\r\n",
             )
         )
+        self.meter.start_sent(traffic, target, now)
         target.open += 1
         target.bytes_in += len(head)
         self.moved += len(head)
@@ -58,10 +61,7 @@ class FastPathStateMachine(HttpProxyStateMachine):
         target.open -= 1
         target.bytes_out += len(raw_response)
         self.moved += len(raw_response)
-        pool = self._pool
-        pool.responses += 1
-        if raw_response[9] == _SERVER_ERROR_DIGIT:
-            pool.server_errors += 1
+        self.meter.finish_with_response(raw_response[9] == _SERVER_ERROR_DIGIT, now)
         self.client.send_complete_response(raw_response, self._settings.hsts_s if self._is_encrypted else 0)
         self.request = self.task = self.target = None
         self.state = AWAITING_REQUEST

@@ -23,7 +23,7 @@ _METHODS_WITH_BODY = frozenset({b"POST", b"PUT", b"PATCH"})
 
 
 class HttpPeerBuffers:
-    __slots__ = ("_is_chunked", "at_eof", "is_shared", "needs_ack", "outbox", "reader", "reset_code")
+    __slots__ = ("_is_chunked", "at_eof", "is_bound", "is_shared", "needs_ack", "outbox", "reader", "reset_code")
 
     def __init__(self, reader: HttpMessageParser) -> None:
         self.reader = reader
@@ -32,6 +32,8 @@ class HttpPeerBuffers:
         """Whether the peer has finished sending."""
         self.is_shared = False
         """Whether this task connection may carry the requests of other clients."""
+        self.is_bound = False
+        """Whether a client has authenticated this task connection, so that its requests must stay on it."""
         self.reset_code = 0
         """The HTTP/2 error code with which the task reset the stream, or 0."""
         self._is_chunked = False

@@ -8,6 +8,7 @@ Invariants:
 - A draining task gets no new connections.
 - At most half of a port's tasks are ejected.
 - An ejected task is probed with one connection at a time until it recovers.
+- During a canary release, the version is selected first, and each version's tasks are balanced and ejected separately.
 - If all remaining tasks are ejected, they are used anyway (panic mode). Rejecting the client would certainly fail,
   whereas an ejected task may still work.
 """
@@ -18,6 +19,7 @@ from bisect import bisect
 from collections.abc import Collection
 from itertools import accumulate
 from typing import Any, NamedTuple
+from zlib import crc32
 
 from swarmbus.gateway.core import maglev
 from swarmbus.gateway.core.latency import LatencyHistogram
@@ -33,6 +35,13 @@ EJECTION_JITTER_PERCENT = 20
 PROBE_S = 1.0
 """The interval between probe connections to an ejected task whose ejection time has elapsed."""
 
+STARTUP_S = 60.0
+"""How long after it was added a task that has never accepted a connection is assumed to be starting."""
+STARTUP_PROBE_S = 0.25
+"""The ejection time of a starting task that refuses connections. It doesn't grow, unlike that of a failing task."""
+STARTUP_GRACE_S = 5.0
+"""How long the refusals of a starting task don't count against its version in a canary release."""
+
 SLOW_START_MIN_FRACTION = 0.05
 """The fraction of its full weight that a new task gets at the beginning of slow start."""
 LOCAL_LEEWAY = 4
@@ -41,6 +50,8 @@ LOCAL_LEEWAY = 4
 _MULTIPLIER = 6364136223846793005
 _INCREMENT = 1442695040888963407
 _MASK = (1 << 64) - 1
+_MASK_32 = (1 << 32) - 1
+_MIXER = 2654435761
 
 
 class RandomSource:
@@ -87,7 +98,9 @@ class BackendTarget:
         "failures",
         "forwarded_port",
         "forwarded_port_after",
+        "has_accepted",
         "idle",
+        "is_canary",
         "level",
         "local",
         "loopback",
@@ -117,10 +130,11 @@ class BackendTarget:
         via: str = "",
         loopback: str = "",
         forwarded_port: str = "",
+        is_canary: bool = False,
     ) -> None:
         self.task_id = task_id
-        self.addr = addr
-        self.port = port
+        self.is_canary = is_canary
+        self.addr, self.port = addr, port
         self.port_key = ""
         """The published port, ``port/protocol``."""
         self.draining = draining
@@ -148,6 +162,8 @@ class BackendTarget:
         """Either ``addr`` or ``loopback``, whichever last accepted a connection."""
         self.since = float("-inf")
         """The time when the task was added to a port that already had other tasks."""
+        self.has_accepted = False
+        """Whether the task has ever accepted a connection from this worker."""
         self.credit = 0.0
         """The accumulated credit for weighted round robin."""
         self.open = 0
@@ -155,8 +171,7 @@ class BackendTarget:
         self.idle: dict[Any, float] = {}
         """The pooled HTTP connections, oldest first, each with the time when it became idle."""
         self.connections = self.failures = self.ejections = 0
-        self.bytes_in = 0
-        self.bytes_out = 0
+        self.bytes_in = self.bytes_out = 0
         self.connect_latency = LatencyHistogram()
         """The time to establish a connection to the task."""
         self.response_latency = LatencyHistogram()
@@ -166,10 +181,13 @@ class BackendTarget:
 
         This applies regardless of the port's options.
         """
-        self.strikes = 0
-        self.level = 0
+        self.strikes = self.level = 0
         self.ejected_until = 0.0
         """0 if the task is in service. Otherwise, the time after which one connection may probe it."""
+
+    def is_starting(self, now: float, within_s: float = STARTUP_S) -> bool:
+        """Return whether the task may not be listening yet. A task without a health check runs before it listens."""
+        return not self.has_accepted and now < self.since + within_s
 
     def switch_to_alternate_address(self) -> None:
         """Switch to the task's other address, if it has one, because nothing listens on the current one."""
@@ -184,14 +202,14 @@ class BackendPool:
         "_ejected",
         "_fast_path_from",
         "_lookup_table",
+        "_newest_since",
         "_random",
         "_rules",
         "_shares",
         "_usable",
         "changed_at",
-        "responses",
-        "server_errors",
         "targets",
+        "versions",
     )
 
     def __init__(self, rng: RandomSource, now: float = float("-inf")) -> None:
@@ -210,17 +228,17 @@ class BackendPool:
         self.targets: dict[str, BackendTarget] = {}
         self.changed_at = now
         """The time when the set of tasks that accept new connections last changed."""
-        self.responses = 0
-        """The number of HTTP responses since the worker's last health report, including the gateway's 502 to 504."""
-        self.server_errors = 0
-        """How many of ``responses`` had a 5xx status."""
-
-    def count_response(self, is_server_error: bool) -> None:
-        self.responses += 1
-        self.server_errors += is_server_error
+        self._newest_since = float("-inf")
+        self.versions: VersionSplit | None = None
+        """The tasks of each version, during a canary release."""
 
     def replace(
-        self, wanted: list[BackendTarget], now: float = 0.0, rules: LoadBalancingPolicy | None = None
+        self,
+        wanted: list[BackendTarget],
+        now: float = 0.0,
+        rules: LoadBalancingPolicy | None = None,
+        canary_version: int = 0,
+        canary_percent: float = 0.0,
     ) -> list[BackendTarget]:
         """Replace the set of tasks, preserving the state of those that remain. Return the removed tasks."""
         before = self.targets
@@ -229,6 +247,7 @@ class BackendPool:
             known = before.get(target.task_id)
             if known is not None and (known.addr, known.port, known.via) == (target.addr, target.port, target.via):
                 known.draining, known.weight, known.local = target.draining, target.weight, target.local
+                known.is_canary = target.is_canary
                 if known.forwarded_port != target.forwarded_port:
                     known.forwarded_port, known.forwarded_port_after = target.forwarded_port, 0.0
                 target = known
@@ -237,6 +256,20 @@ class BackendPool:
             self.targets[target.task_id] = target
         if rules is not None:
             self._rules = rules
+        self._index_targets(now)
+        if canary_version or any(target.is_canary for target in self._usable):
+            self.versions = self.versions or VersionSplit(self._random)
+            self.versions.set_share(canary_version, canary_percent)
+            for is_canary, pool in enumerate(self.versions.pools):
+                pool.targets = {key: target for key, target in self.targets.items() if target.is_canary == is_canary}
+                pool._rules = self._rules
+                pool._index_targets(now)
+        else:
+            self.versions = None
+        retained = set(map(id, self.targets.values()))
+        return [target for target in before.values() if id(target) not in retained]
+
+    def _index_targets(self, now: float) -> None:
         usable = [target for target in self.targets.values() if not target.draining]
         if usable != self._usable:
             self.changed_at = now
@@ -244,14 +277,13 @@ class BackendPool:
         self._ejected = sum(1 for target in self._usable if target.ejected_until)
         self._shares = list(accumulate(target.weight for target in self._usable))
         self._lookup_table = []
+        self._newest_since = max((target.since for target in usable), default=float("-inf"))
         self._fast_path_from = self._fast_path_start()
-        retained = set(map(id, self.targets.values()))
-        return [target for target in before.values() if id(target) not in retained]
 
     def choose_target(
         self, now: float, tried: Collection[BackendTarget] = (), client: str = ""
     ) -> BackendTarget | None:
-        """Return a task for a new connection, excluding the tasks in ``tried``."""
+        """Return a task for a new connection, excluding the tasks in ``tried``. See also ``versions``."""
         usable = self._usable
         if self._ejected or tried:
             usable = self._list_available_targets(now, tried)
@@ -274,10 +306,29 @@ class BackendPool:
         """Return whether a task is eligible for new connections."""
         return not target.draining and self.targets.get(target.task_id) is target
 
+    def may_prefer(self, target: BackendTarget, selected: bool | None) -> bool:
+        """Return whether a request can go to the task that its sticky cookie names. See ``VersionSplit``."""
+        is_allowed = self.versions is None or self.versions.is_version_open(target.is_canary, selected)
+        return is_allowed and not target.ejected_until and not target.draining
+
+    def has_new_targets(self, now: float) -> bool:
+        """Return whether tasks were added recently, so that connections that stay with a task may be uneven."""
+        return now < self._newest_since + STARTUP_S
+
+    def should_move_connection(self, current: BackendTarget, drawn: BackendTarget, now: float) -> bool:
+        """Return whether a connection that counts toward ``current`` should be replaced by one to ``drawn``."""
+        if drawn.is_canary != current.is_canary:
+            return True
+        weight, drawn_weight = self._effective_weight(current, now), self._effective_weight(drawn, now)
+        return self.has_new_targets(now) and (drawn.open + 1) * weight < current.open * drawn_weight
+
     def record_success(self, target: BackendTarget) -> None:
         """Record a successful connection, which returns the task to service."""
         target.strikes = 0
-        if target.ejected_until:
+        target.has_accepted = True
+        if self.versions is not None:
+            self.versions.pools[target.is_canary].record_success(target)
+        elif target.ejected_until:
             target.ejected_until = 0.0
             target.level = 0
             self._ejected = sum(1 for usable in self._usable if usable.ejected_until)
@@ -287,6 +338,9 @@ class BackendPool:
 
         A single timeout is enough to eject the task, because it delays the client much more than an immediate failure.
         """
+        if self.versions is not None:
+            self.versions.pools[target.is_canary].record_failure(target, now, timed_out=timed_out)
+            return
         target.failures += 1
         target.strikes += STRIKES_TO_EJECT if timed_out else 1
         if target.strikes < STRIKES_TO_EJECT or self.targets.get(target.task_id) is not target:
@@ -296,10 +350,17 @@ class BackendPool:
                 return
             self._ejected += 1
             target.ejections += 1
+        if not timed_out and target.is_starting(now):
+            target.ejected_until = now + STARTUP_PROBE_S
+            return
         jitter = 100 - EJECTION_JITTER_PERCENT + self._random.random_int_below(2 * EJECTION_JITTER_PERCENT + 1)
         seconds = min(EJECTION_MAX_S, EJECTION_FIRST_S * (1 << target.level)) * jitter / 100
         target.level = min(target.level + 1, 5)
         target.ejected_until = now + seconds
+
+    @property
+    def has_usable_targets(self) -> bool:
+        return bool(self._usable)
 
     @property
     def all_failing(self) -> bool:
@@ -309,11 +370,15 @@ class BackendPool:
     @property
     def ejected_count(self) -> int:
         """The number of tasks that this worker has ejected."""
-        return self._ejected
+        return self._ejected if self.versions is None else sum(pool.ejected_count for pool in self.versions.pools)
 
     def _list_available_targets(self, now: float, tried: Collection[BackendTarget]) -> list[BackendTarget]:
         left = [target for target in self._usable if target not in tried]
-        return [target for target in left if target.ejected_until <= now] or left
+        left = [target for target in left if target.ejected_until <= now] or left
+        # After a refusal by a starting task, avoid the other starting tasks, which could use up the client's attempts.
+        if any(target.strikes and target.is_starting(now) for target in tried):
+            return [target for target in left if not target.is_starting(now)] or left
+        return left
 
     def _fast_path_start(self) -> float:
         """Return the time after which all tasks have equal weight and the power-of-two-choices fast path applies.
@@ -323,8 +388,7 @@ class BackendPool:
         rules = self._rules
         if rules.algorithm != P2C or rules.local_first or len({target.weight for target in self._usable}) > 1:
             return float("inf")
-        newest = max((target.since for target in self._usable), default=float("-inf"))
-        return newest + rules.slow_start_s if rules.slow_start_s else float("-inf")
+        return self._newest_since + rules.slow_start_s if rules.slow_start_s else float("-inf")
 
     def _choose_by_policy(self, usable: list[BackendTarget], now: float, client: str) -> BackendTarget:
         if self._rules.algorithm == MAGLEV:
@@ -398,3 +462,54 @@ class BackendPool:
         if slow_start_s and now < target.since + slow_start_s:
             return target.weight * max(SLOW_START_MIN_FRACTION, (now - target.since) / slow_start_s)
         return target.weight
+
+
+class VersionSplit:
+    """Divides a port's requests between the stable version and the canary, regardless of their load and health.
+
+    Invariant: at 0%, the canary gets only requests that select it, even if the stable version has no task.
+    """
+
+    __slots__ = ("_canary_first", "_credit", "_random", "_share", "_threshold", "_version", "pools")
+
+    def __init__(self, rng: RandomSource) -> None:
+        self.pools = BackendPool(rng), BackendPool(rng)
+        """The tasks of the stable version and of the canary, so that ``is_canary`` is the index."""
+        self._canary_first = self.pools[::-1]
+        self._random = rng
+        self._version = 0
+        self._share = self._credit = self._threshold = 0.0
+
+    def set_share(self, version: int, percent: float) -> None:
+        if (version, percent / 100) != (self._version, self._share):
+            self._version, self._share = version, percent / 100
+            self._credit, self._threshold = 0.0, self._random.random_fraction()
+
+    def is_version_open(self, is_canary: bool, selected: bool | None) -> bool:
+        """Return whether a client can stay with a version: its request selects it, or the version has a share."""
+        if selected is not None:
+            return is_canary == selected
+        return self._share > 0 if is_canary else self._share < 1
+
+    def choose_pools(self, client: str, failures: int, selected: bool | None) -> tuple[BackendPool, ...]:
+        """Return the versions that may serve a request, with the preferred one first.
+
+        ``client`` is the address to hash, or empty to draw a version. ``failures`` is the number of failed attempts of
+        the request. ``selected`` is whether the request selected the canary, or None if it didn't select a version.
+        """
+        share = self._share
+        if selected is not None or not share:
+            return (self.pools[bool(selected)],)
+        if failures:
+            is_canary = share >= 1 and failures == 1
+        elif client:
+            # The hash doesn't depend on the share, so a canary's clients stay with it when the share rises.
+            is_canary = (crc32(client.encode(), self._version & _MASK_32) * _MIXER & _MASK_32) < share * (1 << 32)
+        else:
+            # At 5%, select one of every 20 requests, at a random position. Independent draws would miss the share in
+            # small samples, and a fixed position would coincide with clients that repeat a sequence of requests.
+            self._credit += share
+            is_canary = self._credit > self._threshold
+            if is_canary:
+                self._credit, self._threshold = self._credit - 1, self._random.random_fraction()
+        return self._canary_first if is_canary else self.pools

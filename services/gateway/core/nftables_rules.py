@@ -6,6 +6,7 @@ reaches the gateway's own listener.
 Invariants:
 
 - No rule refers to a draining task.
+- A port has no rule during a canary release, because only the gateway's workers can split and count its connections.
 - A node's whole nftables table is replaced in one transaction.
 - Rules refer only to tasks on this node. The client's address is preserved, so replies from a task on another node
   would bypass this node.
@@ -71,6 +72,8 @@ def build_nftables_script(routes: Iterable[Route], node_id: str, listen_addresse
 
 def _build_route_rules(route: Route, node_id: str, hosts: Sequence[str]) -> Iterator[str]:
     """Yield a rule for each address family that has both a listener and tasks."""
+    if route.canary_version or any(backend.is_canary and not backend.draining for backend in route.backends):
+        return
     open_tasks = [backend for backend in local_backends(route, node_id) if not backend.draining]
     for version, family in ((_V4, "ip"), (_V6, "ip6")):
         endpoints = [

@@ -254,7 +254,7 @@ def _build_load_balancer_config(wanted: object, ports: Sequence[Route]) -> Tree:
 
 
 def list_discoverable_backends(route: Route) -> Sequence[Backend]:
-    """Return the tasks that accept connections, except canary tasks, which a proxy would give a full share."""
+    """Return the tasks for external clients. Canary tasks are omitted, because those clients would ignore the share."""
     return [backend for backend in route.backends if not (backend.draining or backend.is_canary)]
 
 

@@ -1,7 +1,8 @@
 """Queues and retries client connections that no backend task accepted, if the published port's tasks changed recently.
 
 A new task takes time to start listening, and a new route table takes time to arrive. Each data plane worker has one
-queue. Code that connects to tasks tries this queue before it drops a client.
+queue. Code that connects to tasks tries this queue before it drops a client. The clients of a service that can
+scale to zero wait in ``held_clients`` instead.
 
 Invariants:
 
@@ -12,8 +13,8 @@ Invariants:
 from __future__ import annotations
 
 from functools import partial
-from typing import Protocol
 
+from swarmbus.gateway.plane.held_clients import HeldClients, WaitingClient
 from swarmbus.gateway.plane.loop import EpollEventLoop
 from swarmbus.gateway.plane.published_port import PublishedPort
 
@@ -21,15 +22,9 @@ WAIT_S = 5.0
 RETRY_INTERVAL_S = 0.1
 
 
-class WaitingClient(Protocol):
-    published: PublishedPort
-
-    def dial(self) -> None:
-        """Retry the connection. If no task accepts it, the client is queued again."""
-
-
 class BackendWaitQueue:
     def __init__(self, loop: EpollEventLoop) -> None:
+        self.held = HeldClients(loop)
         self._loop = loop
         self._ports: dict[PublishedPort, dict[WaitingClient, float]] = {}
         """The waiting clients of each port, with their deadlines. A port has an entry while its timer is running."""
@@ -41,6 +36,9 @@ class BackendWaitQueue:
         changed.
         """
         now, published = self._loop.now, waiting.published
+        if published.scaling.hold_s:
+            return self.held.add(waiting, since)
+        self.held.remove(waiting)
         if now >= since + WAIT_S or now >= published.pool.changed_at + WAIT_S:
             return False
         if published not in self._ports:
@@ -52,9 +50,17 @@ class BackendWaitQueue:
     def remove(self, waiting: WaitingClient) -> None:
         """Remove a client from the queue. Does nothing if the client isn't queued."""
         self._ports.get(waiting.published, {}).pop(waiting, None)
+        self.held.remove(waiting)
+
+    def abandon_all(self, published: PublishedPort) -> None:
+        """Drop a port's waiting clients, because the service that admitted them no longer has the port."""
+        self.held.abandon_all(published)
+        for waiting in list(self._ports.get(published, ())):
+            self._loop.run_catching_errors(waiting.abandon)
 
     def on_backend_available(self, published: PublishedPort) -> None:
         """Retry all waiting clients of a port, because one of its tasks accepted a connection."""
+        self.held.on_backend_available(published)
         waiting = self._ports.get(published)
         while waiting:
             self._loop.run_catching_errors(waiting.popitem()[0].dial)

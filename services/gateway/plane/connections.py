@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Protocol
 
-from swarmbus.gateway.core.load_balancer import BackendTarget
+from swarmbus.gateway.core.load_balancer import MAGLEV, BackendPool, BackendTarget
 from swarmbus.gateway.plane.backend_wait_queue import BackendWaitQueue
 from swarmbus.gateway.plane.loop import HANG_UP, READ, EpollEventLoop
 from swarmbus.gateway.plane.mesh import GatewayMesh
@@ -191,21 +191,36 @@ class ConnectionTracker:
         client: str,
         tried: Collection[BackendTarget] = (),
         slow: Collection[BackendTarget] = (),
+        *,
+        selected: bool | None = None,
+        is_repeat: bool = False,
     ) -> BackendTarget | None:
         """Select a task for a client, excluding the tasks in ``tried``.
 
         ``slow`` is the subset of ``tried`` that timed out. Tasks on nodes that may have failed are selected only if no
-        other task is available.
+        other task is available. ``selected`` is whether a request selected the canary, if it selected a version.
+        ``is_repeat`` means that a task dropped the request.
         """
         pool, now = published.pool, self.loop.now
+        pools: tuple[BackendPool, ...]
+        if pool.versions is not None:
+            hashed = client if published.settings.algorithm == MAGLEV else ""
+            pools = pool.versions.choose_pools(hashed, len(tried) + is_repeat, selected)
+        elif slow or self.mesh.unresponsive:
+            pools = (pool,)
+        else:
+            return pool.choose_target(now, tried, client)
         if slow or self.mesh.unresponsive:
             tasks = pool.targets.values()
             nodes = {target.node_id for target in slow if not target.local}
             lost = self.mesh.unreachable_targets(tasks) | {target for target in tasks if target.node_id in nodes}
-            target = pool.choose_target(now, lost.union(tried), client)
-            if target is not None:
+            for each in pools:
+                if (target := each.choose_target(now, lost.union(tried), client)) is not None:
+                    return target
+        for each in pools:
+            if (target := each.choose_target(now, tried, client)) is not None:
                 return target
-        return pool.choose_target(now, tried, client)
+        return None
 
     def add_connect_attempt(self, attempt: BackendConnectAttempt, target: BackendTarget) -> None:
         self._attempts[attempt] = target

@@ -21,8 +21,9 @@ import socket
 from abc import ABC, abstractmethod
 
 from swarmbus.gateway.core import proxy_protocol
-from swarmbus.gateway.core.load_balancer import BackendTarget
+from swarmbus.gateway.core.load_balancer import STARTUP_GRACE_S, BackendTarget
 from swarmbus.gateway.core.proxy_protocol import Address
+from swarmbus.gateway.core.traffic_counters import RequestMeter
 from swarmbus.gateway.plane.connections import LOCAL_RESOURCE_ERRORS, ConnectionTracker
 from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
 from swarmbus.gateway.plane.loop import BOTH_ON_EDGE, GONE, WRITE
@@ -42,8 +43,10 @@ class BackendDialer(ABC):
         "_dialed_at",
         "_host",
         "_is_transparent",
+        "_meter",
         "_only",
         "_preface_sent",
+        "_selected",
         "_slow",
         "_source",
         "_target",
@@ -53,6 +56,7 @@ class BackendDialer(ABC):
         "_via_namespace",
         "_waits_since",
         "published",
+        "wakes_service",
     )
 
     def __init__(
@@ -60,13 +64,18 @@ class BackendDialer(ABC):
         connections: ConnectionTracker,
         published: PublishedPort,
         source: Address,
+        meter: RequestMeter,
         only: BackendTarget | None = None,
     ) -> None:
         """``only`` restricts the connection to a task that another gateway selected."""
         self._connections = connections
         self.published = published
         self._source = source
+        self._meter = meter
         self._only = only
+        self._selected: bool | None = None
+        """Whether the request selected the canary, or None if it didn't select a version."""
+        self.wakes_service = True
         self._preface_sent = False
         """Whether the gateway on the task's node has been sent the preface, the message that identifies the task."""
         self._is_transparent = False
@@ -118,6 +127,15 @@ class BackendDialer(ABC):
         self._connections.add_connect_attempt(self, target)
         self._start_connect_attempt(target)
 
+    def abandon(self) -> None:
+        """Stop waiting for a task, and drop the client."""
+        self._release_target()
+        self._drop_client()
+
+    def _get_wait_start(self) -> float:
+        """Return the time from which the wait for a task is measured."""
+        return self._connections.loop.now
+
     def _try_queue_client(self) -> bool:
         """Queue the client if a task may be about to become available. Return whether it was queued."""
         if self._only is not None:
@@ -125,7 +143,7 @@ class BackendDialer(ABC):
             # select another task.
             return False
         if self._waits_since is None:
-            self._waits_since = self._connections.loop.now
+            self._waits_since = self._get_wait_start()
         self._tried = self._slow = ()
         return self._connections.awaiting_tasks.add(self, self._waits_since)
 
@@ -134,13 +152,14 @@ class BackendDialer(ABC):
             self._connect(target)
         except OSError as error:
             if error.errno in LOCAL_RESOURCE_ERRORS:
-                self._release_target()
-                self._drop_client()
+                self.abandon()
             else:
                 self._on_connect_error()
 
     def _choose_backend(self) -> BackendTarget | None:
-        target = self._connections.choose_backend(self.published, self._source.host, self._tried, self._slow)
+        target = self._connections.choose_backend(
+            self.published, self._source.host, self._tried, self._slow, selected=self._selected
+        )
         if target is None:
             target = next((slow for slow in self._slow if self.published.pool.is_eligible(slow)), None)
         return target
@@ -162,6 +181,7 @@ class BackendDialer(ABC):
         target.dial_at = self._host
         target.connect_latency.record(connections.loop.now - self._dialed_at)
         if self._waits_since is not None:
+            connections.awaiting_tasks.remove(self)
             connections.awaiting_tasks.on_backend_available(self.published)
 
     def _build_proxy_protocol_header(self) -> bytes:
@@ -304,7 +324,7 @@ class BackendDialer(ABC):
         self._via_namespace = False
         self._connections.namespaces.record_failure(target, is_lost=is_lost)
         if is_lost:  # The task's host may be down, so try other tasks first.
-            self._release_target()
+            self._release_attempt()
             self.dial()
         else:
             self._close_upstream()
@@ -313,7 +333,7 @@ class BackendDialer(ABC):
     def _on_attempt_failed(self, *, timed_out: bool) -> None:
         target = self._target
         assert target is not None, "an attempt has a task"
-        self._release_target()
+        self._release_attempt()
         now = self._connections.loop.now
         if self._is_transparent and timed_out:
             # Connect from the gateway's own address for a while instead of the client's. The task may be healthy, but
@@ -321,15 +341,22 @@ class BackendDialer(ABC):
             target.own_address_until = now + OWN_ADDRESS_S
         else:
             self.published.pool.record_failure(target, now, timed_out=timed_out)
+            # A waiting client's retries aren't counted, because there can be hundreds of them for one request.
+            if self._waits_since is None and (timed_out or not target.is_starting(now, STARTUP_GRACE_S)):
+                self._meter.record_failed_attempt(target)
             self._tried = (*self._tried, target)
             if timed_out:
                 self._slow = (*self._slow, target)
             # Don't record a failure for a connection that another gateway relayed here, unless all tasks are failing.
             # That gateway has other tasks to try.
-            if self._only is None or self.published.pool.all_failing:
+            if (self._only is None or self.published.pool.all_failing) and not self._is_waking(target, now):
                 self.published.record_failure_reason(self._failure_reason(target, timed_out=timed_out), now)
         self._connections.retried += 1
         self.dial()
+
+    def _is_waking(self, target: BackendTarget, now: float) -> bool:
+        """Return whether a failure is expected, because a service that was scaled to zero hasn't started listening."""
+        return not target.has_accepted and now < self.published.pool.changed_at + self.published.scaling.hold_s / 2
 
     @staticmethod
     def _failure_reason(target: BackendTarget, *, timed_out: bool) -> str:
@@ -343,6 +370,9 @@ class BackendDialer(ABC):
     def _release_target(self) -> None:
         if self._waits_since is not None:
             self._connections.awaiting_tasks.remove(self)
+        self._release_attempt()
+
+    def _release_attempt(self) -> None:
         if self._target is not None:
             self._target.open -= 1
             if self._target.via:

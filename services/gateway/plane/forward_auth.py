@@ -1,7 +1,7 @@
 """Sends one authorization request to a task of a login service, and reads its response.
 
-Invariant: unless the request is canceled, ``on_done`` is called exactly once, within ``TIMEOUT_S``, and never before
-``start`` has returned.
+Invariant: unless the request is canceled, ``on_done`` is called exactly once, and never before ``start`` has returned.
+The call happens within ``TIMEOUT_S``, plus the time that a login service takes to wake if it was scaled to zero.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 from swarmbus.gateway.core.http_messages import RESPONSE_HEAD_BYTES_MAX, HttpMessageParser, MalformedMessage, Response
 from swarmbus.gateway.core.proxy_protocol import Address
+from swarmbus.gateway.core.traffic_counters import RequestMeter
 from swarmbus.gateway.plane.connections import ConnectionTracker
 from swarmbus.gateway.plane.dialer import BackendDialer
 from swarmbus.gateway.plane.http_connection import HttpConnection
@@ -28,16 +29,17 @@ class ForwardAuthRequest(BackendDialer):
     def __init__(
         self, connections: ConnectionTracker, login: PublishedPort, client_ip: str, request: bytes, on_done: OnDone
     ) -> None:
-        super().__init__(connections, login, Address(client_ip, 0))
+        super().__init__(connections, login, Address(client_ip, 0), RequestMeter(connections.loop))
         self._request = request
         self._on_done: OnDone | None = on_done
         self._connection: HttpConnection | None = None
         self._response: Response | None = None
         self._body = b""
         self._reads = 0
-        self._timer = connections.loop.call_later(TIMEOUT_S, self._time_out_response)
+        self._timer = connections.loop.call_later(TIMEOUT_S + login.scaling.hold_s, self._time_out_response)
 
     def start(self) -> None:
+        self._meter.start(self.published.traffic)
         self._connections.loop.call_soon(self.dial)
 
     def dial(self) -> None:
@@ -47,6 +49,7 @@ class ForwardAuthRequest(BackendDialer):
     def cancel(self) -> None:
         self._on_done = self._connection = None
         self._timer.cancel()
+        self._meter.finish()
         self._release_target()
 
     def abort(self) -> None:
@@ -76,6 +79,10 @@ class ForwardAuthRequest(BackendDialer):
         assert self._upstream is not None, "an attempt has a socket"
         assert self._target is not None, "an attempt has a task"
         self._record_connect_success(self._target)
+        self._meter.record_sent(self._target)
+        if self.published.scaling.hold_s:
+            self._timer.cancel()
+            self._timer = self._connections.loop.call_later(TIMEOUT_S, self._time_out_response)
         parser = HttpMessageParser(RESPONSE_HEAD_BYTES_MAX)
         self._connection = HttpConnection(self._connections.shared, self._upstream, parser, self)
         self._connection.take_over_socket_events()
@@ -104,6 +111,7 @@ class ForwardAuthRequest(BackendDialer):
 
     def _finish(self, result: Response | str) -> None:
         on_done = self._on_done
+        self._meter.record_response(isinstance(result, str) or result.status >= 500)
         self.cancel()
         if on_done is not None:
             on_done(result, self._body)

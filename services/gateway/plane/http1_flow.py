@@ -74,6 +74,13 @@ class Http1Flow(HttpProxyFlow):
         else:
             super().abort()
 
+    def release_draining_task(self) -> None:
+        """Close the task connection that this client keeps between its requests, if the task is draining."""
+        exchanges = self._exchanges
+        if exchanges.request is None and exchanges.target is not None and exchanges.target.draining:
+            exchanges.release_task_connection()
+            self._run_actions()
+
     def on_socket_ready(self) -> None:
         client = self._client
         try:
@@ -160,7 +167,7 @@ class Http1Flow(HttpProxyFlow):
         assert task is not None, "a task has responded"
         self._task = None
         connections.remove(self)
-        switched = UpgradedFlow(connections, self.published, target, self._client, task)
+        switched = UpgradedFlow(connections, self.published, target, self._client, task, self._exchanges.meter)
         connections.start_flow(switched, switched.start)
 
     def _switch_to_http2(self) -> None:

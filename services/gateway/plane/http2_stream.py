@@ -188,8 +188,8 @@ class StreamFlow(HttpProxyFlow):
 
     def _dial_backend(self, action: DialBackendAction) -> None:
         # Don't limit simultaneous connection attempts to an HTTP/2 task, because such a server expects concurrent
-        # requests.
-        if self._service.settings.h2c:
+        # requests. The wait queue limits the requests that are held for a service that is scaled to zero.
+        if self._service.settings.h2c or (action.first is None and self._service.scaling.hold_s):
             super()._dial_backend(action)
         elif self._owner.may_dial(self):
             self._is_new_connection = True

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import socket
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from swarmbus.gateway.core.load_balancer import BackendTarget
 from swarmbus.gateway.core.proxy_protocol import Address
+from swarmbus.gateway.core.traffic_counters import RequestMeter
 from swarmbus.gateway.plane.connections import ConnectionTracker
 from swarmbus.gateway.plane.dialer import BackendDialer
 from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
@@ -30,8 +31,18 @@ class BackendDialCallbacks(Protocol):
         """Close the connection immediately."""
 
 
+class DialOptions(NamedTuple):
+    first: BackendTarget | None
+    """A task that was already selected for the request, which is tried first."""
+    selected: bool | None
+    """Whether the request selected the canary, or None if it didn't select a version."""
+    wakes_service: bool
+    since: float
+    """When the request started to need a connection. An HTTP/2 stream may have waited for its turn since then."""
+
+
 class HttpBackendDialer(BackendDialer):
-    __slots__ = ("_flow", "_last")
+    __slots__ = ("_flow", "_last", "_since")
 
     def __init__(
         self,
@@ -39,15 +50,16 @@ class HttpBackendDialer(BackendDialer):
         connections: ConnectionTracker,
         published: PublishedPort,
         source: Address,
-        last: BackendTarget | None,
+        meter: RequestMeter,
+        options: DialOptions,
     ) -> None:
-        """``published`` is the service's route.
-
-        ``last`` is a task that was already selected for the request. That task is tried first.
-        """
-        super().__init__(connections, published, source)
+        """``published`` is the service's route."""
+        super().__init__(connections, published, source, meter)
         self._flow = flow
-        self._last = last
+        self._last, self._selected, self.wakes_service, self._since = options
+
+    def _get_wait_start(self) -> float:
+        return self._since if self.published.scaling.hold_s else super()._get_wait_start()
 
     def _choose_backend(self) -> BackendTarget | None:
         last, self._last = self._last, None

@@ -33,9 +33,11 @@ from swarmbus.gateway.core.http_states import (
 )
 from swarmbus.gateway.core.load_balancer import MAGLEV, BackendTarget
 from swarmbus.gateway.core.proxy_protocol import Address
+from swarmbus.gateway.core.traffic_counters import RequestMeter
 from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
+from swarmbus.gateway.plane.held_clients import RETRY_AFTER_S
 from swarmbus.gateway.plane.http_admission import AccessLogEntry, check_rate_limit, find_service, require_https
-from swarmbus.gateway.plane.http_backend import HttpBackendDialer
+from swarmbus.gateway.plane.http_backend import DialOptions, HttpBackendDialer
 from swarmbus.gateway.plane.http_client_info import HttpClientInfo
 from swarmbus.gateway.plane.http_connection import HttpEndpoint, TaskConnection
 from swarmbus.gateway.plane.messages import PortSettings
@@ -58,6 +60,9 @@ class HttpProxyFlow(ABC):
         "_exchanges",
         "_info",
         "_is_fast",
+        "_is_load",
+        "_needs_task_since",
+        "_selected",
         "_service",
         "_task",
         "bytes_at_last_check",
@@ -79,6 +84,7 @@ class HttpProxyFlow(ABC):
             info.forwarding,
             info.limits,
             info.published.pool,
+            RequestMeter(info.connections.loop),
             is_encrypted=not info.is_plain,
             format_date=info.format_date,
         )
@@ -89,6 +95,11 @@ class HttpProxyFlow(ABC):
         """The pending access log entry for the current request."""
         self._is_fast = False
         """Whether the request took the fast path, and nothing else has happened since."""
+        self._is_load = True
+        """False for a request to a ``no-wake`` path."""
+        self._selected: bool | None = None
+        """Whether the request selected the canary, or None if it didn't select a version."""
+        self._needs_task_since = 0.0
 
     # -- interface for ConnectionTracker
 
@@ -100,8 +111,10 @@ class HttpProxyFlow(ABC):
     def idle_s(self) -> float:
         """The idle timeout, or 0 for none.
 
-        While a response is pending, the response timeout applies instead, if set.
+        While a response is pending, the response timeout applies instead, if set. A held request has its own limit.
         """
+        if self._service.scaling.hold_s and self._exchanges.state is DIALING:
+            return 0.0
         return self._exchanges.response_timeout_s or self.published.idle_s
 
     @property
@@ -150,8 +163,12 @@ class HttpProxyFlow(ABC):
 
     def on_backend_unreachable(self) -> None:
         self._backend_request = None
-        self._connections.rejected += 1
-        self._exchanges.on_task_unavailable()
+        scaling = self._service.scaling
+        if scaling.is_asleep and not self._is_load:
+            self._exchanges.reject(_build_asleep_response())
+        else:
+            self._connections.rejected += 1
+            self._exchanges.on_task_unavailable(RETRY_AFTER_S if scaling.hold_s else 0)
         self._connections.loop.call_soon(self.on_socket_ready)
 
     # -- reading and writing data
@@ -250,7 +267,7 @@ class HttpProxyFlow(ABC):
             return False
         task.owner = self
         now = self.idle_since = connections.loop.now
-        head = exchanges.start_get(request, service.settings, service.pool, task, target, now)
+        head = exchanges.start_get(request, service.settings, service.pool, service.traffic, task, target, now)
         self.bytes_at_last_check = exchanges.moved
         try:
             if not task.needs_ack:
@@ -307,6 +324,11 @@ class HttpProxyFlow(ABC):
         if version == b"2" and (binds_connection or not settings.http2) and not self._accept_stream(service, request):
             return
         is_simple = method == b"GET" and not (length or is_last or binds_connection or b"upgrade" in known)
+        self._is_load, self._selected = True, None
+        if service.has_request_rules:
+            self._is_load = not service.is_no_wake_path(request.target)
+            self._selected = service.find_selected_version(request.lines)
+            is_simple = is_simple and self._is_load and self._selected is None
         if is_simple and may_use_fast_path and service.is_simple and service.policy is None:
             target = self._choose_backend(request)
             if target is None or not self._send_get(request, service, target):
@@ -369,15 +391,39 @@ class HttpProxyFlow(ABC):
         self._connections.loop.call_soon(self.on_socket_ready)
 
     def _forward_request(self, first: BackendTarget | None = None) -> None:
-        exchanges, service = self._exchanges, self._service
+        """Count a request that the access controls have admitted, and send it to a task, preferably to ``first``."""
+        exchanges, service, now = self._exchanges, self._service, self._connections.loop.now
+        if not self._is_load and service.scaling.is_asleep:
+            exchanges.reject(_build_asleep_response())
+            return
         if exchanges.admission is not None:
             exchanges.request = exchanges.admission.request
             preferred = service.pool.targets.get(exchanges.admission.preferred_task_id)
-            if preferred is not None and not preferred.ejected_until and not preferred.draining:
+            if preferred is not None and service.pool.may_prefer(preferred, self._selected):
                 first = preferred
+        request = exchanges.request
+        assert request is not None, "there is a request to forward"
+        if first is None and exchanges.target is not None:
+            first = self._rebalance_kept_connection(request, exchanges.target)
+        if self._is_load and not 0 < service.settings.http_body_bytes_max < request.length:
+            exchanges.meter.start(service.traffic, is_compared=self._selected is None)
+        self._needs_task_since = now
         exchanges.compression = self._get_compression().budget if service.settings.compress else None
-        exchanges.forward_request(service.settings, service.pool, self._connections.loop.now, first)
+        exchanges.forward_request(service.settings, service.pool, now, first)
         self._restart_idle_timer()
+
+    def _rebalance_kept_connection(self, request: Request, kept: BackendTarget) -> BackendTarget | None:
+        """Select the task for a client that has its own connection to ``kept``, or return None for the default."""
+        pool, now, task = self._service.pool, self._connections.loop.now, self._exchanges.task
+        if task is None or task.is_bound or not pool.is_eligible(kept):
+            return None
+        if pool.versions is None and not pool.has_new_targets(now):
+            return None
+        drawn = self._choose_backend(request)
+        if drawn is not None and not pool.should_move_connection(kept, drawn, now):
+            return kept
+        self._exchanges.release_task_connection()
+        return drawn
 
     def _get_compression(self) -> CompressionScheduler:
         connections = self._connections
@@ -416,20 +462,24 @@ class HttpProxyFlow(ABC):
     def _run_client_action(self, action: HttpProxyAction | SwitchProtocolAction) -> None:
         """Perform an action that closes, times, or hands off the client side."""
 
-    def _choose_backend(self, request: Request) -> BackendTarget | None:
+    def _choose_backend(self, request: Request, is_repeat: bool = False) -> BackendTarget | None:
         service = self._service
         is_hashed = service.settings.algorithm == MAGLEV
         client = self._info.get_client_ip(request, self._exchanges.forwarding) if is_hashed else ""
-        return self._connections.choose_backend(service, client)
+        if service.pool.versions is None:
+            return self._connections.choose_backend(service, client)
+        return self._connections.choose_backend(service, client, selected=self._selected, is_repeat=is_repeat)
 
     def _connect_to_backend(self, action: DialBackendAction) -> None:
         """Select a task, and use a pooled connection to it if possible. A retry always uses a new connection."""
         connections, exchanges, target = self._connections, self._exchanges, action.first
         if exchanges.state is not DIALING or exchanges.request is None:
             return  # The request was canceled after this action was queued.
-        connections.retried += action.is_repeat
+        if action.is_repeat:
+            connections.retried += 1
+            self._needs_task_since = connections.loop.now
         if target is None or not self._service.pool.is_eligible(target):
-            target = self._choose_backend(exchanges.request)
+            target = self._choose_backend(exchanges.request, action.is_repeat)
         if target is not None and not action.is_repeat:
             task = connections.task_pool.take(target, IDLE_S if exchanges.is_retryable else IDLE_REUSE_MAX_S)
             if task is not None:
@@ -440,8 +490,9 @@ class HttpProxyFlow(ABC):
         self._dial_backend(action._replace(first=target))
 
     def _dial_backend(self, action: DialBackendAction) -> None:
+        options = DialOptions(action.first, self._selected, self._is_load, self._needs_task_since)
         self._backend_request = HttpBackendDialer(
-            self, self._connections, self._service, self._info.source, action.first
+            self, self._connections, self._service, self._info.source, self._exchanges.meter, options
         )
         self._backend_request.dial()
 
@@ -464,3 +515,7 @@ class HttpProxyFlow(ABC):
         if self._task is not None:
             self._task.close()
             self._task = None
+
+
+def _build_asleep_response() -> GatewayResponse:
+    return GatewayResponse(200, "asleep\n", headers=b"\r\ncache-control: no-store")

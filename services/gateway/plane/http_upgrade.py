@@ -10,6 +10,7 @@ from __future__ import annotations
 import socket
 
 from swarmbus.gateway.core.load_balancer import BackendTarget
+from swarmbus.gateway.core.traffic_counters import RequestMeter
 from swarmbus.gateway.plane.connections import ConnectionTracker
 from swarmbus.gateway.plane.http_connection import HttpConnection
 from swarmbus.gateway.plane.published_port import PublishedPort
@@ -27,13 +28,15 @@ class UpgradedFlow:
         target: BackendTarget,
         client: HttpConnection,
         task: HttpConnection,
+        meter: RequestMeter,
     ) -> None:
-        """The caller must already have counted this connection in ``target.open``."""
+        """The caller must already have counted this connection in ``target.open`` and ``meter``."""
         self.published = published
         self.bytes_at_last_check = 0
         self.idle_since = 0.0
         self._connections = connections
         self._target = target
+        self._meter = meter
         is_raw = isinstance(client.sock, socket.socket) and isinstance(task.sock, socket.socket)
         from_client = self._from_client = RelayEndpoint(client.sock, connections.shared, self, is_raw=is_raw)
         from_task = self._from_task = RelayEndpoint(task.sock, connections.shared, self, is_raw=is_raw)
@@ -68,6 +71,7 @@ class UpgradedFlow:
         self._from_client.abort()
 
     def over(self) -> None:
+        self._meter.finish()
         self._target.open -= 1
         self._target.bytes_in += self._from_client.bytes_transferred
         self._target.bytes_out += self._from_task.bytes_transferred

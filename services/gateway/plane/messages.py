@@ -14,14 +14,17 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from swarmbus.gateway.core.http_policy_settings import HttpPolicySettings
+from swarmbus.gateway.core.traffic_counters import TrafficSample
 
-VERSION = 20
+VERSION = 21
 BUILD = crc32(f"{VERSION} {os.path.basename(os.path.abspath(f'{__file__}/../../../..'))}".encode())
 """Identifies the release, based on the directory that the node stores it in (``supervisor/release_snapshot.py``).
 
 The gateway replaces a worker from another release, even if the protocol version is the same.
 """
 LINE_BYTES_MAX = 32 << 20
+WAKE_INTERVAL_S = 0.25
+"""The interval at which a worker repeats its ``HeldClientsReport``."""
 
 
 class BackendEndpoint(NamedTuple):
@@ -40,6 +43,7 @@ class BackendEndpoint(NamedTuple):
     """A fallback address on this node on which the task may be listening."""
     entrance: str = ""
     """The forwarded ``host:port`` that reaches the task from this node's overlay network namespace."""
+    is_canary: bool = False
 
 
 class PortSettings(NamedTuple):
@@ -99,12 +103,28 @@ class PortSettings(NamedTuple):
     policy: HttpPolicySettings | None = None
 
 
+class RouteScaling(NamedTuple):
+    """A route's part in autoscaling and canary releases. See ``Route`` and ``HttpConfig``.
+
+    These fields aren't in ``PortSettings``, because a change of those settings closes the pooled connections.
+    """
+
+    service_id: str = ""
+    hold_s: float = 0.0
+    is_asleep: bool = False
+    canary_version: int = 0
+    canary_percent: float = 0.0
+    no_wake: list[str] = []
+    canary_header: str = ""
+
+
 class PortRoute(NamedTuple):
     """A published port and its tasks. The key is ``port/protocol``, plus ``/service`` if the port can be shared."""
 
     key: str
     endpoints: list[BackendEndpoint]
     settings: PortSettings
+    scaling: RouteScaling = RouteScaling()
 
 
 class RouteTableUpdate(NamedTuple):
@@ -205,6 +225,10 @@ class HealthRequest(NamedTuple):
     """Request a ``WorkerHealthReport`` reply. Sent every few seconds to detect a hung worker."""
 
 
+class TrafficRequest(NamedTuple):
+    """Request a ``WorkerTraffic`` reply."""
+
+
 class WorkerHello(NamedTuple):
     """A worker's first message.
 
@@ -250,8 +274,19 @@ class WorkerHealthReport(NamedTuple):
     """The number of exceptions raised by handlers so far. The worker's log has the details."""
     unserved: dict[str, str]
     """The reason that clients of a route weren't served, by route key."""
-    responses: dict[str, list[int]] = {}
-    """The number of HTTP responses and of 5xx responses since the previous report, by route key."""
+
+
+class WorkerTraffic(NamedTuple):
+    """The traffic since the previous ``TrafficRequest``, by service ID. Services without traffic are omitted."""
+
+    services: dict[str, TrafficSample]
+
+
+class HeldClientsReport(NamedTuple):
+    """The IDs of the services that clients are waiting for, and of those for which a client waited too long."""
+
+    waiting: list[str]
+    timed_out: list[str]
 
 
 Message = (
@@ -274,6 +309,9 @@ Message = (
     | RouteTableApplied
     | WorkerCounters
     | WorkerHealthReport
+    | TrafficRequest
+    | WorkerTraffic
+    | HeldClientsReport
 )
 KINDS: dict[str, type[Message]] = {
     "Table": RouteTableUpdate,
@@ -295,6 +333,9 @@ KINDS: dict[str, type[Message]] = {
     "Applied": RouteTableApplied,
     "Counts": WorkerCounters,
     "Health": WorkerHealthReport,
+    "TrafficRequest": TrafficRequest,
+    "Traffic": WorkerTraffic,
+    "HeldClients": HeldClientsReport,
 }
 """The message classes, by the name that is sent on the wire.
 
@@ -331,13 +372,16 @@ def decode(line: bytes) -> Message:
     """Parse one line into a message. Raises MalformedLine if the line is invalid."""
     try:
         kind, *fields = json.loads(line)
-        message = KINDS[kind](*fields)
+        # A worker of an earlier version may respond to a health check before it is retired. Its report has a third field.
+        message = KINDS[kind](*(fields[:2] if kind == "Health" else fields))
     except (ValueError, KeyError, TypeError) as error:
         raise MalformedLine(f"{type(error).__name__}: {line[:80]!r}") from error
     if isinstance(message, RouteTableUpdate):
         routes = [
-            PortRoute(key, [BackendEndpoint(*endpoint) for endpoint in endpoints], _decode_settings(settings))
-            for key, endpoints, settings in message.routes
+            PortRoute(key, [BackendEndpoint(*end) for end in ends], _decode_settings(settings), RouteScaling(*scaling))
+            for key, ends, settings, scaling in message.routes
         ]
         return message._replace(routes=routes)
+    if isinstance(message, WorkerTraffic):
+        return WorkerTraffic({key: TrafficSample(*sample) for key, sample in message.services.items()})
     return message

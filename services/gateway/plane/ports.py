@@ -14,12 +14,13 @@ from typing import TYPE_CHECKING
 
 from swarmbus.gateway.core.load_balancer import BackendPool, BackendTarget, RandomSource
 from swarmbus.gateway.core.proxy_protocol import Address
+from swarmbus.gateway.core.traffic_counters import TrafficCounters, TrafficSample
 from swarmbus.gateway.plane.connections import ConnectionTracker, Listener
 from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
 from swarmbus.gateway.plane.loop import EpollEventLoop, Timer
 from swarmbus.gateway.plane.mesh import DATAGRAMS, MESH, RelayHeader
 from swarmbus.gateway.plane.mesh_listener import MeshListener
-from swarmbus.gateway.plane.messages import PortSettings, parse_listener_port_key, route_key_to_port_key
+from swarmbus.gateway.plane.messages import PortSettings, RouteScaling, parse_listener_port_key, route_key_to_port_key
 from swarmbus.gateway.plane.published_port import PublishedPort
 from swarmbus.gateway.plane.sni_routing import TlsHandshake
 from swarmbus.gateway.plane.tcp_flow import TcpProxyFlow, send_rejection
@@ -41,6 +42,7 @@ This is half of the time that the relaying gateway waits for a response.
 CHECK_LOST_S = 5.0
 AWAITING_MAX = 1024
 GONE_MAX = 4096
+_NO_SCALING = RouteScaling()
 
 
 class PublishedPortTable:
@@ -52,13 +54,17 @@ class PublishedPortTable:
         self._dice = dice
         self._removed_targets: list[BackendTarget] = []
         """Tasks that were removed from their routes but still have connections."""
+        self._traffic: dict[str, TrafficCounters] = {}
+        """The counters of each service that has a route or unreported traffic, by its ID."""
         self._closes_lost = False
         self._policies: PolicyResources | None = None
         self._awaiting_route = RouteWaitQueue(loop, self._reject_relayed_connection)
         self._trunks: dict[str, OutgoingUdpTunnel] = {}
         """The connections that carry UDP datagrams to other gateways, by the address of the remote gateway."""
 
-    def route(self, key: str, targets: list[BackendTarget], settings: PortSettings) -> None:
+    def route(
+        self, key: str, targets: list[BackendTarget], settings: PortSettings, scaling: RouteScaling = _NO_SCALING
+    ) -> None:
         """Route a port's new connections to these tasks. Connections to removed tasks stay open."""
         published = self._get_or_create_port(key)
         before = published.settings
@@ -66,6 +72,7 @@ class PublishedPortTable:
             # Keep the old settings object if nothing changed, because pooled connections are reused only while that
             # object stays the same.
             settings = before
+        self._apply_scaling(published, scaling, is_redirect=bool(settings.https_port))
         published.configure(settings)
         published.policy = self._build_request_policy(published, targets)
         if settings.tls_ends or published.pool.targets.keys() != {target.task_id for target in targets}:
@@ -77,11 +84,16 @@ class PublishedPortTable:
             published.join_shared_port(self._get_or_create_port(route_key_to_port_key(key)))
         for target in targets:
             target.port_key = route_key_to_port_key(key)
-        for target in published.pool.replace(targets, self._loop.now, published.load_balancing_policy):
+        removed = published.pool.replace(
+            targets, self._loop.now, published.load_balancing_policy, scaling.canary_version, scaling.canary_percent
+        )
+        for target in removed:
             self._track_removed_backend(target)
         for target in published.pool.targets.values():
             if target.draining or settings is not before:
                 self.connections.task_pool.discard_all(target)
+        self._release_idle_connections(published, [*removed, *published.pool.targets.values()])
+        self.connections.awaiting_tasks.held.on_route_changed(published)
         for client, preface in self._awaiting_route.pop_routable(key, published.pool.targets):
             self._handle_relayed_connection(client, preface)
 
@@ -93,8 +105,12 @@ class PublishedPortTable:
         published = self._ports.get(key)
         if published is None:
             return
-        for target in published.pool.replace([], self._loop.now, published.load_balancing_policy):
+        self.connections.awaiting_tasks.abandon_all(published)
+        published.configure_scaling(_NO_SCALING, TrafficCounters())
+        removed = published.pool.replace([], self._loop.now, published.load_balancing_policy)
+        for target in removed:
             self._track_removed_backend(target)
+        self._release_idle_connections(published, removed)
         if route_key_to_port_key(key) == key:
             published.configure(PortSettings())
             self._remove_port_if_unused(published)
@@ -102,6 +118,23 @@ class PublishedPortTable:
             published.leave()
             del self._ports[key]
             self._remove_port_if_unused(self._ports[route_key_to_port_key(key)])
+
+    def _apply_scaling(self, published: PublishedPort, scaling: RouteScaling, *, is_redirect: bool) -> None:
+        if scaling.service_id != published.scaling.service_id:
+            self.connections.awaiting_tasks.abandon_all(published)
+        traffic = self._traffic.setdefault(scaling.service_id, TrafficCounters())
+        if not is_redirect:  # A route that only redirects has no part in its service's release.
+            traffic.set_canary_step(scaling.canary_version, scaling.canary_percent)
+        published.configure_scaling(scaling, traffic)
+
+    def _release_idle_connections(self, published: PublishedPort, targets: list[BackendTarget]) -> None:
+        """Close the unshared connections that idle clients keep to draining tasks, because they would delay the drain."""
+        if not published.settings.http_head_bytes_max or not any(each.draining and each.open for each in targets):
+            return
+        from swarmbus.gateway.plane.http1_flow import Http1Flow  # noqa: PLC0415 - only HTTP ports load the HTTP parser
+
+        for flow in [flow for flow in self.connections.flows if type(flow) is Http1Flow]:
+            self._loop.run_catching_errors(flow.release_draining_task)
 
     def _build_request_policy(self, published: PublishedPort, targets: list[BackendTarget]) -> RequestPolicy | None:
         """Return the policy for a route's HTTP requests.
@@ -148,11 +181,12 @@ class PublishedPortTable:
             else:
                 self._loop.run_catching_errors(listener.close)
         self.listeners.clear()
+        self.connections.awaiting_tasks.held.is_stopping = True
         for target in self.list_backends():
             self.connections.task_pool.discard_all(target)
 
     def count_draining_connections(self) -> dict[str, int]:
-        """Return the number of open connections of each draining task."""
+        """Return the number of open connections of each draining task. On an HTTP port, each has a request in flight."""
         self._removed_targets = [target for target in self._removed_targets if target.open]
         counts: dict[str, int] = {}
         for target in self.list_backends():
@@ -165,14 +199,12 @@ class PublishedPortTable:
         now = self._loop.now
         return {key: port.unserved for key, port in self._ports.items() if port.unserved and port.unserved_until > now}
 
-    def take_response_counts(self) -> dict[str, list[int]]:
-        """Return and reset the number of HTTP responses and of 5xx responses of each route that had any."""
-        counts = {}
-        for key, port in self._ports.items():
-            if port.pool.responses:
-                counts[key] = [port.pool.responses, port.pool.server_errors]
-                port.pool.responses = port.pool.server_errors = 0
-        return counts
+    def take_traffic_samples(self) -> dict[str, TrafficSample]:
+        """Return and reset the traffic of each service that had any, by service ID."""
+        now, routed = self._loop.now, {port.scaling.service_id for port in self._ports.values()}
+        samples = {key: sample for key, traffic in self._traffic.items() if (sample := traffic.take_sample(now))}
+        self._traffic = {key: traffic for key, traffic in self._traffic.items() if key in routed or traffic.in_flight}
+        return samples
 
     def list_backends(self) -> list[BackendTarget]:
         """Return every task that is in a route or still has connections."""
@@ -218,7 +250,7 @@ class PublishedPortTable:
             return None
 
     def _remove_port_if_unused(self, published: PublishedPort) -> None:
-        is_used = published.listeners or published.pool.targets or published.members
+        is_used = published.listeners or published.pool.targets or published.members or published.scaling.hold_s
         if not is_used and self._ports.get(published.key) is published:
             del self._ports[published.key]
 

@@ -19,14 +19,16 @@ import sys
 from typing import TYPE_CHECKING, Protocol
 
 from swarmbus.gateway.core.load_balancer import BackendPool, LoadBalancingPolicy
+from swarmbus.gateway.core.traffic_counters import TrafficCounters
 from swarmbus.gateway.core.virtual_hosts import VirtualHosts
-from swarmbus.gateway.plane.messages import PortSettings
+from swarmbus.gateway.plane.messages import PortSettings, RouteScaling
 
 if TYPE_CHECKING:
     from swarmbus.gateway.core.http_hooks import RequestPolicy
 
 UNSERVED_S = 300.0
 """How long the failure to serve a client stays in health reports. Older failures may not reflect the current state."""
+_VERSION_CHOICES = {b"always": True, b"never": False}
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
@@ -49,12 +51,15 @@ class PortListener(Protocol):
 class PublishedPort:
     __slots__ = (
         "_allowed",
+        "_canary_header",
         "_hosts",
+        "_no_wake",
         "_share",
         "_trusted",
         "_trusted_proxies",
         "capacity",
         "certificate",
+        "has_request_rules",
         "idle_s",
         "is_simple",
         "key",
@@ -63,11 +68,13 @@ class PublishedPort:
         "open",
         "policy",
         "pool",
+        "scaling",
         "services_by_host",
         "settings",
         "shared_port",
         "sole_member",
         "streams",
+        "traffic",
         "unserved",
         "unserved_until",
     )
@@ -78,6 +85,13 @@ class PublishedPort:
         self.key = key
         self.pool = pool
         self.settings = PortSettings()
+        self.scaling = RouteScaling()
+        self.traffic = TrafficCounters()
+        """The counters of the route's service, which its other routes share."""
+        self.has_request_rules = False
+        """Whether a request can be exempt from counting, or can select its version."""
+        self._no_wake: frozenset[bytes] = frozenset()
+        self._canary_header = b""
         self.policy: RequestPolicy | None = None
         """The rules that check and rewrite this route's HTTP requests, if it has any."""
         self._trusted_proxies: tuple[Network, ...] = ()
@@ -154,6 +168,24 @@ class PublishedPort:
         self.idle_s = settings.idle_timeout_s
         self.capacity = settings.connections_max or self._share
         self.pause_or_resume_listeners()
+
+    def configure_scaling(self, scaling: RouteScaling, traffic: TrafficCounters) -> None:
+        self.scaling, self.traffic = scaling, traffic
+        self._no_wake = frozenset(path.encode() for path in scaling.no_wake)
+        has_header = scaling.canary_header and scaling.canary_version
+        self._canary_header = f"\r\n{scaling.canary_header.lower()}:".encode() if has_header else b""
+        self.has_request_rules = bool(self._no_wake or self._canary_header)
+
+    def is_no_wake_path(self, target: bytes) -> bool:
+        """Return whether a request target, without its query string, is one of the ``no-wake`` paths."""
+        return bool(self._no_wake) and target.partition(b"?")[0] in self._no_wake
+
+    def find_selected_version(self, header_lines: bytes) -> bool | None:
+        """Return whether a request's ``canary-header`` selects the canary, or None if it selects no version."""
+        if not self._canary_header:
+            return None
+        value = header_lines.lower().partition(self._canary_header)[2].partition(b"\r")[0]
+        return _VERSION_CHOICES.get(value.strip())
 
     @property
     def load_balancing_policy(self) -> LoadBalancingPolicy:

@@ -18,6 +18,7 @@ import fcntl
 import os
 import socket
 import struct
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Protocol
 
@@ -37,6 +38,7 @@ RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 READ_OR_GONE = READ | GONE
 READ_AND_WRITE = READ | WRITE
 SMALL_BYTES = 1 << 14
+FIRST_READ_BYTES = len(b"HTTP/1.1 5")
 read, write = os.read, os.write
 
 
@@ -131,6 +133,7 @@ class RelayEndpoint:
         "can_use_fast_path",
         "dead",
         "ended",
+        "on_first_read",
         "peer",
         "peer_gone",
     )
@@ -167,6 +170,8 @@ class RelayEndpoint:
         """
         self.bytes_transferred = 0
         """The number of bytes forwarded from this side to the peer."""
+        self.on_first_read: Callable[[bytes | None], None] | None = None
+        """Receives the start of this side's data, which is empty at EOF and None after an error. Only for TLS."""
 
     def queue_initial_bytes(self, data: bytes) -> None:
         """Queue bytes from the gateway to send to the peer before any relayed data.
@@ -264,6 +269,8 @@ class RelayEndpoint:
         """Read once and forward the data. Return False if there is nothing more to read until the next epoll event."""
         shared = self._shared
         count = self._sock.recv_into(shared.buffer)
+        if self.on_first_read is not None:
+            self.on_first_read(shared.view[: min(count, FIRST_READ_BYTES)].tobytes())
         if count == 0:
             self.ended = True
             return True
@@ -326,6 +333,8 @@ class RelayEndpoint:
 
         It isn't treated as a failure if the peer had finished sending before it disconnected.
         """
+        if self.on_first_read is not None:
+            self.on_first_read(None)
         peer_failed = self.ended or self._pending is not None or self._piped
         if peer_failed and self.peer._shut:
             self.close_gracefully()

@@ -147,7 +147,7 @@ class TlsHandshake:
         """Pass the encrypted connection through to a service."""
         self._stop_tracking_connection()
         flow = TcpProxyFlow(self._connections, service, self._client, self._source.host, self._source.port)
-        self._connections.start_flow(flow, flow.dial)
+        self._connections.start_flow(flow, flow.start_admitted)
 
     def _forward_decrypted(self, tls: TlsStream) -> None:
         self._stop_tracking_connection()
@@ -164,7 +164,7 @@ class TlsHandshake:
             self._connections.start_flow(http, http.start)
             return
         flow = TcpProxyFlow(self._connections, self._service, tls, self._source.host, self._source.port)
-        self._connections.start_flow(flow, flow.dial)
+        self._connections.start_flow(flow, flow.start_admitted)
 
     def _stop_tracking_connection(self) -> None:
         """Stop tracking the connection, so that the object that proxies it after the handshake can take over."""

@@ -14,17 +14,19 @@ from __future__ import annotations
 
 import select
 import socket
+from contextlib import suppress
 
 from swarmbus.gateway.core import proxy_protocol
 from swarmbus.gateway.core.load_balancer import BackendTarget
 from swarmbus.gateway.core.proxy_protocol import Address, InvalidHeader
+from swarmbus.gateway.core.traffic_counters import RequestMeter
 from swarmbus.gateway.plane.connections import ConnectionTracker
 from swarmbus.gateway.plane.dialer import BackendDialer
 from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
 from swarmbus.gateway.plane.loop import BOTH_ON_EDGE, READ, Timer
 from swarmbus.gateway.plane.mesh import ACCEPTED, REJECTED
 from swarmbus.gateway.plane.published_port import PublishedPort
-from swarmbus.gateway.plane.relay import RelayEndpoint
+from swarmbus.gateway.plane.relay import FIRST_READ_BYTES, RelayEndpoint
 from swarmbus.gateway.plane.sockets import was_last_activity_send
 from swarmbus.gateway.plane.tls_stream import TlsStream
 
@@ -67,7 +69,7 @@ class TcpProxyFlow(BackendDialer):
         ``only`` is the task that the other gateway selected, and ``destination`` is the address that the client
         connected to.
         """
-        super().__init__(connections, published, Address(host, port), only)
+        super().__init__(connections, published, Address(host, port), RequestMeter(connections.loop), only)
         self._client = client
         self._destination = destination
         self.is_counted = only is None
@@ -110,6 +112,11 @@ class TcpProxyFlow(BackendDialer):
         self._header_timer = loop.call_later(HEADER_TIMEOUT_S, self._drop_without_proxy_header)
         loop.watch_fd(self._client.fileno(), self._on_proxy_header_readable, BOTH_ON_EDGE)
 
+    def start_admitted(self) -> None:
+        """Count the connection as load, and connect to a task. The client must have passed the access controls."""
+        self._meter.start(self.published.traffic)
+        self.dial()
+
     def announce_shutdown(self) -> None:
         """Notify the gateway that relayed this connection, so that it can move an HTTP client to another task."""
         if isinstance(self._client, FramedTlsSocket):
@@ -131,6 +138,8 @@ class TcpProxyFlow(BackendDialer):
         assert target is not None, "an established connection has a task"
         assert self.client_side is not None, "an established connection has two sides"
         assert self.upstream_side is not None, "an established connection has two sides"
+        self._meter.finish(is_timed=False)
+        self.upstream_side.on_first_read = None
         target.open -= 1
         target.bytes_in += self.client_side.bytes_transferred
         target.bytes_out += self.upstream_side.bytes_transferred
@@ -167,7 +176,7 @@ class TcpProxyFlow(BackendDialer):
 
     def _dial_if_allowed(self) -> None:
         if self.published.is_client_allowed(self._source.host):
-            self.dial()
+            self.start_admitted()
         else:
             self._drop_client()
 
@@ -187,10 +196,11 @@ class TcpProxyFlow(BackendDialer):
             client_side.queue_initial_bytes(header_bytes)
         if self._only is not None:
             upstream_side.queue_initial_bytes(ACCEPTED)
-        # Don't inspect the first response on an HTTP port. There, the connection was relayed by another gateway, which
-        # already counts every response.
-        is_sampled = isinstance(upstream, socket.socket) and not self.published.settings.http_head_bytes_max
-        on_upstream_event = self._sample_first_response if is_sampled else upstream_side.on_event
+        self._meter.record_sent(self._target)
+        # A connection that another gateway relayed here isn't inspected, because that gateway counts it.
+        if self._only is None and not is_raw:
+            upstream_side.on_first_read = self._record_outcome
+        on_upstream_event = self._sample_first_response if is_raw and self._only is None else upstream_side.on_event
         connections.loop.set_handler(upstream.fileno(), on_upstream_event)
         connections.loop.watch_fd(client.fileno(), client_side.on_event, BOTH_ON_EDGE)
         on_upstream_event(events)
@@ -198,7 +208,7 @@ class TcpProxyFlow(BackendDialer):
             client_side.forward_to_peer()  # Read now, because data already buffered by TLS triggers no epoll event.
 
     def _sample_first_response(self, events: int) -> None:
-        """Count the task's first bytes if they are an HTTP status line, because many TCP ports carry HTTP."""
+        """Peek at the task's first bytes, which keeps the relay's fast path free of this check."""
         upstream, side = self._upstream, self.upstream_side
         if side is None or not isinstance(upstream, socket.socket):
             return
@@ -206,17 +216,26 @@ class TcpProxyFlow(BackendDialer):
             self._connections.loop.set_handler(upstream.fileno(), side.on_event)
             # Don't peek at the response after a socket error, because peeking would clear the error before it can be
             # passed on to the client.
-            if not events & select.EPOLLERR and side.bytes_transferred <= 0:
-                self._count_status_line(upstream)
+            if events & select.EPOLLERR:
+                self._record_outcome(None)
+            elif side.bytes_transferred <= 0:
+                with suppress(OSError):
+                    self._record_outcome(upstream.recv(FIRST_READ_BYTES, socket.MSG_PEEK))
         side.on_event(events)
 
-    def _count_status_line(self, upstream: socket.socket) -> None:
-        try:
-            start = upstream.recv(len(b"HTTP/1.1 5"), socket.MSG_PEEK)
-        except OSError:
-            return
-        if start.startswith(b"HTTP/1."):
-            self.published.pool.count_response(start.endswith(b" 5"))
+    def _record_outcome(self, start: bytes | None) -> None:
+        """Count the connection as an error if the task resets it, closes it without responding, or sends a 5xx status.
+
+        ``start`` is the task's first data. Its status line is checked, because many TCP ports carry HTTP.
+        """
+        client = self.client_side
+        assert client is not None, "an established connection has two sides"
+        client.peer.on_first_read = None
+        if start:
+            is_error = start.startswith(b"HTTP/1.") and start.endswith(b" 5")
+        else:
+            is_error = not client.ended and (start is None or client.bytes_transferred > 0)
+        self._meter.record_response(is_error, is_timed=False)
 
     @property
     def _original_destination(self) -> Address:
@@ -234,6 +253,8 @@ class TcpProxyFlow(BackendDialer):
         self._cancel_header_timer()
         if isinstance(self._client, FramedTlsSocket):
             send_rejection(self._client)
+        self._meter.record_response(is_error=True, is_timed=False)
+        self._meter.finish()
         self._connections.rejected += 1
         self._connections.loop.close_later(self._client)
         self._connections.remove(self)

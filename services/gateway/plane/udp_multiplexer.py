@@ -19,6 +19,7 @@ from collections.abc import Callable
 
 from swarmbus.gateway.core.load_balancer import BackendPool, BackendTarget, RandomSource
 from swarmbus.gateway.core.proxy_protocol import Address
+from swarmbus.gateway.core.traffic_counters import RequestMeter
 from swarmbus.gateway.plane.connections import ConnectionTracker
 from swarmbus.gateway.plane.dialer import BackendDialer
 from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
@@ -173,7 +174,8 @@ class OutgoingUdpTunnel(BackendDialer):
     ) -> None:
         """``target`` can be any task on the remote node. It only identifies that node's gateway."""
         gateway = BackendTarget("", target.addr, target.port, node_id=target.node_id, via=target.via)
-        super().__init__(connections, PublishedPort(DATAGRAMS, BackendPool(RandomSource(0))), _NO_ADDRESS, gateway)
+        port = PublishedPort(DATAGRAMS, BackendPool(RandomSource(0)))
+        super().__init__(connections, port, _NO_ADDRESS, RequestMeter(connections.loop), gateway)
         self._multiplexer = Multiplexer(connections.shared, self._handle_message, self._on_connection_lost)
         self._channels: dict[int, UdpSession] = {}
         self._next_channel = 0

@@ -42,11 +42,13 @@ from swarmbus.gateway.plane.messages import (
     RouteTableUpdate,
     SharedFilePaths,
     StopListeningCommand,
+    TrafficRequest,
     TransparentProxyConfig,
     WorkerCounters,
     WorkerCountersRequest,
     WorkerHealthReport,
     WorkerHello,
+    WorkerTraffic,
 )
 from swarmbus.gateway.plane.ports import PublishedPortTable
 from swarmbus.gateway.plane.tcp_flow import TcpProxyFlow
@@ -86,6 +88,7 @@ class DataPlaneWorker:
             self._loop, RandomSource(os.getpid() ^ int(clock.monotonic() * 1e9)), _raise_connection_limit()
         )
         self._connections = self._ports.connections
+        self._connections.awaiting_tasks.held.send_report = self._send_to_gateway
         self._path = path
         self._inode = os.stat(path).st_ino
         self._control_socket = control_socket
@@ -160,8 +163,9 @@ class DataPlaneWorker:
             case WorkerCountersRequest():
                 self._send_to_gateway(self._collect_counters())
             case HealthRequest():
-                unserved, responses = self._ports.get_failure_reasons_by_route(), self._ports.take_response_counts()
-                self._send_to_gateway(WorkerHealthReport(self._loop.faults, unserved, responses))
+                self._send_to_gateway(WorkerHealthReport(self._loop.faults, self._ports.get_failure_reasons_by_route()))
+            case TrafficRequest():
+                self._send_to_gateway(WorkerTraffic(self._ports.take_traffic_samples()))
             case KeepRunningCommand() | DrainCommand() | RetireWorkerCommand():
                 self._handle_shutdown(message)
             case _:
@@ -202,9 +206,8 @@ class DataPlaneWorker:
         for key in gone:
             self._loop.run_catching_errors(ports.unroute, key)
         for route in table.routes:
-            self._loop.run_catching_errors(
-                ports.route, route.key, [_build_backend_target(end) for end in route.endpoints], route.settings
-            )
+            targets = [_build_backend_target(end) for end in route.endpoints]
+            self._loop.run_catching_errors(ports.route, route.key, targets, route.settings, route.scaling)
         if table.full or table.removed_nodes:
             for transport in (self._connections.mesh, self._connections.namespaces):
                 transport.cut_off(frozenset(table.removed_nodes))
@@ -385,6 +388,7 @@ def _build_backend_target(end: BackendEndpoint) -> BackendTarget:
         via=end.via,
         loopback=end.loopback,
         forwarded_port=end.entrance,
+        is_canary=end.is_canary,
     )
 
 

@@ -92,7 +92,7 @@ class GatewayApp:
             mesh_port=settings.mesh_port,
             reserved_ports=settings.reserved_ports,
             on_problems_changed=self._ingress.on_problems_changed,
-            on_response_counts=self._ingress.traffic.add_counts,
+            on_held_clients=self._ingress.wake.add_held_clients,
             access_log=settings.state_dir / ACCESS_LOG,
         )
         self._mesh = MeshCertificate(settings.run_dir, facts.cluster_id, runtime.clock, plane.set_mesh_identity)

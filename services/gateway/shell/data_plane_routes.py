@@ -10,6 +10,7 @@ from swarmbus.gateway.plane.messages import (
     BackendEndpoint,
     PortRoute,
     PortSettings,
+    RouteScaling,
 )
 from swarmbus.kit.messages.routes import TASK_PORTS, Backend, Route
 from swarmbus.kit.model.networking.ingress import WEBSOCKET, is_tls, list_hostnames
@@ -55,7 +56,10 @@ def to_data_plane_route(route: Route, node_id: str, workers: int) -> PortRoute:
             trusted_proxies=list(http.trusted_proxies), http2=http.http2, h2c=http.h2c, compress=http.compress
         )
     endpoints = [end for backend in route.backends if (end := _build_backend_endpoint(backend, node_id)) is not None]
-    return PortRoute(route.key, endpoints, settings)
+    scaling = RouteScaling(route.service_id, route.hold_s, route.is_asleep, route.canary_version, route.canary_percent)
+    if http is not None:
+        scaling = scaling._replace(no_wake=list(http.no_wake), canary_header=http.canary_header)
+    return PortRoute(route.key, endpoints, settings, scaling)
 
 
 def _build_policy_settings(route: Route, http: HttpConfig) -> HttpPolicySettings | None:
@@ -113,4 +117,5 @@ def _build_backend_endpoint(backend: Backend, node_id: str) -> BackendEndpoint |
         backend.via if is_relayed else "",
         LOOPBACK if _may_use_loopback(backend, node_id) else "",
         "" if local else backend.entrance,
+        backend.is_canary,
     )

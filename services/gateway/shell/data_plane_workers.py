@@ -27,6 +27,7 @@ from swarmbus.gateway.plane.mesh import MESH
 from swarmbus.gateway.plane.messages import (
     AcmeChallengeResponses,
     DrainCommand,
+    HeldClientsReport,
     KeepRunningCommand,
     ListenCommand,
     MeshIdentity,
@@ -39,6 +40,7 @@ from swarmbus.gateway.plane.messages import (
     WorkerCounters,
     WorkerCountersRequest,
     WorkerHealthReport,
+    WorkerTraffic,
 )
 from swarmbus.gateway.shell import data_plane_process
 from swarmbus.gateway.shell.acme_tls_alpn import build_challenge_responses
@@ -53,6 +55,7 @@ from swarmbus.gateway.shell.listeners import (
 from swarmbus.gateway.shell.nftables_data_plane import NftablesDataPlane
 from swarmbus.gateway.shell.port_problems import PortProblemTracker
 from swarmbus.gateway.shell.shared_ports import ShareablePortCache
+from swarmbus.gateway.shell.traffic_reports import TrafficCollector
 from swarmbus.gateway.shell.transparent_proxy import TransparentProxyRules
 from swarmbus.gateway.shell.worker_link import SILENT_S, WorkerLink
 from swarmbus.kit.messages.routes import Route
@@ -94,7 +97,7 @@ class DataPlaneWorkerPool:
         mesh_port: int = 0,
         reserved_ports: frozenset[str] = frozenset(),
         on_problems_changed: Callable[[], None] = lambda: None,
-        on_response_counts: Callable[[dict[str, list[int]]], None] = lambda _: None,
+        on_held_clients: Callable[[HeldClientsReport], None] = lambda _: None,
         silent_s: float = SILENT_S,
         access_log: Path | None = None,
     ) -> None:
@@ -103,16 +106,15 @@ class DataPlaneWorkerPool:
         - ``confirmed`` is called when every worker has applied a route table update, and when the connection counts of
           draining tasks change.
         - ``on_problems_changed`` is called when ``problems`` changes.
-        - ``on_response_counts`` is called with the ``responses`` of each health report.
+        - ``on_held_clients`` is called while clients wait for a service that can scale to zero.
         - A worker that doesn't respond for ``silent_s`` is replaced.
         - ``host`` is the address or hostname to bind for ports that specify no addresses.
         - ``access_log`` defaults to a file in ``run_dir``.
         - ``reserved_ports`` (such as ``4242/tcp``) are never opened for services, because the node may be about to bind
           them.
         """
-        self._clock = clock
+        self._clock, self._node_id = clock, node_id
         self._host = host = resolve_host(host)
-        self._node_id = node_id
         self._shared = ShareablePortCache(cluster_id)
         self._reserved_ports, self._task_ports = reserved_ports, frozenset[str]()
         self._identity: MeshIdentity | None = None
@@ -121,7 +123,7 @@ class DataPlaneWorkerPool:
         self._links = [
             WorkerLink(run_dir, number, self, orphan_s=orphan_s, silent_s=silent_s) for number in range(workers)
         ]
-        self._confirmed, self._on_response_counts = confirmed, on_response_counts
+        self._confirmed, self._on_held_clients = confirmed, on_held_clients
         self._listeners: dict[tuple[str, int], socket.socket] = {}
         self.listeners_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2
         """Half of the open file limit. The rest is reserved for API connections, so that the node stays reachable."""
@@ -145,6 +147,7 @@ class DataPlaneWorkerPool:
         """
         self._applied: dict[int, RouteTableApplied] = {}
         self._counts: dict[int, asyncio.Future[WorkerCounters]] = {}
+        self._traffic = TrafficCollector(self._links)
         self._owner = TaskOwner("plane")
         self._kernel = NftablesDataPlane(node_id, self._acknowledge_table_if_applied)
         self._names = TransparentProxyRules(node_id, self._send_firewall_mark)
@@ -235,6 +238,9 @@ class DataPlaneWorkerPool:
         done, _ = await asyncio.wait(futures, timeout=COUNTS_WAIT_S)
         return [future.result() for future in futures if future in done]
 
+    async def collect_traffic(self) -> list[WorkerTraffic] | None:
+        return await self._traffic.collect()
+
     async def drain(self, within_s: float) -> None:
         """Stop the data plane. Workers stop accepting, give open connections this long to finish, and then exit."""
         await self._kernel.close(remove=True)
@@ -303,8 +309,11 @@ class DataPlaneWorkerPool:
                 future = self._counts.pop(number, None)
                 if future is not None and not future.done():
                     future.set_result(message)
+            case WorkerTraffic():
+                self._traffic.on_reply(number, message)
+            case HeldClientsReport():
+                self._on_held_clients(message)
             case WorkerHealthReport():
-                self._on_response_counts(message.responses)
                 if faults := self.problems.apply(number, message):
                     log_lines = data_plane_process.last_log_lines(self._links[number].path)
                     self._log.error(
@@ -315,6 +324,7 @@ class DataPlaneWorkerPool:
                 self._log.warning("unexpected message from data plane worker", kind=type(message).__name__)
 
     def on_worker_lost(self, number: int, why: str) -> None:
+        self._traffic.stop_awaiting(number)
         self.problems.on_worker_lost(number, why)
         self._refresh_port_problems()
 

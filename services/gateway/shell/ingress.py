@@ -21,8 +21,8 @@ import msgspec
 
 from swarmbus.gateway.core.latency import BOUNDS_S, LatencyHistogram
 from swarmbus.gateway.core.route_table import MissedRouteUpdate, RouteTableChange, RouteTableReplica
-from swarmbus.gateway.plane.messages import WorkerCounters
-from swarmbus.gateway.shell.traffic_reports import TrafficReporter
+from swarmbus.gateway.plane.messages import WorkerCounters, WorkerTraffic
+from swarmbus.gateway.shell.traffic_reports import TrafficReporter, WakeReporter
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.reconnect import BackOff, send_on_change
 from swarmbus.kit.bus.session import ManagerLink
@@ -73,6 +73,9 @@ class DataPlaneInterface(Protocol):
     async def collect_counters(self) -> list[WorkerCounters]:
         """Return the counters of every worker that responds in time."""
 
+    async def collect_traffic(self) -> list[WorkerTraffic] | None:
+        """Take the traffic samples of all workers, or return None after a timeout."""
+
     async def drain(self, within_s: float) -> None:
         """Stop the data plane, giving open connections this long to finish."""
 
@@ -96,7 +99,8 @@ class IngressController:
         self._health = health
         self._mesh_port = mesh_port
         self.table = RouteTableReplica()
-        self.traffic = TrafficReporter(self.table)
+        self._traffic = TrafficReporter(self.table)
+        self.wake = WakeReporter()
         self._revoked = revoked
         self._plane: DataPlaneInterface | None = None
         self._confirmed: AckRoutes | None = None
@@ -141,13 +145,15 @@ class IngressController:
         """Watch the route table over a connection to the leader. Raises the SwarmError that interrupts the watch."""
         self._confirmed = None
         self._has_table = False
+        assert self._plane is not None, "the data plane is set before the first connection"
         async with TaskOwner("ingress") as owner:
             watch = owner.spawn("watch", self._watch_route_table(connection, succeeded))
             confirm = owner.spawn(
                 "confirm", send_on_change(self._changed, partial(self._send_acks_to_leader, connection))
             )
-            report = owner.spawn("report", self.traffic.run(connection))
-            done, _ = await asyncio.wait((watch, confirm, report), return_when=asyncio.FIRST_COMPLETED)
+            report = owner.spawn("report", self._traffic.run(connection, self._plane.collect_traffic))
+            wake = owner.spawn("wake", self.wake.run(connection))
+            done, _ = await asyncio.wait((watch, confirm, report, wake), return_when=asyncio.FIRST_COMPLETED)
             for task in done:
                 await task
 
@@ -190,7 +196,7 @@ class IngressController:
         """Apply route table updates. If an update was missed, reopen the stream to get a full table."""
         back_off = BackOff()
         while True:
-            request = WatchRoutes(mesh_port=self._mesh_port(), in_parts=True, has_policies=True)
+            request = WatchRoutes(mesh_port=self._mesh_port(), in_parts=True, has_policies=True, reports_traffic=True)
             async with connection.open(routes.WATCH, request) as parts, aclosing(join_stream_parts(parts)) as updates:
                 async for update in updates:
                     change = self.table.apply(update)
@@ -212,6 +218,7 @@ class IngressController:
                     succeeded()
                     self._has_table = True
                     self._plane.apply(change)
+                    self._traffic.on_route_table_changed()
                 else:
                     raise Unavailable("the leader closed the route table stream")
             await back_off.wait()

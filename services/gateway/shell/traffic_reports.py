@@ -1,65 +1,157 @@
-"""Reports the response counts of this node's routes to the leader (``routes.report``).
+"""Reports each service's traffic (``routes.report``) and waiting clients (``routes.wake``) to the leader.
+
+``core/traffic_reports.py`` decides what to report and when.
 
 Invariants:
 
-- A gateway without HTTP traffic sends nothing.
-- Each count is sent at most once. Counts that can't be delivered are dropped, so that old traffic never appears new.
-- A failed report doesn't affect the route table stream, which uses the same connection.
+- Counts that can't be delivered are dropped, so that old traffic never appears new.
+- Nothing is reported while a worker doesn't respond, because its load is unknown and may not be zero.
+- A failed call doesn't affect the route table stream, which uses the same connection.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+import contextlib
+from collections.abc import Awaitable, Callable, Sequence
 
 from swarmbus.gateway.core.route_table import RouteTableReplica
+from swarmbus.gateway.core.traffic_reports import INTERVAL_MIN_S, TrafficReportPlanner
+from swarmbus.gateway.plane.messages import WAKE_INTERVAL_S, HeldClientsReport, TrafficRequest, WorkerTraffic
+from swarmbus.gateway.shell.worker_link import WorkerLink
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.errors import SwarmError, Unimplemented
-from swarmbus.kit.messages.routes import REPORT, REPORT_INTERVAL_S, REPORT_ROWS_MAX, RouteTraffic, TrafficReport
+from swarmbus.kit.messages.routes import REPORT, REPORT_INTERVAL_S, WAKE, WakeServices
+from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.runtime.log import Log
 
-INTERVAL_MIN_S, INTERVAL_MAX_S = 1.0, 300.0
+COLLECT_TIMEOUT_S = 1.0
+UNSUPPORTED_RETRY_S = 300.0
+"""The delay after a leader of an older release rejects a report. The next leader is reached on a new connection."""
+
+CollectTraffic = Callable[[], Awaitable[Sequence[WorkerTraffic] | None]]
+"""Takes the samples of all workers, or returns None if a worker doesn't respond in time."""
+
+
+class TrafficCollector:
+    """Requests the traffic samples of the data plane's workers. The unreported traffic of a worker that dies is lost."""
+
+    def __init__(self, links: Sequence[WorkerLink]) -> None:
+        self._links = links
+        self._replies: list[WorkerTraffic] = []
+        self._awaited: set[int] = set()
+        self._is_complete = asyncio.Event()
+
+    async def collect(self) -> list[WorkerTraffic] | None:
+        """Return the samples of all workers. If one doesn't respond in time, return None and retain the others."""
+        for number, link in enumerate(self._links):
+            if link.up.is_set() and number not in self._awaited:
+                self._awaited.add(number)
+                link.send(TrafficRequest())
+        if self._awaited:
+            self._is_complete.clear()
+            try:
+                async with asyncio.timeout(COLLECT_TIMEOUT_S):
+                    await self._is_complete.wait()
+            except TimeoutError:
+                return None
+        replies, self._replies = self._replies, []
+        return replies
+
+    def on_reply(self, number: int, reply: WorkerTraffic) -> None:
+        self._replies.append(reply)
+        self.stop_awaiting(number)
+
+    def stop_awaiting(self, number: int) -> None:
+        self._awaited.discard(number)
+        if not self._awaited:
+            self._is_complete.set()
 
 
 class TrafficReporter:
     def __init__(self, table: RouteTableReplica) -> None:
         self._table = table
-        self._counts: dict[str, tuple[int, int]] = {}
-        """The unreported responses and server errors, by route key."""
-        self._has_counts = asyncio.Event()
+        self._watched: frozenset[str] = frozenset()
+        self._is_watching = asyncio.Event()
 
-    def add_counts(self, counts: Mapping[str, Sequence[int]]) -> None:
-        """Add the ``responses`` of a worker's health report. Routes beyond ``REPORT_ROWS_MAX`` are ignored."""
-        for key, (responses, errors) in counts.items():
-            if key in self._counts or len(self._counts) < REPORT_ROWS_MAX:
-                earlier = self._counts.get(key, (0, 0))
-                self._counts[key] = earlier[0] + responses, earlier[1] + errors
-                self._has_counts.set()
+    def on_route_table_changed(self) -> None:
+        self._watched = frozenset(route.service_id for route in self._table.routes.values() if route.is_watched)
+        if self._watched:
+            self._is_watching.set()
+        else:
+            self._is_watching.clear()
+
+    async def run(self, connection: Connection, collect: CollectTraffic) -> None:
+        """Send reports over a connection to the leader, until canceled."""
+        while True:
+            try:
+                await self._send_reports(connection, collect)
+            except Unimplemented:
+                await asyncio.sleep(UNSUPPORTED_RETRY_S)
+
+    async def _send_reports(self, connection: Connection, collect: CollectTraffic) -> None:
+        clock = asyncio.get_running_loop().time
+        await _collect_from_all_workers(collect)  # Discard the counts of the time without a leader.
+        sampled_at = clock()
+        planner = TrafficReportPlanner(sampled_at)
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(sampled_at + REPORT_INTERVAL_S):
+                    await self._is_watching.wait()
+            await asyncio.sleep(sampled_at + INTERVAL_MIN_S - clock())
+            replies = await _collect_from_all_workers(collect)
+            sampled_at = clock()
+            report = planner.plan_report((reply.services for reply in replies), self._watched, sampled_at)
+            if report is None:
+                continue
+            try:
+                planner.set_interval((await connection.call(REPORT, report)).interval_s)
+            except Unimplemented:
+                raise
+            except SwarmError as error:
+                Log("ingress").debug("failed to report traffic to the leader", cause=str(error))
+
+
+async def _collect_from_all_workers(collect: CollectTraffic) -> Sequence[WorkerTraffic]:
+    while (replies := await collect()) is None:
+        continue
+    return replies
+
+
+class WakeReporter:
+    """Forwards the workers' reports of held clients. Each worker repeats its report while clients wait."""
+
+    def __init__(self) -> None:
+        self._waiting: set[str] = set()
+        self._timed_out: set[str] = set()
+        self._changed = asyncio.Event()
+
+    def add_held_clients(self, report: HeldClientsReport) -> None:
+        self._waiting.update(report.waiting)
+        self._timed_out.update(report.timed_out)
+        self._changed.set()
 
     async def run(self, connection: Connection) -> None:
-        """Send reports over a connection to the leader, until canceled."""
-        self._counts.clear()
-        while await self._has_counts.wait():
-            self._has_counts.clear()
-            counts, self._counts, routes = self._counts, {}, self._table.routes
-            rows = tuple(
-                RouteTraffic(service_id=route.service_id, port=route.port_key, responses=responses, errors=errors)
-                for key, (responses, errors) in counts.items()
-                if (route := routes.get(key)) is not None
+        """Send ``routes.wake`` over a connection to the leader, until canceled."""
+        clock = asyncio.get_running_loop().time
+        self._waiting, self._timed_out = set(), set()
+        sent: set[str] = set()
+        sent_at = 0.0
+        while await self._changed.wait():
+            self._changed.clear()
+            waiting, timed_out, self._waiting, self._timed_out = self._waiting, self._timed_out, set(), set()
+            # Skip the repetitions of other workers, so that the rate of calls doesn't grow with their number.
+            if clock() >= sent_at + 0.8 * WAKE_INTERVAL_S:
+                sent = set()
+            if not timed_out and waiting <= sent:
+                continue
+            if not sent:
+                sent_at = clock()
+            sent |= waiting
+            request = WakeServices(
+                service_ids=tuple(map(ServiceId, sorted(waiting))), timed_out=tuple(map(ServiceId, sorted(timed_out)))
             )
-            if rows:
-                await asyncio.sleep(await _send_report(connection, TrafficReport(rows=rows)))
-
-
-async def _send_report(connection: Connection, report: TrafficReport) -> float:
-    """Send a report, and return the number of seconds until the next one."""
-    try:
-        reply = await connection.call(REPORT, report)
-    except Unimplemented:
-        # The leader runs an older release that doesn't accept traffic reports, so wait the maximum interval. The next
-        # leader is reached on a new connection.
-        return INTERVAL_MAX_S
-    except SwarmError as error:
-        Log("ingress").debug("failed to report traffic to the leader", cause=str(error))
-        return REPORT_INTERVAL_S
-    return min(INTERVAL_MAX_S, max(INTERVAL_MIN_S, reply.interval_s))
+            try:
+                await connection.call(WAKE, request)
+            except SwarmError as error:
+                Log("ingress").debug("failed to report waiting clients to the leader", cause=str(error))

@@ -21,6 +21,7 @@ from swarmbus.gateway.core.http_states import (
     WriteAccessLogAction,
 )
 from swarmbus.gateway.core.load_balancer import BackendPool, BackendTarget, RandomSource
+from swarmbus.gateway.core.traffic_counters import RequestMeter, TrafficCounters
 from swarmbus.gateway.plane.messages import PortSettings
 from tests.support.seeds import SEED
 
@@ -42,7 +43,10 @@ class Harness:
         self.pool.replace([self.target], self.now)
         self.client = HttpPeerBuffers(HttpMessageParser(4096))
         client_info = ForwardingHeaders("192.0.2.1", scheme="http", local_address="127.0.0.1", port=80)
-        self.exchanges = HttpProxyStateMachine(self.client, client_info, self.settings, self.pool, is_encrypted=False)
+        self.traffic = TrafficCounters()
+        self.exchanges = HttpProxyStateMachine(
+            self.client, client_info, self.settings, self.pool, RequestMeter(self), is_encrypted=False
+        )
         self.is_shared = False
         self.is_served = True
         """Whether tasks are reachable."""
@@ -80,6 +84,7 @@ class Harness:
         exchanges = self.exchanges
         if exchanges.state is HttpConnectionState.ADMITTING:
             self.requests += 1
+            exchanges.meter.start(self.traffic)
             exchanges.forward_request(self.settings, self.pool, self.now)
         while exchanges.acts:
             act = exchanges.acts.pop(0)
@@ -512,6 +517,8 @@ def test_every_request_finishes_once_and_releases_its_backend_under_random_traff
         context = f"seed {SEED}, number {number}: {harness.acts}"
         assert harness.state in TERMINAL_STATES, context
         assert harness.target.open == (harness.state is HttpConnectionState.SWITCHED), context
+        assert harness.traffic.in_flight == (harness.state is HttpConnectionState.SWITCHED), context
+        assert sum(harness.traffic.responses.take()[:1]) == harness.requests, context
         last = (
             HttpProxyAction.CLOSE_CLIENT,
             HttpProxyAction.RESET_CLIENT,
@@ -540,16 +547,16 @@ def test_every_request_finishes_once_and_releases_its_backend_under_random_traff
 def test_response_is_counted_once_for_its_route(harness: Harness, response: bytes, server_errors: int) -> None:
     harness.client_sends(POST + b"body")
     harness.task_sends(response)
-    assert (harness.pool.responses, harness.pool.server_errors) == (1, server_errors)
+    assert harness.traffic.responses.take()[:2] == [1, server_errors]
 
 
 def test_request_without_reachable_task_is_counted_as_server_error(harness: Harness) -> None:
     harness.is_served = False
     harness.client_sends(GET)
-    assert (harness.pool.responses, harness.pool.server_errors) == (1, 1)
+    assert harness.traffic.responses.take()[:2] == [1, 1]
 
 
 def test_malformed_request_is_not_counted_in_metrics_of_previous_route(harness: Harness) -> None:
     harness.client_sends(b"nonsense\r\n\r\n")
     assert harness.client_receives().startswith(b"HTTP/1.1 400 ")
-    assert harness.pool.responses == 0
+    assert harness.traffic.take_sample(harness.now) is None
