@@ -11,6 +11,7 @@ import urllib.request
 from collections.abc import Iterator
 from contextlib import aclosing
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -55,6 +56,7 @@ from tests.support.docker_engine import IMAGE, DockerEngine, docker_engine, miss
 from tests.support.docker_node import Node, lines_of, node_on, prepare_and_start
 from tests.support.registry import credentials, one_registry
 from tests.support.running import run_async
+from tests.support.task_usage import BUSY_SCRIPT, check_metric_commands, check_usage
 from tests.support.waiting import eventually, scaled
 
 pytestmark = [pytest.mark.docker, pytest.mark.process]
@@ -418,6 +420,19 @@ def test_exec_forwards_input_and_output(engine: DockerEngine, tmp_path: Path) ->
             with pytest.raises(TimeoutError):
                 await run_command(controller, ("sh", "-c", "exec sleep 7654321"), 0.3)
             await eventually(lambda: "7654321" not in engine.cli("top", container_name(node)))
+
+    run_async(scenario())
+
+
+def test_container_is_measured_and_runs_metric_commands(engine: DockerEngine, tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with node_on(engine, tmp_path) as node:
+            controller = await node.task(BUSY_SCRIPT, ContainerSpec(dir="/tmp", user="worker"))
+            await prepare_and_start(controller)
+            await check_usage(SimpleNamespace(locate_usage=controller.locate_usage))
+            await check_usage(SimpleNamespace(stats=controller.stats))
+            await check_metric_commands(controller)
+            await controller.remove()
 
     run_async(scenario())
 

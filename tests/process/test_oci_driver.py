@@ -42,6 +42,7 @@ from tests.support.agents import CLUSTER, make_spec, make_task
 from tests.support.rootfs import make_rootfs, missing
 from tests.support.running import run_async
 from tests.support.stop_all import stop_all
+from tests.support.task_usage import BUSY_SCRIPT, check_metric_commands, check_usage
 from tests.support.taskd_harness import is_alive
 
 pytestmark = [pytest.mark.process, pytest.mark.skipif(bool(missing()), reason=missing() or "all is there")]
@@ -272,6 +273,18 @@ def test_limits_are_enforced_and_oom_kill_is_reported(tmp_path: Path, image: Pat
             measured = await few.stats()
             assert measured.memory_bytes > 0
             assert measured.pids >= 1
+
+    run_async(scenario())
+
+
+def test_container_is_measured_and_runs_metric_commands(tmp_path: Path, image: Path) -> None:
+    async def scenario() -> None:
+        async with oci_node(tmp_path, image) as node:
+            controller = await node.task(BUSY_SCRIPT, ContainerSpec(dir="/tmp", user="1000"))
+            await controller.prepare()
+            await controller.start()
+            await check_usage(controller)
+            await check_metric_commands(controller)
 
     run_async(scenario())
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from swarmbus.agent.shell.exec_relay import SESSIONS_MAX
-from swarmbus.kit.messages.exec import Attach, ForwardPort, Measure, RunCommand, TerminalSize
+from swarmbus.kit.messages.exec import Attach, ForwardPort, RunCommand, TerminalSize
 from swarmbus.kit.model.specs import EndpointSpec, PortConfig, TaskSpec
 from swarmbus.kit.model.states import TaskState
 from tests.support.agents import ScriptedDispatcher, make_spec, make_task, one_agent, task_id
@@ -95,7 +95,6 @@ def test_invalid_exec_request_is_rejected_with_reason(tmp_path: Path) -> None:
             for act, reason in (
                 (RunCommand(argv=()), "no command specified"),
                 (Attach(input=True), "does not support attaching to its input"),
-                (Measure(), "does not report statistics"),
                 (ForwardPort(port="nope"), "no port 'nope'"),
                 (ForwardPort(port="web"), "no port 'web': it has no network"),
             ):

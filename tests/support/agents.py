@@ -29,6 +29,7 @@ from swarmbus.kit.messages.exec import Act, ExecInput, ExecOutput, ExecRequest, 
 from swarmbus.kit.messages.images import REPORT_RESULT, ImageResult
 from swarmbus.kit.messages.logs import LogLine, LogRequest, PublishLogs
 from swarmbus.kit.messages.method import MANAGER, WORKER, Empty
+from swarmbus.kit.messages.service_load import MetricCommand, MetricValue, ServiceUsage, unpack_usage
 from swarmbus.kit.messages.session import AssignedTask, AssignedVolume, Assignments, SessionMessage
 from swarmbus.kit.messages.supervise import Facts, NodeReport, ShutdownNotice
 from swarmbus.kit.model.ids import (
@@ -150,6 +151,12 @@ class StubNode:
 
 class ScriptedDispatcher:
     """Responds to agents as the test specifies, and records their requests."""
+
+    usage: tuple[list[ServiceUsage], ...] = ()
+    """The rows of each heartbeat that had a measurement."""
+    metric_commands: tuple[MetricCommand, ...] = ()
+    metric_values: tuple[MetricValue, ...] = ()
+    retained_images: tuple[str, ...] = ()
 
     def __init__(self, peer: ManagerPeer) -> None:
         self.peer = peer
@@ -349,7 +356,11 @@ class ScriptedDispatcher:
             raise InvalidArgument("session invalid")
         self.beats += 1
         self.disks = request.disks
-        return session.HeartbeatReply(period_s=self.period_s)
+        if request.usage is not None:
+            self.usage += (unpack_usage(request.usage),)
+        self.metric_values = request.metrics
+        images = self.retained_images if request.wants_retained_images else ()
+        return session.HeartbeatReply(period_s=self.period_s, metrics=self.metric_commands, retained_images=images)
 
     async def _on_away(self, context: Context, request: session.AwayNotice) -> Empty:
         self.away_notices.append(request)

@@ -75,11 +75,13 @@ __all__ = [
     "SupportsProgress",
     "SupportsSignal",
     "SupportsStats",
+    "SupportsUsageSource",
     "SupportsVolumes",
     "TaskBundle",
     "TaskGone",
     "Temporary",
     "Unsupported",
+    "UsageSource",
 ]
 
 API_VERSION = 1
@@ -382,7 +384,26 @@ class Stats:
     cpu_s: float = 0.0
     """CPU seconds used since the task started."""
     memory_bytes: int = 0
+    """Memory in use, without the file cache that the kernel can reclaim."""
     pids: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UsageSource:
+    """Where the kernel of this host accounts for a task's CPU and memory usage."""
+
+    cgroups: tuple[str, ...] = ()
+    """The directories of the task's own cgroups, in any hierarchies."""
+    pid: int = 0
+    """The task's main process. If the cgroups don't account for CPU or memory, its process tree is measured."""
+
+
+@runtime_checkable
+class SupportsUsageSource(Protocol):
+    """A controller whose task the agent can measure directly, which is cheaper than calling ``stats`` repeatedly."""
+
+    async def locate_usage(self) -> UsageSource | None:
+        """Return where a started task's usage is accounted, or None if the agent must call ``stats``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

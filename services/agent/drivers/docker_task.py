@@ -29,6 +29,7 @@ from swarmbus.agent.drivers.api import (
     TaskBundle,
     TaskGone,
     Temporary,
+    UsageSource,
 )
 from swarmbus.agent.drivers.docker_devices import add_gpu_hint_to_error, allocated_devices
 from swarmbus.agent.drivers.docker_exec import DockerAttachSession, DockerExecSession
@@ -56,6 +57,7 @@ from swarmbus.agent.drivers.docker_state import (
     exit_status,
 )
 from swarmbus.agent.drivers.task_files import TaskFile, TaskFileStore, files_by_index
+from swarmbus.agent.taskd.cgroups import CgroupUsageFiles, find_cgroups_of_process
 from swarmbus.kit.errors import AlreadyExists, NotFound
 from swarmbus.kit.messages.logs import LogOptions
 from swarmbus.kit.model.networking.engine_names import to_engine_network_name
@@ -352,6 +354,10 @@ class DockerController:
         container = await self._require_started_container()
         return convert_container_stats(await self._engine.stats(container.id))
 
+    async def locate_usage(self) -> UsageSource | None:
+        container = await self._require_started_container()
+        return await asyncio.to_thread(find_container_cgroups, container.id, container.state.pid)
+
     async def _find_container(self) -> InspectedContainer | None:
         """Return the task's container, ignoring an unrelated container with the same name."""
         container = await self._engine.inspect(self._name)
@@ -427,6 +433,18 @@ class DockerController:
             raise Rejected(f"cannot write the task's secrets and configs: {error}") from error
         top = self._files.get_task_directory(bundle.id)
         return {secret_or_config_mount_path(file.payload): top / file.name for file in files}
+
+
+def find_container_cgroups(container_id: str, pid: int) -> UsageSource | None:
+    """Return a container's cgroups, or None if the agent can't read them.
+
+    The engine may run in another PID namespace or in a VM, so only cgroups that are named after the container are used.
+    """
+    try:
+        cgroups = find_cgroups_of_process(pid, container_id)
+    except (OSError, ValueError):
+        return None
+    return UsageSource(cgroups=cgroups) if CgroupUsageFiles.find(cgroups).is_complete else None
 
 
 def build_prepare_error(message: str) -> Rejected:

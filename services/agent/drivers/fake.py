@@ -41,6 +41,7 @@ from swarmbus.agent.drivers.api import (
     OptionKind,
     Recovered,
     Rejected,
+    Stats,
     TaskBundle,
     TaskGone,
     Temporary,
@@ -94,6 +95,8 @@ OPTIONS = (
         default="false",
         meaning="ignore the stop signal, so that only SIGKILL stops the task",
     ),
+    Option(name="millicpus", kind=OptionKind.INTEGER, default="0", meaning="CPU usage, in thousandths of a core"),
+    Option(name="memory_bytes", kind=OptionKind.INTEGER, default="0", meaning="memory usage, in bytes"),
     Option(name="log_lines", kind=OptionKind.INTEGER, default="0", meaning="number of log lines to write"),
     Option(name="log_interval", kind=OptionKind.SECONDS, default="0", meaning="seconds between log lines"),
     Option(
@@ -121,6 +124,8 @@ class _FakeTaskBehavior(Value, frozen=True, kw_only=True):
     oom: bool
     stop_delay: float
     hang_on_stop: bool
+    millicpus: int
+    memory_bytes: int
     log_lines: int
     log_interval: float
     log_line: str
@@ -199,6 +204,8 @@ class FakeController:
         self._volumes_dir = volumes_dir
         self._bundle = bundle
         self._attempts = 0
+        self._usage: tuple[float, int] | None = None
+        """The scripted cores and bytes, which are cached because the agent requests them for every heartbeat."""
 
     async def update(self, bundle: TaskBundle) -> None:
         self._bundle = bundle
@@ -294,6 +301,17 @@ class FakeController:
 
     async def close(self) -> None:
         """Do nothing, because there are no local resources."""
+
+    async def stats(self) -> Stats:
+        """Return the constant usage that the task's options specify."""
+        record = self._get_task_record()
+        if record.phase is not _FakeTaskPhase.STARTED:
+            raise TaskGone(f"task {self._bundle.id} is not running")
+        if self._usage is None:
+            script = self._get_scripted_behavior()
+            self._usage = script.millicpus / 1000, script.memory_bytes
+        age_s = max(0.0, self._records.clock.wall() - record.started_at)
+        return Stats(cpu_s=age_s * self._usage[0], memory_bytes=self._usage[1], pids=1)
 
     async def open_exec(self, command: Command) -> ExecSession:
         """Simulate a command that prints its arguments and echoes its input.

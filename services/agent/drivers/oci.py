@@ -45,6 +45,7 @@ from swarmbus.agent.drivers.api import (
     TaskBundle,
     TaskGone,
     Temporary,
+    UsageSource,
 )
 from swarmbus.agent.drivers.isolation import IsolationSettings
 from swarmbus.agent.drivers.oci_runtime import OciRuntime, find_runtime, is_root, mount_overlay, unmount
@@ -58,7 +59,7 @@ from swarmbus.agent.drivers.oci_spec import (
 )
 from swarmbus.agent.drivers.prepared_record import PreparedTaskRecord, read_prepared_record
 from swarmbus.agent.drivers.process import ProcessDriver
-from swarmbus.agent.drivers.process_exec import exec_in_running_task
+from swarmbus.agent.drivers.process_exec import exec_in_running_task, read_task_processes
 from swarmbus.agent.drivers.process_spec import DEFAULT_PATH, parse_log_limits, parse_stop_signal
 from swarmbus.agent.drivers.process_task import ProcessController
 from swarmbus.agent.drivers.task_files import files_by_index
@@ -205,6 +206,11 @@ class OciController(ProcessController):
     async def stats(self) -> Stats:
         self._raise_if_task_gone()
         return await asyncio.to_thread(self.runtime.stats, self._id)
+
+    async def locate_usage(self) -> UsageSource | None:
+        """Return the container's cgroups. Its processes are descendants of the runtime, which taskd started."""
+        pid = read_task_processes(self._task_dir).pid
+        return UsageSource(cgroups=await asyncio.to_thread(self.runtime.list_cgroups, self._id), pid=pid)
 
     async def open_exec(self, command: Command) -> ExecSession:
         prepared = read_prepared_record(self._directory)

@@ -15,6 +15,7 @@ from typing import Final
 from msgspec import Struct
 
 from swarmbus.agent.drivers.api import Failed, Stats, Temporary
+from swarmbus.agent.taskd.cgroups import CgroupUsageFiles
 from swarmbus.kit.runtime.host.process_capabilities import MOUNTS, find_missing_capabilities
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
@@ -107,20 +108,17 @@ class OciRuntime:
                     return True
         return False
 
+    def list_cgroups(self, task_id: str) -> tuple[str, ...]:
+        return tuple(map(str, _find_cgroup_directories(self.get_cgroup_path(task_id))))
+
     def stats(self, task_id: str) -> Stats:
-        cpu_s, memory, pids = 0.0, 0, 0
-        for group in _find_cgroup_directories(self.get_cgroup_path(task_id)):
-            if usage := _read_text_or_empty(group / "cpuacct.usage"):
-                cpu_s = int(usage) / 1e9
-            elif usage := _read_key_value_file(group / "cpu.stat").get("usage_usec", ""):
-                cpu_s = int(usage) / 1e6
-            memory = int(
-                _read_text_or_empty(group / "memory.usage_in_bytes")
-                or _read_text_or_empty(group / "memory.current")
-                or memory
-            )
-            pids = int(_read_text_or_empty(group / "pids.current") or pids)
-        return Stats(cpu_s=cpu_s, memory_bytes=memory, pids=pids)
+        groups = self.list_cgroups(task_id)
+        files = CgroupUsageFiles.find(groups)
+        pids = max((int(_read_text_or_empty(Path(group, "pids.current")) or 0) for group in groups), default=0)
+        try:
+            return Stats(cpu_s=files.read_cpu_seconds() or 0.0, memory_bytes=files.read_memory_bytes() or 0, pids=pids)
+        except (OSError, ValueError):
+            return Stats()  # The container was deleted in the meantime.
 
 
 def _list_cgroup_roots() -> Iterator[Path]:

@@ -20,7 +20,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from swarmbus.agent.drivers.api import Command, ExecSession, Failed, TaskGone
+from swarmbus.agent.drivers.api import Command, ExecSession, Failed, TaskGone, UsageSource
 from swarmbus.agent.drivers.program_options import supports_option
 from swarmbus.agent.drivers.sandbox import OWNER, build_enter_sandbox_command, open_owning_user_namespace
 from swarmbus.agent.taskd.launch import (
@@ -64,6 +64,15 @@ class _TaskPidRecord(msgspec.Struct, frozen=True):
     groups: list[tuple[str, int, list[str]]] = []
 
 
+def read_task_processes(task_dir: Path) -> UsageSource:
+    """Return the main process and the cgroups of a task that taskd has started. Raises TaskGone."""
+    try:
+        record = msgspec.json.decode((task_dir / "pid.json").read_bytes(), type=_TaskPidRecord)
+    except FileNotFoundError:
+        raise TaskGone("cannot access the task: it was not started or has exited") from None
+    return UsageSource(cgroups=tuple(f"{base}/{task_dir.name}" for base, _, _ in record.groups), pid=record.pid)
+
+
 async def exec_in_running_task(
     spec: TaskSpec, task_dir: Path, command: Command, capabilities: Iterable[str] = ()
 ) -> ExecSession:
@@ -71,18 +80,18 @@ async def exec_in_running_task(
 
     ``capabilities`` apply to a task that runs as root in a sandbox.
     """
+    source = read_task_processes(task_dir)
     try:
-        start_record = msgspec.json.decode((task_dir / "pid.json").read_bytes(), type=_TaskPidRecord)
         environment = build_task_environment(spec)
     except FileNotFoundError:
         raise TaskGone("cannot access the task: it was not started or has exited") from None
     if command.user:
         raise Failed("cannot choose a user for exec: a command in a process task runs as the task's user")
-    groups = tuple(f"{base}/{spec.id}" for base, _, _ in start_record.groups)
+    groups = source.cgroups
     enter: tuple[str, ...] = ()
     owner = None
     if spec.sandbox:
-        inside = await _find_sandbox_main_pid(spec, start_record.pid, groups)
+        inside = await _find_sandbox_main_pid(spec, source.pid, groups)
         try:
             enter = (
                 *_build_privilege_drop_args(),

@@ -38,6 +38,7 @@ from swarmbus.agent.drivers.api import (
     TaskBundle,
     TaskGone,
     Temporary,
+    UsageSource,
 )
 from swarmbus.agent.drivers.app_cache import AppCache, CachedAppDirectories
 from swarmbus.agent.drivers.confinement import confine_exec_command, rename_secret_variables, write_system_files
@@ -45,7 +46,7 @@ from swarmbus.agent.drivers.isolation import IsolationSettings, choose_isolation
 from swarmbus.agent.drivers.linux_capabilities import effective_capabilities
 from swarmbus.agent.drivers.local_volumes import chown_if_unused, make_volumes
 from swarmbus.agent.drivers.prepared_record import PreparedTaskRecord, read_prepared_record
-from swarmbus.agent.drivers.process_exec import exec_before_task_start, exec_in_running_task
+from swarmbus.agent.drivers.process_exec import exec_before_task_start, exec_in_running_task, read_task_processes
 from swarmbus.agent.drivers.process_hosts import write_hosts_file
 from swarmbus.agent.drivers.process_spec import (
     PreparedTaskResources,
@@ -277,6 +278,9 @@ class ProcessController:
         with as_driver_errors():
             usage = await self._client.stats(self._id)
         return Stats(cpu_s=usage.cpu_s, memory_bytes=usage.memory_bytes, pids=usage.pids)
+
+    async def locate_usage(self) -> UsageSource | None:
+        return read_task_processes(self._task_dir)
 
     async def open_exec(self, command: Command) -> ExecSession:
         """Run a command in the task's cgroups, with the task's environment, directory, and user."""

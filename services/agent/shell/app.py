@@ -22,14 +22,16 @@ from swarmbus.agent.shell.database import TaskDatabase
 from swarmbus.agent.shell.disk_usage import DiskUsageMonitor
 from swarmbus.agent.shell.drivers import TaskDriverRegistry
 from swarmbus.agent.shell.health import HealthCheckRunner
-from swarmbus.agent.shell.image_retention import retain_images
+from swarmbus.agent.shell.image_retention import ListedImageRetainer, retain_images
 from swarmbus.agent.shell.local_volumes import LocalVolumeTracker
 from swarmbus.agent.shell.log_archive import LogArchive
+from swarmbus.agent.shell.metric_commands import MetricCommandRunner
 from swarmbus.agent.shell.outbox import TaskStatusOutbox
 from swarmbus.agent.shell.overlay import OverlayClient
 from swarmbus.agent.shell.secrets import SecretDriverClient
 from swarmbus.agent.shell.session import DispatcherSession
 from swarmbus.agent.shell.tasks import TaskRunner
+from swarmbus.agent.shell.usage import TaskUsageMonitor
 from swarmbus.agent.shell.volumes import ClusterVolumeMounter
 from swarmbus.kit.bus.ports import parse_address
 from swarmbus.kit.bus.session import ManagerLink
@@ -115,8 +117,14 @@ class AgentApp(DeferredReadinessMixin):
         self._disks = DiskUsageMonitor(
             lambda: (str(settings.state_dir.absolute()), *self._drivers.get_storage_directories())
         )
-        self._session = DispatcherSession(
-            runtime=runtime,
+        self._usage = TaskUsageMonitor(runtime.clock, self.tasks.entries)
+        self._metrics = MetricCommandRunner(runtime.clock, self.tasks.entries)
+        self._retained_images = ListedImageRetainer(runtime.clock)
+        self._session = self._create_session(outbox, advertised)
+
+    def _create_session(self, outbox: TaskStatusOutbox, advertised: str) -> DispatcherSession:
+        return DispatcherSession(
+            runtime=self._runtime,
             link=self._link,
             tasks=self.tasks,
             volumes=self._volumes,
@@ -125,6 +133,9 @@ class AgentApp(DeferredReadinessMixin):
             credentials=self._credentials,
             describe=self.describe_node,
             disks=lambda: self._disks.latest,
+            usage=self._usage,
+            metrics=self._metrics,
+            retained_images=self._retained_images,
             addr=advertised,
             local_addr=self._local,
         )
@@ -154,8 +165,10 @@ class AgentApp(DeferredReadinessMixin):
             self._owner.spawn("overlay", self._overlay.run()),
             self._owner.spawn("describe", self._poll_host_changes()),
             self._owner.spawn("disks", self._disks.run()),
+            self._owner.spawn("usage", self._usage.run()),
             self._owner.spawn("log archive", self.tasks.log_archive.run()),
             self._owner.spawn("images", retain_images(self.tasks.get_images_in_use)),
+            self._owner.spawn("listed images", self._retained_images.run()),
         ]
         try:
             raise await self._owner.failed()
@@ -169,6 +182,7 @@ class AgentApp(DeferredReadinessMixin):
         shutdown_notice = await self._runtime.node.get_shutdown()
         if shutdown_notice is not None:
             await self._session.notify_shutdown(shutdown_notice)
+        await self._metrics.close()
         await self.tasks.close()
         await self._drivers.unload()
         await self._owner.close()

@@ -45,6 +45,7 @@ class HealthCheckRunner:
     def __init__(self, clock: Clock, node_addr: str) -> None:
         self._clock = clock
         self._prober = HealthProber(node_addr)
+        self._starting_tasks = 0
 
     def validate_health_check(self, controller: Controller, driver: str, container: ContainerSpec) -> None:
         """Verify that the task's health check can be run. Raises BadCheck or Unsupported."""
@@ -67,7 +68,11 @@ class HealthCheckRunner:
             await controller.ready()
         if parse_probe(container) is None:
             return
-        end, reason = await self._wait_for_exit_or_health_change(controller, container, healthy=False)
+        self._starting_tasks += 1
+        try:
+            end, reason = await self._wait_for_exit_or_health_change(controller, container, healthy=False)
+        finally:
+            self._starting_tasks -= 1
         if end is not None:
             raise Failed(f"exited before it became healthy: {end.reason}", end)
         if reason:
@@ -132,9 +137,10 @@ class HealthCheckRunner:
         self, probe_spec: health.Probe, controller: Controller, observed: Observed, timeout_s: float
     ) -> health.Event:
         try:
-            return health.ProbeResult(await self._prober.probe(probe_spec, controller, observed, timeout_s))
+            reason = await self._prober.probe(probe_spec, controller, observed, timeout_s)
         except Temporary:
             return health.ProbeSkipped()
+        return health.ProbeResult(reason, self._starting_tasks)
 
 
 async def _stop_task_and_wait(controller: Controller, container: ContainerSpec) -> Exit:

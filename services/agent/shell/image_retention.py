@@ -3,6 +3,8 @@
 The built-in registry stores the applications and images that were uploaded directly to the cluster, and it evicts the
 least recently used blobs first. Without these requests, an image that runs for months without an update could be
 evicted from all nodes. It would then be unavailable when its tasks have to move to another node.
+
+A service that is scaled to zero has no running task, so the leader lists the images of such services for all nodes.
 """
 
 from __future__ import annotations
@@ -14,8 +16,10 @@ from http.client import HTTPConnection, HTTPException
 from typing import Final
 
 from swarmbus.kit.model.languages.image_names import is_in_builtin_registry, split_image
+from swarmbus.kit.runtime.clock import Clock
 
 INTERVAL_S: Final = 3600.0
+LIST_INTERVAL_S: Final = 1800.0
 TIMEOUT_S: Final = 10.0
 MANIFEST_BYTES_MAX: Final = 4 << 20
 ONLY_IF_CACHED: Final = {"Cache-Control": "only-if-cached"}
@@ -25,9 +29,36 @@ ONLY_IF_CACHED: Final = {"Cache-Control": "only-if-cached"}
 async def retain_images(images: Callable[[], Iterable[str]]) -> None:
     """Periodically mark the images of this node's tasks as used."""
     while True:
-        for image in sorted(set(filter(is_in_builtin_registry, images()))):
-            await asyncio.to_thread(touch_image, image)
+        await _touch_images(images())
         await asyncio.sleep(INTERVAL_S)
+
+
+class ListedImageRetainer:
+    """Marks the images that the leader lists in a heartbeat's reply as used."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._listed_at = float("-inf")
+        self._images: tuple[str, ...] = ()
+        self._has_list = asyncio.Event()
+
+    def is_list_due(self) -> bool:
+        return self._clock.monotonic() - self._listed_at >= LIST_INTERVAL_S
+
+    def set_images(self, images: tuple[str, ...]) -> None:
+        self._listed_at, self._images = self._clock.monotonic(), images
+        self._has_list.set()
+
+    async def run(self) -> None:
+        while True:
+            await self._has_list.wait()
+            self._has_list.clear()
+            await _touch_images(self._images)
+
+
+async def _touch_images(images: Iterable[str]) -> None:
+    for image in sorted(set(filter(is_in_builtin_registry, images))):
+        await asyncio.to_thread(touch_image, image)
 
 
 def touch_image(image: str) -> None:

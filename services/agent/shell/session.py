@@ -38,11 +38,14 @@ from swarmbus.agent.core.session import (
 from swarmbus.agent.core.status_reports import RETRY_DELAY_S
 from swarmbus.agent.shell.exec_relay import ExecRelay
 from swarmbus.agent.shell.host_usage import HostUsageMeter
+from swarmbus.agent.shell.image_retention import ListedImageRetainer
 from swarmbus.agent.shell.images import ImageDigestResolver
 from swarmbus.agent.shell.local_volumes import LocalVolumeTracker
 from swarmbus.agent.shell.logs import TaskLogPublisher
+from swarmbus.agent.shell.metric_commands import MetricCommandRunner
 from swarmbus.agent.shell.outbox import TaskStatusOutbox
 from swarmbus.agent.shell.tasks import TaskRunner
+from swarmbus.agent.shell.usage import TaskUsageMonitor
 from swarmbus.agent.shell.volumes import ClusterVolumeMounter
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.session import ManagerLink
@@ -97,6 +100,9 @@ class DispatcherSession:
         credentials: Credentials,
         describe: Callable[[], NodeDescription],
         disks: Callable[[], tuple[messages.DiskUsage, ...]],
+        usage: TaskUsageMonitor,
+        metrics: MetricCommandRunner,
+        retained_images: ListedImageRetainer,
         addr: str,
         local_addr: str,
     ) -> None:
@@ -110,6 +116,9 @@ class DispatcherSession:
         self._describe = describe
         self._disks = disks
         self._host_usage = HostUsageMeter()
+        self._usage = usage
+        self._metrics = metrics
+        self._retained_images = retained_images
         self._addr = addr
         self._local_addr = local_addr
         self._log = Log("session")
@@ -218,6 +227,8 @@ class DispatcherSession:
         if attempt is not None:
             await attempt.close()
         self._outbox.reports.lost()
+        # Stop the metric commands, because the leader assigns them to another node if this one stays disconnected.
+        self._metrics.set_commands(())
 
     def _now(self) -> float:
         return self._runtime.clock.monotonic()
@@ -428,9 +439,21 @@ class _SessionAttempt:
 
     async def _send_heartbeat(self, session_id: SessionId) -> None:
         assert self._connection is not None, "a registered session has a connection"
-        at, host = self._session._runtime.clock.wall(), self._session._host_usage.measure()
-        request = messages.Heartbeat(session_id=session_id, disks=self._session._disks(), at=at, host=host)
+        session = self._session
+        request = messages.Heartbeat(
+            session_id=session_id,
+            disks=session._disks(),
+            at=session._runtime.clock.wall(),
+            host=session._host_usage.measure(),
+            usage=session._usage.take_rows(),
+            metrics=session._metrics.get_latest_values(),
+            wants_retained_images=session._retained_images.is_list_due(),
+        )
         reply = await self._connection.call(messages.HEARTBEAT, request, timeout_s=HEARTBEAT_TIMEOUT_S)
+        session._usage.schedule_pass(reply.period_s)
+        session._metrics.set_commands(reply.metrics)
+        if request.wants_retained_images:
+            session._retained_images.set_images(reply.retained_images)
         self._enqueue_event(HeartbeatAcknowledged(reply.period_s))
 
     async def _report_task_statuses(self, session_id: SessionId) -> None:

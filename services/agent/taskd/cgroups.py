@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import binascii
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cache
 from typing import NamedTuple, cast
@@ -45,6 +45,47 @@ class Mount(NamedTuple):
     """The directory of this process's group, or the mount point if that group isn't visible."""
     version: int
     controllers: frozenset[str]
+
+
+class CgroupUsageFiles(NamedTuple):
+    """The files that account for a task's CPU and memory usage, in cgroups v1 or v2. A missing file's path is empty.
+
+    The ``read`` methods raise OSError or ValueError if the cgroup was removed.
+    """
+
+    cpu: str
+    memory: str
+
+    @classmethod
+    def find(cls, directories: Iterable[str]) -> CgroupUsageFiles:
+        cpu = memory = ""
+        for directory in directories:
+            # cgroups v1 has a cpu.stat file too, but without the usage. Only v2 has cgroup.controllers.
+            is_v2 = os.access(f"{directory}/cgroup.controllers", os.F_OK)
+            if os.access(path := f"{directory}/{'cpu.stat' if is_v2 else 'cpuacct.usage'}", os.R_OK):
+                cpu = cpu or path
+            if os.access(path := f"{directory}/{'memory.current' if is_v2 else 'memory.usage_in_bytes'}", os.R_OK):
+                memory = memory or path
+        return cls(cpu, memory)
+
+    @property
+    def is_complete(self) -> bool:
+        return bool(self.cpu and self.memory)
+
+    def read_cpu_seconds(self) -> float | None:
+        if not self.cpu:
+            return None
+        data = read_kernel_file(self.cpu)
+        return _find_counter(data, b"usage_usec") / 1e6 if self.cpu.endswith(".stat") else int(data) / 1e9
+
+    def read_memory_bytes(self) -> int | None:
+        """Return the memory in use without the inactive file cache, as ``docker stats`` does."""
+        if not self.memory:
+            return None
+        directory, _, name = self.memory.rpartition("/")
+        key = b"inactive_file" if name == "memory.current" else b"total_inactive_file"
+        cache = _find_counter(read_kernel_file(f"{directory}/memory.stat"), key)
+        return max(0, int(read_kernel_file(self.memory)) - cache)
 
 
 class TaskCgroups:
@@ -116,19 +157,14 @@ class TaskCgroups:
 
     def memory_bytes(self) -> int | None:
         """Return the memory in use, or None if there is no memory controller."""
-        for tree, path in self._paths:
-            if "memory" in tree.controllers:
-                name = "memory.current" if tree.version == 2 else "memory.usage_in_bytes"
-                with suppress(OSError):
-                    return int(_read_file(f"{path}/{name}"))
+        with suppress(OSError, ValueError):
+            return CgroupUsageFiles.find(self.paths).read_memory_bytes()
         return None
 
     def cpu_seconds(self) -> float | None:
         """Return the CPU time used since the start, or None if it isn't accounted."""
-        for tree, path in self._paths:
-            if tree.version == 2:
-                with suppress(OSError):
-                    return _read_key_value_file(f"{path}/cpu.stat").get("usage_usec", 0) / 1e6
+        with suppress(OSError, ValueError):
+            return CgroupUsageFiles.find(self.paths).read_cpu_seconds()
         return None
 
     def remove(self) -> None:
@@ -340,6 +376,31 @@ def _build_limit_settings(tree: CgroupHierarchy, spec: TaskSpec) -> Iterator[tup
             yield "memory.oom.group", "1"
     if spec.pids and "pids" in tree.controllers:
         yield "pids.max", str(spec.pids)
+
+
+def find_cgroups_of_process(pid: int, name: str) -> tuple[str, ...]:
+    """Return the directories of a process's cgroups, or of their ancestors, that have ``name`` in their own name.
+
+    Raises OSError if the process isn't visible.
+    """
+    with open("/proc/self/mountinfo") as mounts, open(f"/proc/{pid}/cgroup", errors="replace") as membership:
+        found = parse_cgroup_mounts(mounts.read(), membership.read())
+    parts = (mount.own.partition(name) for mount in found)
+    return tuple(before + name + after.partition("/")[0] for before, match, after in parts if match)
+
+
+def read_kernel_file(path: str) -> bytes:
+    """Read a small file in ``/proc`` or ``/sys`` with as few system calls as possible."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        return os.read(descriptor, 16 << 10)
+    finally:
+        os.close(descriptor)
+
+
+def _find_counter(data: bytes, key: bytes) -> int:
+    """Return a value from lines of the form ``KEY VALUE``, or 0 if the key is missing."""
+    return int((b"\n" + data).partition(b"\n" + key + b" ")[2].partition(b"\n")[0] or 0)
 
 
 def _read_key_value_file(path: str) -> dict[str, int]:

@@ -157,10 +157,11 @@ def sandbox_main_pid(pids: list[int]) -> int:
     return 0
 
 
-def read_resident_memory_bytes(pid: int) -> int:
-    """Return the resident memory of a process, or 0 if it is gone."""
-    with suppress(OSError), open(f"/proc/{pid}/statm") as file:
-        return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+def read_private_memory_bytes(pid: int) -> int:
+    """Return the resident memory of a process without mapped files and shared memory, or 0 if it is gone."""
+    with suppress(OSError, ValueError), open(f"/proc/{pid}/statm", "rb", buffering=0) as file:
+        _, resident, shared, *_ = file.read(256).split()
+        return max(0, int(resident) - int(shared)) * os.sysconf("SC_PAGE_SIZE")
     return 0
 
 

@@ -33,8 +33,8 @@ from swarmbus.agent.taskd.processes import (
     find_task_pids,
     non_child_exit_status,
     read_cpu_seconds,
+    read_private_memory_bytes,
     read_proc_stat,
-    read_resident_memory_bytes,
     reap,
     sandbox_main_pid,
 )
@@ -137,7 +137,7 @@ class Task:
         cpu = self._group.cpu_seconds()
         return TaskResourceUsage(
             sum(map(read_cpu_seconds, pids)) if cpu is None else cpu,
-            sum(map(read_resident_memory_bytes, pids)) if memory is None else memory,
+            sum(map(read_private_memory_bytes, pids)) if memory is None else memory,
             len(pids),
         )
 

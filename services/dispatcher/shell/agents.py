@@ -13,7 +13,9 @@ from typing import Protocol
 from swarmbus.dispatcher.core.sessions.addresses import address_of_node
 from swarmbus.dispatcher.core.sessions.assignments import AssignmentsBuilder
 from swarmbus.dispatcher.core.sessions.leadership import DispatcherLeadership
+from swarmbus.dispatcher.core.sessions.metric_commands import choose_metric_commands
 from swarmbus.dispatcher.core.sessions.node_status import NodeUpdate
+from swarmbus.dispatcher.core.sessions.retained_images import list_retained_images
 from swarmbus.dispatcher.core.sessions.sessions import AgentSessions, invalid_session_error
 from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
 from swarmbus.dispatcher.shell.stream_signals import StreamSignal, StreamSignalGroup
@@ -220,7 +222,11 @@ class AgentStreams:
         known = self._state.nodes.get(node)
         if known is not None and has_duplicate_identity(known) and not self._rules.has_duplicate_host(node, now):
             await self._watcher.store_node_update(node, NodeUpdate(state=NodeState.READY))
-        return HeartbeatReply(period_s=period_s)
+        return HeartbeatReply(
+            period_s=period_s,
+            metrics=choose_metric_commands(self._state, node),
+            retained_images=list_retained_images(self._state) if request.wants_retained_images else (),
+        )
 
     async def stream_assignments(self, context: Context, request: AssignmentsRequest) -> AsyncIterator[Assignments]:
         """Stream a node's assignments until its session closes."""

@@ -102,6 +102,11 @@ class Heartbeat(Value, frozen=True, kw_only=True):
     usage: bytes | None = None
     """The packed ``ServiceUsage`` rows (``service_load.py``), or None if this heartbeat has no new measurement."""
     metrics: tuple[MetricValue, ...] = ()
+    wants_retained_images: bool = False
+    """Whether the reply should have ``retained_images``."""
+
+
+RETAINED_IMAGES_MAX = 4000
 
 
 class HeartbeatReply(Value, frozen=True, kw_only=True):
@@ -110,6 +115,8 @@ class HeartbeatReply(Value, frozen=True, kw_only=True):
     period_s: float
     metrics: tuple[MetricCommand, ...] = ()
     """All of the metric commands that the node should run."""
+    retained_images: tuple[str, ...] = ()
+    """The images in the built-in registry that may be needed although no task uses them. Sent only on request."""
 
 
 class AwayNotice(Value, frozen=True, kw_only=True):

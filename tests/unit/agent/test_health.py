@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from itertools import pairwise
 
 import pytest
 
@@ -57,24 +58,47 @@ def test_task_becomes_healthy_quickly_despite_long_interval() -> None:
     runner = HealthCheckRunner(HealthCheck(test=("CMD", "x"), interval_s=30))
     assert runner.probe(ProbeResult(FAILURE)) == []
     assert runner.probe(ProbeResult()) == [Healthy()]
-    assert runner.probe_times == [0.0, 0.25]
+    assert runner.probe_times == pytest.approx([0.0, 0.05])
     assert runner.probe(ProbeResult()) == []
-    assert runner.probe_times[-1] == 30.25
+    assert runner.probe_times[-1] == pytest.approx(30.05)
 
 
 def test_probes_right_after_start_use_growing_intervals_and_do_not_count_as_failures() -> None:
     runner = HealthCheckRunner(HealthCheck(test=("CMD", "x"), interval_s=10, retries=2, start_interval_s=2))
-    for _ in range(9):
+    while runner.now < 1010:
         assert runner.probe(ProbeResult(FAILURE)) == []
-    assert runner.probe_times == [0, 0.25, 0.75, 1.75, 3.75, 5.75, 7.75, 9.75, 11.75]
+    for earlier, later in pairwise(runner.probe_times):
+        assert later - earlier == pytest.approx(max(0.05, earlier / 10))
     assert runner.probe(ProbeResult(FAILURE)) == [Unhealthy(FAILURE)]
+    assert runner.probe_times[-1] >= 20
+
+
+def test_early_probe_delay_is_limited_by_start_interval() -> None:
+    runner = HealthCheckRunner(HealthCheck(test=("CMD", "x"), start_period_s=600, start_interval_s=2))
+    while runner.now < 1100:
+        runner.probe(ProbeResult(FAILURE))
+    assert runner.probe_times[-1] - runner.probe_times[-2] == pytest.approx(2)
+
+
+def test_early_probes_back_off_when_many_tasks_are_starting() -> None:
+    runner = HealthCheckRunner(HealthCheck(test=("CMD", "x"), interval_s=30))
+    for _ in range(7):
+        runner.probe(ProbeResult(FAILURE, starting_tasks=1000))
+    assert runner.probe_times == [0, 0.25, 0.75, 1.75, 3.75, 7.75, 12.75]
+
+
+def test_slow_early_probes_run_at_most_half_of_time() -> None:
+    runner = HealthCheckRunner(HealthCheck(test=("CMD", "x"), interval_s=30))
+    for _ in range(4):
+        runner.probe(ProbeResult(FAILURE), takes_s=0.2)
+    assert runner.probe_times == pytest.approx([0, 0.4, 0.8, 1.2])
 
 
 def test_failures_do_not_count_during_start_period() -> None:
     runner = HealthCheckRunner(
         HealthCheck(test=("CMD", "x"), interval_s=1, retries=1, start_period_s=60, start_interval_s=20)
     )
-    while runner.now < 1059:
+    while (runner.machine.deadline() or 0) < 1060:
         assert runner.probe(ProbeResult(FAILURE)) == []
     assert runner.probe(ProbeResult(FAILURE)) == [Unhealthy(FAILURE)]
 

@@ -1,0 +1,78 @@
+"""Chooses the metric commands (``--metric``) that a node runs. The dispatcher sends them in each heartbeat's reply.
+
+A service's commands run in one task: the running task in the lowest slot, or on the node with the lowest ID for a global
+service. Canary tasks are skipped.
+
+A task runs only the commands of a spec that it matches. During an update, an old task therefore runs the commands of
+the previous spec. It may have privileges that the new spec lacks, and a user who may edit the new spec must not be able
+to run commands with those.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from swarmbus.kit.messages.service_load import MetricCommand
+from swarmbus.kit.model.ids import NodeId, ServiceId
+from swarmbus.kit.model.objects import Service, Task
+from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.workloads.canary import is_canary_task
+from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, is_task_up_to_date
+from swarmbus.kit.state.view import StoreView
+
+
+def choose_metric_commands(view: StoreView, node: NodeId) -> tuple[MetricCommand, ...]:
+    """Return a node's commands. Only the services that have a task on the node are checked."""
+    services = view.services
+    candidates: dict[ServiceId, list[Task]] = {}
+    for task in view.tasks_of_node(node).values():
+        if (service := services.get(task.service_id)) is not None and service.spec.metrics:
+            candidates.setdefault(service.id, []).append(task)
+    return tuple(
+        command for service, tasks in candidates.items() for command in _choose_commands(view, services[service], tasks)
+    )
+
+
+def _choose_commands(view: StoreView, service: Service, local_tasks: list[Task]) -> list[MetricCommand]:
+    by_version: dict[int, Mapping[str, str]] = {}
+
+    def get_commands(task: Task) -> Mapping[str, str]:
+        if not _is_serving(view, task):
+            return {}
+        if task.spec_version not in by_version:
+            by_version[task.spec_version] = _get_commands_of_version(view, service, task)
+        return by_version[task.spec_version]
+
+    # Each metric is placed separately, because a metric that an update adds exists only in the new tasks.
+    chosen = []
+    for name in service.spec.metrics:
+        best = min((task for task in local_tasks if name in get_commands(task)), key=_rank_task, default=None)
+        if best is None:
+            continue
+        rank = _rank_task(best)
+        if not any(
+            _rank_task(task) < rank and name in get_commands(task)
+            for task in view.tasks_of_service(service.id).values()
+        ):
+            chosen.append(MetricCommand(task_id=best.id, name=name, command=get_commands(best)[name]))
+    return chosen
+
+
+def _get_commands_of_version(view: StoreView, service: Service, task: Task) -> Mapping[str, str]:
+    template, previous = view.spec(service.id, task.spec_version), service.previous_spec
+    if is_task_up_to_date(task, service, template):
+        return {} if is_canary_task(task, service, template) else service.spec.metrics
+    return (
+        previous.metrics if template is not None and previous is not None and is_same_work(template, previous) else {}
+    )
+
+
+def _is_serving(view: StoreView, task: Task) -> bool:
+    if task.status.state is not TaskState.RUNNING or task.desired_state > TaskState.COMPLETE or task.node_id is None:
+        return False
+    node = view.nodes.get(task.node_id)
+    return node is not None and node.status.state in {NodeState.READY, NodeState.UNKNOWN}
+
+
+def _rank_task(task: Task) -> tuple[int, str, str]:
+    return task.slot, task.node_id or "", task.id

@@ -1,0 +1,22 @@
+"""Lists the uploaded images that nodes must retain even if they have no task that uses them."""
+
+from __future__ import annotations
+
+from swarmbus.kit.messages.session import RETAINED_IMAGES_MAX
+from swarmbus.kit.model.languages.image_names import is_in_builtin_registry
+from swarmbus.kit.model.workloads.scaling import get_canary_status
+from swarmbus.kit.state.view import StoreView
+
+
+def list_retained_images(view: StoreView) -> tuple[str, ...]:
+    """Return the images of the services that can scale to zero, and the stable images of canary releases.
+
+    This scans all services, so each node requests the list only twice an hour.
+    """
+    images = set()
+    for service in view.services.values():
+        if service.spec.autoscale is not None and service.spec.autoscale.min_replicas == 0:
+            images.add(service.spec.task.container.image)
+        if get_canary_status(service) is not None and service.previous_spec is not None:
+            images.add(service.previous_spec.task.container.image)
+    return tuple(sorted(filter(is_in_builtin_registry, images))[:RETAINED_IMAGES_MAX])
