@@ -9,4 +9,4 @@ from swarmbus.kit.runtime import interpreter
 
 if __name__ == "__main__":
     interpreter.reduce_gc_frequency(interpreter.PLANNER)
-    run_process("dispatcher", DispatcherSettings, partial(DispatcherApp, monitors_failures=True))
+    run_process("dispatcher", DispatcherSettings, partial(DispatcherApp, monitors_failures=True, saves_history=True))

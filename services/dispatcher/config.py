@@ -30,5 +30,9 @@ class DispatcherSettings(ProcessSettings, frozen=True, kw_only=True):
     """The directory of volume driver executables. Defaults to ``volume-drivers`` in the state directory."""
 
     @property
+    def metrics_history_path(self) -> Path:
+        return self.state_dir / "metrics" / "history"
+
+    @property
     def volume_drivers(self) -> Path:
         return Path(self.volume_drivers_dir or self.state_dir / "volume-drivers")

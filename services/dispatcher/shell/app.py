@@ -34,6 +34,7 @@ from swarmbus.dispatcher.shell.control import ControlApi
 from swarmbus.dispatcher.shell.failure_monitor import FailureMonitor
 from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
 from swarmbus.dispatcher.shell.metrics import StoreMetrics
+from swarmbus.dispatcher.shell.metrics_history import HistoryKeeper
 from swarmbus.dispatcher.shell.requests import RequestProcessor
 from swarmbus.dispatcher.shell.safe_mode import LOOPS_ACTOR, SafeMode
 from swarmbus.dispatcher.shell.swarm_clock import ClusterClock
@@ -45,7 +46,7 @@ from swarmbus.kit.bus.reconnect import make_local_dialer
 from swarmbus.kit.errors import Details, Unavailable
 from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages import exec as exec_messages
-from swarmbus.kit.messages import images, logs, overlay, routes, session
+from swarmbus.kit.messages import images, logs, metrics_history, overlay, routes, session
 from swarmbus.kit.messages.host_usage import HostUsage
 from swarmbus.kit.messages.routes import PortProblem
 from swarmbus.kit.messages.store import RaftStatus
@@ -77,8 +78,9 @@ class DispatcherApp:
         *,
         volume_drivers: VolumeDriverRegistry | None = None,
         monitors_failures: bool = False,
+        saves_history: bool = False,
     ) -> None:
-        """Set ``monitors_failures`` to enable safe mode.
+        """Set ``monitors_failures`` to enable safe mode, and ``saves_history`` to save the metrics history to a file.
 
         Failure monitoring uses a timer signal, so it requires that no other app runs in the same process.
         """
@@ -105,6 +107,8 @@ class DispatcherApp:
         failures_path = settings.run_dir / "dispatcher-failures.json" if monitors_failures else None
         self._monitor = FailureMonitor(failures_path, self._replica, host_clock)
         self._safe_mode = SafeMode(self._monitor, self._replica, self._store, host_clock, runtime.node.facts.node_id)
+        self._history = HistoryKeeper(runtime, self._replica.state)
+        self._saves_history = saves_history
         self._changed = ChangeNotifier()
         self._term: LeaderTerm | None = None
         self._listener: Listener | None = None
@@ -112,10 +116,13 @@ class DispatcherApp:
     # -- lifecycle
 
     async def start(self) -> None:
+        if self._saves_history:
+            await self._history.load(self._settings.metrics_history_path)
         table = InputLimitingMethodTable(self._clock, trusted=True)
         requests = RequestProcessor(table, self._runtime, self._store, self._replica.state, self._reads, self)
         ControlApi(requests, self._watches).serve()
         self._tasks.spawn("alerts", AlertsBridge(requests, self._replica, self._settings.socket("alerts")).run())
+        requests.list(metrics_history.METRICS, self._history.query)
         by, by_next = self._make_leader_handler, self._leader_stream_handler
         table.on_feed(session.SESSION, by_next(lambda term: term.agents.stream_session))
         table.on_call(session.HEARTBEAT, by(lambda term: term.agents.handle_heartbeat))
@@ -124,10 +131,11 @@ class DispatcherApp:
         table.on_call(session.UPDATE_STATUS, by(lambda term: term.handle_task_statuses))
         table.on_call(session.REPORT_VOLUMES, by(lambda term: term.handle_local_volume_report))
         table.on_call(session.UPDATE_VOLUMES, by(lambda term: term.handle_volumes_unpublished))
-        table.on_feed(routes.WATCH, by_next(lambda term: term.routing.watch_routes))
+        table.on_feed(routes.WATCH, by_next(lambda term: term.watch_routes))
         table.on_call(routes.ACK, by(lambda term: term.routing.acknowledge_routes))
         table.on_call(routes.REPORT, by(lambda term: term.handle_traffic_report))
         table.on_call(routes.WAKE, by(lambda term: term.handle_wake_request))
+        table.on_feed(metrics_history.WATCH_HISTORY, by_next(lambda term: term.history.watch))
         table.on_feed(overlay.WATCH, by_next(lambda term: term.routing.watch_overlays))
         table.on_call(overlay.ACK, by(lambda term: term.routing.acknowledge_overlays))
         table.on_feed(logs.SUBSCRIBE, by(lambda term: term.logs.subscribe))
@@ -147,6 +155,9 @@ class DispatcherApp:
         self._tasks.spawn("terms", self._run_leadership_loop())
         self._tasks.spawn("monitor", self._monitor.run())
         self._tasks.spawn("handlers", self._watch_handler_crashes())
+        gateway = make_local_dialer(self._runtime.bus, self._settings.socket("gateway"))
+        self._tasks.spawn("history-copies", self._history.copy_from_leaders(gateway, self._leadership, self._changed))
+        self._tasks.spawn("history-saves", self._history.save_periodically())
         error = await self._tasks.failed()
         self._monitor.record_crash(error)
         raise error
@@ -165,6 +176,7 @@ class DispatcherApp:
         self._monitor.on_leader_term_closed()
         await self._replica.close()
         await self._store.close()
+        await self._history.save()
 
     # -- leadership
 
@@ -269,6 +281,7 @@ class DispatcherApp:
 
     def _on_store_changes(self, batch: ChangeBatch) -> None:
         self._watches.on_store_changes(batch)
+        self._history.on_store_changes(batch)
         if self._term is not None:
             self._term.absorb(batch)
             return
@@ -331,6 +344,7 @@ class DispatcherApp:
                 self._replica,
                 self._leadership,
                 self._volume_drivers,
+                history=self._history.history,
             )
             await term.load()
             if self._leadership.open_term is None:

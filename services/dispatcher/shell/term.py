@@ -11,12 +11,14 @@ from __future__ import annotations
 
 import asyncio
 import gc
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import aclosing
 from typing import TypeVar
 
 from swarmbus.dispatcher.config import DispatcherSettings
 from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
 from swarmbus.dispatcher.core.control_loops import create_control_loops
+from swarmbus.dispatcher.core.metrics.history import MetricsHistory
 from swarmbus.dispatcher.core.metrics.intake import ReportIntake
 from swarmbus.dispatcher.core.orchestrator.one_off_tasks import OneOffCleanupLoop
 from swarmbus.dispatcher.core.orchestrator.roles import NodeRoleLoop
@@ -31,6 +33,7 @@ from swarmbus.dispatcher.core.sessions.sessions import HEARTBEAT_FAILURE, AgentS
 from swarmbus.dispatcher.core.sessions.task_status import TaskStatusLoop
 from swarmbus.dispatcher.shell.agents import AgentStreams, NodeRequest
 from swarmbus.dispatcher.shell.exec_streams import ExecStreams
+from swarmbus.dispatcher.shell.history_streams import HistoryStreams
 from swarmbus.dispatcher.shell.images import ImageLookupBroker
 from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
 from swarmbus.dispatcher.shell.log_streams import LogStreams
@@ -42,7 +45,7 @@ from swarmbus.kit.bus.reconnect import make_local_dialer
 from swarmbus.kit.errors import DeadlineExceeded, ResourceExhausted, SwarmError, Unavailable
 from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages.method import Empty
-from swarmbus.kit.messages.routes import TrafficReport, TrafficReportReply, WakeServices
+from swarmbus.kit.messages.routes import RouteTable, TrafficReport, TrafficReportReply, WakeServices, WatchRoutes
 from swarmbus.kit.messages.session import AwayNotice, Heartbeat, ReportVolumes, UpdateTaskStatus, UpdateVolumes
 from swarmbus.kit.model.ids import NodeId, ServiceId, SessionId, TaskId
 from swarmbus.kit.model.objects import Cluster, Node, Task
@@ -78,6 +81,8 @@ class LeaderTerm:
         replica: StoreReplica,
         leadership: DispatcherLeadership,
         volume_drivers: VolumeDriverRegistry,
+        *,
+        history: MetricsHistory,
     ) -> None:
         self._settings = settings
         self.runtime = runtime
@@ -100,7 +105,8 @@ class LeaderTerm:
             lambda: TaskId(runtime.ids.new("task")), (self.presence, self.statuses, self.roles)
         )
         self.planning = ControlLoopRunner(state, loops)
-        self.intake = ReportIntake(state, self.planning)
+        self.intake = ReportIntake(state, self.planning, history)
+        self.history = HistoryStreams(state, runtime.clock, history, self.intake.recorder)
         self.sessions = AgentSessions(runtime.rng)
         self.agents = AgentStreams(state, runtime.clock, runtime.ids, reads, self.sessions, leadership, self)
         self.routing = RoutingTablePublisher(
@@ -134,6 +140,7 @@ class LeaderTerm:
 
     def _load(self) -> Slices[None]:
         yield from self.planning.load()
+        yield from self.intake.recorder.load()
         for batch in iter_batches(self.state.tasks.values()):
             yield
             for task in batch:
@@ -148,6 +155,7 @@ class LeaderTerm:
         self._tasks.spawn("passes", self._run_control_loops())
         self._tasks.spawn("members", self.members.run())
         self._tasks.spawn("volumes", self._run_volume_operations())
+        self._tasks.spawn("history", self.history.record(run_cooperatively))
         failed = self._tasks.spawn("failed", self._tasks.failed())
         await asyncio.wait((failed, self._failure), return_when=asyncio.FIRST_COMPLETED)
         if failed.done():
@@ -163,6 +171,7 @@ class LeaderTerm:
         self.agents.wake_ups.fail(why)
         self.routing.fail_streams(why)
         self.logs.wake_ups.fail(why)
+        self.history.wake_ups.fail(why)
         self.exec_streams.wake_ups.fail(why)
         self.images.close(why)
         for waiters in (*self._task_waiters.values(), *self._node_waiters.values()):
@@ -264,6 +273,19 @@ class LeaderTerm:
         self._wake.set()
 
     # -- load reports
+
+    async def watch_routes(self, context: Context, request: WatchRoutes) -> AsyncGenerator[RouteTable, None]:
+        """Stream the route table to a gateway. While the stream is open, no report means no traffic."""
+        node, recorder = NodeId(context.caller.node_id), self.intake.recorder
+        if request.reports_traffic:
+            recorder.on_gateway_connected(node)
+        try:
+            async with aclosing(self.routing.watch_routes(context, request)) as tables:
+                async for table in tables:
+                    yield table
+        finally:
+            if request.reports_traffic:
+                recorder.on_gateway_disconnected(node)
 
     async def handle_traffic_report(self, context: Context, report: TrafficReport) -> TrafficReportReply:
         now = self.runtime.clock.wall()

@@ -142,7 +142,7 @@ ROLE_IS_ENOUGH = frozenset(
 
 A method that ``operator_permissions`` doesn't check and that isn't listed here is denied.
 """
-NOT_FOR_USERS = frozenset({"control.leave"})
+NOT_FOR_USERS = frozenset({"control.leave", metrics_history.WATCH_HISTORY.name})
 """The control API methods that only nodes may call."""
 _ROLE_DESCRIPTIONS = {
     UserRole.VIEWER: "has read-only access",

@@ -5,12 +5,15 @@ Part of the control API. Managers retain the history outside of the cluster stor
 
 from __future__ import annotations
 
-from swarmbus.kit.messages.method import declare_user_list
+from swarmbus.kit.messages.method import MANAGERS, Part, declare_leader_stream, declare_user_list
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.value import Value
 
 HISTORY_MAX_S = 7 * 86_400.0
 """How long the history is retained."""
+ALL_SERVICES_MAX_S = 300.0
+"""The longest period that a request for all services can cover. This and the next limit bound a reply's size."""
+NAMED_SERVICES_MAX = 100
 
 
 class MetricsPoint(Value, frozen=True, kw_only=True):
@@ -63,7 +66,7 @@ class MetricsRequest(Value, frozen=True, kw_only=True):
     """Request the recent history of services."""
 
     services: tuple[str, ...] = ()
-    """IDs, names, or ID prefixes. Empty means all services."""
+    """IDs, names, or ID prefixes. Empty means all services, for a period of up to ``ALL_SERVICES_MAX_S``."""
     since_s: float = 3600.0
     """How far back the history starts, up to ``HISTORY_MAX_S``."""
     stale: bool = False
@@ -77,4 +80,34 @@ class MetricsReply(Value, frozen=True, kw_only=True):
     """The end of the requested period. It trails the current time by up to 22 seconds, while reports still arrive."""
 
 
+class SeriesCopy(Value, frozen=True, kw_only=True):
+    """The newest points of one series, packed as in ``dispatcher/core/metrics/series.py``."""
+
+    service_id: ServiceId
+    metric: str = ""
+    """The name of a custom metric, or empty for the service's own series."""
+    end: int = 0
+    """The first 10-second step since the epoch that the series doesn't cover."""
+    rings: tuple[bytes, ...] = ()
+    totals: tuple[bytes, ...] = ()
+    marks: bytes = b""
+
+
+class WatchHistory(Value, frozen=True, kw_only=True):
+    """Subscribe another manager to the leader's metrics history."""
+
+    since: float = 0.0
+    """The ``until`` of the last complete copy, or 0 for the whole history."""
+
+
+class HistoryCopy(Part, frozen=True, kw_only=True):
+    """The points that the history has gained since the previous copy."""
+
+    series: tuple[SeriesCopy, ...] = ()
+    until: float = 0.0
+    version: int = 0
+    """In the last part, the version of the leader's store."""
+
+
 METRICS = declare_user_list("control.metrics", MetricsRequest, MetricsReply)
+WATCH_HISTORY = declare_leader_stream("metrics.watch", WatchHistory, HistoryCopy, MANAGERS)

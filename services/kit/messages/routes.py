@@ -22,7 +22,6 @@ from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.value import Value
 
 PROBLEMS_MAX = 64
-REPORT_ROWS_MAX = 4000
 REPORT_INTERVAL_S = 10.0
 CAUSE_CHARACTERS_MAX = 300
 TASK_PORTS = range(20000, 30000)
@@ -195,23 +194,9 @@ class AckRoutes(Value, frozen=True, kw_only=True):
     """All current problems, up to ``PROBLEMS_MAX``."""
 
 
-class RouteTraffic(Value, frozen=True, kw_only=True):
-    """The HTTP responses of one route since the gateway's previous report."""
-
-    service_id: ServiceId
-    port: str = ""
-    """The published port, as ``port/protocol``."""
-    responses: int = 0
-    """The number of responses. On a port that the gateway forwards as TCP, only each connection's first one counts."""
-    errors: int = 0
-    """The number of responses with a 5xx status, including those that the gateway itself sent."""
-
-
 class TrafficReport(Value, frozen=True, kw_only=True):
     """A gateway's traffic since its previous report. The leader keeps it in memory and never stores it."""
 
-    rows: tuple[RouteTraffic, ...] = ()
-    """One row for each route that had traffic, up to ``REPORT_ROWS_MAX``."""
     duration_s: float = 0.0
     """The length of the period that ``services`` covers."""
     services: bytes = b""

@@ -7,7 +7,7 @@ import fcntl
 import os
 import shutil
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from io import BufferedIOBase
 from pathlib import Path
 from types import TracebackType
@@ -90,11 +90,16 @@ class DurableFileSystem:
 
     def write_atomic(self, path: Path, data: bytes, *, mode: int = 0o600) -> None:
         """Replace a file so that a crash leaves the old or the new content, never a mix; durable on return."""
+        self.write_chunks_atomic(path, (data,), mode=mode)
+
+    def write_chunks_atomic(self, path: Path, chunks: Iterable[bytes], *, mode: int = 0o600) -> None:
+        """Like ``write_atomic``, but for content that shouldn't be in memory all at once."""
         temporary = path.with_name(f".tmp-{path.name}")
         descriptor = self.create(temporary, mode)
         try:
             os.fchmod(descriptor, mode)
-            self.write(descriptor, data)
+            for chunk in chunks:
+                self.write(descriptor, chunk)
             self.sync(descriptor)
         finally:
             self.close(descriptor)

@@ -5,6 +5,7 @@
   state.json        0600   the known managers and the mesh port
   certificates/     0755   swarm-root-ca.crt, swarm-node.crt, swarm-node.key (0600)
   raft/             0700   the store of a manager
+  metrics/          0700   the metrics history of a manager
   worker/           0700   the agent's tasks
   run/              0700   sockets of the node's processes
 """
@@ -44,6 +45,7 @@ class Layout:
         self.run_dir = state_dir / "run"
         self.state_file = state_dir / "state.json"
         self._raft = state_dir / "raft"
+        self._metrics = state_dir / "metrics"
         self._created = False
         self._created_run = False
         self._claimed = False
@@ -122,8 +124,9 @@ class Layout:
         return self._raft / "data.key"
 
     def clear_store(self) -> None:
-        """Empty ``raft/``. A demoted node doesn't need its Raft state."""
+        """Empty ``raft/`` and remove ``metrics/``. A demoted node needs neither."""
         _delete_directory_contents(self._raft)
+        shutil.rmtree(self._metrics, ignore_errors=True)
 
     def release(self) -> None:
         """Release the lock for the next supervisor. Idempotent."""
@@ -136,7 +139,14 @@ class Layout:
         """
         with self._lock:
             worker = self.state_dir / "worker"
-            for path in (*worker.glob("*"), self._raft, self.run_dir, self.state_file, self.certificates):
+            for path in (
+                *worker.glob("*"),
+                self._raft,
+                self._metrics,
+                self.run_dir,
+                self.state_file,
+                self.certificates,
+            ):
                 if path.exists() and path != worker / VOLUMES:
                     _remove_path(path)
             _remove_directory_if_empty(worker)

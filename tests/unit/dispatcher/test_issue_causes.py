@@ -7,12 +7,22 @@ from msgspec.structs import replace
 
 from swarmbus.cli.subcommands.why import format_issues
 from swarmbus.dispatcher.core.control.diagnosis.why import why
-from swarmbus.dispatcher.core.sessions.traffic import TrafficHistory
-from swarmbus.kit.messages.routes import PortProblem, RouteTraffic, TrafficReport
+from swarmbus.dispatcher.core.metrics.intake import ReportIntake
+from swarmbus.kit.messages.routes import PortProblem, TrafficReport
+from swarmbus.kit.messages.service_load import ResponseCounts, ServiceTraffic, pack_rows
 from swarmbus.kit.messages.store import Member, RaftStatus
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import NodeStatus
-from swarmbus.kit.model.specs import CronSchedule, Dependency, Placement, ReplicatedJob, RestartPolicy, TaskSpec
+from swarmbus.kit.model.specs import (
+    CronSchedule,
+    Dependency,
+    EndpointSpec,
+    Placement,
+    PortConfig,
+    ReplicatedJob,
+    RestartPolicy,
+    TaskSpec,
+)
 from swarmbus.kit.model.states import DependencyCondition, NodeState, Reachability, RestartCondition, TaskState
 from swarmbus.kit.model.status.node_status_messages import format_restarting_message
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
@@ -222,17 +232,22 @@ def test_announced_manager_restart_is_not_reported() -> None:
 
 
 class Website:
-    def __init__(self) -> None:
-        self.swarm, self.traffic = Swarm(1), TrafficHistory()
-        self.swarm.create_service()
+    def __init__(self, *ports: PortConfig) -> None:
+        self.swarm = Swarm(1)
+        self.intake = ReportIntake(self.swarm.state, self.swarm.planning)
+        self.traffic = self.intake.traffic
+        self.swarm.create_service(endpoint=EndpointSpec(ports=ports))
         self.swarm.settle()
 
     def serve(self, responses: int, errors: int, *, seconds: int = 10) -> None:
         """Report these counts every ten seconds."""
-        row = RouteTraffic(service_id=self.swarm.service().id, responses=responses, errors=errors)
+        row = ServiceTraffic(
+            service_id=self.swarm.service().id, responses=ResponseCounts(total=responses, errors=errors)
+        )
+        report = TrafficReport(other_duration_s=10, other_services=pack_rows([row]))
         for _ in range(0, seconds, 10):
             self.swarm.advance_time(10)
-            self.traffic.record_report(self.swarm.state, TrafficReport(rows=(row,)), self.swarm.now)
+            self.intake.record_traffic(NodeId("n1"), report, self.swarm.now)
 
     def is_failing(self) -> bool:
         found = issues(self.swarm, traffic=self.traffic)
@@ -292,8 +307,17 @@ def test_http_5xx_responses_are_ignored_after_service_is_updated_or_stopped() ->
     assert not website.is_failing()
 
 
+def test_server_error_issue_names_connections_for_tcp_port() -> None:
+    website = Website(PortConfig(target_port=5432, published_port=5432))
+    website.serve(10, 9)
+    assert only_issue(website.swarm, traffic=website.traffic).text == (
+        "service web fails most connections: 9 of its last 10 connections failed or received a 5xx response"
+    )
+
+
 def test_traffic_of_unknown_service_is_not_kept() -> None:
     website, unknown = Website(), ServiceId("unknown")
-    report = TrafficReport(rows=(RouteTraffic(service_id=unknown, responses=9, errors=9),))
-    website.traffic.record_report(website.swarm.state, report, website.swarm.now)
+    row = ServiceTraffic(service_id=unknown, responses=ResponseCounts(total=9, errors=9))
+    report = TrafficReport(duration_s=1, services=pack_rows([row]))
+    website.intake.record_traffic(NodeId("n1"), report, website.swarm.now)
     assert website.traffic.find_server_errors(replace(website.swarm.service(), id=unknown), website.swarm.now) is None

@@ -11,18 +11,29 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
+from swarmbus.dispatcher.core.metrics.history import MetricsHistory
 from swarmbus.dispatcher.core.metrics.pacing import ReportPacer
+from swarmbus.dispatcher.core.metrics.recorder import HistoryRecorder
 from swarmbus.dispatcher.core.planning.loop_runner import ControlLoopRunner
 from swarmbus.dispatcher.core.sessions.traffic import TrafficHistory
 from swarmbus.kit.errors import InvalidArgument
-from swarmbus.kit.messages.routes import TrafficReport, TrafficReportReply, WakeServices
-from swarmbus.kit.messages.service_load import MetricValue, ServiceTraffic, ServiceUsage, unpack_traffic, unpack_usage
+from swarmbus.kit.messages.routes import (
+    TrafficReport,
+    TrafficReportReply,
+    WakeServices,
+)
+from swarmbus.kit.messages.service_load import (
+    MetricValue,
+    ServiceTraffic,
+    ServiceUsage,
+    unpack_traffic,
+    unpack_usage,
+)
 from swarmbus.kit.messages.session import Heartbeat
 from swarmbus.kit.model.ids import NodeId, ServiceId
-from swarmbus.kit.model.objects import Task
+from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.state.state import ObjectChangeEvent
-from swarmbus.kit.state.view import StoreView
+from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 
 DURATION_MIN_S, DURATION_MAX_S = 0.001, 60.0
 """The plausible lengths of the period that a traffic report covers."""
@@ -31,10 +42,11 @@ DURATION_MIN_S, DURATION_MAX_S = 0.001, 60.0
 class ReportIntake:
     """The entry point for the load reports of one leadership term. It adds keys to the loops' work queues."""
 
-    def __init__(self, state: StoreView, planning: ControlLoopRunner) -> None:
+    def __init__(self, state: StoreState, planning: ControlLoopRunner, history: MetricsHistory | None = None) -> None:
         self._state = state
         self._planning = planning
         self.pacer = ReportPacer()
+        self.recorder = HistoryRecorder(state, history or MetricsHistory(), self._get_node_services)
         self.traffic = TrafficHistory()
         self._node_services: dict[NodeId, frozenset[ServiceId]] = {}
         """A cache of the services that have an unfinished task on each node."""
@@ -59,16 +71,19 @@ class ReportIntake:
 
     def record_traffic(self, node: NodeId, report: TrafficReport, now: float) -> TrafficReportReply:
         """Process a gateway's report. Raises InvalidArgument, without using any row, if the rows can't be decoded."""
-        watched = self._decode_traffic(report.services)
-        self.traffic.record_report(self._state, report, now)
-        if not report.duration_s and not report.other_duration_s:
-            return (
-                TrafficReportReply()
-            )  # Gateways of earlier releases would report every service at the paced interval.
+        watched = self._select_valid(unpack_traffic(report.services))
+        others = self._select_valid(unpack_traffic(report.other_services))
+        if _is_plausible(report.other_duration_s):
+            self._record_responses(report.other_duration_s, others, now)
         if _is_plausible(report.duration_s):
+            self._record_responses(report.duration_s, watched, now)
             self.pacer.record_report(node, len(watched), now)
             self._deliver_traffic(node, report.duration_s, watched, now)
         return TrafficReportReply(interval_s=self.pacer.interval_s)
+
+    def _record_responses(self, duration_s: float, rows: Sequence[ServiceTraffic], now: float) -> None:
+        self.recorder.record_traffic(duration_s, rows, now)
+        self.traffic.record_responses(self._state, rows, now)
 
     def record_wake(self, node: NodeId, request: WakeServices, now: float) -> None:
         services = self._state.services
@@ -79,6 +94,7 @@ class ReportIntake:
     def record_heartbeat(self, node: NodeId, heartbeat: Heartbeat, now: float) -> None:
         """Process a heartbeat's usage and metric values. Invalid ones are ignored, so that the node stays up."""
         if heartbeat.usage is not None and (rows := self._decode_usage(node, heartbeat.usage)) is not None:
+            self.recorder.record_usage(node, rows, now)
             self._deliver_usage(node, rows, now)
         for value in heartbeat.metrics:
             task = self._state.tasks.get(value.task_id)
@@ -86,26 +102,26 @@ class ReportIntake:
                 continue
             service = self._state.services.get(task.service_id)
             if service is not None and value.name in service.spec.metrics:
+                self.recorder.record_metric(service.id, value.name, None if value.error else value.value, now)
                 self._deliver_metric(service.id, value, now)
 
     def on_store_event(self, event: ObjectChangeEvent) -> None:
         obj = event.object
         if isinstance(obj, Task):
+            self.recorder.on_task_change(event.old, event.new)
             if obj.node_id is not None:
                 self._node_services.pop(obj.node_id, None)
+        elif isinstance(event.old, Service) and isinstance(event.new, Service):
+            self.traffic.on_service_change(event.old, event.new)
         elif event.new is None:
             self._node_services.pop(NodeId(obj.id), None)
             self.traffic.remove_service(ServiceId(obj.id))
 
     # -- validation
 
-    def _decode_traffic(self, data: bytes) -> list[ServiceTraffic]:
+    def _select_valid(self, rows: list[ServiceTraffic]) -> list[ServiceTraffic]:
         services = self._state.services
-        return [
-            row
-            for row in unpack_traffic(data)
-            if row.service_id in services and row.responses.errors <= row.responses.total
-        ]
+        return [row for row in rows if row.service_id in services and row.responses.errors <= row.responses.total]
 
     def _decode_usage(self, node: NodeId, data: bytes) -> list[ServiceUsage] | None:
         """Return a node's valid rows, at most one per service, or None if the rows can't be decoded."""
@@ -126,8 +142,10 @@ class ReportIntake:
     def _get_node_services(self, node: NodeId) -> frozenset[ServiceId]:
         found = self._node_services.get(node)
         if found is None:
-            tasks = self._state.tasks_of_node(node).values()
-            found = self._node_services[node] = frozenset(task.service_id for task in tasks if _is_unfinished(task))
+            tasks = self._state.tasks.get_node_tasks(node).values().iter_task_summaries()
+            found = self._node_services[node] = frozenset(
+                service_id for task, service_id, _ in tasks if _is_unfinished(task)
+            )
         return found
 
 

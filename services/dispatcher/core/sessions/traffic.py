@@ -1,24 +1,26 @@
 """The leader's recent history of each service's HTTP responses, built from the gateways' ``routes.report`` calls.
 
-The history exists only in memory, so a new leader starts with none.
+Unlike the metrics history, these counts are exact and include the latest report. A new leader starts with none.
 
 Invariant: there is at most one series per existing service, and each has a fixed maximum number of points.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Iterable
+from array import array
+from collections.abc import Iterable, Iterator
+from math import inf
 
 from msgspec import Struct, field
 
-from swarmbus.kit.messages.routes import REPORT_ROWS_MAX, TrafficReport
+from swarmbus.kit.messages.service_load import ServiceTraffic
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.state.view import StoreView
 
 POINT_S = 10.0
 WINDOW_MIN_S, WINDOW_MAX_S = 30.0, 300.0
+POINTS_MAX = int(WINDOW_MAX_S / POINT_S)
 SAMPLE_SIZE = 20
 """The window grows from its minimum to its maximum length until it has this many responses."""
 ERRORS_MIN = 5
@@ -33,37 +35,53 @@ class ServerErrors(Struct, frozen=True, kw_only=True):
     since: float
 
 
-class _Point(Struct):
-    at: float
+class _Series(Struct):
+    """The newest point's counts, and the earlier points."""
+
+    at: float = -inf
     responses: int = 0
     errors: int = 0
-
-
-class _Series(Struct):
-    points: deque[_Point] = field(default_factory=lambda: deque(maxlen=int(WINDOW_MAX_S / POINT_S)))
+    earlier: array[float] = field(default_factory=lambda: array("d"))
+    """The time, the responses, and the errors of each point, oldest first."""
     failing_since: float = 0.0
+
+    def start_point(self, now: float) -> None:
+        if self.responses:
+            self.earlier.extend((self.at, self.responses, self.errors))
+            del self.earlier[: -3 * (POINTS_MAX - 1)]
+        self.at, self.responses, self.errors = now, 0, 0
+
+    def iter_points(self) -> Iterator[tuple[float, float, float]]:
+        """Yield the points, newest first."""
+        yield self.at, self.responses, self.errors
+        yield from zip(self.earlier[-3::-3], self.earlier[-2::-3], self.earlier[::-3], strict=True)
 
 
 class TrafficHistory:
     def __init__(self) -> None:
         self._series: dict[ServiceId, _Series] = {}
 
-    def record_report(self, view: StoreView, report: TrafficReport, now: float) -> None:
-        """Add a gateway's report. Rows with impossible counts or unknown services are ignored."""
-        for row in report.rows[:REPORT_ROWS_MAX]:
-            service = view.services.get(row.service_id)
-            if service is None or not 0 <= row.errors <= row.responses:
-                continue
-            series = self._series.get(service.id) or self._series.setdefault(service.id, _Series())
-            if series.failing_since and self.find_server_errors(service, now) is None:
-                series.failing_since = 0.0
-            points = series.points
-            if not points or not max(now - POINT_S, _get_update_end(service)) < points[-1].at <= now:
-                points.append(_Point(now))
-            points[-1].responses += row.responses
-            points[-1].errors += row.errors
-            if row.errors and (found := self.find_server_errors(service, now)):
-                series.failing_since = found.since
+    def record_responses(self, view: StoreView, rows: Iterable[ServiceTraffic], now: float) -> None:
+        """Add the rows of a gateway's report, which ``ReportIntake`` has validated."""
+        for row in rows:
+            series = self._series.get(row.service_id) or self._series.setdefault(row.service_id, _Series())
+            if not now - POINT_S < series.at <= now:
+                if series.failing_since and self.find_server_errors(view.services[row.service_id], now) is None:
+                    series.failing_since = 0.0
+                series.start_point(now)
+            responses = row.responses
+            series.responses += responses.total
+            if responses.errors:
+                series.errors += responses.errors
+                # Sum the window only while the newest point is failing, because most services have a few errors.
+                if not series.failing_since and 2 * series.errors > series.responses:
+                    found = self.find_server_errors(view.services[row.service_id], now)
+                    series.failing_since = 0.0 if found is None else found.since
+
+    def on_service_change(self, old: Service, new: Service) -> None:
+        """Start a new series when an update completes, so that no point mixes the responses of both versions."""
+        if _get_update_end(new) > _get_update_end(old):
+            self.remove_service(new.id)
 
     def remove_service(self, service_id: ServiceId) -> None:
         self._series.pop(service_id, None)
@@ -73,7 +91,7 @@ class TrafficHistory:
         series = self._series.get(service.id)
         if series is None:
             return None
-        responses, errors = _sum_window(reversed(series.points), max(now - WINDOW_MAX_S, _get_update_end(service)), now)
+        responses, errors = _sum_window(series.iter_points(), max(now - WINDOW_MAX_S, _get_update_end(service)), now)
         if errors < ERRORS_MIN or 2 * errors <= responses:
             return None
         return ServerErrors(responses=responses, errors=errors, since=series.failing_since or now)
@@ -83,10 +101,10 @@ def _get_update_end(service: Service) -> float:
     return 0.0 if service.update_status is None else service.update_status.completed_at
 
 
-def _sum_window(newest_first: Iterable[_Point], not_before: float, now: float) -> tuple[int, int]:
-    responses = errors = 0
-    for point in newest_first:
-        if point.at < not_before or (point.at < now - WINDOW_MIN_S and responses >= SAMPLE_SIZE):
+def _sum_window(newest_first: Iterable[tuple[float, float, float]], not_before: float, now: float) -> tuple[int, int]:
+    responses = errors = 0.0
+    for at, point_responses, point_errors in newest_first:
+        if at < not_before or (at < now - WINDOW_MIN_S and responses >= SAMPLE_SIZE):
             break
-        responses, errors = responses + point.responses, errors + point.errors
-    return responses, errors
+        responses, errors = responses + point_responses, errors + point_errors
+    return int(responses), int(errors)

@@ -72,7 +72,7 @@ def _check_autoscale(problems: Problems, spec: ServiceSpec, autoscale: Autoscale
             problems.add(path, "repeats a target", target.metric, "remove one of them")
     # A service's own metrics can't wake it, because it has no task to run their commands in.
     sources = {name.lower() for name in list_target_services(spec)}
-    if autoscale.min_replicas == 0 and not sources - {spec.annotations.name.lower()} and not _has_counted_port(spec):
+    if autoscale.min_replicas == 0 and not sources - {spec.annotations.name.lower()} and not has_counted_port(spec):
         reason = f"nothing can wake the service: scaling to zero {_NO_PORT}"
         problems.add("autoscale", reason, shown, f"{_PORT_HINT}, or add a target on another service's metric")
 
@@ -88,7 +88,7 @@ def _check_target(problems: Problems, path: str, spec: ServiceSpec, target: Scal
         problems.add(path, "only cpu and memory targets can be percentages", shown, "remove the percent sign")
     elif not TARGET_MIN <= target.value <= most:
         problems.add(path, f"must be between {TARGET_MIN:g} and {most:.0f}", shown)
-    elif metric in {REQUESTS, REQUEST_RATE} and not _has_counted_port(spec):
+    elif metric in {REQUESTS, REQUEST_RATE} and not has_counted_port(spec):
         problems.add(path, _NO_PORT, shown, f"{_PORT_HINT}, or use a cpu target")
     elif metric == MEMORY and not target.is_percent and target.value < MEMORY_TARGET_BYTES_MIN:
         problems.add(path, "is less than 1 MiB", shown, "add a unit, as in memory=512m or memory=70%")
@@ -101,7 +101,7 @@ def _check_target(problems: Problems, path: str, spec: ServiceSpec, target: Scal
         problems.add(path, "a percentage needs a memory reservation or limit", shown, hint)
 
 
-def _has_counted_port(spec: ServiceSpec) -> bool:
+def has_counted_port(spec: ServiceSpec) -> bool:
     """Return whether a service has a port whose requests gateways can count and hold."""
     ports = (effective_port(port, spec.annotations.labels) for port in spec.endpoint.ports)
     return any(

@@ -1,4 +1,4 @@
-"""Explains that a service's tasks run but fail most HTTP requests."""
+"""Explains that a service's tasks run but fail most requests or connections."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from swarmbus.dispatcher.core.control.diagnosis.remedies import format_logs_command
 from swarmbus.dispatcher.core.sessions.traffic import TrafficHistory
 from swarmbus.kit.messages.diagnosis import Finding
+from swarmbus.kit.model.networking.ingress import get_effective_ports
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import UpdateState
@@ -29,10 +30,14 @@ def diagnose_responses(service: Service, traffic: TrafficHistory | None, now: fl
         and found.since - update.completed_at < RECENT_UPDATE_S
     ):
         remedy += f"; if the last update caused it, run `swarmctl service rollback {service.name}`"
+    state, detail = "returns mostly 5xx responses", "responses were server errors"
+    ports = get_effective_ports(service.spec)
+    if ports and all(port.ingress.http is None for port in ports):
+        state, detail = "fails most connections", "connections failed or received a 5xx response"
     yield Finding(
         about=f"service {service.name}",
-        state="returns mostly 5xx responses",
-        waits_for=f"{FIX_NEEDED}{found.errors} of its last {found.responses} responses were server errors",
+        state=state,
+        waits_for=f"{FIX_NEEDED}{found.errors} of its last {found.responses} {detail}",
         since=found.since,
         mend=remedy,
     )
