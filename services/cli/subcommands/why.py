@@ -64,6 +64,8 @@ def format_diagnosis(reply: WhyReply, now: float) -> Iterator[str]:
         yield f"{reply.noun} {reply.name} is in its desired state"
     for finding in reply.findings:
         yield from _format_finding(finding, now)
+    for note in reply.notes:
+        yield f"  {note}"
 
 
 def _format_finding(finding: Finding, now: float) -> Iterator[str]:

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.autoscaling.transitions import carry_replica_count
 from swarmbus.kit.model.ids import ServiceId, build_spec_version_id
 from swarmbus.kit.model.networking.ingress import LABELS
 from swarmbus.kit.model.objects import Service, SpecVersion
@@ -65,20 +66,21 @@ def next_spec_version(view: StoreView, service: Service) -> int:
     return max(service.spec_version, service.previous_spec_version, *stored, 0) + 1
 
 
-def roll_back_service(service: Service, *, keep_previous: bool) -> Service:
+def roll_back_service(service: Service, *, keep_previous: bool, now: float = 0.0) -> Service:
     """Return the service with its previous spec.
 
     With ``keep_previous``, as in a manual rollback, the two specs are swapped. Otherwise, as in an automatic rollback,
-    the failed spec is dropped.
+    the failed spec is dropped. An autoscaled service keeps its number of replicas; ``now`` dates any change to it.
     """
     assert service.previous_spec is not None
-    return replace(
+    restored = replace(
         service,
         spec=service.previous_spec,
         spec_version=service.previous_spec_version,
         previous_spec=service.spec if keep_previous else None,
         previous_spec_version=service.spec_version if keep_previous else 0,
     )
+    return carry_replica_count(service, restored, now, replaces_tasks=needs_task_update(service.spec, restored.spec))
 
 
 def get_rollback_target(service: Service, spec: ServiceSpec) -> tuple[ServiceSpec, int]:

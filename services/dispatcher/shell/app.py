@@ -20,6 +20,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.config import DispatcherSettings
+from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
 from swarmbus.dispatcher.core.planning.changed_view import ViewWithPendingChanges
 from swarmbus.dispatcher.core.planning.control_loop import Key, PlannerView
 from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite
@@ -230,6 +231,9 @@ class DispatcherApp:
     def traffic(self) -> TrafficHistory | None:
         """Return the services' recent HTTP responses. Only the leader has them."""
         return None if self._term is None else self._term.intake.traffic
+
+    def autoscaler(self) -> AutoscaleLoop | None:
+        return None if self._term is None else self._term.planning.loop(AutoscaleLoop)
 
     def rejected_writes(self) -> Mapping[Key, RejectedWrite]:
         """Return the writes that the store rejected, with the reasons. Only the leader has them."""

@@ -457,7 +457,16 @@ class ControlApi:
         view, scheduler = self._requests.leader.planner_state()
         leader = self._requests.leader
         gateways, rejections = leader.port_problems(), leader.rejected_writes()
-        return why(view, request.ref, self._requests.now(), scheduler, gateways, rejections, traffic=leader.traffic())
+        return why(
+            view,
+            request.ref,
+            self._requests.now(),
+            scheduler,
+            gateways,
+            rejections,
+            traffic=leader.traffic(),
+            autoscaler=leader.autoscaler(),
+        )
 
     def _list_node_usage(self, request: NodeUsageRequest) -> NodeUsageList:
         reported = self._requests.leader.host_usage()
@@ -478,6 +487,7 @@ class ControlApi:
                 rejections=leader.rejected_writes(),
                 disks=leader.disks(),
                 traffic=leader.traffic(),
+                autoscaler=leader.autoscaler(),
                 raft=leader.raft,
             )
         )

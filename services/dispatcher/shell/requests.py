@@ -19,6 +19,7 @@ from typing import Any, Protocol, TypeVar
 
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
 from swarmbus.dispatcher.core.control.filters import with_indexed_filters
 from swarmbus.dispatcher.core.control.quotas import check_write_within_quota, is_subject_to_quota
 from swarmbus.dispatcher.core.control.results import RequestResult, conflict_to_user_error
@@ -103,6 +104,9 @@ class LeaderStateProvider(Protocol):
 
     def traffic(self) -> TrafficHistory | None:
         """Return the services' recent HTTP responses. Only the leader has them."""
+
+    def autoscaler(self) -> AutoscaleLoop | None:
+        """Return the state of autoscaling. Only the leader has it."""
 
     def rejected_writes(self) -> Mapping[Key, RejectedWrite]:
         """Return the writes that the store rejected, with the reasons. Only the leader has them."""

@@ -7,6 +7,7 @@ from functools import cache
 
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.autoscaling.transitions import carry_replica_count
 from swarmbus.dispatcher.core.control.diagnosis.certificates import acme_setup_problems, too_many_orders
 from swarmbus.dispatcher.core.control.networks import validate_network_attachments, with_network_ids
 from swarmbus.dispatcher.core.control.object_lookup import find_service, find_task
@@ -203,6 +204,7 @@ def _apply_new_spec(
         update_status=None,
         job_status=_job_status_after_update(service, spec, now),
     )
+    fresh = carry_replica_count(service, fresh, now, replaces_tasks=needs_task_update(service.spec, spec))
     if not is_same_repository(service.spec.task, spec.task):
         fresh = clear_backup_history(fresh)
     return fresh if is_job(spec) else _mark_updating_if_needed(service, fresh, now)
@@ -277,7 +279,7 @@ def _roll_back_service(view: StoreView, service: Service, now: float) -> Service
     missing = tuple(_find_dangling_references(view, service.previous_spec))
     if missing:
         raise FailedPrecondition(f"cannot roll back service {name!r}: {missing[0].reason} {missing[0].value!r}")
-    restored = roll_back_service(service, keep_previous=True)
+    restored = roll_back_service(service, keep_previous=True, now=now)
     if is_job(service.spec):
         return replace(restored, update_status=None, job_status=_job_status_after_update(service, restored.spec, now))
     status = UpdateStatus(state=UpdateState.ROLLBACK_STARTED, started_at=now, message="manually requested rollback")

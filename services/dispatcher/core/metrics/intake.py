@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
+from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
 from swarmbus.dispatcher.core.metrics.history import MetricsHistory
 from swarmbus.dispatcher.core.metrics.pacing import ReportPacer
 from swarmbus.dispatcher.core.metrics.recorder import HistoryRecorder
@@ -45,6 +46,7 @@ class ReportIntake:
     def __init__(self, state: StoreState, planning: ControlLoopRunner, history: MetricsHistory | None = None) -> None:
         self._state = state
         self._planning = planning
+        self._autoscaler = planning.loop(AutoscaleLoop)
         self.pacer = ReportPacer()
         self.recorder = HistoryRecorder(state, history or MetricsHistory(), self._get_node_services)
         self.traffic = TrafficHistory()
@@ -55,17 +57,21 @@ class ReportIntake:
 
     def _deliver_traffic(self, node: NodeId, duration_s: float, rows: Sequence[ServiceTraffic], now: float) -> None:
         """Deliver a gateway's rows of watched services. Without rows, the gateway had no traffic for them."""
+        self._planning.enqueue_keys(self._autoscaler, self._autoscaler.record_traffic(node, duration_s, rows, now))
 
     def _deliver_wake(
         self, node: NodeId, waiting: Sequence[ServiceId], timed_out: Sequence[ServiceId], now: float
     ) -> None:
         """Deliver the services for which a gateway holds clients, and those for which a client waited too long."""
+        self._planning.enqueue_keys(self._autoscaler, self._autoscaler.record_wake(waiting, timed_out, now))
 
     def _deliver_usage(self, node: NodeId, rows: Sequence[ServiceUsage], now: float) -> None:
         """Deliver a node's CPU and memory usage. The rows replace all of the node's earlier rows."""
+        self._planning.enqueue_keys(self._autoscaler, self._autoscaler.record_usage(node, rows, now))
 
     def _deliver_metric(self, service_id: ServiceId, value: MetricValue, now: float) -> None:
         """Deliver the result of one of a service's metric commands: a finite value, or an error."""
+        self._planning.enqueue_keys(self._autoscaler, self._autoscaler.record_metric(service_id, value, now))
 
     # -- inputs
 

@@ -11,6 +11,7 @@ from swarmbus.kit.model.networking.ingress import get_effective_ports
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import UpdateState
+from swarmbus.kit.model.workloads.scaling import get_desired_replicas
 
 FIX_NEEDED = "a fix: "
 RECENT_UPDATE_S = 600.0
@@ -19,7 +20,7 @@ RECENT_UPDATE_S = 600.0
 
 def diagnose_responses(service: Service, traffic: TrafficHistory | None, now: float) -> Iterator[Finding]:
     found = None if traffic is None else traffic.find_server_errors(service, now)
-    is_turned_off = isinstance(service.spec.mode, Replicated) and service.spec.mode.replicas == 0
+    is_turned_off = isinstance(service.spec.mode, Replicated) and get_desired_replicas(service) == 0
     if found is None or is_turned_off:
         return
     remedy, update = f"find the cause with {format_logs_command(service)}", service.update_status

@@ -23,6 +23,7 @@ from swarmbus.dispatcher.core.orchestrator.lost_nodes import ORPHAN_AFTER_S
 from swarmbus.dispatcher.core.orchestrator.restart import job_reschedule_time
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView, get_slot_key
 from swarmbus.dispatcher.core.tasks import (
+    IDLE_REASON,
     get_restart_policy,
     get_virtual_ip_networks,
     is_endpoint_allocated,
@@ -276,6 +277,8 @@ def _diagnose_terminated_task(view: PlannerView, service: Service, task: Task, n
         return None
     since = task.status.applied_at or task.status.timestamp
     ended = ", ".join(filter(None, ("nothing: the task stopped", describe_exit(task))))
+    if task.reason == IDLE_REASON:
+        return _build_task_finding(view, task, "nothing: the task stopped because its service was idle", since=since)
     if task.reason:
         return _build_task_finding(
             view, task, f"nothing: the task was evicted from its node ({task.reason})", since=since

@@ -14,12 +14,14 @@ from datetime import datetime
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
 from swarmbus.dispatcher.core.control.backup_status import find_worst_backup_problem
 from swarmbus.dispatcher.core.control.backup_stores import (
     find_store_node_outage,
     iter_backup_stores,
     list_volumes_in_store,
 )
+from swarmbus.dispatcher.core.control.diagnosis.autoscaling import explain_scaling, find_scaling_problems
 from swarmbus.dispatcher.core.control.diagnosis.certificates import diagnose_certificates
 from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyzer, PlacementResult
 from swarmbus.dispatcher.core.control.diagnosis.port_policies import diagnose_port_policies
@@ -44,7 +46,13 @@ from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
 from swarmbus.dispatcher.core.sessions.traffic import TrafficHistory
-from swarmbus.dispatcher.core.tasks import get_job_iteration, is_job, is_standalone_container_task, is_task_active
+from swarmbus.dispatcher.core.tasks import (
+    IDLE_REASON,
+    get_job_iteration,
+    is_job,
+    is_standalone_container_task,
+    is_task_active,
+)
 from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError
 from swarmbus.kit.messages.diagnosis import Finding, WhyReply
 from swarmbus.kit.messages.routes import PortProblem
@@ -92,6 +100,7 @@ def why(
     rejections: Mapping[Key, RejectedWrite] = {},
     *,
     traffic: TrafficHistory | None = None,
+    autoscaler: AutoscaleLoop | None = None,
 ) -> WhyReply:
     """Explain why an object has not reached its desired state.
 
@@ -109,8 +118,10 @@ def why(
                 *diagnose_port_policies(view, obj),
                 *diagnose_published_ports(view, obj, gateways),
                 *diagnose_responses(obj, traffic, now),
+                *(each.finding for each in find_scaling_problems(view, obj, autoscaler, placements, now)),
             ]
-            return WhyReply(noun="service", name=obj.name, findings=tuple(found[:FINDINGS_MAX]))
+            notes = tuple(explain_scaling(view, obj, autoscaler, now))
+            return WhyReply(noun="service", name=obj.name, findings=tuple(found[:FINDINGS_MAX]), notes=notes)
         case Node():
             found = [
                 *why_write_rejected(view, obj, rejections),
@@ -390,6 +401,8 @@ def _tasks_to_diagnose(view: PlannerView, service: Service) -> Iterable[Task]:
         is_open = is_slot_eligible(view, service, key)
         tasks = [task for task in slot.values() if task.job_iteration == current or not is_job(service.spec)]
         for task in tasks:
+            if task.reason == IDLE_REASON and task.status.state.terminal:
+                continue
             lingers = not is_task_active(task) and TaskState.ASSIGNED <= task.status.state <= TaskState.RUNNING
             if (task is tasks[-1] and is_open) or lingers or (is_task_active(task) and not task.status.state.terminal):
                 yield task

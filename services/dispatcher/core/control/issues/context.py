@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec import Struct
 
+from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
 from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyzer
 from swarmbus.dispatcher.core.planning.control_loop import Key, PlannerView
 from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite
@@ -38,6 +39,8 @@ class IssueContext(Struct, frozen=True, kw_only=True):
     """The disk space that each node reported. Only the leader has it."""
     traffic: TrafficHistory | None = None
     """The services' recent HTTP responses. Only the leader has them."""
+    autoscaler: AutoscaleLoop | None = None
+    """The state of autoscaling. Only the leader has it."""
     raft: RaftStatus | None = None
 
 

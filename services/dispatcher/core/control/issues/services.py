@@ -9,6 +9,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.backup_stores import Outage, find_store_node_outage, list_volumes_in_store
+from swarmbus.dispatcher.core.control.diagnosis.autoscaling import find_scaling_problems
 from swarmbus.dispatcher.core.control.diagnosis.rejected_writes import why_write_rejected
 from swarmbus.dispatcher.core.control.diagnosis.remedies import format_logs_command
 from swarmbus.dispatcher.core.control.diagnosis.responses import FIX_NEEDED, diagnose_responses
@@ -94,6 +95,15 @@ def find_service_issues(context: IssueContext, service: Service, without_data: V
     for finding in diagnose_overrunning_job(view, service, context.now):
         yield _build_service_issue("service", service, WARN, finding)
     yield from _find_traffic_issues(context, service)
+    yield from _find_scaling_issues(context, service)
+
+
+def _find_scaling_issues(context: IssueContext, service: Service) -> Iterator[Need]:
+    for problem in find_scaling_problems(view, service, context.autoscaler, context.placements, context.now):
+        issue = _build_service_issue("service", service, problem.severity, problem.finding)
+        yield replace(
+            issue, id=f"{service.id}:{problem.name}", text=problem.text, caused_by=get_service_issue_key(service)
+        )
 
 
 def _find_traffic_issues(context: IssueContext, service: Service) -> Iterator[Need]:

@@ -1,0 +1,118 @@
+"""Finds the nodes whose missing reports could hide a service's load. Such a service doesn't scale in or sleep.
+
+A node that is down is ignored, because otherwise one failed host would stop scale-in indefinitely. A drained or
+restarting node isn't ignored, because it still serves published ports.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from math import inf
+
+from msgspec import Struct
+
+from swarmbus.dispatcher.core.autoscaling.measurements import QUIET_INTERVAL_S, LoadTracker, compute_report_timeout_s
+from swarmbus.dispatcher.core.planning.control_loop import PlannerView, is_node_up
+from swarmbus.dispatcher.core.tasks import is_task_active
+from swarmbus.kit.model.ids import NodeId, ServiceId
+from swarmbus.kit.model.objects import Node
+from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
+
+
+class ReportGap(Struct, frozen=True, kw_only=True):
+    cause: str
+    """A clause that names the node."""
+    restarts_delay: bool
+    """Whether so much load may have been missed that the scale-down delay starts again."""
+
+
+class ReportGapFinder:
+    def __init__(self, tracker: LoadTracker) -> None:
+        self._tracker = tracker
+        self.outdated_gateways: Collection[NodeId] = ()
+        """The nodes whose gateways don't report load. The owner of this collection updates it in place."""
+        self.timeout_s = compute_report_timeout_s(QUIET_INTERVAL_S)
+        """The time after which any node's report is overdue, even if the node is idle."""
+        self._nodes: dict[NodeId, Node] = {}
+        self._started_at = inf
+        self._now = 0.0
+        self._gateways: dict[NodeId, float] = {}
+        self._agents: dict[NodeId, float] = {}
+        self._gateway_gaps: dict[tuple[str, ...], ReportGap | None] = {}
+
+    def update_node(self, node_id: NodeId, node: Node | None) -> None:
+        """Record a node's state. A node that joined but never registered has no hostname, and serves nothing."""
+        if (
+            node is not None
+            and is_node_up(node)
+            and (node.description.hostname or node.status.state is NodeState.READY)
+        ):
+            self._nodes[node_id] = node
+        else:
+            self._nodes.pop(node_id, None)
+            self._tracker.remove_node(node_id)
+
+    def expect_reports(self, now: float) -> None:
+        """Record that nodes start to report now, because no service was autoscaled before."""
+        self._started_at = now
+
+    def refresh(self, view: PlannerView, now: float) -> None:
+        """Find the overdue reports, and discard their load."""
+        period_s = 0.0 if view.cluster is None else view.cluster.spec.dispatcher.heartbeat_period_s
+        self.timeout_s = compute_report_timeout_s(max(period_s, QUIET_INTERVAL_S))
+        self._now = now
+        self._gateways = self._tracker.expire_traffic(self._nodes, now)
+        self._gateways.update((node, -inf) for node in self.outdated_gateways if node in self._nodes)
+        self._agents = self._tracker.expire_usage(self._nodes, self.timeout_s, now)
+        self._gateway_gaps = {}
+
+    def find_gateway_gap(self, port_constraints: Collection[tuple[str, ...]]) -> ReportGap | None:
+        """Return the most serious gap on the nodes that serve a service's ports, given each port's node constraints."""
+        if not self._gateways:
+            return None
+        for constraints in port_constraints:
+            if constraints not in self._gateway_gaps:
+                self._gateway_gaps[constraints] = self._find_port_gap(constraints)
+        gaps = (gap for each in port_constraints if (gap := self._gateway_gaps[each]) is not None)
+        return max(gaps, key=lambda gap: gap.restarts_delay, default=None)
+
+    def find_usage_gap(self, view: PlannerView, service_id: ServiceId) -> ReportGap | None:
+        """Return a gap on a node that runs one of a service's tasks."""
+        for task in view.tasks_of_service(service_id).values() if self._agents else ():
+            node = task.node_id
+            if node in self._agents and task.status.state is TaskState.RUNNING and is_task_active(task):
+                gap = self._describe_gap(node, self._agents[node], "CPU and memory usage")
+                if gap.restarts_delay and self._agents[node] == -inf:
+                    return ReportGap(cause=f"{gap.cause}; it may need an upgrade", restarts_delay=True)
+                return gap
+        return None
+
+    def _find_port_gap(self, constraints: tuple[str, ...]) -> ReportGap | None:
+        parsed = parse_constraints(constraints)
+        serving = [
+            (reported_at, node)
+            for node, reported_at in self._gateways.items()
+            if node in self._nodes and satisfies_all_constraints(self._nodes[node], parsed)
+        ]
+        for _, node in serving:
+            if node in self.outdated_gateways:
+                cause = f"node {self._get_name(node)} runs an older release that doesn't report traffic; upgrade it"
+                return ReportGap(cause=cause, restarts_delay=True)
+        gaps = (self._describe_gap(node, reported_at, "traffic") for reported_at, node in sorted(serving))
+        return max(gaps, key=lambda gap: gap.restarts_delay, default=None)
+
+    def _describe_gap(self, node: NodeId, reported_at: float, subject: str) -> ReportGap:
+        known = self._nodes.get(node)
+        expected_at = self._started_at
+        if reported_at == -inf and known is not None and known.status.since <= self._now:
+            expected_at = max(expected_at, known.status.since)
+        is_long = self._now - max(reported_at, expected_at) > self.timeout_s
+        if is_long:
+            state = f"doesn't report {subject}" if reported_at == -inf else f"has stopped reporting {subject}"
+        else:
+            state = f"hasn't reported its latest {subject} yet"
+        return ReportGap(cause=f"node {self._get_name(node)} {state}", restarts_delay=is_long)
+
+    def _get_name(self, node: NodeId) -> str:
+        return (self._nodes[node].name if node in self._nodes else "") or node
