@@ -102,6 +102,9 @@ class _Leader:
         """There are no gateways."""
         return ()
 
+    def autoscaler(self) -> None:
+        return None
+
     def traffic(self) -> None:
         """There are no gateways."""
 

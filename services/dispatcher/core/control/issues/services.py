@@ -99,7 +99,7 @@ def find_service_issues(context: IssueContext, service: Service, without_data: V
 
 
 def _find_scaling_issues(context: IssueContext, service: Service) -> Iterator[Need]:
-    for problem in find_scaling_problems(view, service, context.autoscaler, context.placements, context.now):
+    for problem in find_scaling_problems(context.view, service, context.autoscaler, context.placements, context.now):
         issue = _build_service_issue("service", service, problem.severity, problem.finding)
         yield replace(
             issue, id=f"{service.id}:{problem.name}", text=problem.text, caused_by=get_service_issue_key(service)
