@@ -13,8 +13,8 @@ from swarmbus.kit.model.objects import Cluster, NetworkAddresses, Node, RootCa, 
 from swarmbus.kit.model.specs import DriverConfig, Replicated, ReplicatedJob, format_mode
 from swarmbus.kit.model.status.display_text import format_status_message
 from swarmbus.kit.model.status.node_status_messages import format_node_state
-from swarmbus.kit.model.status.scaling_text import list_autoscale_fields
 from swarmbus.kit.model.workloads.scaling import get_desired_replicas
+from swarmbus.kit.model.workloads.scaling_text import list_autoscale_fields
 
 Field = tuple[str, object]
 """A label and its value. An empty value omits the line, and a list of fields becomes a nested block."""

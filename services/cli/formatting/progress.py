@@ -114,7 +114,7 @@ def format_overall_progress(progress: Progress) -> str:
         case Stage.CONVERGED:
             return f"{counts}, converged" + (f", {progress.message}" if progress.message else "")
         case Stage.AWAITING_PROMOTION:
-            return f"{counts}, {progress.message} is waiting for promotion"
+            return f"{counts}, {progress.message or 'the canary'} is waiting for promotion"
         case Stage.FAILED:
             return f"{counts}, failed: {format_status_message(progress.message)}"
 

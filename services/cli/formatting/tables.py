@@ -23,7 +23,7 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.states import Availability, NodeState, PublishMode, Reachability, TaskState
 from swarmbus.kit.model.status.display_text import format_status_message
 from swarmbus.kit.model.status.node_status_messages import expected_by, format_node_state
-from swarmbus.kit.model.status.scaling_text import list_replica_notes
+from swarmbus.kit.model.workloads.scaling_text import list_replica_notes
 
 SHORT_ID = 12
 RUNS_MAX = 44

@@ -15,7 +15,7 @@ from swarmbus.client import parsing
 from swarmbus.client.convergence import Stage
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, SwarmError
 from swarmbus.kit.model.objects import Service
-from swarmbus.kit.model.status.scaling_text import describe_promotion
+from swarmbus.kit.model.workloads.scaling_text import describe_promotion
 
 
 class WaitOptions:

@@ -10,11 +10,15 @@ from swarmbus.kit.model.languages.template_language import Names, expand_templat
 from swarmbus.kit.model.languages.template_parser import BadTemplate, Budget
 from swarmbus.kit.model.objects import SpecVersion
 from swarmbus.kit.model.specs import Mount, ServiceSpec
-from swarmbus.kit.model.storage.local_volumes import NAME_MAX, VolumeKey, find_local_volume_mounts, get_volume_engine
+from swarmbus.kit.model.storage.local_volumes import (
+    NAME_MAX,
+    SLOT,
+    VolumeKey,
+    find_local_volume_mounts,
+    get_volume_engine,
+)
 from swarmbus.kit.model.validation.template_limits import hostname_template_limits, mount_source_template_limits
 from swarmbus.kit.model.value import Value
-
-SLOT = ".Task.Slot"
 
 
 class DataMount(Value, frozen=True, kw_only=True):

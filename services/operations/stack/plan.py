@@ -36,10 +36,10 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import UpdateOrder
 from swarmbus.kit.model.status.display_text import format_status_message
-from swarmbus.kit.model.status.scaling_text import describe_canary_plan
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.isolation import with_default_isolation
 from swarmbus.kit.model.workloads.scaling import get_active_autoscale, get_desired_replicas
+from swarmbus.kit.model.workloads.scaling_text import describe_canary_plan
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, with_default_timings
 from swarmbus.operations.stack.docker_equivalence import IMAGE_LABEL, keep_equivalent_lists
 from swarmbus.operations.stack.last_applied import compute_fingerprint, get_stored_fingerprint, with_fingerprint

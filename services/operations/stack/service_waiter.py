@@ -9,7 +9,7 @@ from swarmbus.client.convergence import Progress, Stage
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, SwarmError
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.scaling_text import describe_promotion
+from swarmbus.kit.model.workloads.scaling_text import describe_promotion
 from swarmbus.operations.context import Context
 from swarmbus.operations.stack.options import DeployOptions
 from swarmbus.operations.stack.startup_watch import ServiceStartupMonitor

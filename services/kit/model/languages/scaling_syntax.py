@@ -21,11 +21,12 @@ from swarmbus.kit.model.languages.value_parsing import (
     reject_value,
 )
 from swarmbus.kit.model.scaling_specs import Autoscale, CanaryStep, ScaleTarget
-from swarmbus.kit.model.workloads.scaling import MEMORY
 
 NONE: Final = "none"
 """The value that removes all targets or all canary steps."""
 MANUAL: Final = "manual"
+_SIZE_TARGET: Final = "memory"
+"""The only target whose value is a size."""
 TARGET_HINT: Final = "use requests=20, rps=200, cpu=70%, memory=512m, or SERVICE.METRIC=100"
 _CANARY_HINT: Final = "use steps such as 5%,25%:10m,50%:manual"
 _NUMBER: Final = re.compile(r"[0-9]{1,20}(\.[0-9]{1,30})?|\.[0-9]{1,30}")
@@ -62,7 +63,7 @@ def parse_target(text: str, path: str) -> ScaleTarget:
 def parse_target_value(metric: str, text: str, path: str) -> ScaleTarget:
     """Parse the value of the target with this name: a number, a percentage, or a size for ``memory``."""
     value = text.strip()
-    if metric == MEMORY and not value.endswith("%"):
+    if metric == _SIZE_TARGET and not value.endswith("%"):
         return ScaleTarget(metric=metric, value=float(parse_size_bytes(value, path)))
     number = value.removesuffix("%").rstrip()
     if not _NUMBER.fullmatch(number):
@@ -75,7 +76,7 @@ def format_target(target: ScaleTarget) -> str:
 
 
 def format_target_value(target: ScaleTarget) -> str:
-    if target.metric == MEMORY and not target.is_percent:
+    if target.metric == _SIZE_TARGET and not target.is_percent:
         for unit, shift in (("g", 30), ("m", 20), ("k", 10)):
             if target.value % (1 << shift) == 0:
                 return _format_number(target.value / (1 << shift)) + unit

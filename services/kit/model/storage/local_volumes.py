@@ -32,6 +32,8 @@ DOCKER = "docker"
 """The only task driver whose container engine manages volumes. For other drivers, the node manages a directory."""
 NODE_ENGINE_NAME = "node"
 """The engine name that users specify for volumes that the node manages."""
+SLOT = ".Task.Slot"
+"""The template field that gives each slot its own volume."""
 VOLUMES_MAX = 1000
 """Maximum number of local volumes that a node reports."""
 NAME_MAX = 255

@@ -6,14 +6,18 @@ import re
 from itertools import pairwise
 from typing import Final
 
-from swarmbus.kit.model.data_mounts import SLOT
 from swarmbus.kit.model.languages.scaling_syntax import TARGET_HINT, format_replica_range
 from swarmbus.kit.model.networking.ingress import effective_port
 from swarmbus.kit.model.problems import Problems
 from swarmbus.kit.model.scaling_specs import Autoscale, ScaleTarget
 from swarmbus.kit.model.specs import Global, Replicated, ServiceSpec
 from swarmbus.kit.model.states import DataPlane, Protocol, PublishMode, RestartCondition, UpdateOrder
-from swarmbus.kit.model.storage.local_volumes import NO_PIN_OPTION, find_local_volume_mounts, get_requested_pinning
+from swarmbus.kit.model.storage.local_volumes import (
+    NO_PIN_OPTION,
+    SLOT,
+    find_local_volume_mounts,
+    get_requested_pinning,
+)
 from swarmbus.kit.model.workloads.scaling import CPU, MEMORY, REQUEST_RATE, REQUESTS, list_target_services
 
 TARGETS_MAX: Final = 16

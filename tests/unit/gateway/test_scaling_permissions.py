@@ -1,0 +1,97 @@
+"""Tests who may change autoscaling settings and metric commands, and who may promote or abort an update."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from swarmbus.gateway.core.operator_permissions import check_service_update
+from swarmbus.gateway.core.redaction import redact_for_role
+from swarmbus.gateway.core.stack_permissions import RULES
+from swarmbus.gateway.core.stack_scope import ClusterObjectSnapshot, StackScope
+from swarmbus.kit.errors import InvalidArgument, PermissionDenied
+from swarmbus.kit.messages.control import UPDATE_SERVICE, UpdateServiceRequest
+from swarmbus.kit.model.ids import ServiceId
+from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.scaling_specs import Autoscale, CanaryStep, ScaleTarget
+from swarmbus.kit.model.security.users import User, UserRole
+from swarmbus.kit.model.specs import Annotations, ContainerSpec, Mount, ServiceSpec, TaskSpec, UpdateConfig
+from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.workloads.scaling import with_autoscale, with_fixed_replicas
+
+OPERATOR = User(name="otto", role=UserRole.OPERATOR, public_key=b"o" * 32, ends_at=1.0)
+VOLUME = Mount(type=MountType.VOLUME, source="site_data", target="/data")
+PLAIN = ServiceSpec(
+    annotations=Annotations(name="site_web", labels={STACK_LABEL: "site"}),
+    task=TaskSpec(container=ContainerSpec(image="nginx")),
+)
+NATIVE = replace(PLAIN, task=TaskSpec(driver="process", container=ContainerSpec(command=("serve",), mounts=(VOLUME,))))
+WEB = ServiceId("web")
+
+
+def scale_on(spec: ServiceSpec, metric: str) -> ServiceSpec:
+    return with_autoscale(spec, Autoscale(max_replicas=5, targets=(ScaleTarget(metric=metric, value=1),)))
+
+
+def check_update(current: ServiceSpec, previous: ServiceSpec | None = None, **fields: Any) -> None:
+    request = UpdateServiceRequest(service_id=WEB, version=0, **fields)
+    check_service_update(OPERATOR, request, [Service(id=WEB, spec=current, previous_spec=previous)])
+
+
+def check_stack_update(previous: ServiceSpec | None = None, **fields: Any) -> None:
+    others = (
+        ServiceSpec(annotations=Annotations(name="prod_queue", labels={STACK_LABEL: "prod"})),
+        ServiceSpec(annotations=Annotations(name="site_admin")),
+    )
+    services = [Service(id=ServiceId(each.annotations.name), spec=each) for each in others]
+    inventory = ClusterObjectSnapshot(services=(Service(id=WEB, spec=PLAIN, previous_spec=previous), *services))
+    scope = StackScope(replace(OPERATOR, stacks=("site",)), inventory)
+    RULES[UPDATE_SERVICE.name].check(scope, UpdateServiceRequest(service_id=WEB, version=0, **fields))
+
+
+def test_operator_can_autoscale_pin_promote_and_abort_admin_only_service() -> None:
+    autoscaled = scale_on(NATIVE, "cpu")
+    check_update(NATIVE, spec=autoscaled)
+    check_update(autoscaled, spec=with_fixed_replicas(autoscaled, 3))
+    check_update(NATIVE, NATIVE, promote=True, promote_fully=True)
+    check_update(NATIVE, NATIVE, abort=True)
+    with pytest.raises(PermissionDenied):
+        check_update(NATIVE, NATIVE, abort=True, rollback=True)
+
+
+@pytest.mark.parametrize("flag", [None, "promote", "promote_fully", "abort", "pause", "resume"])
+@pytest.mark.parametrize(
+    "change", [{"metrics": {"n": "id"}}, {"update": UpdateConfig(canary=(CanaryStep(percent=5),))}]
+)
+def test_operator_cannot_change_metric_or_canary_steps_of_admin_only_service(flag: str | None, change: dict) -> None:
+    flags = {flag: True} if flag else {}
+    with pytest.raises(PermissionDenied, match="you can only scale"):
+        check_update(NATIVE, NATIVE, spec=replace(scale_on(NATIVE, "cpu"), **change), **flags)
+    with pytest.raises(PermissionDenied, match="you can only scale"):
+        check_update(PLAIN, NATIVE, spec=replace(PLAIN, **change), **flags)
+    check_update(PLAIN, PLAIN, spec=replace(PLAIN, **change), **flags)
+
+
+def test_operator_cannot_gain_volume_of_admin_only_service_by_aborting_its_update() -> None:
+    previous = replace(PLAIN, task=TaskSpec(container=ContainerSpec(image="nginx", mounts=(VOLUME,))))
+    with pytest.raises(PermissionDenied, match="volume site_data"):
+        check_update(NATIVE, previous, abort=True)
+
+
+@pytest.mark.parametrize("metric", ["prod_queue.jobs", "PROD_queue.jobs", "site_admin.jobs", "site_ADMIN.jobs", "x.y"])
+def test_stack_user_cannot_scale_on_metric_of_other_stack(metric: str) -> None:
+    check_stack_update(spec=scale_on(PLAIN, "site_queue.jobs"))
+    with pytest.raises(InvalidArgument, match="service not found in stack site"):
+        check_stack_update(spec=scale_on(PLAIN, metric))
+    with pytest.raises(InvalidArgument, match="service not found in stack site"):
+        check_stack_update(scale_on(PLAIN, metric), abort=True)
+
+
+def test_viewer_sees_metric_names_but_no_commands() -> None:
+    spec = replace(PLAIN, metrics={"jobs": "redis-cli -a hunter2 llen jobs"})
+    seen = redact_for_role(UserRole.VIEWER, Service(id=WEB, spec=spec, previous_spec=spec))
+    assert list(seen.spec.metrics) == ["jobs"]
+    assert "hunter2" not in repr(seen)
