@@ -20,6 +20,7 @@ from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations.images.app_image import CHUNK_BYTES_MIN
+from tests.support.agents import one_world
 from tests.support.image_nodes import ImageNode, ImageNodes, chunk_boundary_names
 from tests.support.replay import ManualClock
 from tests.support.running import run_async
@@ -135,7 +136,7 @@ def test_concurrent_deployments_keep_both_applications_intact(tmp_path: Path) ->
         assert f"sha256:{hashlib.sha256(path.read_bytes()).hexdigest()}" == digest
 
 
-def test_image_used_by_task_is_protected_from_cache_eviction(tmp_path: Path) -> None:
+def test_image_used_by_task_or_listed_by_leader_is_protected_from_cache_eviction(tmp_path: Path) -> None:
     (tmp_path / "app").mkdir()
     (tmp_path / "app/run").write_text("one")
     with ImageNodes(tmp_path / "nodes", 1, SystemClock()) as swarm:
@@ -156,4 +157,16 @@ def test_image_used_by_task_is_protected_from_cache_eviction(tmp_path: Path) -> 
                 )
 
         run_async(scenario())
+        for path in files.values():
+            os.utime(path, (1.0, 1.0))
+
+        async def list_in_heartbeat() -> None:
+            async with one_world(tmp_path) as world:
+                world.dispatcher.retained_images = tuple(names)
+                async with world.agent():
+                    await eventually(
+                        lambda: [name for name, path in files.items() if path.stat().st_mtime == 1.0] == [unused]
+                    )
+
+        run_async(list_in_heartbeat())
         assert node.downloads.find_active_download(f"sha256:{'0' * 64}") is None, "a missing blob must not be found"

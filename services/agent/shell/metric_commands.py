@@ -98,7 +98,7 @@ class MetricCommandRunner:
     async def _measure(self, command: MetricCommand) -> MetricValue | None:
         """Run a command once. Return None if its task isn't running, because the leader then chooses another task."""
         entry = self._tasks.get(command.task_id)
-        if entry is None or not _is_serving(entry):
+        if entry is None or entry.controller is None or not _is_serving(entry):
             return None
         value, error = 0.0, ""
         try:

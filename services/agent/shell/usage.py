@@ -113,6 +113,8 @@ class TaskUsageMonitor:
     async def _call_drivers(self, queue: Iterator[ManagedTask], readings: dict[TaskId, Reading]) -> None:
         for entry in queue:
             meter, controller = self._meters[entry.task.id], entry.controller
+            if controller is None:  # The task's driver is being reloaded.
+                continue
             meter.called_at = self._clock.monotonic()
             try:
                 if not meter.is_located and isinstance(controller, SupportsUsageSource):

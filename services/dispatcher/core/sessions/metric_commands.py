@@ -23,11 +23,15 @@ from swarmbus.kit.state.view import StoreView
 
 def choose_metric_commands(view: StoreView, node: NodeId) -> tuple[MetricCommand, ...]:
     """Return a node's commands. Only the services that have a task on the node are checked."""
-    services = view.services
-    candidates: dict[ServiceId, list[Task]] = {}
-    for task in view.tasks_of_node(node).values():
-        if (service := services.get(task.service_id)) is not None and service.spec.metrics:
-            candidates.setdefault(service.id, []).append(task)
+    services, local_tasks = view.services, view.tasks_of_node(node).values()
+    candidates: dict[ServiceId, list[Task]] = {
+        each: []
+        for each in dict.fromkeys(task.service_id for task in local_tasks)
+        if (service := services.get(each)) is not None and service.spec.metrics
+    }
+    for task in local_tasks if candidates else ():
+        if task.service_id in candidates:
+            candidates[task.service_id].append(task)
     return tuple(
         command for service, tasks in candidates.items() for command in _choose_commands(view, services[service], tasks)
     )
@@ -45,8 +49,9 @@ def _choose_commands(view: StoreView, service: Service, local_tasks: list[Task])
 
     # Each metric is placed separately, because a metric that an update adds exists only in the new tasks.
     chosen = []
+    ranked = sorted(local_tasks, key=_rank_task)
     for name in service.spec.metrics:
-        best = min((task for task in local_tasks if name in get_commands(task)), key=_rank_task, default=None)
+        best = next((task for task in ranked if name in get_commands(task)), None)
         if best is None:
             continue
         rank = _rank_task(best)
