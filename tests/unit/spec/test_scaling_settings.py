@@ -216,6 +216,15 @@ def test_invalid_scaling_keys_are_rejected_with_location(deploy: str, error: str
     assert raised.value.problems[0].path.startswith("shop.yaml:3")
 
 
+def test_later_stack_file_replaces_canary_steps_and_merges_targets() -> None:
+    template = "services: {web: {image: web, deploy: {x-autoscale: {max: 2, target: T}, update_config: {x-canary: C}}}}"
+    base = template.replace("T", "[cpu=1, q.jobs=5]").replace("C", "[5%, 25%]")
+    override = template.replace("T", "{cpu: 2}").replace("C", "[50%]")
+    (web,) = parse_stack_files([("base", base), ("override", override)], "shop", {}).services
+    assert list(map(syntax.format_target, web.autoscale.targets)) == ["cpu=2", "q.jobs=5"]
+    assert web.update.canary == (CanaryStep(percent=50),)
+
+
 def test_stack_file_of_procfile_preserves_scaling_settings_and_removes_pin() -> None:
     spec = create(f"{AUTOSCALED} --target memory=1g --update-canary 0%:manual,12.5%:10m")
     spec = replace(spec, metrics={"no": "echo \"$A\" '${B}' \\ é😀 # {a: b}\nwc -l"})
