@@ -10,6 +10,7 @@ from swarmbus.dispatcher.core.allocator.networks import IngressNetworkLoop
 from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
 from swarmbus.dispatcher.core.allocator.volumes import ClusterVolumeLoop
 from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
+from swarmbus.dispatcher.core.canary.loop import CanaryLoop
 from swarmbus.dispatcher.core.orchestrator.backups import VolumeBackupLoop
 from swarmbus.dispatcher.core.orchestrator.constraint_enforcer import ConstraintEnforcer
 from swarmbus.dispatcher.core.orchestrator.global_mode import GlobalServiceLoop
@@ -43,6 +44,7 @@ def create_control_loops(new_id: NewId, first: tuple[ControlLoop, ...] = ()) -> 
         LostNodeLoop(pinning),  # Orphans tasks, which later loops then treat as terminated.
         pinning,  # This loop selects the node for tasks that have pinned volumes.
         Allocator(pinning),  # Runs before the orchestrators, so that the tasks they create are already allocated.
+        CanaryLoop(new_id),  # Runs before the loops that replace tasks, so that a failed canary isn't restarted.
         ConstraintEnforcer(new_id),  # Evicts and replaces tasks in one step.
         AutoscaleLoop(),  # Runs before the orchestrators, so that a new count and its tasks are one write.
         TaskRestartLoop(new_id),  # Runs before the orchestrators, which would treat a terminated task's slot as empty.

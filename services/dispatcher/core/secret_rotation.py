@@ -14,7 +14,8 @@ from typing import Generic, TypeVar, cast
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.specs import get_unstored_spec_version, next_spec_version
+from swarmbus.dispatcher.core.canary.transitions import apply_canary_rules
+from swarmbus.dispatcher.core.specs import build_spec_version, get_unstored_spec_version, next_spec_version
 from swarmbus.dispatcher.core.tasks import is_job
 from swarmbus.kit.errors import Problem
 from swarmbus.kit.model.ids import ConfigId, SecretId
@@ -23,6 +24,8 @@ from swarmbus.kit.model.security.secret_fingerprints import with_rejected_finger
 from swarmbus.kit.model.specs import ConfigSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.states import UpdateState
 from swarmbus.kit.model.validation.validate import validate_config_spec, validate_secret_spec
+from swarmbus.kit.model.workloads.scaling import get_canary_status
+from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
 from swarmbus.kit.state.view import StoreView
 
 PayloadT = TypeVar("PayloadT", Secret, Config)
@@ -150,6 +153,12 @@ def _service_rollback_writes(
 ) -> Iterable[Object]:
     """Return the writes that roll a service back to this spec. Tasks with that spec may still be running."""
     before = service.previous_spec
+    if get_canary_status(service) is not None and before is not None and not is_same_work(before, spec):
+        # The spec has other changes that haven't passed their canary steps, and a rollback would release them.
+        updating = UpdateStatus(started_at=now)
+        changed = replace(service, spec=spec, spec_version=next_spec_version(view, service), update_status=updating)
+        restarted = apply_canary_rules(service, changed)
+        return restarted, build_spec_version(restarted)
     is_previous = before is not None and (before.task, before.endpoint, before.annotations) == (
         spec.task,
         spec.endpoint,

@@ -18,6 +18,7 @@ from typing import TypeVar
 from swarmbus.dispatcher.config import DispatcherSettings
 from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
 from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
+from swarmbus.dispatcher.core.canary.loop import CanaryLoop
 from swarmbus.dispatcher.core.control_loops import create_control_loops
 from swarmbus.dispatcher.core.metrics.history import MetricsHistory
 from swarmbus.dispatcher.core.metrics.intake import ReportIntake
@@ -118,6 +119,7 @@ class LeaderTerm:
             release=self.agents.on_task_drained,
         )
         self.planning.loop(AutoscaleLoop).gaps.outdated_gateways = self.routing.gateways_without_reports
+        self.planning.loop(CanaryLoop).gateways_without_reports = self.routing.gateways_without_reports
         self.logs = LogStreams(state, runtime.ids, self.agents)
         self.exec_streams = ExecStreams(state, runtime.ids, store, reads, self.agents, self._count_command)
         self.images = ImageLookupBroker(state, runtime.ids, self.agents)

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.canary.transitions import apply_canary_rules
 from swarmbus.dispatcher.core.control.filters import matches_filters
 from swarmbus.dispatcher.core.control.object_lookup import find_by_id_or_name, format_name_list
 from swarmbus.dispatcher.core.control.port_policies import check_rotated_policy_data
@@ -40,6 +41,7 @@ from swarmbus.kit.model.security.secret_fingerprints import without_rejected_fin
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.states import FailureAction, UpdateState
 from swarmbus.kit.model.validation.validate import validate_label_update
+from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.state.transaction import OPS_MAX, Op, build_remove_op, build_update_op, create
 from swarmbus.kit.state.transaction_checks import current_and_rollback_specs, is_being_updated
 from swarmbus.kit.state.view import StoreView
@@ -217,8 +219,10 @@ def _update_service_to_new_version(
         previous_spec_version=service.spec_version,
         update_status=service.update_status if is_job(spec) else rolling,
     )
-    if is_being_updated(service):
+    if is_being_updated(service) and get_canary_status(service) is None:
         fresh = preserve_rollback_target(service, fresh)
+    else:
+        fresh = apply_canary_rules(service, fresh)
     yield build_update_op(fresh)
     template = get_unstored_spec_version(view, fresh)
     if template is not None:

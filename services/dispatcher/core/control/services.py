@@ -8,6 +8,13 @@ from functools import cache
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.autoscaling.transitions import carry_replica_count
+from swarmbus.dispatcher.core.canary.transitions import (
+    IN_PROGRESS,
+    apply_canary_rules,
+    check_can_abort,
+    promote_canary,
+    stop_abandoned_canary_tasks,
+)
 from swarmbus.dispatcher.core.control.diagnosis.certificates import acme_setup_problems, too_many_orders
 from swarmbus.dispatcher.core.control.networks import validate_network_attachments, with_network_ids
 from swarmbus.dispatcher.core.control.object_lookup import find_service, find_task
@@ -22,7 +29,6 @@ from swarmbus.dispatcher.core.control.secrets_configs import use_latest_secrets_
 from swarmbus.dispatcher.core.orchestrator.backups import clear_backup_history, is_same_repository
 from swarmbus.dispatcher.core.orchestrator.dependencies import find_dependency_cycle
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
-from swarmbus.dispatcher.core.orchestrator.rolling_update import IN_PROGRESS
 from swarmbus.dispatcher.core.specs import (
     build_spec_version,
     get_rollback_target,
@@ -92,11 +98,15 @@ def create_service(
 def update_service(
     view: StoreView, request: UpdateServiceRequest, now: float, raft: RaftStatus | None = None
 ) -> RequestResult:
-    """Return the writes that replace a service's spec, roll it back, or pause or resume its update."""
+    """Return the writes that replace a service's spec, roll it back, or promote, pause, or resume its update."""
     service = find_service(view, request.service_id)
     check_version("service", service, request.version)
-    if request.rollback:
+    if request.abort:
+        check_can_abort(service)
+    if request.rollback or request.abort:
         fresh = _roll_back_service(view, service, now)
+    elif request.promote:
+        fresh = promote_canary(service, fully=request.promote_fully)
     elif request.pause:
         fresh = _pause_update(service)
     elif request.resume:
@@ -110,6 +120,7 @@ def update_service(
     template = get_unstored_spec_version(view, fresh)
     ops: tuple[Op, ...] = (build_update_op(fresh, base=service.meta.version),)
     ops = ops if template is None else (*ops, create(template))
+    ops += tuple(map(build_update_op, stop_abandoned_canary_tasks(view, service, fresh)))
     size = sum(len(op.object) for op in ops) + estimate_endpoint_bytes(fresh.spec, fresh.endpoint)
     if size > BYTES_MAX - ENVELOPE_BYTES:
         why = f"{size:,} bytes including the previous version, which is stored for rollback; the limit is {BYTES_MAX:,}"
@@ -207,7 +218,7 @@ def _apply_new_spec(
     fresh = carry_replica_count(service, fresh, now, replaces_tasks=needs_task_update(service.spec, spec))
     if not is_same_repository(service.spec.task, spec.task):
         fresh = clear_backup_history(fresh)
-    return fresh if is_job(spec) else _mark_updating_if_needed(service, fresh, now)
+    return fresh if is_job(spec) else apply_canary_rules(service, _mark_updating_if_needed(service, fresh, now))
 
 
 def _mark_updating_if_needed(old: Service, new: Service, now: float) -> Service:
@@ -268,7 +279,8 @@ def _resume_update(service: Service, now: float) -> Service:
     resumed_as = {paused: running for running, paused in PAUSED_STATES.items()}
     if status is None or status.state not in resumed_as:
         raise FailedPrecondition(f"the update of service {name!r} is not paused")
-    fresh = replace(status, state=resumed_as[status.state], started_at=now, message="update resumed")
+    started_at = now if status.canary is None else status.started_at  # A canary's step continues where it paused.
+    fresh = replace(status, state=resumed_as[status.state], started_at=started_at, message="update resumed")
     return replace(service, update_status=fresh)
 
 

@@ -12,6 +12,7 @@ import math
 from collections.abc import Sequence
 
 from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
+from swarmbus.dispatcher.core.canary.loop import CanaryLoop
 from swarmbus.dispatcher.core.metrics.history import MetricsHistory
 from swarmbus.dispatcher.core.metrics.pacing import ReportPacer
 from swarmbus.dispatcher.core.metrics.recorder import HistoryRecorder
@@ -47,6 +48,7 @@ class ReportIntake:
         self._state = state
         self._planning = planning
         self._autoscaler = planning.loop(AutoscaleLoop)
+        self._canaries = planning.loop(CanaryLoop)
         self.pacer = ReportPacer()
         self.recorder = HistoryRecorder(state, history or MetricsHistory(), self._get_node_services)
         self.traffic = TrafficHistory()
@@ -58,6 +60,8 @@ class ReportIntake:
     def _deliver_traffic(self, node: NodeId, duration_s: float, rows: Sequence[ServiceTraffic], now: float) -> None:
         """Deliver a gateway's rows of watched services. Without rows, the gateway had no traffic for them."""
         self._planning.enqueue_keys(self._autoscaler, self._autoscaler.record_traffic(node, duration_s, rows, now))
+        due = self._canaries.record_traffic(node, duration_s, rows, now, self.pacer.interval_s)
+        self._planning.enqueue_keys(self._canaries, due)
 
     def _deliver_wake(
         self, node: NodeId, waiting: Sequence[ServiceId], timed_out: Sequence[ServiceId], now: float
@@ -99,6 +103,7 @@ class ReportIntake:
 
     def record_heartbeat(self, node: NodeId, heartbeat: Heartbeat, now: float) -> None:
         """Process a heartbeat's usage and metric values. Invalid ones are ignored, so that the node stays up."""
+        self._planning.enqueue_keys(self._canaries, self._canaries.record_contact(node, now))
         if heartbeat.usage is not None and (rows := self._decode_usage(node, heartbeat.usage)) is not None:
             self.recorder.record_usage(node, rows, now)
             self._deliver_usage(node, rows, now)

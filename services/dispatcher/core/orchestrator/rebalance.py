@@ -42,6 +42,7 @@ from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 
@@ -161,7 +162,8 @@ def find_best_task_moves(
 
     The search simulates the moves in the scheduler's node index, and reverts them afterward.
     """
-    keys = [(service.id, service.spec_version) for service in services if not is_update_in_progress(service)]
+    idle = (each for each in services if not is_update_in_progress(each) and get_canary_status(each) is None)
+    keys = [(service.id, service.spec_version) for service in idle]
     groups = [group for key in keys if (group := scheduler.get_task_group(view, key)) is not None]
     improved = scheduler.fleet.improved
     found = rebalance(scheduler.fleet, groups, limit, now)

@@ -19,7 +19,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from swarmbus.dispatcher.core.orchestrator.task_replacement import may_still_be_running, plan_task_replacement
+from swarmbus.dispatcher.core.orchestrator.task_replacement import (
+    is_canary,
+    list_slot_siblings,
+    may_still_be_running,
+    plan_task_replacement,
+)
 from swarmbus.dispatcher.core.planning.control_loop import (
     AtomicWriteStep,
     Key,
@@ -48,6 +53,7 @@ from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import Cluster, LocalVolume, Node, Service, Task
 from swarmbus.kit.model.specs import Mount
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
+from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 
@@ -87,7 +93,7 @@ class TaskRestartLoop:
                 return ()
             return [task.id for task in view.tasks_of_node(obj.node_id).values() if is_task_active(task)]
         if isinstance(obj, Service):
-            return _tasks_affected_by_mount_change(view, event)
+            return [*_tasks_affected_by_mount_change(view, event), *_list_tasks_left_by_canary(view, event)]
         if isinstance(obj, Cluster):
             unusable = (node.id for node in view.nodes.values() if not can_node_keep_tasks(node))
             waiting = (task for node in unusable for task in view.tasks_of_node(node).values() if is_task_active(task))
@@ -141,6 +147,12 @@ class TaskRestartLoop:
             if lost and now < (until := job_reschedule_time(view, task, now)):
                 wakes[key] = until
                 continue
+            if (
+                task.status.state.terminal
+                and task.desired_state is TaskState.RUNNING
+                and is_canary(view, service, task)
+            ):
+                continue  # The canary loop first decides whether this exit fails the release.
             if lost or task.status.state.terminal:
                 steps.append(plan_task_replacement(view, service, task, self._new_id, now, lost=lost))
         return ReconcilePlan(steps=steps, wakes=wakes)
@@ -150,7 +162,7 @@ class TaskRestartLoop:
         since = task.meta.created_at or now
         if is_in_future(since, now):
             return 0.0
-        before = [other for other in view.get_slot_tasks(task.service_id, get_slot_key(task)) if other.id != task.id]
+        before = [other for other in list_slot_siblings(view, task) if other.id != task.id]
         delay_s = 0.0
         if before and before[-1].spec_version == task.spec_version and not _was_evicted(view, before[-1]):
             delay_s = restart_delay(get_restart_policy(view, before[-1]), before[-1])
@@ -183,6 +195,17 @@ def _tasks_affected_by_mount_change(view: PlannerView, event: ObjectChangeEvent)
     ):
         return ()
     return [task.id for task in view.tasks_of_service(new.id).values() if is_on_unusable_node(view, task)]
+
+
+def _list_tasks_left_by_canary(view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
+    """Return the exited tasks of a service whose canary release has changed, because they may have been skipped."""
+    old, new = event.old, event.new
+    if not isinstance(old, Service) or not isinstance(new, Service):
+        return ()
+    if get_canary_status(old) in {None, get_canary_status(new)}:
+        return ()
+    tasks = view.tasks_of_service(new.id).values()
+    return [task.id for task in tasks if is_task_active(task) and task.status.state.terminal]
 
 
 def _get_service_mounts(service: Service) -> tuple[Mount, ...]:

@@ -6,6 +6,8 @@ progress until its new task has been RUNNING for the update delay, and it counts
 If too many new tasks fail early, the update is paused or rolled back. The update is complete when every slot is done
 and the monitor period has passed. The restart loop replaces tasks that fail in the meantime.
 
+An update with canary steps reaches this loop when it is promoted (see ``core/canary/loop.py``).
+
 The loop's work queue is keyed by service ID.
 
 Invariant: a running task is stopped only when a node can accept its replacement. Until then, the task keeps running,
@@ -19,6 +21,7 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.canary.transitions import IN_PROGRESS, get_canary_note
 from swarmbus.dispatcher.core.orchestrator.exit_reason import describe_exit, describe_task_location
 from swarmbus.dispatcher.core.orchestrator.global_mode import is_node_eligible
 from swarmbus.dispatcher.core.orchestrator.task_replacement import may_still_be_running
@@ -53,12 +56,12 @@ from swarmbus.kit.model.specs import Mount
 from swarmbus.kit.model.states import FailureAction, MountType, PublishMode, TaskState, UpdateOrder, UpdateState
 from swarmbus.kit.model.storage.volumes import AccessSharing
 from swarmbus.kit.model.workloads.constraints import parse_constraints
+from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 
 _ROLLING = frozenset({UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED})
 _PAUSED = frozenset({UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED})
-IN_PROGRESS = "update in progress"
 STOP_FIRST_FALLBACK_MESSAGE = (
     "update in progress; no node may run a new task beside the old ones, so slots stop before they start"
 )
@@ -125,7 +128,7 @@ class RollingUpdateLoop:
         for key in keys:
             yield
             service = view.services.get(ServiceId(str(key)))
-            if service is None or is_job(service.spec):
+            if service is None or is_job(service.spec) or get_canary_status(service) is not None:
                 continue
             status = service.update_status
             if status is not None and status.state in _PAUSED:
@@ -163,8 +166,9 @@ class RollingUpdateLoop:
         is_held = needs_stop_first and not trial.can_replace(
             _get_pinned_node_or_slot(view, service, get_slot_key(unplaced[0])), unplaced
         )
-        if needs_stop_first and not is_held and status.message != STOP_FIRST_FALLBACK_MESSAGE:
-            return ReconcilePlan(steps=(_status_message_step(service, STOP_FIRST_FALLBACK_MESSAGE),))
+        note = get_canary_note(status.message.partition(WAITING)[0])
+        if needs_stop_first and not is_held and status.message != STOP_FIRST_FALLBACK_MESSAGE + note:
+            return ReconcilePlan(steps=(_status_message_step(service, STOP_FIRST_FALLBACK_MESSAGE + note),))
         verdict = self._plan_state_transition(view, service, progress, now)
         if verdict is not None:
             return ReconcilePlan(steps=(verdict,))
@@ -181,7 +185,7 @@ class RollingUpdateLoop:
         message = status.message.partition(WAITING)[0]
         if is_waiting and not start_steps and not progress.in_progress and trial.rejection_reason:
             message += WAITING + trial.rejection_reason
-        if _strip_numbers_from_message(message) != _strip_numbers_from_message(status.message) and (
+        if strip_numbers_from_message(message) != strip_numbers_from_message(status.message) and (
             start_steps or trial.rejection_reason
         ):
             steps.append(_status_message_step(service, message))
@@ -210,17 +214,18 @@ class RollingUpdateLoop:
         status = service.update_status
         assert status is not None
         if (
-            _get_failure_action(service) is not FailureAction.CONTINUE
+            get_failure_action(service) is not FailureAction.CONTINUE
             and progress.failure_ratio > get_active_update_config(service).max_failure_ratio
         ):
             return _plan_failure_action(view, service, progress.last_failed_task_id(), now)
         if progress.has_remaining_work or now < _compute_completion_time(service, progress):
             return None
         rolled_back = status.state is UpdateState.ROLLBACK_STARTED
+        completed = "update completed" + get_canary_note(status.message.partition(WAITING)[0])
         done = replace(
             status,
             state=UpdateState.ROLLBACK_COMPLETED if rolled_back else UpdateState.COMPLETED,
-            message=_rollback_completed_message(status.message) if rolled_back else "update completed",
+            message=_rollback_completed_message(status.message) if rolled_back else completed,
             completed_at=now,
         )
         return AtomicWriteStep(key=service.id, puts=(replace(service, update_status=done),))
@@ -274,7 +279,7 @@ def _get_pinned_node_or_slot(view: PlannerView, service: Service, slot: SlotKey)
     return find_pinned_node(view, service, slot) or slot
 
 
-def _strip_numbers_from_message(message: str) -> str:
+def strip_numbers_from_message(message: str) -> str:
     """Return a status message without its numbers, for comparison.
 
     The node counts in a message change whenever a node fills up, and that change alone isn't worth a store write.
@@ -325,7 +330,7 @@ def is_update_in_progress(service: Service) -> bool:
     return service.update_status is not None and service.update_status.state in _ROLLING
 
 
-def _get_failure_action(service: Service) -> FailureAction:
+def get_failure_action(service: Service) -> FailureAction:
     """Return the action to take when the failure ratio is exceeded."""
     status = service.update_status
     if status is not None and status.on_failure is not None:
@@ -345,26 +350,35 @@ def _plan_failure_action(view: PlannerView, service: Service, task: TaskId, now:
     """Return the step for an update with too many failures."""
     status = service.update_status
     assert status is not None
+    cause = describe_task_failure(view, task)
+    rolling_back = status.state is UpdateState.ROLLBACK_STARTED
+    if rolling_back:
+        new_status = replace(status, state=UpdateState.ROLLBACK_PAUSED, message=f"rollback paused {cause}")
+    elif get_failure_action(service) is FailureAction.ROLLBACK and service.previous_spec is not None:
+        return AtomicWriteStep(key=service.id, puts=build_rollback_writes(view, service, cause, now))
+    else:
+        new_status = replace(status, state=UpdateState.PAUSED, message=f"update paused {cause}")
+    return AtomicWriteStep(key=service.id, puts=(replace(service, update_status=new_status),))
+
+
+def describe_task_failure(view: PlannerView, task: TaskId) -> str:
+    """Return the part of a status message that names a failed task. Clients parse it."""
     cause = f"due to failure or early termination of task {task}"
     failed = view.tasks.get(task)
     if failed is not None:
         how = describe_exit(failed)
         cause += f" ({describe_task_location(view, failed)})" + (f": {how}" if how else "")
-    rolling_back = status.state is UpdateState.ROLLBACK_STARTED
-    if rolling_back:
-        new_status = replace(status, state=UpdateState.ROLLBACK_PAUSED, message=f"rollback paused {cause}")
-    elif _get_failure_action(service) is FailureAction.ROLLBACK and service.previous_spec is not None:
-        restored = roll_back_service(service, keep_previous=False)
-        rollback_status = UpdateStatus(
-            state=UpdateState.ROLLBACK_STARTED, started_at=now, message=f"{ROLLED_BACK}{cause}"
-        )
-        puts: tuple[Object, ...] = (replace(restored, update_status=rollback_status),)
-        template = get_unstored_spec_version(view, restored)
-        puts += () if template is None else (template,)
-        return AtomicWriteStep(key=service.id, puts=(*puts, *rotation_rollback_writes(view, service, ROLLED_BACK, now)))
-    else:
-        new_status = replace(status, state=UpdateState.PAUSED, message=f"update paused {cause}")
-    return AtomicWriteStep(key=service.id, puts=(replace(service, update_status=new_status),))
+    return cause
+
+
+def build_rollback_writes(view: PlannerView, service: Service, cause: str, now: float) -> tuple[Object, ...]:
+    """Return the writes of an automatic rollback. The first one is the restored service."""
+    restored = roll_back_service(service, keep_previous=False)
+    status = UpdateStatus(state=UpdateState.ROLLBACK_STARTED, started_at=now, message=f"{ROLLED_BACK}{cause}")
+    puts: tuple[Object, ...] = (replace(restored, update_status=status),)
+    template = get_unstored_spec_version(view, restored)
+    puts += () if template is None else (template,)
+    return *puts, *rotation_rollback_writes(view, service, ROLLED_BACK, now)
 
 
 def can_run_extra_task(view: PlannerView, service: Service) -> bool:

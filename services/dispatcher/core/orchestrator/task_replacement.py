@@ -5,6 +5,8 @@ Invariant: a task gets at most one replacement, which is created in the same tra
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, SlotKey, get_slot_key
@@ -23,6 +25,8 @@ from swarmbus.dispatcher.core.tasks import (
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import NodeState, TaskState, UpdateState
+from swarmbus.kit.model.workloads.canary import is_canary_task, with_stable_spec
+from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.spec_equivalence import is_task_up_to_date
 
 
@@ -35,7 +39,7 @@ def plan_task_replacement(
     without the restart delay.
     """
     ended = with_desired_state(task, TaskState.SHUTDOWN, reason)
-    siblings = view.get_slot_tasks(task.service_id, get_slot_key(task))
+    siblings = list_slot_siblings(view, task)
     has_other_active_task = any(
         other.id != task.id and is_task_active(other) and other.job_iteration == task.job_iteration
         for other in siblings
@@ -55,7 +59,7 @@ def plan_task_replacement(
         may_still_be_running(view, each) and (each.id == task.id or not is_task_active(each)) for each in siblings
     )
     can_start_now = delay_s == 0 and not stops
-    service = _service_for_replacement(service, task)
+    service = _service_for_replacement(view, service, task)
     # The attempt count restarts when the template has changed.
     is_same = is_task_up_to_date(task, service, view.spec(task.service_id, task.spec_version))
     attempt = 0 if not is_same else task.attempt if lost else next_restart_attempt(policy, task)
@@ -68,16 +72,34 @@ def build_replacement_task(
     view: PlannerView, service: Service, task: Task, new_id: NewId, now: float, *, desired: TaskState | None = None
 ) -> Task:
     """Return the replacement for a task that is stopped without having failed. It keeps the attempt count."""
-    was = _service_for_replacement(service, task)
+    was = _service_for_replacement(view, service, task)
     return new_task(view, was, get_slot_key(task), new_id(), now, desired=desired, attempt=task.attempt)
 
 
-def _service_for_replacement(service: Service, task: Task) -> Service:
+def list_slot_siblings(view: PlannerView, task: Task) -> Sequence[Task]:
+    """Return the tasks in a task's slot, oldest first.
+
+    During a canary release, the stable and canary tasks of a slot are replaced independently, so only those on the
+    task's side are returned.
+    """
+    tasks, service = view.get_slot_tasks(task.service_id, get_slot_key(task)), view.services.get(task.service_id)
+    if service is None or get_canary_status(service) is None:
+        return tasks
+    return [each for each in tasks if is_canary(view, service, each) == is_canary(view, service, task)]
+
+
+def is_canary(view: PlannerView, service: Service, task: Task) -> bool:
+    return is_canary_task(task, service, view.spec(task.service_id, task.spec_version))
+
+
+def _service_for_replacement(view: PlannerView, service: Service, task: Task) -> Service:
     """Return the service with the spec that a task's replacement must use.
 
     While an update is paused, a task of the previous spec is replaced with that spec, so that the update doesn't spread
-    to more slots.
+    to more slots. The same applies to the stable tasks of a canary release.
     """
+    if get_canary_status(service) is not None:
+        return service if is_canary(view, service, task) else with_stable_spec(service)
     status, before = service.update_status, service.previous_spec
     is_paused = status is not None and status.state in {UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED}
     if not is_paused or before is None or task.spec_version != service.previous_spec_version:
@@ -86,7 +108,7 @@ def _service_for_replacement(service: Service, task: Task) -> Service:
 
 
 def build_task_for_empty_slot(view: PlannerView, service: Service, slot: SlotKey, new_id: NewId, now: float) -> Task:
-    """Return a new task for a slot that has no active task.
+    """Return a new task for a slot that has no active task. During a canary release, it has the stable version.
 
     If an earlier task in the slot may still be running, the new task gets the desired state READY, which delays its
     start.
@@ -94,7 +116,7 @@ def build_task_for_empty_slot(view: PlannerView, service: Service, slot: SlotKey
     still = any(
         may_still_be_running(view, task) and not is_task_active(task) for task in view.get_slot_tasks(service.id, slot)
     )
-    return new_task(view, service, slot, new_id(), now, desired=TaskState.READY if still else None)
+    return new_task(view, with_stable_spec(service), slot, new_id(), now, desired=TaskState.READY if still else None)
 
 
 def plan_task_eviction(

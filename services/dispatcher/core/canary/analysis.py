@@ -1,0 +1,248 @@
+"""Decides from the gateways' response counts whether a canary is worse than the stable version.
+
+Gateways assign requests to a version at random. If the versions are equally good, a bad response therefore comes from
+the canary with a probability equal to its share of the traffic, regardless of load and shared dependencies. Each check
+sums the log-likelihood ratio of "the canary has ``FACTOR`` times as many bad responses" to "the versions are equal". A
+score never falls below zero (a CUSUM test), so a late regression is detected as quickly as an early one.
+
+The canary analysis design record explains the constants.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from enum import Enum
+from math import log, sqrt
+
+from swarmbus.kit.messages.service_load import ResponseCounts, ServiceTraffic
+from swarmbus.kit.model.status.latency import BOUNDS_S, BUCKETS, estimate_quantile
+
+FACTOR = 4.0
+FAILURE_SCORE = 7.0
+DOUBT_SCORE = 1.5
+"""A step doesn't finish while a score is above this."""
+GAIN_MAX = 1.5
+"""The most that a score rises in one evaluation, so that a stall counts as one incident regardless of the load."""
+ERROR_MARGIN = 0.0025
+"""Added to the stable version's error ratio, so that smaller differences are ignored."""
+SLOW_FACTOR, SLOW_MIN_S = 1.5, 0.025
+"""A response is slow if it takes this multiple of the stable version's quantile, and at least this long."""
+BASELINE_MIN = 50
+"""The number of stable responses that are needed to judge latency."""
+ASSUMED_RESPONSES = 20
+"""With no stable traffic to compare with, the stable version is assumed to have had 1 error in this many responses."""
+MISSING_RATIO, MISSING_WEIGHT = 0.05, 1 / 3
+"""A hanging canary returns this part of its expected responses. Every response affects this check, and not only rare
+bad ones, so the check needs three times the evidence to avoid false alarms."""
+SHARE_WINDOW = 200
+"""The approximate number of recent responses from which the canary's actual share is estimated."""
+
+
+class Check(Enum):
+    ERRORS = "errors"
+    P50 = "p50"
+    P99 = "p99"
+    MISSING = "missing"
+
+
+_LATENCY_CHECKS = ((Check.P50, 0.5, 0.05), (Check.P99, 0.99, 0.005))
+"""Each latency check's quantile and margin."""
+
+
+class ResponseTotals:
+    """The sum of one version's response counts."""
+
+    def __init__(self) -> None:
+        self.total = 0
+        self.errors = 0
+        self.latencies = [0] * BUCKETS
+
+    def add_counts(self, counts: ResponseCounts) -> None:
+        self.total += counts.total
+        self.errors += min(counts.errors, counts.total)
+        for bucket, count in counts.latencies.items():
+            self.latencies[bucket] += count
+
+    def add_totals(self, other: ResponseTotals) -> None:
+        self.total += other.total
+        self.errors += other.errors
+        self.latencies = [own + more for own, more in zip(self.latencies, other.latencies, strict=True)]
+
+    def format_errors(self) -> str:
+        percent = 100 * self.errors / max(1, self.total)
+        return "<0.1%" if 0 < percent < 0.05 else f"{round(percent, 1):g}%"
+
+    def format_quantile(self, quantile: float) -> str:
+        if not any(self.latencies):
+            return "unknown"
+        seconds = estimate_quantile(self.latencies, quantile)
+        return f"{seconds:.1f} s" if seconds >= 1 else f"{seconds * 1000:.0f} ms"
+
+
+class _Sample:
+    """The responses of both versions during one period."""
+
+    def __init__(self) -> None:
+        self.stable, self.canary = ResponseTotals(), ResponseTotals()
+        self.arrivals = 0
+        self.responses = 0
+        """The responses that clients received, including those that aren't attributed to a version."""
+        self.weighted_share = 0.0
+        """The sum of each row's configured share times its weight."""
+        self.weight = 0
+
+
+class CanaryAnalysis:
+    """The evidence about one canary. Add rows as they arrive, and call ``evaluate`` once per report interval."""
+
+    def __init__(self, *, is_sticky: bool = False, usual_error_ratio: float | None = None) -> None:
+        """``is_sticky`` means that clients keep their version. ``usual_error_ratio`` is from before the release."""
+        self.is_sticky = is_sticky
+        self._usual_error_ratio = usual_error_ratio
+        self.stable, self.canary = ResponseTotals(), ResponseTotals()
+        self.scores = dict.fromkeys(Check, 0.0)
+        self._evidence = {check: _Sample() for check in Check}
+        """The responses since each score was last zero. Messages quote them, because totals hide a late regression."""
+        self._pending = _Sample()
+        self._recent_total = self._recent_canary = self._recent_expected = 0.0
+
+    @property
+    def is_in_doubt(self) -> bool:
+        return max(self.scores.values()) > DOUBT_SCORE
+
+    def add_row(self, row: ServiceTraffic) -> None:
+        versions, pending = row.versions, self._pending
+        assert versions is not None, "the caller passes only rows of this canary"
+        if versions.percent == 0:
+            self.stable.add_counts(versions.stable)
+            return
+        pending.stable.add_counts(versions.stable)
+        pending.canary.add_counts(versions.canary)
+        pending.arrivals += row.arrivals
+        pending.responses += row.responses.total
+        weight = max(1, versions.stable.total + versions.canary.total)
+        pending.weighted_share += versions.percent / 100 * weight
+        pending.weight += weight
+
+    def discard_evidence(self) -> None:
+        """Reset the scores, because something other than the release may have caused the bad responses."""
+        self.scores = dict.fromkeys(Check, 0.0)
+        self._evidence = {check: _Sample() for check in Check}
+        self._pending = _Sample()
+
+    def evaluate(self, *, warm_s: float, periods: int = 1) -> Check | None:
+        """Score the rows that were added since the last call, and return the check that failed, if any.
+
+        ``warm_s`` is the time since the canary tasks finished warming up, and is negative until then. ``periods`` is
+        the number of report intervals that the rows cover.
+        """
+        sample, self._pending = self._pending, _Sample()
+        if not sample.weight:
+            return None
+        for check, gain in self._compute_gains(sample, warm_s).items():
+            self.scores[check] = max(0.0, self.scores[check] + min(gain, GAIN_MAX * periods))
+            if self.scores[check] == 0:
+                self._evidence[check] = _Sample()
+            else:
+                self._evidence[check].stable.add_totals(sample.stable)
+                self._evidence[check].canary.add_totals(sample.canary)
+                self._evidence[check].arrivals += sample.arrivals
+        self.stable.add_totals(sample.stable)
+        self.canary.add_totals(sample.canary)
+        return next((check for check, score in self.scores.items() if score >= FAILURE_SCORE), None)
+
+    def _compute_gains(self, sample: _Sample, warm_s: float) -> dict[Check, float]:
+        stable, canary = sample.stable, sample.canary
+        configured = sample.weighted_share / sample.weight
+        is_alone = configured >= 1  # The canary is then compared with the stable version's earlier responses.
+        share = 0.5 if is_alone else self._estimate_share(configured, sample)
+        if is_alone:
+            stable_bad = canary.total * (ERROR_MARGIN + self._estimate_stable_error_ratio())
+        else:
+            stable_bad = stable.errors + ERROR_MARGIN * stable.total + self._count_moved_errors(sample, share)
+        gains = {Check.ERRORS: _compute_gain(canary.errors, stable_bad, share)}
+        if warm_s < 0:
+            return gains
+        measured = sum(self.stable.latencies)
+        for check, quantile, margin in _LATENCY_CHECKS if measured >= BASELINE_MIN else ():
+            slow_s = max(SLOW_MIN_S, SLOW_FACTOR * estimate_quantile(self.stable.latencies, quantile))
+            first = bisect_left(BOUNDS_S, slow_s) + 1
+            if is_alone:
+                stable_bad = canary.total * (margin + (sum(self.stable.latencies[first:]) + 1) / measured)
+            else:
+                stable_bad = sum(stable.latencies[first:]) + margin * stable.total
+            gains[check] = _compute_gain(sum(canary.latencies[first:]), stable_bad, share)
+        # Responses lag behind requests, so wait until even slow ones are due, as with long polling.
+        if measured and warm_s < estimate_quantile(self.stable.latencies, 0.99):
+            return gains
+        if is_alone:
+            gain = sample.responses * log(MISSING_RATIO) + sample.arrivals * (1 - MISSING_RATIO)
+            gains[Check.MISSING] = MISSING_WEIGHT * gain
+        elif not self.is_sticky:
+            total = stable.total + canary.total
+            gain = canary.total * log(MISSING_RATIO) - total * log(1 - configured * (1 - MISSING_RATIO))
+            gains[Check.MISSING] = MISSING_WEIGHT * gain
+        return gains
+
+    def _estimate_share(self, configured: float, sample: _Sample) -> float:
+        """Return the canary's share of the responses. It differs from the configured one if clients keep a version."""
+        if not self.is_sticky:
+            return configured
+        total = sample.stable.total + sample.canary.total
+        decay = SHARE_WINDOW / (SHARE_WINDOW + total)
+        self._recent_total = self._recent_total * decay + total
+        self._recent_canary = self._recent_canary * decay + sample.canary.total
+        self._recent_expected = self._recent_expected * decay + configured * total
+        excess = self._recent_canary - self._recent_expected
+        if -3 * sqrt(self._recent_expected) <= excess <= 0:
+            return configured
+        return self._recent_canary / self._recent_total
+
+    def _estimate_stable_error_ratio(self) -> float:
+        if self.stable.total < BASELINE_MIN and self._usual_error_ratio is not None:
+            return self._usual_error_ratio
+        return (self.stable.errors + 1) / (self.stable.total + ASSUMED_RESPONSES)
+
+    def _count_moved_errors(self, sample: _Sample, share: float) -> float:
+        """Return the stable errors that would offset the errors that sticky clients took with them to the canary.
+
+        A client that repeats a failing request makes its version look worse, but the service as a whole has no more
+        errors than before the release.
+        """
+        if not self.is_sticky or not self._usual_error_ratio or share == 0:
+            return 0.0
+        total = sample.stable.total + sample.canary.total
+        stable_ratio = (self.stable.errors + sample.stable.errors) / max(1, self.stable.total + sample.stable.total)
+        return max(0.0, self._usual_error_ratio - stable_ratio) * total * (1 - share) / share
+
+    # -- descriptions
+
+    def describe_failure(self, check: Check) -> str:
+        evidence = self._evidence[check]
+        canary, stable = evidence.canary, evidence.stable if evidence.stable.total else self.stable
+        if check is Check.MISSING:
+            among = f"while stable returned {stable.total:,}" if evidence.stable.total else None
+            return f"it returned {canary.total:,} responses {among or f'to {evidence.arrivals:,} requests'}"
+        if check is Check.ERRORS:
+            own, other = f"{canary.format_errors()} errors", stable.format_errors()
+        else:
+            quantile = next(quantile for each, quantile, _ in _LATENCY_CHECKS if each is check)
+            own, other = f"{check.value} {canary.format_quantile(quantile)}", stable.format_quantile(quantile)
+        compared = f", stable {other} in {stable.total:,}" if stable.total else ""
+        return f"{own} in {canary.total:,} responses{compared}"
+
+    def describe_totals(self) -> str:
+        canary, stable = self.canary, self.stable
+        if not canary.total:
+            return "the canary has had no responses yet"
+        own = f"canary {canary.format_errors()} errors"
+        other = f"stable {stable.format_errors()}"
+        if any(canary.latencies):
+            own += f", p50 {canary.format_quantile(0.5)}, p99 {canary.format_quantile(0.99)}"
+            other += f", {stable.format_quantile(0.5)}, {stable.format_quantile(0.99)}"
+        return f"{own} in {canary.total:,} responses; {other if stable.total else 'stable has had no responses'}"
+
+
+def _compute_gain(canary_bad: float, stable_bad: float, share: float) -> float:
+    """Return the log-likelihood ratio that bad responses add to a score."""
+    return canary_bad * log(FACTOR) - (canary_bad + stable_bad) * log(1 + (FACTOR - 1) * share)

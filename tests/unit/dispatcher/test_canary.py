@@ -1,0 +1,514 @@
+"""Tests for canary releases: steps, promotion, rollback, and their interaction with other changes and failures."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from swarmbus.dispatcher.core.control.secrets_configs import create_secret_or_config, rotate_secret_or_config
+from swarmbus.dispatcher.core.control.services import compute_service_status, update_service
+from swarmbus.dispatcher.core.orchestrator.rolling_update import WAITING
+from swarmbus.dispatcher.core.secret_rotation import SECRETS
+from swarmbus.dispatcher.core.tasks import CANARY_ENDED_REASON, is_task_active
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
+from swarmbus.kit.messages.control import build_spec_update
+from swarmbus.kit.model.ids import NodeId, SecretId
+from swarmbus.kit.model.languages.scaling_syntax import parse_canary_steps
+from swarmbus.kit.model.scaling_specs import Autoscale, ScaleStatus, ScaleTarget
+from swarmbus.kit.model.specs import (
+    Annotations,
+    ContainerSpec,
+    EndpointSpec,
+    FileTarget,
+    NodeSpec,
+    Placement,
+    PortConfig,
+    Replicated,
+    RestartPolicy,
+    SecretReference,
+    SecretSpec,
+    ServiceSpec,
+    TaskSpec,
+    UpdateConfig,
+)
+from swarmbus.kit.model.states import (
+    Availability,
+    FailureAction,
+    PublishMode,
+    RestartCondition,
+    TaskState,
+    UpdateState,
+)
+from swarmbus.kit.model.workloads.canary import count_canary_tasks, is_waiting_for_promotion
+from swarmbus.kit.model.workloads.scaling import with_autoscale
+from swarmbus.kit.state.transaction import build_remove_op, build_update_op
+from tests.support.canary_releases import USUAL, Behavior, CanarySwarm, build_http_endpoint
+from tests.support.convergence import a_service_spec
+
+STEPS = "5%:10s,50%:10s"
+STABLE = ["v1"] * 4
+
+
+def start_release(steps: str = STEPS, **fields: object) -> CanarySwarm:
+    swarm = CanarySwarm(**fields)  # type: ignore[arg-type]
+    swarm.release(steps=steps)
+    return swarm
+
+
+def change_spec(swarm: CanarySwarm, spec: ServiceSpec) -> None:
+    swarm.write(*update_service(swarm.state, build_spec_update(swarm.service(), spec), swarm.now).ops)
+    swarm.settle()
+
+
+def request(swarm: CanarySwarm, **options: bool) -> None:
+    swarm.update_service("web", **options)
+    swarm.settle()
+
+
+def break_canary(swarm: CanarySwarm, errors: float = 0.5) -> None:
+    swarm.traffic.behavior = lambda *_: (USUAL, Behavior(errors=errors))
+
+
+def hold_starts(swarm: CanarySwarm) -> None:
+    """Keep new tasks from reaching RUNNING."""
+    swarm.behavior = lambda task: TaskState.STARTING if task.status.state < TaskState.STARTING else None
+    original = swarm._next_task_state
+    swarm._next_task_state = lambda task: (  # type: ignore[method-assign]
+        None if task.status.state is TaskState.STARTING and is_task_active(task) else original(task)
+    )
+
+
+def allow_starts(swarm: CanarySwarm) -> None:
+    swarm.behavior = lambda task: None
+    del swarm._next_task_state
+    swarm.settle()
+
+
+# -- steps and promotion
+
+
+@pytest.mark.parametrize(
+    ("steps", "index", "replicas", "count"),
+    [
+        ("5%", 0, 4, 1),
+        ("7%", 0, 100, 7),
+        ("30%", 0, 4, 2),
+        ("0%,100%", 0, 4, 4),
+        ("0%:manual", 0, 4, 1),
+        ("5%", 0, 0, 0),
+    ],
+)
+def test_canary_task_count_rounds_up(steps: str, index: int, replicas: int, count: int) -> None:
+    assert count_canary_tasks(parse_canary_steps(steps, "steps"), index, replicas) == count
+
+
+def test_canary_runs_steps_alongside_stable_tasks_and_then_rolls_out() -> None:
+    swarm = start_release()
+    stable = swarm.list_running("v1")
+    assert (swarm.list_running_images(), swarm.status.message) == ([*STABLE, "v2"], "canary at 5% (step 1 of 2)")
+    status = compute_service_status(swarm.state, swarm.service())
+    assert (status.running, status.desired, status.canary) == (4, 4, 1)
+    version = swarm.state.version
+    swarm.run_traffic(9)
+    assert swarm.state.version == version, "a step in progress writes nothing"
+    swarm.run_traffic(3)
+    assert (swarm.canary.percent, swarm.list_running("v1")) == (50, stable)
+    canaries, counts = swarm.list_running("v2"), []
+    swarm.on_events.append(lambda events: counts.append(len(swarm.running())))
+    swarm.run_traffic(12)
+    swarm.advance_time(30)
+    assert (swarm.status.message, swarm.list_running_images()) == ("update completed", ["v2"] * 4)
+    assert swarm.running()[:2] == canaries
+    assert min(counts) >= 3
+
+
+def test_canary_share_and_timer_start_when_tasks_of_step_run() -> None:
+    swarm = start_release()
+    hold_starts(swarm)
+    swarm.run_traffic(60)
+    assert (swarm.canary.step, swarm.canary.percent, swarm.canary.started_at) == (1, 5, 0)
+    allow_starts(swarm)
+    swarm.run_traffic(9)
+    assert (swarm.canary.step, swarm.canary.percent) == (1, 50)
+
+
+def test_blue_green_waits_for_promotion_and_keeps_stable_tasks_at_full_traffic() -> None:
+    swarm = start_release("0%:manual,100%:10s")
+    swarm.run_traffic(200)
+    assert is_waiting_for_promotion(swarm.service())
+    assert (swarm.canary.percent, swarm.list_running_images()) == (0, STABLE + ["v2"] * 4)
+    request(swarm, promote=True)
+    swarm.run_traffic(5)
+    green = swarm.list_running("v2")
+    assert (swarm.canary.percent, len(swarm.running())) == (100, 8)
+    swarm.run_traffic(10)
+    assert swarm.running() == green
+
+
+def test_full_promotion_skips_remaining_canary_steps() -> None:
+    swarm = start_release()
+    request(swarm, promote=True, promote_fully=True)
+    swarm.advance_time(30)
+    assert (swarm.status.state, swarm.list_running_images()) == (UpdateState.COMPLETED, ["v2"] * 4)
+    with pytest.raises(FailedPrecondition, match="has no canary release in progress"):
+        request(swarm, promote=True)
+    with pytest.raises(FailedPrecondition, match="no update of service 'web' is in progress"):
+        request(swarm, abort=True)
+
+
+def test_canary_with_few_responses_is_extended_and_reported_as_inconclusive() -> None:
+    swarm = start_release("50%:10s")
+    swarm.traffic.rate = lambda second: 0
+    swarm.run_traffic(200)
+    swarm.advance_time(30)
+    assert 60 <= swarm.seconds <= 62
+    assert swarm.status.message == "update completed; canary inconclusive: only 0 responses"
+
+
+@pytest.mark.parametrize(
+    ("ports", "basis"),
+    [((), "its tasks"), ((PortConfig(target_port=1, published_port=8080),), "its tasks and their connections")],
+)
+def test_canary_without_http_port_reports_its_limited_analysis(ports: tuple[PortConfig, ...], basis: str) -> None:
+    swarm = start_release(endpoint=EndpointSpec(ports=ports))
+    swarm.traffic.rate = lambda second: 0
+    swarm.traffic.loss = 0 if ports else 1
+    swarm.run_traffic(25)
+    swarm.advance_time(30)
+    assert swarm.status.message == f"update completed; canary judged only by {basis}, because it has no HTTP port"
+
+
+# -- failure and abort
+
+
+def test_failed_canary_is_rolled_back_without_touching_stable_tasks() -> None:
+    swarm = start_release("25%")
+    stable, (canary,) = swarm.list_running("v1"), swarm.list_running("v2")
+    break_canary(swarm)
+    swarm.run_traffic(10)
+    assert swarm.status.message.startswith("rollback completed, after the canary failed at 25%: ")
+    assert (swarm.running(), swarm.state.tasks[canary.id].reason) == (stable, CANARY_ENDED_REASON)
+    assert swarm.service().previous_spec is None
+
+
+def test_canary_that_refuses_first_requests_suggests_health_check() -> None:
+    swarm = start_release("25%")
+    break_canary(swarm, 1)
+    swarm.run_traffic(10)
+    assert swarm.status.message.endswith("add a health check")
+
+
+@pytest.mark.parametrize("history", [0, 5])
+@pytest.mark.parametrize("state", [TaskState.FAILED, TaskState.COMPLETE])
+def test_canary_task_that_exits_fails_release_immediately(state: TaskState, history: int) -> None:
+    swarm = start_release("5%:manual", history=history)
+    swarm.run_traffic(60)
+    (canary,) = swarm.list_running("v2")
+    swarm.end_task(canary, state, ran_s=60.0)
+    swarm.settle()
+    assert f"the canary failed at 5% due to failure or early termination of task {canary.id}" in swarm.status.message
+    assert swarm.list_running_images() == STABLE
+
+
+def test_canary_that_never_starts_is_rolled_back() -> None:
+    swarm = CanarySwarm()
+    swarm.behavior = lambda task: TaskState.REJECTED
+    swarm.release()
+    swarm.advance_time(10)
+    assert (swarm.status.state, swarm.list_running_images()) == (UpdateState.ROLLBACK_COMPLETED, STABLE)
+
+
+def test_failed_canary_is_only_reported_when_failure_action_is_continue() -> None:
+    swarm = CanarySwarm()
+    swarm.release(steps=STEPS, failure_action=FailureAction.CONTINUE)
+    swarm.end_task(swarm.list_running("v2")[0], TaskState.FAILED)
+    swarm.settle()
+    assert swarm.list_running_images() == STABLE, "the restart delay applies"
+    swarm.run_traffic(60)
+    swarm.advance_time(30)
+    assert swarm.status.message.startswith("update completed; the canary failed at 5%")
+    assert swarm.list_running_images() == ["v2"] * 4
+
+
+def test_abort_stops_canary_tasks_in_same_write_and_cannot_be_repeated() -> None:
+    swarm = start_release("0%:manual,100%")
+    stable = swarm.list_running("v1")
+    swarm.update_service("web", abort=True)
+    assert swarm.running() == stable
+    with pytest.raises(FailedPrecondition, match="already being rolled back"):
+        swarm.update_service("web", abort=True)
+
+
+def test_rollback_never_runs_as_canary() -> None:
+    swarm = start_release(update=UpdateConfig(canary=parse_canary_steps(STEPS, "steps")))
+    request(swarm, promote=True, promote_fully=True)
+    swarm.advance_time(30)
+    request(swarm, rollback=True)
+    assert swarm.status.canary is None
+    swarm.advance_time(30)
+    assert swarm.list_running_images() == STABLE
+
+
+def test_pause_holds_canary_step_while_analysis_continues() -> None:
+    swarm = start_release("25%:10s,50%")
+    swarm.run_traffic(6)
+    request(swarm, pause=True)
+    swarm.run_traffic(30)
+    assert (swarm.canary.step, swarm.canary.percent) == (0, 25)
+    with pytest.raises(FailedPrecondition, match="is paused"):
+        request(swarm, promote=True)
+    request(swarm, resume=True)
+    swarm.run_traffic(6)
+    assert swarm.canary.step == 1
+    request(swarm, pause=True)
+    break_canary(swarm)
+    swarm.run_traffic(10)
+    assert swarm.status.state is UpdateState.ROLLBACK_COMPLETED
+
+
+# -- tasks and nodes
+
+
+@pytest.mark.parametrize("history", [0, 5])
+def test_stable_task_next_to_canary_gets_stable_successor_after_restart_delay(history: int) -> None:
+    swarm = start_release("100%:manual", history=history)
+    swarm.end_task(swarm.list_running("v1")[0], TaskState.FAILED)
+    swarm.write(build_remove_op(swarm.list_running("v1")[1]))
+    swarm.settle()
+    assert len(swarm.list_running("v1")) == 3 or not history
+    swarm.run_traffic(10)
+    assert swarm.list_running_images() == STABLE + ["v2"] * 4
+
+
+def test_stable_task_next_to_canary_is_not_restarted_against_its_policy() -> None:
+    swarm = start_release("5%:manual", restart=RestartPolicy(condition=RestartCondition.NONE))
+    swarm.end_task(swarm.list_running("v1")[0], TaskState.FAILED)
+    swarm.run_traffic(10)
+    assert swarm.list_running_images() == ["v1"] * 3 + ["v2"]
+
+
+def test_drained_node_does_not_fail_canary() -> None:
+    swarm = start_release("100%:manual")
+    swarm.change_node("n1", spec=NodeSpec(availability=Availability.DRAIN))
+    swarm.run_traffic(10)
+    assert (swarm.canary.percent, swarm.list_running_images()) == (100, STABLE + ["v2"] * 4)
+
+
+def test_errors_of_crashed_node_do_not_fail_canary() -> None:
+    swarm = start_release("25%:60s")
+    swarm.run_traffic(10)
+    node = swarm.list_running("v2")[0].node_id
+    assert node is not None
+    swarm.responsive_nodes.discard(node)
+    break_canary(swarm, 1)
+    swarm.run_traffic(15)
+    swarm.lose_node(node)
+    swarm.settle()
+    break_canary(swarm, 0)
+    swarm.run_traffic(70)
+    swarm.advance_time(30)
+    assert (swarm.status.message, swarm.list_running_images()) == ("update completed", ["v2"] * 4)
+
+
+def test_host_reboot_does_not_fail_canary() -> None:
+    swarm = start_release("25%:manual")
+    error = "task: the host was restarted, and its exit status is not known"
+    swarm.end_task(swarm.list_running("v2")[0], TaskState.FAILED, error=error)
+    swarm.run_traffic(10)
+    assert (swarm.canary.percent, swarm.list_running_images()) == (25, [*STABLE, "v2"])
+
+
+def test_canary_share_drops_while_lost_tasks_are_replaced() -> None:
+    swarm = start_release("100%:manual")
+    hold_starts(swarm)
+    for task in swarm.list_running("v2")[:3]:
+        swarm.write(build_remove_op(task))
+    swarm.settle()
+    assert swarm.canary.percent == 25
+    allow_starts(swarm)
+    assert swarm.canary.percent == 100
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {
+            "endpoint": EndpointSpec(
+                ports=(PortConfig(target_port=1, published_port=81, publish_mode=PublishMode.HOST),)
+            )
+        },
+        {"task": TaskSpec(driver="fake", container=ContainerSpec(image="v1"), placement=Placement(max_replicas=1))},
+    ],
+)
+def test_canary_without_capacity_waits_and_stops_no_stable_task(fields: dict[str, object]) -> None:
+    swarm = start_release(nodes=4, **fields)
+    swarm.run_traffic(100)
+    assert (swarm.list_running_images(), swarm.canary.percent) == (STABLE, 0)
+    assert WAITING in swarm.status.message
+    swarm.add_node("n5")
+    swarm.settle()
+    assert (swarm.list_running_images(), swarm.canary.percent) == ([*STABLE, "v2"], 5)
+
+
+# -- other changes during a release
+
+
+def test_second_update_replaces_canary_and_keeps_stable_rollback_target() -> None:
+    swarm = start_release()
+    stable = swarm.list_running("v1")
+    swarm.run_traffic(12)
+    swarm.release("v3", STEPS)
+    assert (swarm.canary.step, swarm.list_running_images()) == (0, [*STABLE, "v3"])
+    request(swarm, abort=True)
+    assert swarm.running() == stable
+
+
+def test_update_to_stable_spec_ends_canary() -> None:
+    swarm = start_release()
+    stable = swarm.list_running("v1")
+    swarm.release("v1", STEPS)
+    assert (swarm.status.state, swarm.running()) == (UpdateState.COMPLETED, stable)
+
+
+def test_canary_after_paused_update_rolls_back_to_last_working_version() -> None:
+    swarm = CanarySwarm()
+    swarm.behavior = lambda task: TaskState.FAILED if swarm.images([task]) == ["v2"] else None
+    swarm.set_image("web", "v2")
+    swarm.settle()
+    assert swarm.status.state is UpdateState.PAUSED
+    swarm.release("v3", "5%:manual")
+    swarm.run_traffic(20)
+    assert swarm.list_running_images() == [*STABLE, "v3"]
+
+
+def test_label_and_scale_changes_keep_canary_and_its_timer() -> None:
+    swarm = start_release("25%:10s,50%:manual")
+    canary = swarm.list_running("v2")
+    swarm.run_traffic(6)
+    change_spec(swarm, replace(swarm.service().spec, annotations=Annotations(name="web", labels={"a": "b"})))
+    assert swarm.list_running("v2") == canary
+    swarm.run_traffic(6)
+    assert swarm.canary.step == 1
+    for replicas, canaries in ((8, 4), (2, 1), (0, 0), (4, 2)):
+        change_spec(swarm, replace(swarm.service().spec, mode=Replicated(replicas=replicas)))
+        assert swarm.list_running_images() == ["v1"] * replicas + ["v2"] * canaries
+    request(swarm, abort=True)
+    assert swarm.list_running_images() == STABLE
+
+
+def test_canary_follows_replica_count_of_autoscaler() -> None:
+    swarm = CanarySwarm()
+    autoscale = Autoscale(min_replicas=4, max_replicas=20, targets=(ScaleTarget(metric="requests", value=10),))
+    change_spec(swarm, with_autoscale(swarm.service().spec, autoscale))
+    spec = swarm.service().spec
+    task = replace(spec.task, container=ContainerSpec(image="v2"))
+    change_spec(swarm, replace(spec, task=task, update=UpdateConfig(canary=parse_canary_steps("25%", "steps"))))
+    assert swarm.list_running_images() == [*STABLE, "v2"]
+    swarm.write(build_update_op(replace(swarm.service(), scale=ScaleStatus(replicas=10))))
+    swarm.settle()
+    assert (swarm.canary.percent, swarm.list_running_images()) == (25, ["v1"] * 10 + ["v2"] * 3)
+
+
+def test_editing_canary_steps_restarts_release_and_removing_them_is_rejected() -> None:
+    swarm = start_release()
+    swarm.run_traffic(12)
+    swarm.release("v2", "10%:manual")
+    assert (swarm.canary.step, swarm.canary.percent, swarm.list_running_images()) == (0, 10, [*STABLE, "v2"])
+    with pytest.raises(InvalidArgument, match="cannot be removed during a canary release"):
+        change_spec(swarm, replace(swarm.service().spec, update=UpdateConfig()))
+
+
+def test_canary_cannot_change_target_port() -> None:
+    swarm = start_release()
+    with pytest.raises(InvalidArgument, match="cannot change a target port"):
+        change_spec(swarm, replace(swarm.service().spec, endpoint=build_http_endpoint(target_port=9000)))
+
+
+def test_service_without_replicas_is_updated_without_canary() -> None:
+    swarm = start_release(replicas=0)
+    assert swarm.status.state is UpdateState.COMPLETED
+
+
+def start_release_with_secret() -> CanarySwarm:
+    """Start a release of ``web``, which shares a secret with the service ``other``."""
+    swarm = CanarySwarm()
+    secret = SecretSpec(annotations=Annotations(name="key"), data=b"1")
+    swarm.write(*create_secret_or_config(swarm.state, SECRETS, secret, "", "key1").ops)
+    reference = SecretReference(secret_id=SecretId("key1"), secret_name="key", target=FileTarget(name="key"))
+    task = TaskSpec(driver="fake", container=ContainerSpec(image="v1", secrets=(reference,)))
+    change_spec(swarm, replace(swarm.service().spec, task=task))
+    swarm.create_service(a_service_spec("other", task=task))
+    swarm.advance_time(30)
+    swarm.release(steps="5%:10s,50%:manual")
+    return swarm
+
+
+def rotate_secret(swarm: CanarySwarm, new_id: str) -> None:
+    swarm.write(*rotate_secret_or_config(swarm.state, SECRETS, "key", new_id.encode(), "", new_id, swarm.now)[0].ops)
+    swarm.settle()
+
+
+def test_secret_rotation_restarts_canary_and_retains_secret_of_stable_version() -> None:
+    swarm = start_release_with_secret()
+    stable = swarm.list_running("v1")
+    swarm.run_traffic(12)
+    rotate_secret(swarm, "key2")
+    assert (swarm.canary.step, swarm.list_running_images()) == (0, [*STABLE, "v2"])
+    assert "key1" in swarm.state.secrets
+    request(swarm, abort=True)
+    assert swarm.running() == stable
+
+
+def test_rotation_that_fails_in_other_service_does_not_promote_canary() -> None:
+    swarm = start_release_with_secret()
+    swarm.behavior = lambda task: TaskState.FAILED if (task.service_id, task.spec_version) == ("id-other", 2) else None
+    rotate_secret(swarm, "key2")
+    assert swarm.service().spec.task.container.secrets[0].secret_id == "key1"
+    assert (swarm.canary.step, swarm.list_running_images()) == (0, [*STABLE, "v2"])
+
+
+def test_failed_canary_of_rotation_restores_previous_secret() -> None:
+    swarm = start_release_with_secret()
+    request(swarm, promote=True, promote_fully=True)
+    swarm.advance_time(30)
+    rotate_secret(swarm, "key2")
+    assert swarm.canary.percent == 5
+    break_canary(swarm, 1)
+    swarm.run_traffic(10)
+    assert swarm.state.secrets[SecretId("key1")].superseded_by is None
+
+
+# -- leaders and reports
+
+
+def test_new_leader_restarts_timer_of_canary_step() -> None:
+    swarm = start_release()
+    swarm.run_traffic(8)
+    swarm.become_leader()
+    swarm.run_traffic(9)
+    assert (swarm.canary.step, swarm.canary.percent, swarm.list_running_images()) == (0, 5, [*STABLE, "v2"])
+    swarm.run_traffic(4)
+    assert swarm.canary.step == 1
+
+
+def test_lost_reports_do_not_count_toward_canary_step() -> None:
+    swarm = start_release()
+    swarm.traffic.silent = {"n2"}
+    swarm.run_traffic(200)
+    swarm.traffic.silent = set()
+    swarm.run_traffic(9)
+    assert swarm.canary.step == 0
+    swarm.run_traffic(3)
+    assert swarm.canary.step == 1
+
+
+def test_older_gateway_does_not_block_canary_unless_no_gateway_reports() -> None:
+    swarm = start_release()
+    swarm.traffic.silent = {"n1", "n2", "n3"}
+    swarm.loop.gateways_without_reports = set(swarm.state.nodes)
+    swarm.run_traffic(100)
+    assert swarm.canary.step == 0
+    swarm.traffic.silent = {"n2"}
+    swarm.loop.gateways_without_reports = {NodeId("n2")}
+    swarm.run_traffic(12)
+    assert swarm.canary.step == 1

@@ -1,0 +1,60 @@
+"""Tests the canary analysis on short, seeded versions of the benchmark's scenarios."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.bench.scaling_canary import run_release
+from tests.support.seeds import SEED
+
+BLUE_GREEN = "0%:10s,100%:20s"
+
+
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        "identical",
+        "both 2% errors",
+        "shared outage",
+        "cold start",
+        "bimodal latency",
+        "bursts",
+        "stalls, bad reports",
+        "sticky heavy client",
+        "sticky failing client",
+    ],
+)
+def test_canary_analysis_promotes_good_release(scenario: str) -> None:
+    outcome = run_release(scenario, 1000, SEED, "5%:2m")
+    assert not outcome.is_rolled_back, outcome.message
+    assert "inconclusive" not in outcome.message
+
+
+def test_canary_analysis_rolls_back_5_percent_errors_within_10_seconds_and_50_errors() -> None:
+    outcomes = sorted((run_release("5% errors", 1000, SEED + n) for n in range(5)), key=lambda each: each.seconds)
+    assert all(each.is_rolled_back and each.errors <= 50 for each in outcomes)
+    assert outcomes[2].seconds <= 10
+
+
+@pytest.mark.parametrize(
+    ("scenario", "steps", "cause"),
+    [
+        ("twice as slow", "25%:40s", "at 25%: p"),
+        ("5% ten times as slow", "25%:40s", "at 25%: p99 "),
+        ("5% errors, delayed reports", "25%:40s", "% errors in "),
+        ("sticky 5% errors", "25%:40s", "% errors in "),
+        ("hangs", "25%:40s", "it returned 0 responses while stable returned "),
+        ("hangs", BLUE_GREEN, "at 100%: it returned 0 responses to "),
+        ("5% errors", BLUE_GREEN, "% errors in "),
+        ("100% errors", "100%:20s", "at 100%: "),
+    ],
+)
+def test_canary_analysis_rolls_back_bad_release(scenario: str, steps: str, cause: str) -> None:
+    outcome = run_release(scenario, 1000, SEED, steps)
+    assert outcome.is_rolled_back
+    assert cause in outcome.message
+
+
+@pytest.mark.parametrize("steps", [BLUE_GREEN, "100%:20s"])
+def test_canary_with_all_traffic_tolerates_usual_errors(steps: str) -> None:
+    assert not run_release("both 2% errors", 1000, SEED, steps).is_rolled_back
