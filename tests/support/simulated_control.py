@@ -102,6 +102,9 @@ class _Leader:
         """There are no gateways."""
         return ()
 
+    def canaries(self) -> None:
+        return None
+
     def autoscaler(self) -> None:
         return None
 

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.config import DispatcherSettings
 from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
+from swarmbus.dispatcher.core.canary.loop import CanaryLoop
 from swarmbus.dispatcher.core.planning.changed_view import ViewWithPendingChanges
 from swarmbus.dispatcher.core.planning.control_loop import Key, PlannerView
 from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite
@@ -234,6 +235,9 @@ class DispatcherApp:
 
     def autoscaler(self) -> AutoscaleLoop | None:
         return None if self._term is None else self._term.planning.loop(AutoscaleLoop)
+
+    def canaries(self) -> CanaryLoop | None:
+        return None if self._term is None else self._term.planning.loop(CanaryLoop)
 
     def rejected_writes(self) -> Mapping[Key, RejectedWrite]:
         """Return the writes that the store rejected, with the reasons. Only the leader has them."""

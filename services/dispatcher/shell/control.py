@@ -466,6 +466,7 @@ class ControlApi:
             rejections,
             traffic=leader.traffic(),
             autoscaler=leader.autoscaler(),
+            canaries=leader.canaries(),
         )
 
     def _list_node_usage(self, request: NodeUsageRequest) -> NodeUsageList:
@@ -488,6 +489,7 @@ class ControlApi:
                 disks=leader.disks(),
                 traffic=leader.traffic(),
                 autoscaler=leader.autoscaler(),
+                canaries=leader.canaries(),
                 raft=leader.raft,
             )
         )

@@ -20,6 +20,7 @@ from typing import Any, Protocol, TypeVar
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
+from swarmbus.dispatcher.core.canary.loop import CanaryLoop
 from swarmbus.dispatcher.core.control.filters import with_indexed_filters
 from swarmbus.dispatcher.core.control.quotas import check_write_within_quota, is_subject_to_quota
 from swarmbus.dispatcher.core.control.results import RequestResult, conflict_to_user_error
@@ -107,6 +108,9 @@ class LeaderStateProvider(Protocol):
 
     def autoscaler(self) -> AutoscaleLoop | None:
         """Return the state of autoscaling. Only the leader has it."""
+
+    def canaries(self) -> CanaryLoop | None:
+        """Return the state of canary releases. Only the leader has it."""
 
     def rejected_writes(self) -> Mapping[Key, RejectedWrite]:
         """Return the writes that the store rejected, with the reasons. Only the leader has them."""

@@ -91,7 +91,7 @@ class CanaryObservation:
         check = self.analysis.evaluate(warm_s=warm_s, periods=periods)
         if check is not None and not self.failure:
             self.failure, self._failed_at = self.analysis.describe_failure(check), now
-            self._has_early_errors = check is Check.ERRORS and now - self._warm_up_start < WARM_UP_S
+            self._has_early_errors = check in {Check.ERRORS, Check.MISSING} and now - self._warm_up_start < WARM_UP_S
         if self._get_oldest_contact(seen_at) < now - NODE_SILENCE_S:
             self.discard_evidence()
 
@@ -113,7 +113,7 @@ class CanaryObservation:
     def may_have_started_too_early(self) -> bool:
         """Whether the failure could come from tasks that got requests before they were listening."""
         canary = self.analysis.canary
-        return self._has_early_errors and 2 * canary.errors > canary.total
+        return self._has_early_errors and 2 * canary.errors >= canary.total
 
     def _get_oldest_contact(self, seen_at: Mapping[NodeId, float]) -> float:
         times = (max(seen_at.get(node, 0.0), self._created_at) for node in self.slots.running.values())

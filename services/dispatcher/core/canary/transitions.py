@@ -17,7 +17,7 @@ from swarmbus.kit.model.networking.ingress import get_effective_ports
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.scaling_specs import CanaryStatus
 from swarmbus.kit.model.specs import PortConfig, Replicated, ServiceSpec
-from swarmbus.kit.model.states import DataPlane, Protocol, PublishMode, TaskState, UpdateState
+from swarmbus.kit.model.states import Protocol, PublishMode, TaskState, UpdateState
 from swarmbus.kit.model.workloads.canary import CANARY_FAILED, describe_canary_step, find_canary_versions
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
@@ -158,9 +158,7 @@ def list_analyzed_ports(spec: ServiceSpec) -> list[PortConfig]:
     return [
         port
         for port in get_effective_ports(spec)
-        if port.publish_mode is PublishMode.INGRESS
-        and port.protocol is Protocol.TCP
-        and port.ingress.plane is not DataPlane.NFT
+        if port.publish_mode is PublishMode.INGRESS and port.protocol is Protocol.TCP
     ]
 
 

@@ -10,8 +10,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from functools import partial
 
 from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
+from swarmbus.dispatcher.core.canary.baseline import compute_usual_error_ratio
 from swarmbus.dispatcher.core.canary.loop import CanaryLoop
 from swarmbus.dispatcher.core.metrics.history import MetricsHistory
 from swarmbus.dispatcher.core.metrics.pacing import ReportPacer
@@ -50,7 +52,9 @@ class ReportIntake:
         self._autoscaler = planning.loop(AutoscaleLoop)
         self._canaries = planning.loop(CanaryLoop)
         self.pacer = ReportPacer()
-        self.recorder = HistoryRecorder(state, history or MetricsHistory(), self._get_node_services)
+        history = history or MetricsHistory()
+        self._canaries.get_usual_error_ratio = partial(compute_usual_error_ratio, history)
+        self.recorder = HistoryRecorder(state, history, self._get_node_services)
         self.traffic = TrafficHistory()
         self._node_services: dict[NodeId, frozenset[ServiceId]] = {}
         """A cache of the services that have an unfinished task on each node."""

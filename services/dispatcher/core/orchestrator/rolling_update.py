@@ -373,7 +373,7 @@ def describe_task_failure(view: PlannerView, task: TaskId) -> str:
 
 def build_rollback_writes(view: PlannerView, service: Service, cause: str, now: float) -> tuple[Object, ...]:
     """Return the writes of an automatic rollback. The first one is the restored service."""
-    restored = roll_back_service(service, keep_previous=False)
+    restored = roll_back_service(service, keep_previous=False, now=now)
     status = UpdateStatus(state=UpdateState.ROLLBACK_STARTED, started_at=now, message=f"{ROLLED_BACK}{cause}")
     puts: tuple[Object, ...] = (replace(restored, update_status=status),)
     template = get_unstored_spec_version(view, restored)

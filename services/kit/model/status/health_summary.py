@@ -18,6 +18,7 @@ from swarmbus.kit.model.objects import Node, Service, Task, UpdateStatus
 from swarmbus.kit.model.specs import GlobalJob, ReplicatedJob
 from swarmbus.kit.model.states import Availability, NodeState, TaskState, UpdateState
 from swarmbus.kit.model.status.node_status_messages import expected_by
+from swarmbus.kit.model.workloads.canary import CANARY_FAILED
 
 BAD, WARN, WAIT, GOOD, DONE = "bad", "warn", "wait", "good", "done"
 """The health levels, from worst to best: failing, needs attention, in progress, healthy, and finished."""
@@ -158,7 +159,8 @@ def compute_service_health(
 
 def _was_rolled_back(update: UpdateStatus) -> bool:
     """Return whether an update failed and was rolled back automatically. A manual rollback isn't an issue."""
-    return update.state is UpdateState.ROLLBACK_COMPLETED and _FAILED_TASK.search(update.message) is not None
+    has_failed = CANARY_FAILED in update.message or _FAILED_TASK.search(update.message) is not None
+    return update.state is UpdateState.ROLLBACK_COMPLETED and has_failed
 
 
 def format_update_message(message: str) -> str:

@@ -15,6 +15,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
+from swarmbus.dispatcher.core.canary.loop import CanaryLoop
 from swarmbus.dispatcher.core.control.backup_status import find_worst_backup_problem
 from swarmbus.dispatcher.core.control.backup_stores import (
     find_store_node_outage,
@@ -22,6 +23,11 @@ from swarmbus.dispatcher.core.control.backup_stores import (
     list_volumes_in_store,
 )
 from swarmbus.dispatcher.core.control.diagnosis.autoscaling import explain_scaling, find_scaling_problems
+from swarmbus.dispatcher.core.control.diagnosis.canary import (
+    explain_canary,
+    find_canary_problems,
+    format_canary_commands,
+)
 from swarmbus.dispatcher.core.control.diagnosis.certificates import diagnose_certificates
 from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyzer, PlacementResult
 from swarmbus.dispatcher.core.control.diagnosis.port_policies import diagnose_port_policies
@@ -63,6 +69,7 @@ from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.specs import Global, GlobalJob
 from swarmbus.kit.model.states import Availability, NodeState, Overlap, TaskState, UpdateState
 from swarmbus.kit.model.status.node_status_messages import format_node_state
+from swarmbus.kit.model.workloads.canary import CANARY_FAILED, is_waiting_for_promotion
 from swarmbus.kit.model.workloads.constraints import parse_constraints
 from swarmbus.kit.model.workloads.images_in_use import describe_running_images
 from swarmbus.kit.model.workloads.system_tasks import Backup, classify_system_task
@@ -101,6 +108,7 @@ def why(
     *,
     traffic: TrafficHistory | None = None,
     autoscaler: AutoscaleLoop | None = None,
+    canaries: CanaryLoop | None = None,
 ) -> WhyReply:
     """Explain why an object has not reached its desired state.
 
@@ -114,13 +122,14 @@ def why(
             found = [
                 *why_write_rejected(view, obj, rejections),
                 *diagnose_service(view, obj, placements, now),
+                *(finding for _, finding in find_canary_problems(view, obj, canaries, now)),
                 *diagnose_certificates(view, obj, now),
                 *diagnose_port_policies(view, obj),
                 *diagnose_published_ports(view, obj, gateways),
                 *diagnose_responses(obj, traffic, now),
                 *(each.finding for each in find_scaling_problems(view, obj, autoscaler, placements, now)),
             ]
-            notes = tuple(explain_scaling(view, obj, autoscaler, now))
+            notes = (*explain_canary(view, obj, canaries, now), *explain_scaling(view, obj, autoscaler, now))
             return WhyReply(noun="service", name=obj.name, findings=tuple(found[:FINDINGS_MAX]), notes=notes)
         case Node():
             found = [
@@ -198,14 +207,14 @@ def diagnose_update(service: Service, name: str, placements: PlacementAnalyzer) 
         return
     failed = _FAILED_TASK_PATTERN.search(status.message)
     if status.state is UpdateState.ROLLBACK_COMPLETED:
-        if failed is not None:
+        if failed is not None or CANARY_FAILED in status.message:
             yield Finding(
                 about=name,
                 state=status.state.value,
                 waits_for=f"nothing: the last update failed and was rolled back, {status.message.partition(', ')[2]}",
                 since=status.completed_at,
                 mend="fix the cause, then update the service again",
-                failed_task=failed[1],
+                failed_task="" if failed is None else failed[1],
             )
         return
     if WAITING in status.message:
@@ -220,6 +229,15 @@ def diagnose_update(service: Service, name: str, placements: PlacementAnalyzer) 
             refusals=placement.rejections,
             nearest=placement.nearest,
             is_idle=True,
+        )
+        return
+    if is_waiting_for_promotion(service):
+        yield Finding(
+            about=name,
+            state=status.state.value,
+            waits_for=f"user action: {status.message}",
+            since=service.meta.updated_at,
+            mend=format_canary_commands(service),
         )
         return
     paused = status.state in {UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED}

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from msgspec import Struct
 
 from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
+from swarmbus.dispatcher.core.canary.loop import CanaryLoop
 from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyzer
 from swarmbus.dispatcher.core.planning.control_loop import Key, PlannerView
 from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite
@@ -41,6 +42,8 @@ class IssueContext(Struct, frozen=True, kw_only=True):
     """The services' recent HTTP responses. Only the leader has them."""
     autoscaler: AutoscaleLoop | None = None
     """The state of autoscaling. Only the leader has it."""
+    canaries: CanaryLoop | None = None
+    """The state of canary releases. Only the leader has it."""
     raft: RaftStatus | None = None
 
 

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.backup_stores import Outage, find_store_node_outage, list_volumes_in_store
 from swarmbus.dispatcher.core.control.diagnosis.autoscaling import find_scaling_problems
+from swarmbus.dispatcher.core.control.diagnosis.canary import find_canary_problems
 from swarmbus.dispatcher.core.control.diagnosis.rejected_writes import why_write_rejected
 from swarmbus.dispatcher.core.control.diagnosis.remedies import format_logs_command
 from swarmbus.dispatcher.core.control.diagnosis.responses import FIX_NEEDED, diagnose_responses
@@ -90,12 +91,18 @@ def find_service_issues(context: IssueContext, service: Service, without_data: V
         if finding.is_idle or update.state in _STOPPED:
             text = f"{about}: {health_summary.format_update_message(update.message)}"
             yield replace(_build_service_issue("update", service, WARN, finding), text=text)
+    yield from _find_canary_issues(context, service)
     for finding in why_no_eligible_node(view, service, about, context.placements):
         yield _build_service_issue("service", service, WARN, finding)
     for finding in diagnose_overrunning_job(view, service, context.now):
         yield _build_service_issue("service", service, WARN, finding)
     yield from _find_traffic_issues(context, service)
     yield from _find_scaling_issues(context, service)
+
+
+def _find_canary_issues(context: IssueContext, service: Service) -> Iterator[Need]:
+    for name, finding in find_canary_problems(context.view, service, context.canaries, context.now):
+        yield replace(_build_service_issue("update", service, WARN, finding), id=f"{service.id}:{name}")
 
 
 def _find_scaling_issues(context: IssueContext, service: Service) -> Iterator[Need]:

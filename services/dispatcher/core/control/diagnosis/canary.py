@@ -1,0 +1,96 @@
+"""Explains the progress of a canary release, and what holds it up."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from swarmbus.dispatcher.core.canary.loop import RESPONSES_MIN, CanaryLoop
+from swarmbus.dispatcher.core.canary.transitions import describe_limited_analysis, get_canary_note, list_analyzed_ports
+from swarmbus.dispatcher.core.control.diagnosis.remedies import format_logs_command
+from swarmbus.dispatcher.core.control.object_lookup import format_name_list
+from swarmbus.dispatcher.core.orchestrator.rolling_update import WAITING
+from swarmbus.dispatcher.core.planning.control_loop import PlannerView
+from swarmbus.kit.messages.diagnosis import Finding
+from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.workloads.canary import CANARY_FAILED, get_canary_step
+from swarmbus.kit.model.workloads.scaling import get_canary_status
+
+REPORTS_MISSING_S = 30.0
+"""A gateway is reported as holding up a step when its reports are missing for this much of the step."""
+
+
+def format_canary_commands(service: Service) -> str:
+    name = service.name
+    return f"run `swarmctl service promote {name}` to continue, or `swarmctl service abort {name}` to roll back"
+
+
+def find_canary_problems(
+    view: PlannerView, service: Service, loop: CanaryLoop | None, now: float
+) -> Iterator[tuple[str, Finding]]:
+    """Yield each problem of a canary release that needs a user, with a name that identifies the problem."""
+    status, about = service.update_status, f"service {service.name}"
+    if status is None:
+        return
+    failure = _get_note(status.message) if status.canary is None else status.canary.failure
+    if failure.startswith(CANARY_FAILED):
+        yield (
+            "canary",
+            Finding(
+                about=about,
+                state=status.state.value,
+                waits_for=f"nothing: {failure}; the update was not rolled back, because its failure action is continue",
+                since=status.started_at,
+                mend=f"check {format_logs_command(service)}, or run `swarmctl service rollback {service.name}`",
+            ),
+        )
+    observation, step = None if loop is None else loop.get_observation(service), get_canary_step(service)
+    if loop is None or observation is None or step is None or not list_analyzed_ports(service.spec):
+        return
+    reporting, outdated = loop.list_gateways(view, service)
+    if not reporting:
+        remedy = f"upgrade {_format_nodes(view, outdated)}" if outdated else "add a node that serves its ports"
+        waits_for = "a gateway that can send traffic to the canary"
+    elif not step.is_manual and (lagging := observation.list_lagging_gateways(reporting, REPORTS_MISSING_S, now)):
+        remedy = "run `supervisor doctor` there"
+        waits_for = f"traffic reports from {_format_nodes(view, lagging)}: a canary step counts only reported time"
+    else:
+        return
+    remedy += f"; or {format_canary_commands(service)}"
+    yield "canary-reports", Finding(about=about, state="canary stalled", waits_for=waits_for, mend=remedy)
+
+
+def explain_canary(view: PlannerView, service: Service, loop: CanaryLoop | None, now: float) -> Iterator[str]:
+    """Yield notes on how the canary compares with the stable version, or on the limits of the last canary's result."""
+    status, canary, step = service.update_status, get_canary_status(service), get_canary_step(service)
+    if canary is None or step is None:
+        if status is not None and (note := _get_note(status.message)) and not note.startswith(CANARY_FAILED):
+            yield note
+        return
+    if limits := describe_limited_analysis(service.spec):
+        yield limits
+    observation = None if loop is None else loop.get_observation(service)
+    if loop is None or observation is None or not list_analyzed_ports(service.spec):
+        return
+    analysis = observation.analysis
+    yield analysis.describe_totals()
+    if canary.started_at and canary.percent < step.percent:
+        yield f"the canary gets {canary.percent:g}% until all {observation.slots.needed} of its tasks are running"
+    if not step.is_manual and observation.get_elapsed_s(now) > step.duration_s:
+        if analysis.is_in_doubt:
+            yield "the step is extended, because the canary may be worse than the stable version"
+        elif (
+            not limits and analysis.canary.total < RESPONSES_MIN and canary.step + 1 == len(service.spec.update.canary)
+        ):
+            yield f"the step is extended until the canary has had {RESPONSES_MIN} responses"
+    if outdated := loop.list_gateways(view, service)[1]:
+        yield f"the canary gets no traffic through {_format_nodes(view, outdated)}: an older release runs there"
+
+
+def _get_note(message: str) -> str:
+    return get_canary_note(message.partition(WAITING)[0]).removeprefix("; ")
+
+
+def _format_nodes(view: PlannerView, nodes: Iterable[NodeId]) -> str:
+    names = sorted(view.nodes[node].name or node for node in nodes)
+    return f"{'node' if len(names) == 1 else 'nodes'} {format_name_list(names)}"

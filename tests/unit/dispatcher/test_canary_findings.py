@@ -1,0 +1,102 @@
+"""Tests what ``why`` and the list of issues report about canary releases, and the analysis's use of the history."""
+
+from __future__ import annotations
+
+import pytest
+
+from swarmbus.dispatcher.core.canary.baseline import compute_usual_error_ratio
+from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyzer
+from swarmbus.dispatcher.core.control.diagnosis.why import why
+from swarmbus.dispatcher.core.control.issues.context import IssueContext
+from swarmbus.dispatcher.core.control.issues.services import find_service_issues
+from swarmbus.dispatcher.core.metrics.history import MetricsHistory
+from swarmbus.dispatcher.core.metrics.series import STEP_S, build_totals
+from swarmbus.kit.messages.diagnosis import WhyReply
+from swarmbus.kit.model.ids import NodeId, ServiceId
+from swarmbus.kit.model.specs import ContainerSpec, Placement, TaskSpec
+from swarmbus.kit.model.states import FailureAction
+from swarmbus.kit.model.status.latency import BUCKETS
+from tests.support.canary_releases import USUAL, Behavior, CanarySwarm
+
+
+def explain(swarm: CanarySwarm) -> WhyReply:
+    return why(swarm.planning.pending, "web", swarm.now, canaries=swarm.loop)
+
+
+def list_issue_texts(swarm: CanarySwarm) -> list[str]:
+    view = swarm.planning.pending
+    placements = PlacementAnalyzer(view, None)
+    context = IssueContext(state=swarm.state, view=view, now=swarm.now, placements=placements, canaries=swarm.loop)
+    return [issue.text for issue in find_service_issues(context, swarm.service(), None)]
+
+
+def test_why_compares_canary_with_stable_version_and_names_older_gateway() -> None:
+    swarm = CanarySwarm()
+    swarm.loop.gateways_without_reports = {NodeId("n2")}
+    swarm.release()
+    swarm.run_traffic(20)
+    reply = explain(swarm)
+    assert [each.waits_for for each in reply.findings] == ["the update to complete: canary at 5% (step 1 of 3)"]
+    assert all(part in reply.notes[0] for part in ("% errors, p50 ", " responses; stable "))
+    assert reply.notes[1] == "the canary gets no traffic through node n2: an older release runs there"
+    assert not list_issue_texts(swarm)
+
+
+def test_why_suggests_promotion_at_manual_canary_step() -> None:
+    swarm = CanarySwarm()
+    swarm.release(steps="0%:manual,100%")
+    (finding,) = explain(swarm).findings
+    assert "`swarmctl service promote web`" in finding.mend
+    assert not list_issue_texts(swarm)
+
+
+@pytest.mark.parametrize("action", [FailureAction.PAUSE, FailureAction.CONTINUE])
+def test_failed_canary_raises_issue_until_next_update(action: FailureAction) -> None:
+    swarm = CanarySwarm()
+    swarm.traffic.behavior = lambda *_: (USUAL, Behavior(errors=0.3))
+    swarm.release(steps="25%:20s", failure_action=action)
+    swarm.run_traffic(30)
+    swarm.advance_time(30)
+    (text,) = list_issue_texts(swarm)
+    assert "the canary failed at 25%: " in text
+    assert ("was not rolled back" in text) == (action is FailureAction.CONTINUE)
+    assert "the canary failed at 25%: " in explain(swarm).findings[0].waits_for
+    swarm.release("v3")
+    assert not list_issue_texts(swarm)
+
+
+def test_missing_traffic_reports_raise_canary_issue_that_names_node() -> None:
+    swarm = CanarySwarm()
+    swarm.traffic.silent = {"n3"}
+    swarm.release()
+    swarm.run_traffic(40)
+    assert list_issue_texts(swarm) == [
+        "service web waits for traffic reports from node n3: a canary step counts only reported time"
+    ]
+
+
+def test_canary_without_suitable_node_raises_issue() -> None:
+    task = TaskSpec(driver="fake", container=ContainerSpec(image="v1"), placement=Placement(max_replicas=1))
+    swarm = CanarySwarm(replicas=3, task=task)
+    swarm.release()
+    assert any("canary at 5% (step 1 of 3); old tasks run on" in text for text in list_issue_texts(swarm))
+
+
+def test_why_reports_inconclusive_canary_after_update() -> None:
+    swarm = CanarySwarm()
+    swarm.traffic.rate = lambda second: 0
+    swarm.release(steps="50%:5s")
+    swarm.run_traffic(10)
+    assert explain(swarm).notes[-1] == "the step is extended until the canary has had 300 responses"
+    swarm.run_traffic(30)
+    swarm.advance_time(30)
+    assert explain(swarm).notes == ("canary inconclusive: only 0 responses",)
+
+
+def test_usual_error_ratio_ignores_outage_that_has_ended_and_canary_itself() -> None:
+    history, service = MetricsHistory(), ServiceId("web")
+    assert compute_usual_error_ratio(history, service, 0) is None
+    for step in range(1000, 1040):
+        errors = 1.0 if 1020 <= step < 1030 else 50.0
+        history.add_step(service, "", step, build_totals([100.0, errors, None, None, None], [0] * BUCKETS))
+    assert compute_usual_error_ratio(history, service, 1030 * STEP_S) == pytest.approx(0.01)
