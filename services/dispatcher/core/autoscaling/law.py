@@ -50,7 +50,7 @@ class Demand(Struct, frozen=True, gc=False):
 class TargetScaler:
     """The recent demand of one of a service's targets."""
 
-    __slots__ = ("_above_s", "_previous", "_stable", "_window_s", "is_bursting")
+    __slots__ = ("_above_s", "_has_scaled_out", "_previous", "_stable", "_window_s", "is_bursting")
 
     def __init__(self, scale_down_delay_s: float) -> None:
         self._window_s = min(STABLE_S, scale_down_delay_s)
@@ -58,6 +58,7 @@ class TargetScaler:
         """The duration and average demand of each evaluation in the stable window, oldest first."""
         self._previous: float | None = None
         self._above_s = 0.0
+        self._has_scaled_out = False
         self.is_bursting = False
         """Whether the demand is so high that the caller should evaluate it every second."""
 
@@ -66,13 +67,15 @@ class TargetScaler:
 
         ``find_limit`` returns the most replicas that the service can use now. It is called only to scale out.
         """
-        threshold = replicas * BURST_FACTOR
-        weight = 1.0 if self._previous is None else min(1.0, demand.duration_s / BURST_S)
+        # Some gateways report a burst later than others, so a burst's further steps have a lower threshold.
+        threshold = replicas * (1 + TOLERANCE if self._has_scaled_out else BURST_FACTOR)
+        is_averaged = self._previous is not None and demand.requests_per_task
+        weight = min(1.0, demand.duration_s / BURST_S) if is_averaged else 1.0
         burst = weight * demand.current + (1 - weight) * (self._previous or 0.0)
         self._previous = demand.current
         was_bursting, self.is_bursting = self.is_bursting, demand.current > threshold
         if not self.is_bursting:
-            self._above_s = 0.0
+            self._above_s, self._has_scaled_out = 0.0, False
         else:
             self._above_s += demand.duration_s if was_bursting else min(1.0, demand.duration_s)
         noise = BURST_SIGMAS * sqrt(replicas / demand.requests_per_task) if demand.requests_per_task else 0.0
@@ -89,6 +92,7 @@ class TargetScaler:
     def restart_window(self) -> None:
         """Discard the demand from before a scale-out, which was measured while the service was overloaded."""
         self._stable.clear()
+        self._has_scaled_out = self.is_bursting
         self._above_s = 0.0
 
     def _add_to_window(self, duration_s: float, demand: float) -> tuple[float, float]:

@@ -17,6 +17,8 @@ from swarmbus.kit.model.workloads.scaling import CPU, MEMORY, REQUEST_RATE, REQU
 OVERLOAD_RATIO: Final = 1.2
 """CPU usage is corrected if arrivals and completions differ by this factor, and by more than random variation."""
 OVERLOAD_RATIO_MAX: Final = 10.0
+OVERLOAD_HEADROOM: Final = 1.25
+"""CPU usage is an average over 5 seconds, so it understates an overload that started within them."""
 
 
 def resolve_target_value(target: ScaleTarget, spec: ServiceSpec) -> float:
@@ -52,7 +54,8 @@ def _compute_overload_ratio(load: ServiceLoad) -> float:
     low, high = sorted((arrivals, completions))
     if high <= low * OVERLOAD_RATIO or high - low <= 3 * sqrt(low + 1):
         return 1.0
-    return min(OVERLOAD_RATIO_MAX, arrivals / max(completions, 1.0))
+    ratio = arrivals / max(completions, 1.0)
+    return min(OVERLOAD_RATIO_MAX, ratio * OVERLOAD_HEADROOM) if ratio > 1 else ratio
 
 
 def compute_memory_load(rows: Collection[ServiceUsage], replicas: int) -> float | None:
