@@ -6,7 +6,6 @@ The product's own code renders its objects, which are served on loopback.
 from __future__ import annotations
 
 import json
-import math
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -20,8 +19,8 @@ from msgspec.structs import replace
 from swarmbus import service_spec
 from swarmbus.client import parsing as text
 from swarmbus.kit.messages.control import ServiceStatus
-from swarmbus.kit.messages.exec import Measured
 from swarmbus.kit.messages.host_usage import HostUsage, NodeUsage
+from swarmbus.kit.messages.metrics_history import MetricsPoint, ServiceMetrics
 from swarmbus.kit.messages.volumes import LocalVolumeEntry
 from swarmbus.kit.model.ids import LocalVolumeId, NodeId, SecretId, ServiceId, TaskId, build_spec_version_id
 from swarmbus.kit.model.languages.image_names import SERVE_IMAGES
@@ -56,7 +55,7 @@ from swarmbus.kit.model.storage.local_volumes import HeldVolume
 from swarmbus.web.core.activity_feed import ActivityFeed
 from swarmbus.web.core.dashboard_state import build_dashboard_state
 from swarmbus.web.core.issues import build_dashboard_issue_fields
-from swarmbus.web.core.resource_usage import HISTORY_MAX, ResourceUsage
+from swarmbus.web.core.metrics_charts import summarize_current_usage
 from swarmbus.web.core.storage_view import NO_STORAGE, StorageObjects
 from swarmbus.web.shell.server import HEADERS
 
@@ -97,16 +96,23 @@ class SampleCluster:
         }
 
     def _use(self) -> dict[str, Any]:
-        use = ResourceUsage()
-        running = {task.id: task.node_id for task in self.tasks if task.status.state is TaskState.RUNNING}
-        spent = dict.fromkeys(running, 0.0)
-        for moment in range(HISTORY_MAX + 1):
-            for number, task in enumerate(running):
-                spent[task] += 0.3 * (1 + 0.8 * math.sin(moment / 7 + number % 5)) * (1 + number % 3)
-                memory = (40 + 20 * (number % 7) + moment % 9) << 20
-                use.add(task, Measured(at=NOW + 5 * moment, cpu_s=spent[task], memory_bytes=memory))
-            use.record_node_usage({task: node for task, node in running.items() if node})
-        use.hosts = tuple(
+        histories = [
+            ServiceMetrics(
+                service_id=status.service_id,
+                name="",
+                step_s=10.0,
+                points=(
+                    MetricsPoint(
+                        at=NOW,
+                        cpu_cores=0.06 * status.running * (1 + number % 3),
+                        memory_bytes=status.running * (40 + 20 * (number % 7)) << 20,
+                    ),
+                ),
+            )
+            for number, status in enumerate(self.statuses)
+            if status.running
+        ]
+        hosts = tuple(
             NodeUsage(
                 node_id=node.id,
                 host=HostUsage(
@@ -115,7 +121,7 @@ class SampleCluster:
             )
             for at, node in enumerate(self.nodes[:3])
         )
-        return use.to_json()
+        return summarize_current_usage(histories, hosts)
 
 
 def sample_cluster(names: tuple[str, ...] = FEW, *, failing: bool = False) -> SampleCluster:
@@ -308,7 +314,7 @@ def served(responses: dict[str, Any] | Callable[[], dict[str, Any]]) -> Iterator
             elif path in {"/ui/pictures", "/ui/logs"}:
                 self._respond("text/event-stream", f"data: {json.dumps(known.get(path, []))}\n\n".encode(), stays=True)
             else:
-                self._respond("application/json", json.dumps(known.get(path, {})).encode())
+                self._respond("application/json", json.dumps(known.get(self.path, known.get(path, {}))).encode())
 
         def do_POST(self) -> None:
             self.do_GET()

@@ -19,7 +19,7 @@ from swarmbus.cli.top.view_model import render_as_plain_text
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.runtime import lazy_event_loop
 from swarmbus.web.shell.dashboard_stream import read_dashboard_state, stream_dashboard_state
-from swarmbus.web.shell.stats_collector import StatsCollector
+from swarmbus.web.shell.usage_reader import UsageReader
 
 MISSING = "swarmctl top requires the textual package"
 LOG_LINES = 100
@@ -77,7 +77,7 @@ async def _run_top(context: Context, flags: argparse.Namespace) -> CommandExitCo
         raise UsageError(MISSING, f"{sys.executable} -m pip install textual, or use --once") from None
     await lazy_event_loop.ensure_started()
     async with aclosing(
-        stream_dashboard_state(context.client, context.clock, StatsCollector(context.client, context.clock))
+        stream_dashboard_state(context.client, context.clock, UsageReader(context.client, context.clock))
     ) as states:
         error_message = await TopApp(states, _ClusterActions(context)).run_async()
     if error_message:

@@ -124,11 +124,12 @@ def compute_usage_by_service(dashboard: DashboardState) -> tuple[Counter[str], C
     """Return each service's CPU usage in millicores and memory usage in bytes."""
     cpus: Counter[str] = Counter()
     memory: Counter[str] = Counter()
-    measured = dashboard.get("use", {}).get("tasks", {})
-    for task in dashboard["tasks"]:
-        if task["id"] in measured:
-            cpus[task["service"]] += round(measured[task["id"]][0] * 1000)
-            memory[task["service"]] += measured[task["id"]][1]
+    measured = dashboard.get("use", {}).get("services", {})
+    for service in dashboard["services"]:
+        usage = measured.get(service["id"])
+        if usage and usage["cpus"] is not None:
+            cpus[service["name"]] = round(usage["cpus"] * 1000)
+            memory[service["name"]] = round(usage["memory"] or 0)
     return cpus, memory
 
 

@@ -47,6 +47,7 @@ from swarmbus.kit.model.states import (
     PublishMode,
 )
 from swarmbus.spec.docker import table_settings as docker
+from swarmbus.spec.docker.scaling_labels import apply_scaling_labels
 from swarmbus.spec.docker.to_docker import (
     CONTAINER_RUNTIME,
     DOCKER,
@@ -54,7 +55,7 @@ from swarmbus.spec.docker.to_docker import (
     default_valued_paths,
     service_spec,
 )
-from swarmbus.spec.json import BadRequest, JsonObjectReader, read_object_strictly
+from swarmbus.spec.json import BadRequest, Json, JsonObjectReader, read_object_strictly
 from swarmbus.spec.settings import CONTAINER, HEALTH, PLACEMENT, RESOURCES, RESTART, SWAPPING, UPDATE
 
 _UNSET_HEALTH_CHECK = HealthCheck(interval_s=0.0, timeout_s=0.0, retries=0, start_interval_s=0.0)
@@ -80,7 +81,13 @@ def parse_service_spec(value: object, old: ServiceSpec | None, *, registry_auth:
         written = [path for path in default_valued_paths(service_spec(spec)) if _has_field_at_path(body, path)]
         if networks and not body.get_object("TaskTemplate").get_object_list("Networks"):
             written.append(LEGACY_NETWORKS_FIELD)
-        return replace(spec, spelled_out=tuple(written))
+        return apply_scaling_labels(replace(spec, spelled_out=tuple(written)), base)
+
+
+def get_written_replicas(value: Json) -> int | None:
+    """Return the number of replicas in a valid Docker service spec, or None if the client omitted it."""
+    replicated = JsonObjectReader(value, "").get_object("Mode").get_object("Replicated")
+    return replicated.get_int("Replicas") if replicated.has("Replicas") else None
 
 
 def _has_field_at_path(body: JsonObjectReader, path: str) -> bool:

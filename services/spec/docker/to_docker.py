@@ -33,6 +33,7 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.states import MountType
 from swarmbus.spec.docker import table_settings as docker
+from swarmbus.spec.docker.scaling_labels import build_docker_labels
 from swarmbus.spec.json import Json, omit_empty_values
 from swarmbus.spec.settings import CONTAINER, HEALTH, PLACEMENT, RESOURCES, RESTART, SWAPPING, UPDATE
 
@@ -65,7 +66,7 @@ def service_spec(spec: ServiceSpec, *, defaults: bool = True) -> Json:
     """
     document: Json = {
         "Name": spec.annotations.name,
-        "Labels": dict(spec.annotations.labels),
+        "Labels": build_docker_labels(spec),
         "TaskTemplate": task_template_to_json(spec.task),
         "Mode": _service_mode_to_json(spec.mode),
         "UpdateConfig": docker.spec_section_to_json(UPDATE, spec.update, whole=True),

@@ -1,7 +1,8 @@
 """Builds an activity feed by comparing consecutive dashboard states, and merges repeated events.
 
 The dashboard and ``swarmctl top`` show the feed, newest line first. For example, a task that fails every five seconds
-appears as one line with a count. Ten tasks that an update starts also appear as one line.
+appears as one line with a count. Ten tasks that an update starts also appear as one line, and so does a
+series of autoscaling decisions, whose tasks aren't listed unless they have a problem.
 """
 
 from __future__ import annotations
@@ -13,10 +14,15 @@ from swarmbus.kit.model.status.health_summary import BAD, DONE, GOOD, WAIT, form
 from swarmbus.spec.json import Json
 
 LINES_MAX = 60
+SCALING_LINES_MAX = 3
+"""The number of services whose autoscaling is listed, most recent first. More would displace failures."""
 INITIAL_TASKS_MAX = 200
 """The maximum number of existing tasks, most recent first, that a new feed starts with."""
 MERGE_WINDOW_S = 300.0
 """An event that repeats within this time is merged into the same line."""
+SCALING_MERGE_WINDOW_S = 3600.0
+"""Autoscaling decisions within this time of each other are merged. It is longer than the default scale-down delay."""
+_ROUTINE_STATES = frozenset({"running", "shutdown"})
 _STATE_PHRASES = {
     "running": (GOOD, "started", "started"),
     "complete": (DONE, "completed", "completed"),
@@ -52,6 +58,37 @@ class _FeedEntry:
         return {"at": self.at, "standing": self.health, "text": text + (f": {self.why}" if self.why else "")}
 
 
+@dataclass(slots=True)
+class _ScalingEntry:
+    """A series of autoscaling decisions for one service."""
+
+    at: float
+    replicas: int
+    reason: str
+    changes: int = 1
+
+    def to_json(self, service: str) -> Json:
+        text = f"{service} scaled to {format_count(self.replicas, 'replica')}"
+        text += f" ({self.changes} recent changes)" if self.changes > 1 else ""
+        return {"at": self.at, "standing": GOOD, "text": text + (f": {self.reason}" if self.reason else "")}
+
+
+def _is_autoscaling(service: Json) -> bool:
+    return bool(service["scaling"]) and not service["scaling"]["pinned"]
+
+
+def _list_reported_tasks(state: Json) -> list[Json]:
+    """Return the tasks whose state is worth a line, which excludes the routine starts and stops of autoscaling."""
+    quiet = {each["name"] for each in state["services"] if _is_autoscaling(each) and not each["updating"]}
+    return [
+        task
+        for task in state["tasks"]
+        if task["service"] not in quiet
+        or (task["state"] == "running" and task["attempt"])
+        or (task["state"] not in _ROUTINE_STATES and (task["state"] != "pending" or task["why"]))
+    ]
+
+
 def _get_displayed_task_state(task: Json) -> str:
     """Return a task's state, or an empty string for a task that is running only briefly between failures."""
     return "" if task["state"] == "running" and task["standing"] == BAD else str(task["state"])
@@ -62,27 +99,37 @@ class ActivityFeed:
 
     def __init__(self) -> None:
         self._last: Json | None = None
-        self._lines: dict[tuple[str, str, float], _FeedEntry] = {}
+        self._lines: dict[tuple[str, str, float], _FeedEntry | _ScalingEntry] = {}
         """The feed's lines, keyed by subject, event, and time of the first occurrence."""
 
     def update_and_list_entries(self, state: Json, now: float) -> list[Json]:
         """Add the changes in a new state, and return all lines, newest first."""
         before, self._last = self._last, state
         if before is None:
-            known = (task for task in state["tasks"] if task["since"])
+            known = (task for task in _list_reported_tasks(state) if task["since"])
             for task in sorted(known, key=lambda task: task["since"])[-INITIAL_TASKS_MAX:]:
                 self._add_task_event(task, task["since"])
+            for service in filter(_is_autoscaling, state["services"]):
+                if service["scaling"]["changed_at"]:
+                    self._add_scaling_event(service, service["scaling"]["changed_at"])
         else:
             self._record_state_changes(before, state, now)
-        lines = sorted(self._lines.items(), key=lambda item: item[1].at)[-LINES_MAX:]
+        lines = sorted(self._lines.items(), key=lambda item: item[1].at)
+        scaled = [key for key, line in lines if isinstance(line, _ScalingEntry)]
+        dropped = set(scaled[:-SCALING_LINES_MAX])
+        lines = [(key, line) for key, line in lines if key not in dropped][-LINES_MAX:]
         self._lines = dict(lines)
         return [line.to_json(subject) for (subject, _, _), line in reversed(lines)]
 
     def _record_state_changes(self, before: Json, state: Json, now: float) -> None:
         states = {task["id"]: _get_displayed_task_state(task) for task in before["tasks"]}
-        for task in state["tasks"]:
+        for task in _list_reported_tasks(state):
             if states.get(task["id"]) != _get_displayed_task_state(task):
                 self._add_task_event(task, now)
+        counts = {service["id"]: service["desired"] for service in before["services"]}
+        for service in filter(_is_autoscaling, state["services"]):
+            if counts.get(service["id"]) != service["desired"]:
+                self._add_scaling_event(service, now)
         nodes = {node["id"]: node for node in before["nodes"]}
         for node in state["nodes"]:
             previous = nodes.pop(node["id"], None)
@@ -101,6 +148,13 @@ class ActivityFeed:
                 leader or "the leader", now, (GOOD, "became the leader", "") if leader else (BAD, "was lost", "")
             )
 
+    def _add_scaling_event(self, service: Json, at: float) -> None:
+        """Replace a service's scaling line. Each service has at most one, so that scaling can't fill the feed."""
+        key = (service["name"], "scaled", 0.0)
+        last = self._lines.get(key)
+        earlier = last.changes if isinstance(last, _ScalingEntry) and at - last.at < SCALING_MERGE_WINDOW_S else 0
+        self._lines[key] = _ScalingEntry(at, service["desired"], service["scaling"]["reason"], earlier + 1)
+
     def _add_task_event(self, task: Json, at: float) -> None:
         phrases = _STATE_PHRASES.get(_get_displayed_task_state(task))
         if phrases is not None:
@@ -115,7 +169,9 @@ class ActivityFeed:
             (
                 line
                 for (held, phrase, _), line in self._lines.items()
-                if (held, phrase) == (subject, singular) and abs(at - line.at) < MERGE_WINDOW_S
+                if isinstance(line, _FeedEntry)
+                and (held, phrase) == (subject, singular)
+                and abs(at - line.at) < MERGE_WINDOW_S
             ),
             None,
         )

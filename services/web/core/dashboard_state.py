@@ -20,9 +20,10 @@ from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import Reachability
 from swarmbus.kit.model.status import health_summary, node_status_messages
 from swarmbus.kit.model.status.display_text import format_status_message
+from swarmbus.kit.model.workloads.canary import is_canary_task
 from swarmbus.kit.model.workloads.system_tasks import is_system_service
 from swarmbus.spec.json import Json
-from swarmbus.web.core import jobs, storage_view
+from swarmbus.web.core import jobs, scaling_view, storage_view
 from swarmbus.web.core.cluster_health import summarize_cluster_health
 from swarmbus.web.core.times import sanitize_timestamp
 from swarmbus.web.core.to_docker import get_service_mode_name, get_task_state_name
@@ -64,6 +65,8 @@ def build_dashboard_state(
     of_service: defaultdict[ServiceId, list[tuple[Task, Json]]] = defaultdict(list)
     for task, each in zip(visible, rows, strict=True):
         of_service[task.service_id].append((task, each))
+        owner, template = owners.get(task.service_id), build_spec_version_id(task.service_id, task.spec_version)
+        each["canary"] = owner is not None and is_canary_task(task, owner, templates.get(template))
     without_data = {problem.service: problem.what for problem in reversed(data.problems) if problem.tasks}
     managers = [node for node in all_nodes if node.manager_status is not None]
     reserved = _sum_reservations_by_node(visible, templates)
@@ -200,6 +203,9 @@ def _service_to_json(
         if update is None
         else format_status_message(health_summary.format_update_message(update.message)) or update.state.value,
         "update_started": 0 if update is None else sanitize_timestamp(update.started_at),
+        "updating": scaling_view.can_abort_update(service),
+        "scaling": scaling_view.summarize_autoscaling(service),
+        "canary": scaling_view.summarize_canary(service, status),
         "version": service.spec_version,
         "changed": service.meta.version,
         "reach": service_host_access(service),

@@ -1,6 +1,6 @@
 """Redacts Docker objects for clients of a plain TCP listener that present no token, leaving only names and numbers.
 
-Labels aren't redacted, because service discovery depends on them.
+Labels aren't redacted, because service discovery depends on them. The exception is a metric's command.
 """
 
 from __future__ import annotations
@@ -8,6 +8,7 @@ from __future__ import annotations
 import base64
 from typing import Any
 
+from swarmbus.spec.docker.scaling_labels import METRIC
 from swarmbus.spec.json import Json
 
 REDACTED = "(withheld: shown with the token of --http-token-file)"
@@ -40,6 +41,8 @@ def _redact_value(value: Any, key: str, seen: dict[int, Json]) -> Any:
     if isinstance(value, dict):
         if key in _MAPPINGS:
             return dict.fromkeys(value, REDACTED)
+        if key == "Labels":
+            return {name: REDACTED if name.startswith(METRIC) else each for name, each in value.items()}
         return seen[id(value)] if id(value) in seen else _redact_object(value, seen)
     match value:
         case list() if key in _LINES:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import base64
 from collections.abc import Container
 
+from msgspec.structs import replace
+
 from swarmbus.kit.messages.control import ServiceStatus
 from swarmbus.kit.messages.supervise import Facts
 from swarmbus.kit.model.objects import (
@@ -22,8 +24,9 @@ from swarmbus.kit.model.objects import (
     TaskStatus,
 )
 from swarmbus.kit.model.security.secret_fingerprints import without_fingerprints
-from swarmbus.kit.model.specs import GlobalJob, ServiceSpec
+from swarmbus.kit.model.specs import GlobalJob, Replicated, ServiceSpec
 from swarmbus.kit.model.states import NodeState, PublishMode, Reachability, Role, TaskState, UpdateState
+from swarmbus.kit.model.workloads.scaling import get_desired_replicas
 from swarmbus.spec.docker import to_docker
 from swarmbus.spec.json import Json, omit_empty_values, seconds_to_nanoseconds
 from swarmbus.web.core import tls_info
@@ -111,6 +114,20 @@ def _engine_description_to_json(found: EngineDescription) -> Json:
     return {**omit_empty_values({"EngineVersion": version, "Labels": dict(found.labels)}), "Plugins": plugins}
 
 
+def get_current_replicas(service: Service) -> int | None:
+    """Return the number of replicas that a service should have now, or None if it isn't replicated."""
+    return get_desired_replicas(service) if isinstance(service.spec.mode, Replicated) else None
+
+
+def with_current_replicas(service: Service, spec: ServiceSpec) -> ServiceSpec:
+    """Return one of a service's specs with the number of replicas that it would run now, even if it autoscales.
+
+    Docker's clients wait until they see that number of running tasks.
+    """
+    replicas = None if spec.autoscale is None else get_current_replicas(replace(service, spec=spec))
+    return spec if replicas is None else replace(spec, mode=Replicated(replicas=replicas))
+
+
 def service_to_json(
     found: Service, networks: NetworkAddressFormatter, status: ServiceStatus | None = None, *, defaults: bool = False
 ) -> Json:
@@ -119,7 +136,7 @@ def service_to_json(
     virtual = networks.format_virtual_ips(found.endpoint.virtual_ips if found.endpoint is not None else ())
     result: Json = {
         **_build_metadata_fields(found.id, found.meta),
-        "Spec": to_docker.service_spec(found.spec, defaults=defaults),
+        "Spec": to_docker.service_spec(with_current_replicas(found, found.spec), defaults=defaults),
         "Endpoint": {
             "Spec": to_docker.endpoint_spec_to_json(found.spec.endpoint),
             **omit_empty_values(
@@ -131,7 +148,9 @@ def service_to_json(
         },
     }
     if found.previous_spec is not None:
-        result["PreviousSpec"] = to_docker.service_spec(found.previous_spec, defaults=False)
+        result["PreviousSpec"] = to_docker.service_spec(
+            with_current_replicas(found, found.previous_spec), defaults=False
+        )
     update = found.update_status
     if update is not None:
         result["UpdateStatus"] = {

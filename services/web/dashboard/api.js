@@ -85,6 +85,7 @@ const path = (id) => `/services/${encodeURIComponent(id)}`;
 export const diagnose = (id) => request("GET", `/ui/why/${encodeURIComponent(id)}`);
 export const versions = (id) => request("GET", `/ui/versions/${encodeURIComponent(id)}`);
 export const settings = (id) => request("GET", `/ui/settings/${encodeURIComponent(id)}`);
+export const metrics = (id, range) => request("GET", `/ui/metrics/${encodeURIComponent(id)}?range=${range}`);
 export const service = (id) => request("GET", path(id));
 
 // -- Updates: read an object, edit its spec, and write it back with the version that was read
@@ -100,10 +101,17 @@ export const plan = ({ id }, spec) =>
 export const saveService = ({ id, version }, spec) =>
   request("POST", id ? `${path(id)}/update?version=${version}` : "/services/create", spec);
 export const stack = (verb, body) => request("POST", `/ui/stack/${verb}`, body);
-export const scale = (id, replicas) =>
+// An autoscaled service ignores a number of replicas unless it is pinned.
+export const AUTOSCALE_LABEL = "swarmbus.autoscale.";
+export const scale = (id, replicas, isAutoscaled) =>
   updateSpec(path(id), (spec) => {
     spec.Mode.Replicated.Replicas = replicas;
+    if (isAutoscaled) spec.Labels[`${AUTOSCALE_LABEL}pinned`] = "true";
   });
+export const resumeAutoscaling = (id) => updateSpec(path(id), (spec) => delete spec.Labels[`${AUTOSCALE_LABEL}pinned`]);
+// Promotes or aborts an update. The node rejects the request if the version or the step has changed in the meantime.
+export const controlUpdate = ({ id, version, canary }, verb) =>
+  request("POST", `/ui/service/${encodeURIComponent(id)}/${verb}`, { version, step: canary?.step ?? 0 });
 export const restart = (id) =>
   updateSpec(path(id), ({ TaskTemplate: template }) => {
     template.ForceUpdate = (template.ForceUpdate ?? 0) + 1;

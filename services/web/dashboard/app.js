@@ -231,10 +231,12 @@ async function listen() {
   while (true) {
     streamController = new AbortController();
     const { signal } = streamController;
+    const { role } = api.me;
     api
       .loadCurrentUser()
       .catch(() => {})
       .then(() => {
+        if (!role && api.me.role && !byId("place").querySelector("form")) currentPage = null; // a form needs a role
         renderUserMenu();
         render();
       });

@@ -4,7 +4,7 @@ import { el, statusIcon, withInlineCode } from "./dom.js";
 import { cachedQuery } from "./query_cache.js";
 import { address, link } from "./lists.js";
 import { canEdit, diagnose } from "./api.js";
-import { ago, formatDuration } from "./format.js";
+import { ago, formatDuration, sentence } from "./format.js";
 
 export const section = (name, ...children) => el("section", {}, el("h3", {}, name), ...children);
 
@@ -44,12 +44,14 @@ const TASKS_MAX = 200;
 
 function taskRow(task, now, isOnNode) {
   const hasFailed = task.standing === "bad" && task.why;
+  const name = link("task", task.id, isOnNode ? task.name : SHORT_NAME.exec(task.name)[0]);
+  if (task.canary) name.append(" ", el("span", { class: "tag" }, "canary"));
   const placement = isOnNode ? "" : task.node_name ? `on ${task.node_name}` : "not assigned to a node";
   return el(
     "li",
     { class: "row task" },
     statusIcon(task.standing),
-    link("task", task.id, isOnNode ? task.name : SHORT_NAME.exec(task.name)[0]),
+    name,
     el("span", {}, hasFailed ? task.why : `${task.state}${formatTaskAge(task, now)}${task.why ? `: ${task.why}` : ""}`),
     el("span", { class: "faint" }, placement),
     task.state === "running" &&
@@ -98,11 +100,18 @@ function finding({ about, waits_for: cause, mend: remedy }) {
   );
 }
 
+const readDiagnosis = (item, taskVersion) =>
+  cachedQuery(`why ${item.id}`, [item.standing, item.why, taskVersion].join(" "), () => diagnose(item.id)) ?? {};
+
+// Explanations that aren't problems, such as the reason for the number of replicas.
+export function notes(item, taskVersion) {
+  const { notes: list = [] } = readDiagnosis(item, taskVersion);
+  const note = (text) => el("li", {}, withInlineCode(sentence(text)));
+  return list.length > 0 && el("ul", { class: "notes", id: "notes" }, list.map(note));
+}
+
 export function diagnostics(item, taskVersion) {
-  const result = cachedQuery(`why ${item.id}`, [item.standing, item.why, taskVersion].join(" "), () =>
-    diagnose(item.id),
-  );
-  const { findings = [], last_words: logLines = [] } = result ?? {};
+  const { findings = [], last_words: logLines = [] } = readDiagnosis(item, taskVersion);
   if (!findings.length && !logLines.length) return "";
   const color = ["bad", "warn"].includes(item.standing) ? item.standing : "";
   return el(

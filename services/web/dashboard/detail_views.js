@@ -103,7 +103,7 @@ export const task = {
     const owner = state.services.find((entry) => entry.name === item.service);
     return owner && ["service", owner.id, shortName(owner)];
   },
-  name: (item) => SHORT_NAME.exec(item.name)[0],
+  name: (item) => `${SHORT_NAME.exec(item.name)[0]}${item.canary ? " (canary)" : ""}`,
   status: (item, { now: at }) => [
     item.standing,
     `${item.state}${formatTaskAge(item, at)}${item.node_name && ` on ${item.node_name}`}${item.why && `: ${item.why}`}`,

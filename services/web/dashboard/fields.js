@@ -116,3 +116,15 @@ export const ports = (form) =>
   readRows(form, "port")
     .filter(([, outside, inside]) => outside || inside)
     .map(([, published, inside]) => ({ published, inside }));
+
+export const targetRow = ({ name = "", value = "" } = {}) =>
+  el(
+    "div",
+    { "data-of": "target" },
+    text("", { "aria-label": "Target metric", placeholder: "requests", value: name, list: "targets" }),
+    text("", { "aria-label": "Target per task", placeholder: "20", value }),
+  );
+export const targets = (form) =>
+  readRows(form, "target")
+    .map(([, name, value]) => ({ name: name.trim(), value: value.trim() }))
+    .filter(({ name, value }) => name || value);

@@ -23,27 +23,17 @@ export const toolbar = () => [
   hasRole("operator") && el("a", { class: "button first", id: "new", href: "#/new" }, icon("plus"), "New"),
 ];
 
-// -- Tasks and resource usage by service, computed once per state update
+// -- Tasks by service, grouped once per state update
 
-let serviceCache = {};
-function perService(state) {
-  if (serviceCache.tasks !== state.tasks || serviceCache.use !== state.use) {
-    const total = new Map();
-    for (const task of state.tasks) {
-      const [cpus, memory] = state.use.tasks[task.id] ?? [];
-      if (cpus === undefined) continue;
-      const before = total.get(task.service) ?? [0, 0];
-      total.set(task.service, [before[0] + cpus, before[1] + memory]);
-    }
-    const tasks = Map.groupBy(state.tasks, (task) => task.service);
-    serviceCache = { tasks: state.tasks, use: state.use, tasksByService: tasks, total };
-  }
-  return serviceCache;
+let taskCache = {};
+export function tasksOf(service, { tasks }) {
+  if (taskCache.tasks !== tasks) taskCache = { tasks, byService: Map.groupBy(tasks, (task) => task.service) };
+  return taskCache.byService.get(service.name) ?? [];
 }
-export const tasksOf = (service, state) => perService(state).tasksByService.get(service.name) ?? [];
+
 export function formatUsage(service, state) {
-  const [cpus, memory] = perService(state).total.get(service.name) ?? [];
-  return cpus === undefined ? "" : `${cpus.toFixed(2)} CPU · ${bytes(memory)}`;
+  const { cpus = null, memory } = state.use.services[service.id] ?? {};
+  return cpus === null || !service.running ? "" : `${cpus.toFixed(2)} CPU · ${bytes(memory)}`;
 }
 
 // The usage of a node's whole host. It is undefined for nodes of earlier releases, while the cluster has no leader, and
@@ -83,7 +73,7 @@ export const group = (name, more, ...rows) =>
   );
 
 // Shows one bar per task, or only the count for ten or more tasks.
-export function count({ running, desired, standing: status }) {
+export function count({ running, desired, standing: status, scaling, canary }) {
   const bar = (at) => el("i", { class: at < running ? "good" : status });
   const bars =
     desired > 1 &&
@@ -93,7 +83,16 @@ export function count({ running, desired, standing: status }) {
       { class: "bars", "aria-hidden": "true" },
       Array.from({ length: desired }, (_, at) => bar(at)),
     );
-  return el("span", { class: `count ${running < desired ? status : ""}` }, `${running} of ${desired}`, bars);
+  const tags = [
+    scaling && (scaling.pinned ? "pinned" : `auto ${scaling.min}..${scaling.max}`),
+    canary && `+${canary.running} canary`,
+  ].filter(Boolean);
+  return el(
+    "span",
+    { class: `count ${running < desired ? status : ""}` },
+    scaling?.asleep ? "asleep" : `${running} of ${desired}`,
+    tags.length ? tags.map((text) => el("span", { class: "tag" }, text)) : bars,
+  );
 }
 
 // -- Service endpoints: a host name (with a lock icon for HTTPS), or a published port

@@ -2,49 +2,19 @@
 
 import { button, el, statusIcon } from "./dom.js";
 import { cachedQuery } from "./query_cache.js";
-import { certificateOf, requestRender, menu, endpoints, shortName, tasksOf, formatUsage } from "./lists.js";
+import { certificateOf, menu, endpoints, shortName, tasksOf, formatUsage } from "./lists.js";
 import { logs } from "./logs.js";
-import { diffList, propertyList, diagnostics, section, tasks } from "./components.js";
+import { diffList, propertyList, diagnostics, notes, section, tasks } from "./components.js";
 import { runAction, confirm } from "./dialogs.js";
 import { joinCommand } from "./shellwords.js";
 import * as api from "./api.js";
+import { metricsTab } from "./metrics.js";
+import { canarySection, confirmAbort, describeScaling, scaleControl } from "./scaling.js";
 import { timeline } from "./timeline.js";
 import { pluralize, formatRelativeTime, formatSchedule, formatDuration } from "./format.js";
 
 const { hasRole } = api;
-
-// The scale control shows the effect of a change before the user applies it.
-const pendingScale = { id: "", number: 0 };
-function scale(item) {
-  const { id, desired, name } = item,
-    target = pendingScale.id === id ? pendingScale.number : desired,
-    delta = target - desired;
-  const step = (by) => () => {
-    Object.assign(pendingScale, { id, number: Math.max(0, target + by) });
-    requestRender();
-  };
-  const apply = () =>
-    runAction(
-      async () => {
-        await api.scale(id, target);
-        pendingScale.id = "";
-      },
-      `Scaling ${name} to ${pluralize(target, "task")}`,
-    );
-  return el(
-    "div",
-    { class: "scale" },
-    button("−", step(-1), { "aria-label": "Scale down", id: "less" }),
-    el("output", { "aria-label": "Tasks" }, String(target)),
-    button("+", step(1), { "aria-label": "Scale up", id: "more" }),
-    el(
-      "span",
-      { class: "plan", role: "status" },
-      delta !== 0 && `${delta > 0 ? "Starts" : "Stops"} ${pluralize(Math.abs(delta), "task")}. `,
-    ),
-    delta !== 0 && button("Apply", apply, { class: "first", id: "scale" }),
-  );
-}
+const NOTES_REFRESH_S = 5;
 
 const runRow = (run, now) =>
   el(
@@ -87,7 +57,9 @@ function statusTab(item, state) {
     current = allTasks.filter((task) => task.wanted);
   const ended = allTasks.filter((task) => !task.wanted && task.standing === "bad"),
     { schedule } = item;
-  const taskVersion = allTasks.map((task) => task.id + task.state).join(" ");
+  // The notes about load and about a canary change without any change to a task, so they are read periodically.
+  const period = item.scaling || item.canary ? Math.floor(state.now / NOTES_REFRESH_S) : 0;
+  const taskVersion = [item.changed, period, ...allTasks.map((task) => task.id + task.state)].join(" ");
   const runs =
     schedule &&
     (schedule.runs.length
@@ -102,10 +74,17 @@ function statusTab(item, state) {
       : el("p", { class: "none" }, "This job hasn't run yet."));
   return [
     !(schedule && item.standing === "good") && diagnostics(item, taskVersion), // the status line shows the next run
+    item.canary && canarySection(item, state.now, notes(item, taskVersion)),
     website(item, state),
     runs,
     (!schedule || current.length > 0) &&
-      section("Tasks", item.mode === "replicated" && hasRole("operator") && scale(item), tasks(current, state.now)),
+      section(
+        "Tasks",
+        describeScaling(item),
+        !item.canary && notes(item, taskVersion),
+        item.mode === "replicated" && hasRole("operator") && scaleControl(item),
+        tasks(current, state.now),
+      ),
     !schedule && section("Timeline", timeline(item, allTasks, state.now)),
     ended.length > 0 &&
       el(
@@ -177,6 +156,7 @@ function serviceStatus(item, { now: at }) {
       schedule.cron ? `Runs ${formatSchedule(schedule)}${next}` : status === "wait" ? "Running" : "Completed",
     ];
   }
+  if (item.scaling?.asleep && status === "good") return [status, "Asleep: scaled to zero until there is load"];
   const reason = why || (status === "wait" && update);
   return [status, `${running} of ${desired} running${reason ? `: ${reason}` : ""}`];
 }
@@ -188,6 +168,7 @@ function serviceActions(item) {
   const removalText = schedule ? "The job won't run again." : `This stops ${pluralize(desired, "task")}.`;
   return [
     button(schedule ? "Run now" : "Restart", () => runAction(() => api.restart(id), restartText), { id: "restart" }),
+    item.updating && !item.canary && button("Abort update…", () => confirmAbort(item), { id: "abort" }),
     ...(api.canEdit(item) ? editActions(item, removalText) : []),
   ];
 }
@@ -224,12 +205,13 @@ export const service = {
   name: shortName,
   status: serviceStatus,
   actions: serviceActions,
-  views: () => ({
+  views: (item) => ({
     "": "Status",
+    ...(item.schedule ? {} : { metrics: "Metrics" }),
     logs: "Logs",
     ...(hasRole("viewer") ? { versions: "Versions", settings: "Settings" } : {}),
   }),
-  liveViews: { "": statusTab, versions, settings },
+  liveViews: { "": statusTab, metrics: metricsTab, versions, settings },
   staticViews: {
     logs: (item, state) =>
       logs([["service", item.id]], (line) => [

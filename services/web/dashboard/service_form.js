@@ -1,6 +1,6 @@
 // The form that creates or edits a service. The node computes the preview, and only the previewed spec is submitted.
 
-import { AUTO, DAYS, fileOf, NONE, FREQUENCIES, specOf } from "./service_spec.js";
+import { AUTO, DAYS, fileOf, NONE, FREQUENCIES, readScalingLabels, specOf } from "./service_spec.js";
 import { field, el, withInlineCode } from "./dom.js";
 import {
   radioGroup,
@@ -13,6 +13,8 @@ import {
   checkboxGroup,
   ports,
   stackField,
+  targetRow,
+  targets,
   text,
   variable,
   variables,
@@ -28,6 +30,71 @@ import * as api from "./api.js";
 const DEBOUNCE_MS = 350; // delay between the last keystroke and the preview request
 
 // -- Form fields
+
+const DEFAULT_TARGET = { name: "requests", value: "20" };
+const TARGET_METRICS = { requests: "requests in flight", rps: "requests per second", cpu: "CPU", memory: "memory" };
+
+function scalingFields(spec) {
+  const { sizing, min, max, delay, targets: current, canary } = readScalingLabels(spec?.Labels),
+    replicas = spec?.Mode.Replicated.Replicas ?? 1;
+  const count = (name, value) => text(name, { type: "number", min: 0, value });
+  return [
+    radioGroup("sizing", sizing, [
+      ["fixed", "Fixed size"],
+      ["auto", "Autoscaling"],
+      ...(sizing === "pinned" ? [["pinned", "Pinned"]] : []),
+    ]),
+    showWhen(
+      "sizing",
+      "fixed,pinned",
+      field(
+        "Replicas",
+        count("tasks", replicas),
+        "With two or more replicas, the service stays available if a node fails.",
+      ),
+    ),
+    showWhen(
+      "sizing",
+      "auto,pinned",
+      el(
+        "div",
+        { class: "two" },
+        field("Minimum", count("min", min || 1), "With 0, the service sleeps while it has no load."),
+        field("Maximum", count("max", max || Math.max(replicas, 10))),
+      ),
+      pairs("Targets (load per task)", "Add a target", targetRow, sizing === "fixed" ? [DEFAULT_TARGET] : current),
+      el(
+        "datalist",
+        { id: "targets" },
+        Object.entries(TARGET_METRICS).map(([value, label]) => el("option", { value, label })),
+      ),
+      el("small", {}, "For example, requests 20, rps 200, cpu 70%, memory 512m, or SERVICE.METRIC 100."),
+      field(
+        "Scale-down delay",
+        text("delay", { placeholder: "5m", value: delay }),
+        "How long the load must stay lower before replicas are removed.",
+      ),
+    ),
+    field(
+      "Canary steps",
+      text("canary", { placeholder: "5%,25%:10m,50%:manual", value: canary }),
+      "Optional. Each update first gets these shares of traffic, and is rolled back if it is worse.",
+    ),
+  ];
+}
+
+function readScaling(form, { sizing, min, max, delay, canary }) {
+  const list = targets(form),
+    names = list.map(({ name }) => name);
+  if (sizing !== "auto" && Number.isNaN(form.elements.tasks.valueAsNumber))
+    throw new Error("Enter the number of replicas.");
+  if (sizing !== "fixed") {
+    if (!min || !max) throw new Error("Enter the minimum and the maximum number of replicas.");
+    if (list.some(({ name, value }) => !name || !value)) throw new Error("Enter a metric and a value for each target.");
+    if (new Set(names).size < names.length) throw new Error("Enter each target metric only once.");
+  }
+  return { targets: list, delay: delay.trim(), canary: canary.trim() };
+}
 
 function formSections(existing, spec, state, networks) {
   const container = spec?.TaskTemplate.ContainerSpec ?? {},
@@ -78,16 +145,7 @@ function formSections(existing, spec, state, networks) {
           ["often", "Scheduled job"],
           ["once", "One-time job"],
         ]),
-      (!existing || spec.Mode.Replicated) &&
-        showWhen(
-          "life",
-          "always",
-          field(
-            "Replicas",
-            text("tasks", { type: "number", min: 0, value: spec?.Mode.Replicated.Replicas ?? 1 }),
-            "With two or more replicas, the service stays available if a node fails.",
-          ),
-        ),
+      (!existing || spec.Mode.Replicated) && showWhen("life", "always", scalingFields(spec)),
       (!existing || schedule) &&
         showWhen(
           "life",
@@ -189,9 +247,9 @@ function read(form, existing, spec) {
   const isNative = spec ? !spec.TaskTemplate.ContainerSpec.Image : formValues.what === "program";
   const life =
     formValues.life ?? (spec.Mode.ReplicatedJob?.Schedule ? "often" : spec.Mode.Replicated ? "always" : "once");
-  if (life === "always" && tasks && Number.isNaN(tasks.valueAsNumber)) throw new Error("Enter the number of replicas.");
   return {
     ...formValues,
+    ...(life === "always" && readScaling(form, formValues)),
     life,
     what: isNative ? "program" : "image",
     name: existing?.name ?? formValues.name.trim(),

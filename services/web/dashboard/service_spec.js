@@ -1,12 +1,13 @@
 // Converts the service form's values to a Docker service spec or a stack file.
 
 import { splitCommand } from "./shellwords.js";
-import { scopedName } from "./api.js";
+import { AUTOSCALE_LABEL, scopedName } from "./api.js";
 import { ZONE } from "./format.js";
 
 export const AUTO = "auto",
   NONE = "none";
 const LABEL = "swarmbus.ingress.";
+const CANARY_LABEL = "swarmbus.update.canary";
 const DEFAULT_TARGET_PORT = 80; // used if the form has no target port
 
 // -- Job schedules
@@ -91,6 +92,45 @@ function mode(form, old) {
   return { ReplicatedJob: { ...job, Schedule: { Cron: cron, TimeZone: zone } } };
 }
 
+// -- Autoscaling and canary steps, which the Docker API has as labels
+
+// Returns the form's initial values for a service's labels.
+export function readScalingLabels(labels = {}) {
+  const setting = (name) => labels[AUTOSCALE_LABEL + name],
+    prefix = `${AUTOSCALE_LABEL}target.`;
+  return {
+    sizing: setting("max") === undefined ? "fixed" : setting("pinned") === "true" ? "pinned" : "auto",
+    min: setting("min") ?? "",
+    max: setting("max") ?? "",
+    delay: setting("scale-down-delay") ?? "",
+    targets: Object.entries(labels)
+      .filter(([name]) => name.startsWith(prefix))
+      .map(([name, value]) => ({ name: name.slice(prefix.length), value })),
+    canary: labels[CANARY_LABEL] ?? "",
+  };
+}
+
+// Labels whose fields weren't edited are left exactly as they are.
+function applyScalingLabels(form, labels = {}) {
+  const before = readScalingLabels(labels),
+    result = { ...labels };
+  const isEdited = (name) => JSON.stringify(form[name]) !== JSON.stringify(before[name]);
+  if (isEdited("canary")) result[CANARY_LABEL] = form.canary || undefined;
+  const fields = form.sizing === "fixed" ? ["sizing"] : ["sizing", "min", "max", "delay", "targets"];
+  if (!fields.some(isEdited)) return result;
+  for (const name of Object.keys(result)) if (name.startsWith(AUTOSCALE_LABEL)) delete result[name];
+  if (form.sizing === "fixed") return result;
+  const settings = [
+    ["min", form.min],
+    ["max", form.max],
+    ["scale-down-delay", form.delay],
+    ["pinned", form.sizing === "pinned" ? "true" : ""],
+    ...form.targets.map(({ name, value }) => [`target.${name}`, value]),
+  ];
+  for (const [name, value] of settings) if (value) result[AUTOSCALE_LABEL + name] = value;
+  return result;
+}
+
 export function specOf(form, old, { secrets, configs }) {
   const spec = structuredClone(old ?? { TaskTemplate: { ContainerSpec: {} }, EndpointSpec: {} });
   const { TaskTemplate: template } = spec,
@@ -111,6 +151,7 @@ export function specOf(form, old, { secrets, configs }) {
   });
   if (ports) Object.assign(spec, { Labels: labels, EndpointSpec: { ...spec.EndpointSpec, Ports: ports } });
   spec.Mode = mode(form, old?.Mode);
+  if (spec.Mode.Replicated) spec.Labels = applyScalingLabels(form, spec.Labels);
   return spec;
 }
 
@@ -138,8 +179,24 @@ function published(form) {
   ];
 }
 
+function replicaLines({ sizing, tasks, min, max, targets, delay }) {
+  if (sizing !== "auto") return tasks === 1 ? [] : [`      replicas: ${tasks}`];
+  const pairs = targets.map(({ name, value }) => `${quoted(name)}: ${/^[\d.]+$/.test(value) ? value : quoted(value)}`);
+  return [
+    "      x-autoscale:",
+    `        min: ${min}`,
+    `        max: ${max}`,
+    ...(pairs.length ? [`        target: {${pairs.join(", ")}}`] : []),
+    ...(delay ? [`        scale_down_delay: ${quoted(delay)}`] : []),
+  ];
+}
+
 function deployLines(form) {
-  if (form.life === "always") return form.tasks === 1 ? [] : ["    deploy:", `      replicas: ${form.tasks}`];
+  if (form.life === "always") {
+    const canary = form.canary ? [`      update_config: {x-canary: ${quoted(form.canary)}}`] : [];
+    const lines = [...replicaLines(form), ...canary];
+    return lines.length ? ["    deploy:", ...lines] : [];
+  }
   const when = form.life === "often" ? [`      x-schedule: {cron: "${cronOf(form)}", time_zone: ${ZONE}}`] : [];
   return ["    deploy:", "      mode: replicated-job", ...when];
 }

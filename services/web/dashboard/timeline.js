@@ -17,7 +17,8 @@ function startTime(service, tasks, now) {
 
 export function timeline(service, tasks, now) {
   const start = startTime(service, tasks, now);
-  const lanes = Map.groupBy(tasks, (task) => String(task.slot || task.node_name || "?"));
+  // A canary task runs at the same time as the stable task in its slot, so it has its own lane.
+  const lanes = Map.groupBy(tasks, (task) => `${task.slot || task.node_name || "?"}${task.canary ? " new" : ""}`);
   const toPercent = (at) => Math.min(100, Math.max(0, ((at - start) / (now - start)) * 100));
   const sorted = [...lanes].sort(([a], [b]) => a.localeCompare(b, undefined, { numeric: true }));
   const rows = sorted.slice(0, LANES_MAX).map(([name, laneTasks]) => {

@@ -25,11 +25,12 @@ from swarmbus.web.core.times import sanitize_timestamp
 from swarmbus.web.shell.context import HandlerContext, get_by_ref, json_response, read_json_body
 from swarmbus.web.shell.dashboard_stream import stream_dashboard_state
 from swarmbus.web.shell.leader_reads import read_from_leader
+from swarmbus.web.shell.service_panel import ServicePanelHandlers
 from swarmbus.web.shell.services import ServiceHandlers
 from swarmbus.web.shell.stacks import StackHandlers
-from swarmbus.web.shell.stats_collector import StatsCollector
 from swarmbus.web.shell.streams import StreamHandlers
 from swarmbus.web.shell.terminals import TICKETS, TerminalHandlers
+from swarmbus.web.shell.usage_reader import UsageReader
 from swarmbus.web.shell.users_alerts import AlertHandlers, UserHandlers
 
 _TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
@@ -48,11 +49,12 @@ class DashboardHandlers:
         self._context = context
         self._streams = streams
         self._services = services
-        self._gauges: WeakValueDictionary[bytes, StatsCollector] = WeakValueDictionary()
-        """A resource usage collector for each connected user.
+        self._usage_readers: WeakValueDictionary[bytes, UsageReader] = WeakValueDictionary()
+        """A usage reader for each connected user.
 
         They are separate so that no user sees another's measurements.
         """
+        self._panel = ServicePanelHandlers(context)
         self._stacks = StackHandlers(context, streams.owner)
         self._people = UserHandlers(context)
         self._alerts = AlertHandlers(context)
@@ -68,6 +70,8 @@ class DashboardHandlers:
             ("GET", "/ui/why/{ref}", self.why),
             ("GET", "/ui/versions/{ref}", self.list_service_versions),
             ("GET", "/ui/settings/{ref}", self.get_service_settings),
+            ("GET", "/ui/metrics/{ref}", self._panel.get_chart_data),
+            ("POST", "/ui/service/{ref}/{verb:promote|promote-fully|abort}", self._panel.control_update),
             ("POST", "/ui/plan", self.preview_service_change),
             ("POST", "/ui/stack/plan", self._stacks.preview_deploy),
             ("POST", "/ui/stack/deploy", self._stacks.deploy),
@@ -123,7 +127,7 @@ class DashboardHandlers:
         ]
         failed = next((each.failed_task for each in reply.findings if each.failed_task), "")
         log_lines = await client.last_log_lines(failed) if failed and self._context.has_write_access(request) else ()
-        return json_response({"findings": findings, "last_words": log_lines})
+        return json_response({"findings": findings, "last_words": log_lines, "notes": reply.notes})
 
     async def logs(self, request: web.Request) -> web.StreamResponse:
         services, tasks = (tuple(request.query.getall(noun, ())) for noun in ("service", "task"))
@@ -150,9 +154,9 @@ class DashboardHandlers:
     async def stream_cluster_state(self, request: web.Request) -> web.StreamResponse:
         response = _create_sse_response()
         client, clock = self._context.client, self._context.clock
-        gauge = self._gauges.setdefault(IN_NAME_OF.get(), StatsCollector(client, clock))
+        usage = self._usage_readers.setdefault(IN_NAME_OF.get(), UsageReader(client, clock))
         states = stream_dashboard_state(
-            client, clock, gauge, show_sensitive=self._context.has_write_access(request), with_issues=True
+            client, clock, usage, show_sensitive=self._context.has_write_access(request), with_issues=True
         )
         async with self._streams.open(request, response), aclosing(states):
             async for state in states:
@@ -180,7 +184,7 @@ class DashboardHandlers:
                 "changes": diff_service_specs(None if service is None else service.spec, spec),
                 "effects": describe_change_effects(service, spec),
                 "warnings": (
-                    *(await self._services.get_compatibility_warnings(spec) or ()),
+                    *await self._services.get_compatibility_warnings(spec),
                     *await self._missing_acme_warnings(spec),
                 ),
             }

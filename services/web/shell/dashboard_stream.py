@@ -16,7 +16,7 @@ from swarmbus.web.core.dashboard_state import TASKS_MAX, build_dashboard_state
 from swarmbus.web.core.issues import build_dashboard_issue_fields
 from swarmbus.web.core.storage_view import StorageObjects
 from swarmbus.web.shell.leader_reads import read_from_leader
-from swarmbus.web.shell.stats_collector import INTERVAL_S, StatsCollector
+from swarmbus.web.shell.usage_reader import INTERVAL_S, UsageReader
 
 SETTLE_S = 0.15
 """Changes within this interval of each other are combined into one update."""
@@ -31,16 +31,12 @@ Local volumes aren't listed, but a change to one also changes its service or tas
 """
 
 
-async def read_dashboard_state(
-    client: Client, now: float, *, show_sensitive: bool = True, gauge: StatsCollector | None = None
-) -> Json:
+async def read_dashboard_state(client: Client, now: float, *, show_sensitive: bool = True) -> Json:
     """Return the current dashboard state. This also works without a leader."""
     nodes, services = await client.nodes.list(stale=True), await client.services.list(stale=True)
     tasks = await client.tasks.list_with_specs(stale=True, limit=TASKS_MAX)
     statuses = await client.services.statuses(stale=True) if services else ()
     data = await _fetch_storage_objects(client)
-    if gauge is not None:
-        gauge.set_measured_tasks(tasks.tasks)
     return build_dashboard_state(
         nodes, services, statuses, tasks.tasks, tasks.specs, now=now, data=data, show_arguments=show_sensitive
     )
@@ -72,7 +68,7 @@ async def _fetch_storage_objects(client: Client) -> StorageObjects:
 
 
 async def stream_dashboard_state(
-    client: Client, clock: Clock, gauge: StatsCollector, *, show_sensitive: bool = True, with_issues: bool = False
+    client: Client, clock: Clock, usage: UsageReader, *, show_sensitive: bool = True, with_issues: bool = False
 ) -> AsyncGenerator[Json, None]:
     """Yield the full dashboard state now and after each change. Between changes, yield usage and issues.
 
@@ -80,13 +76,12 @@ async def stream_dashboard_state(
     the cluster stops responding.
     """
     feed, is_first = ActivityFeed(), True
-    async with gauge.register_viewer(), watcher(client, tables=_TABLES) as changes:
+    async with watcher(client, tables=_TABLES) as changes:
         await changes.next()
         while True:
             now = clock.wall()
-            state = await read_dashboard_state(client, now, show_sensitive=show_sensitive, gauge=gauge)
-            gauge.record_node_usage_history()
-            await gauge.refresh_host_usage(has_leader=bool(state["leader"]))
+            state = await read_dashboard_state(client, now, show_sensitive=show_sensitive)
+            has_leader = bool(state["leader"])
             with_logs, issues_read_at = show_sensitive and not is_first, clock.monotonic()
             issues = await _fetch_cluster_issues(client, state, with_logs=with_logs) if with_issues else ()
             activity = feed.update_and_list_entries(state, now)
@@ -95,7 +90,7 @@ async def stream_dashboard_state(
                 **build_dashboard_issue_fields(issues, state),
                 "now": now,
                 "news": activity,
-                "use": gauge.use.to_json(),
+                "use": await usage.read(has_leader=has_leader),
             }
             # Send the logs of failed tasks separately the first time, so that fetching them doesn't delay the first
             # update.
@@ -103,9 +98,7 @@ async def stream_dashboard_state(
                 yield build_dashboard_issue_fields(await client.issues.add_logs(issues), state)
             is_first = False
             while await changes.next(timeout_s=INTERVAL_S) is None and not state["unsteady"]:
-                gauge.record_node_usage_history()
-                await gauge.refresh_host_usage(has_leader=bool(state["leader"]))
-                update: Json = {"now": clock.wall(), "use": gauge.use.to_json()}
+                update: Json = {"now": clock.wall(), "use": await usage.read(has_leader=has_leader)}
                 if with_issues and clock.monotonic() - issues_read_at >= ISSUES_INTERVAL_S:
                     issues_read_at = clock.monotonic()
                     issues = await _fetch_cluster_issues(client, state, with_logs=show_sensitive)

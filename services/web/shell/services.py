@@ -15,10 +15,12 @@ from swarmbus.kit.model.objects import Service, SpecVersion, Task
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.storage.local_volumes import NO_PIN_OPTION, PIN_LABEL
 from swarmbus.kit.model.validation.validate import find_service_warnings
+from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.spec_equivalence import is_task_up_to_date
 from swarmbus.kit.model.workloads.standalone_containers import is_standalone
-from swarmbus.spec.docker.from_docker import parse_service_spec
-from swarmbus.spec.json import BadRequest
+from swarmbus.spec.docker.from_docker import get_written_replicas, parse_service_spec
+from swarmbus.spec.docker.scaling_labels import build_docker_labels, iter_scaling_warnings
+from swarmbus.spec.json import BadRequest, Json
 from swarmbus.web.core import errors, to_docker
 from swarmbus.web.core.filters import (
     Wanted,
@@ -63,7 +65,7 @@ class ServiceHandlers:
             and matches_prefix(wanted, "id", service.id)
             and matches_prefix(wanted, "name", service.spec.annotations.name)
             and matches_any(wanted, "mode", to_docker.get_service_mode_name(service.spec))
-            and matches_labels(wanted, "label", service.spec.annotations.labels)
+            and matches_labels(wanted, "label", build_docker_labels(service.spec))
         ]
         for service in found:
             self._served_specs.record(service)
@@ -83,12 +85,12 @@ class ServiceHandlers:
         spec = await substitute_cluster_networks(
             self._context, request, parse_service_spec(body, None, registry_auth=get_registry_auth(request))
         )
-        warnings = await self.get_compatibility_warnings(spec)
+        warnings = (*await self.get_compatibility_warnings(spec), *_list_scaling_warnings(None, spec, body))
         try:
             service = await _write_with_legacy_fallback(spec, self._context.client.services.create)
         except AlreadyExists:
             raise errors.make_name_conflict_error("service", spec.annotations.name) from None
-        return json_response({"ID": service.id, "Warnings": warnings}, status=201)
+        return json_response({"ID": service.id, "Warnings": warnings or None}, status=201)
 
     async def inspect(self, request: web.Request) -> web.StreamResponse:
         service = await self.get_service(request.match_info["ref"])
@@ -104,7 +106,7 @@ class ServiceHandlers:
         if request.query.get("registryAuthFrom", "spec") not in {"", "spec", "previous-spec"}:
             raise BadRequest("unsupported registryAuthFrom value")
         body = {} if is_rollback else await read_json_body(request)
-        warnings: tuple[str, ...] | None = None
+        warnings: tuple[str, ...] = ()
 
         async def write_update_or_rollback(service: Service, version: int) -> None:
             nonlocal warnings
@@ -115,30 +117,31 @@ class ServiceHandlers:
             spec = await substitute_cluster_networks(
                 self._context, request, parse_service_spec(body, service.spec, registry_auth=auth)
             )
-            warnings = await self.get_compatibility_warnings(spec)
-            await _write_with_legacy_fallback(
+            warnings = (*await self.get_compatibility_warnings(spec), *_list_scaling_warnings(service, spec, body))
+            updated = await _write_with_legacy_fallback(
                 spec, lambda accepted: self._context.client.services.put(service.id, version, accepted)
             )
+            warnings += _list_manual_step_warnings(updated)
 
         await self._served_specs.write(
             lambda: self.get_service(request.match_info["ref"]), parse_object_version(request), write_update_or_rollback
         )
-        return json_response({"Warnings": warnings})
+        return json_response({"Warnings": warnings or None})
 
-    async def get_compatibility_warnings(self, spec: ServiceSpec) -> tuple[str, ...] | None:
+    async def get_compatibility_warnings(self, spec: ServiceSpec) -> tuple[str, ...]:
         """Return warnings about settings that don't behave as they do in Docker."""
         notices = await self._context.client.volumes.notices(spec)
         volume_warnings = (each.replace(NO_PIN_OPTION, f"{PIN_LABEL}=no as a volume-label") for each in notices)
         spec_warnings = (*map(str, find_service_warnings(spec)), *volume_warnings)
         wanted = {each.target for each in spec.task.networks}
         if not wanted:
-            return spec_warnings or None
+            return spec_warnings
         used = [
             each
             for each in await self._context.client.networks.list()
             if wanted & {each.id, each.spec.annotations.name}
         ]
-        return (*spec_warnings, *iter_compatibility_warnings(used, await self._context.client.nodes.list())) or None
+        return (*spec_warnings, *iter_compatibility_warnings(used, await self._context.client.nodes.list()))
 
     async def remove(self, request: web.Request) -> web.StreamResponse:
         service = await self.get_service(request.match_info["ref"])
@@ -148,6 +151,20 @@ class ServiceHandlers:
     async def get_service(self, ref: str) -> Service:
         """Return a service. Raises NotFound with Docker's wording."""
         return await get_by_ref("service", ref, self._context.client.services.get)
+
+
+def _list_scaling_warnings(service: Service | None, spec: ServiceSpec, body: Json) -> tuple[str, ...]:
+    old, current = (None, None) if service is None else (service.spec, to_docker.get_current_replicas(service))
+    written = get_written_replicas(body)
+    return tuple(iter_scaling_warnings(old, spec, written_replicas=written, current_replicas=current))
+
+
+def _list_manual_step_warnings(service: Service) -> tuple[str, ...]:
+    """Return a warning if a canary release needs a promotion, because Docker's CLI waits without giving a reason."""
+    canary = get_canary_status(service)
+    manual = [] if canary is None else [step for step in service.spec.update.canary[canary.step :] if step.is_manual]
+    command = f"`swarmctl service promote {service.name}`"
+    return tuple(f"the canary release waits at {step.percent:g}% until you run {command}" for step in manual[:1])
 
 
 async def _write_with_legacy_fallback(spec: ServiceSpec, write: Callable[[ServiceSpec], Awaitable[Service]]) -> Service:
@@ -209,13 +226,20 @@ class TaskHandlers:
 
 def _matches_task_filters(wanted: Wanted, task: Task, owner: Service | None, spec: SpecVersion | None) -> bool:
     current = get_bool_filter(wanted, UP_TO_DATE)
-    runs_current = owner is not None and spec is not None and is_task_up_to_date(task, owner, spec)
+    # No task is up to date until a canary is promoted. Otherwise, Docker's CLI would report that the service converged
+    # as soon as each slot had a canary task.
+    runs_current = (
+        owner is not None
+        and spec is not None
+        and get_canary_status(owner) is None
+        and is_task_up_to_date(task, owner, spec)
+    )
     name = "" if owner is None else f"{owner.spec.annotations.name}.{task.slot or task.node_id}.{task.id}"
     return (
         (spec is None or not is_standalone(spec.task))
         and matches_prefix(wanted, "id", task.id)
         and matches_prefix(wanted, "name", name)
         and matches_any(wanted, "desired-state", to_docker.get_task_state_name(task.desired_state))
-        and matches_labels(wanted, "label", {} if owner is None else owner.spec.annotations.labels)
+        and matches_labels(wanted, "label", build_docker_labels(owner.spec) if owner and "label" in wanted else {})
         and (current is None or current is runs_current)
     )

@@ -1,13 +1,10 @@
-"""Tests that the activity feed groups repeated events, and that task resource usage is summed by node."""
+"""Tests that the activity feed groups repeated events, including those of autoscaling."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from swarmbus.kit.messages.exec import Measured
-from swarmbus.kit.model.ids import NodeId, TaskId
-from swarmbus.web.core.activity_feed import LINES_MAX, MERGE_WINDOW_S, ActivityFeed
-from swarmbus.web.core.resource_usage import ResourceUsage
+from swarmbus.web.core.activity_feed import LINES_MAX, MERGE_WINDOW_S, SCALING_LINES_MAX, ActivityFeed
 
 
 def task(
@@ -32,9 +29,12 @@ def node(name: str, state: str = "ready") -> dict[str, Any]:
 
 
 def dashboard_state(
-    *tasks: dict[str, Any], nodes: tuple[dict[str, Any], ...] = (), leader: str = "alpha"
+    *tasks: dict[str, Any],
+    nodes: tuple[dict[str, Any], ...] = (),
+    leader: str = "alpha",
+    services: tuple[dict[str, Any], ...] = (),
 ) -> dict[str, Any]:
-    return {"tasks": list(tasks), "nodes": list(nodes), "leader": leader}
+    return {"tasks": list(tasks), "nodes": list(nodes), "leader": leader, "services": list(services)}
 
 
 def texts(lines: list[dict[str, Any]]) -> list[str]:
@@ -97,17 +97,36 @@ def test_activity_feed_length_is_limited() -> None:
     assert len(lines) == LINES_MAX
 
 
-def test_resource_usage_needs_two_samples_and_is_summed_by_node() -> None:
-    use, (one, two), node_id = ResourceUsage(), (TaskId("a"), TaskId("b")), NodeId("n")
-    task_nodes = {one: node_id, two: node_id}
-    for task_id in task_nodes:
-        use.add(task_id, Measured(at=10.0, cpu_s=1.0, memory_bytes=100))
-    use.record_node_usage(task_nodes)
-    assert use.to_json() == {"tasks": {}, "nodes": {}, "hosts": {}}
-    use.add(one, Measured(at=12.0, cpu_s=2.0, memory_bytes=200))
-    use.add(two, Measured(at=12.0, cpu_s=1.5, memory_bytes=300))
-    use.record_node_usage(task_nodes)
-    assert use.to_json() == {"tasks": {"a": [0.5, 200], "b": [0.25, 300]}, "nodes": {"n": [[0.75, 500]]}, "hosts": {}}
-    use.retain_only_tasks([one])
-    use.record_node_usage({one: node_id})
-    assert use.to_json() == {"tasks": {"a": [0.5, 200]}, "nodes": {"n": [[0.75, 500], [0.5, 200]]}, "hosts": {}}
+def autoscaled(desired: int, name: str = "web", *, updating: bool = False) -> dict[str, Any]:
+    scaling = {"pinned": False, "reason": f"{20 * desired} requests in flight", "changed_at": 0}
+    return {"id": name, "name": name, "desired": desired, "scaling": scaling, "updating": updating}
+
+
+def test_autoscaling_decisions_and_their_tasks_appear_as_one_line() -> None:
+    feed = ActivityFeed()
+    for number, desired in enumerate((2, 5, 3, 7)):
+        tasks = [task(slot, "running", number=number) for slot in range(desired)]
+        tasks += [task(8, "shutdown", number=number), task(9, "pending", number=number)]
+        lines = feed.update_and_list_entries(dashboard_state(*tasks, services=(autoscaled(desired),)), 400.0 * number)
+    assert texts(lines) == ["web scaled to 7 replicas (3 recent changes): 140 requests in flight"]
+
+
+def test_autoscaled_service_still_reports_task_problems_and_updates() -> None:
+    feed, services = ActivityFeed(), (autoscaled(2),)
+    feed.update_and_list_entries(dashboard_state(services=services), 0.0)
+    problems = (task(1, "failed", why="exit code 1"), task(2, "pending", why="no node can run it"))
+    feed.update_and_list_entries(dashboard_state(*problems, services=services), 1.0)
+    updating = dashboard_state(task(3, "running"), services=(autoscaled(2, updating=True),))
+    assert texts(feed.update_and_list_entries(updating, 2.0)) == [
+        "web.3 started on alpha",
+        "web.2 is pending on alpha: no node can run it",
+        "web.1 failed on alpha: exit code 1",
+    ]
+
+
+def test_autoscaling_of_many_services_does_not_displace_failure() -> None:
+    feed = ActivityFeed()
+    feed.update_and_list_entries(dashboard_state(task(1, "failed", why="exit code 1")), 0.0)
+    services = tuple(autoscaled(2, f"s{number}") for number in range(2 * LINES_MAX))
+    lines = texts(feed.update_and_list_entries(dashboard_state(services=services), 10.0))
+    assert (len(lines), lines[-1]) == (SCALING_LINES_MAX + 1, "web.1 failed on alpha: exit code 1")
