@@ -110,6 +110,16 @@ def _set_sticky_regression(swarm: CanarySwarm) -> None:
     swarm.loop.get_usual_error_ratio = lambda service, before: USUAL.errors
 
 
+def _set_all_traffic(canary: Behavior) -> Scenario:
+    """The canary gets every request, because the only client keeps that version or no stable task responds."""
+
+    def set_up(swarm: CanarySwarm) -> None:
+        _set_constant(canary)(swarm)
+        swarm.traffic.actual_share = lambda share: 1.0
+
+    return set_up
+
+
 GOOD: dict[str, Scenario] = {
     "identical": _set_constant(USUAL),
     "both 2% errors": _set_constant(Behavior(errors=0.02), Behavior(errors=0.02)),
@@ -123,6 +133,7 @@ GOOD: dict[str, Scenario] = {
     "sticky heavy client": _set_heavy_client,
     "sticky failing client": _set_failing_client(is_new=False),
     "sticky new failing client": _set_failing_client(is_new=True),
+    "stable unavailable": _set_all_traffic(Behavior(errors=0.01)),
     "node 30% slower": _set_slow_node(1.3),
     "node 3x slower": _set_slow_node(3),
 }
@@ -135,6 +146,7 @@ BAD: dict[str, Scenario] = {
     "5% errors, delayed reports": _set_constant(Behavior(errors=0.05), delay_max_s=2, loss=0.2),
     "5% errors, 5 s reports": _set_constant(Behavior(errors=0.05), interval_s=5),
     "sticky 5% errors": _set_sticky_regression,
+    "sticky only client": _set_all_traffic(Behavior(errors=0.3)),
     "5% errors after 180 s": _set_late_regression,
     "hangs": _set_constant(Behavior(answered=0)),
 }

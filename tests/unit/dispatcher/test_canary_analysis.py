@@ -22,6 +22,7 @@ BLUE_GREEN = "0%:10s,100%:20s"
         "stalls, bad reports",
         "sticky heavy client",
         "sticky failing client",
+        "stable unavailable",
     ],
 )
 def test_canary_analysis_promotes_good_release(scenario: str) -> None:
@@ -43,6 +44,7 @@ def test_canary_analysis_rolls_back_5_percent_errors_within_10_seconds_and_50_er
         ("5% ten times as slow", "25%:40s", "at 25%: p99 "),
         ("5% errors, delayed reports", "25%:40s", "% errors in "),
         ("sticky 5% errors", "25%:40s", "% errors in "),
+        ("sticky only client", "25%:40s", "% errors in "),
         ("hangs", "25%:40s", "it returned 0 responses while stable returned "),
         ("hangs", BLUE_GREEN, "at 100%: it returned 0 responses to "),
         ("5% errors", BLUE_GREEN, "% errors in "),

@@ -60,7 +60,8 @@ def test_failed_canary_raises_issue_until_next_update(action: FailureAction) -> 
     (text,) = list_issue_texts(swarm)
     assert "the canary failed at 25%: " in text
     assert ("was not rolled back" in text) == (action is FailureAction.CONTINUE)
-    assert "the canary failed at 25%: " in explain(swarm).findings[0].waits_for
+    (finding,) = explain(swarm).findings
+    assert "the canary failed at 25%: " in finding.waits_for
     swarm.release("v3")
     assert not list_issue_texts(swarm)
 

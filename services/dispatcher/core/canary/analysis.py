@@ -29,6 +29,10 @@ SLOW_FACTOR, SLOW_MIN_S = 1.5, 0.025
 """A response is slow if it takes this multiple of the stable version's quantile, and at least this long."""
 BASELINE_MIN = 50
 """The number of stable responses that are needed to judge latency."""
+ALONE_SHARE = 0.9
+"""Above this share, too little traffic reaches the stable version, so its earlier responses are the baseline."""
+ASSUMED_LATENCY_S = 5.0
+"""The p99 that is assumed for a stable version that has had no responses."""
 ASSUMED_RESPONSES = 20
 """With no stable traffic to compare with, the stable version is assumed to have had 1 error in this many responses."""
 MISSING_RATIO, MISSING_WEIGHT = 0.05, 1 / 3
@@ -154,9 +158,10 @@ class CanaryAnalysis:
     def _compute_gains(self, sample: _Sample, warm_s: float) -> dict[Check, float]:
         stable, canary = sample.stable, sample.canary
         configured = sample.weighted_share / sample.weight
-        is_alone = configured >= 1  # The canary is then compared with the stable version's earlier responses.
-        share = 0.5 if is_alone else self._estimate_share(configured, sample)
+        share = self._estimate_share(configured, sample)
+        is_alone = share > ALONE_SHARE
         if is_alone:
+            share = 0.5  # The canary's responses are compared with the same number of earlier stable responses.
             stable_bad = canary.total * (ERROR_MARGIN + self._estimate_stable_error_ratio())
         else:
             stable_bad = stable.errors + ERROR_MARGIN * stable.total + self._count_moved_errors(sample, share)
@@ -173,11 +178,13 @@ class CanaryAnalysis:
                 stable_bad = sum(stable.latencies[first:]) + margin * stable.total
             gains[check] = _compute_gain(sum(canary.latencies[first:]), stable_bad, share)
         # Responses lag behind requests, so wait until even slow ones are due, as with long polling.
-        if measured and warm_s < estimate_quantile(self.stable.latencies, 0.99):
+        slowest_s = estimate_quantile(self.stable.latencies, 0.99) if measured else ASSUMED_LATENCY_S
+        if warm_s < slowest_s:
             return gains
         if is_alone:
             gain = sample.responses * log(MISSING_RATIO) + sample.arrivals * (1 - MISSING_RATIO)
-            gains[Check.MISSING] = MISSING_WEIGHT * gain
+            # Without stable responses to compare with, rising load looks like a hang until the first responses are due.
+            gains[Check.MISSING] = min(MISSING_WEIGHT * gain, GAIN_MAX / max(1.0, slowest_s))
         elif not self.is_sticky:
             total = stable.total + canary.total
             gain = canary.total * log(MISSING_RATIO) - total * log(1 - configured * (1 - MISSING_RATIO))
@@ -185,18 +192,19 @@ class CanaryAnalysis:
         return gains
 
     def _estimate_share(self, configured: float, sample: _Sample) -> float:
-        """Return the canary's share of the responses. It differs from the configured one if clients keep a version."""
-        if not self.is_sticky:
-            return configured
+        """Return the canary's share of the responses.
+
+        It differs from the configured share if clients keep their version, or if the stable tasks are unavailable.
+        """
         total = sample.stable.total + sample.canary.total
         decay = SHARE_WINDOW / (SHARE_WINDOW + total)
         self._recent_total = self._recent_total * decay + total
         self._recent_canary = self._recent_canary * decay + sample.canary.total
         self._recent_expected = self._recent_expected * decay + configured * total
         excess = self._recent_canary - self._recent_expected
-        if -3 * sqrt(self._recent_expected) <= excess <= 0:
-            return configured
-        return self._recent_canary / self._recent_total
+        noise = 3 * sqrt(self._recent_expected * (1 - configured))
+        is_explained = -noise <= excess <= 0 if self.is_sticky else excess <= noise + 3
+        return configured if is_explained or not self._recent_total else self._recent_canary / self._recent_total
 
     def _estimate_stable_error_ratio(self) -> float:
         if self.stable.total < BASELINE_MIN and self._usual_error_ratio is not None:

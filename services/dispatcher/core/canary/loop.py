@@ -198,7 +198,7 @@ class CanaryLoop:
         if is_evaluation_due:
             observation.next_evaluation = now + self._interval_s
             observation.analysis.is_sticky = _is_sticky(service.spec)
-            observation.evaluate(step, self._seen_at, now)
+            observation.evaluate(step, self._seen_at, self._interval_s, now)
         canary = status.canary
         if not canary.failure:
             canary = replace(canary, failure=self._describe_failure(view, service, step, observation))

@@ -17,8 +17,8 @@ from swarmbus.kit.model.scaling_specs import CanaryStep
 
 WARM_UP_S = 30.0
 """Latency isn't judged for this long after a step or a canary task starts, or for a quarter of a shorter step."""
-NODE_SILENCE_S = 8.0
-"""If a canary task's node sends nothing for this long, the errors of its tasks are attributed to the node."""
+NODE_SILENCE_S = 7.0
+"""If a canary task's node is silent for this long plus one report interval, its errors are attributed to the node."""
 ALIVE_PERIODS = 3
 """A failed check takes effect when each canary task's node has been alive within this many evaluations before it."""
 
@@ -82,7 +82,7 @@ class CanaryObservation:
 
     # -- the verdict
 
-    def evaluate(self, step: CanaryStep, seen_at: Mapping[NodeId, float], now: float) -> None:
+    def evaluate(self, step: CanaryStep, seen_at: Mapping[NodeId, float], interval_s: float, now: float) -> None:
         """Score the latest reports. ``seen_at`` has the time of each node's last heartbeat or report."""
         # Jitter can put two of a gateway's reports in one evaluation, and none in the next.
         periods = min(2, max(self._reports.values(), default=1))
@@ -92,7 +92,7 @@ class CanaryObservation:
         if check is not None and not self.failure:
             self.failure, self._failed_at = self.analysis.describe_failure(check), now
             self._has_early_errors = check in {Check.ERRORS, Check.MISSING} and now - self._warm_up_start < WARM_UP_S
-        if self._get_oldest_contact(seen_at) < now - NODE_SILENCE_S:
+        if self._get_oldest_contact(seen_at) < now - NODE_SILENCE_S - interval_s:
             self.discard_evidence()
 
     def discard_evidence(self) -> None:

@@ -53,6 +53,7 @@ from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
 from swarmbus.dispatcher.core.sessions.traffic import TrafficHistory
 from swarmbus.dispatcher.core.tasks import (
+    CANARY_ENDED_REASON,
     IDLE_REASON,
     get_job_iteration,
     is_job,
@@ -418,6 +419,7 @@ def _tasks_to_diagnose(view: PlannerView, service: Service) -> Iterable[Task]:
     for key, slot in view.get_tasks_by_slot(service.id).items():
         is_open = is_slot_eligible(view, service, key)
         tasks = [task for task in slot.values() if task.job_iteration == current or not is_job(service.spec)]
+        tasks = [task for task in tasks if task.reason != CANARY_ENDED_REASON or not task.status.state.terminal]
         for task in tasks:
             if task.reason == IDLE_REASON and task.status.state.terminal:
                 continue
