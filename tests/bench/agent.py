@@ -40,6 +40,7 @@ from swarmbus.agent.drivers.api import UsageSource
 from swarmbus.agent.drivers.docker import EXPENSIVE_CALLS_MAX
 from swarmbus.agent.drivers.process_exec import read_task_processes
 from swarmbus.agent.shell.usage import TaskUsageMonitor
+from swarmbus.client.blocking import BlockingClient
 from swarmbus.dispatcher.core.sessions.metric_commands import choose_metric_commands
 from swarmbus.kit.messages.service_load import unpack_usage
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, Replicated, ServiceSpec, TaskSpec
@@ -363,9 +364,9 @@ WAKE_CASES = {
     # The name, the seconds until the server listens, the number of uploaded files, and whether there is a health check.
     "process": (0, 0, False),
     "checked": (0, 0, True),
-    "checked-slow": (2, 0, True),
     "source-100": (0, 100, False),
     "source-2000": (0, 2000, False),
+    "checked-slow": (2, 0, True),
 }
 WAKE_ROUNDS = 5
 WAKE_PYTHON = ("/usr/bin/python3", "-IS", "-c", WAKE_SERVER)
@@ -389,11 +390,13 @@ def deploy_sleeping_service(node: SwarmNode, directory: Path, name: str) -> int:
     return port
 
 
+def are_all_asleep(client: BlockingClient) -> bool:
+    return all(task.status.state.terminal for case in WAKE_CASES for task in client.services.tasks(f"{case}_web"))
+
+
 def time_wake(node: SwarmNode, service: str, port: int) -> list[float]:
     """Wake a service, and return the milliseconds of each part of the response time."""
     with node.client() as client:
-        wait_until(lambda: all(task.status.state.terminal for task in client.services.tasks(service)), "asleep")
-        sleep_for(0.5)
         sent_at = time.time()
         with urllib.request.urlopen(f"http://127.0.0.1:{port}/") as response:
             started_at, listening_at = map(float, response.read().split())
@@ -413,9 +416,12 @@ def measure_wake() -> None:
         Path(name).chmod(0o711)
         node = swarm.start("n1")
         ports = {case: deploy_sleeping_service(node, Path(name, case), case) for case in WAKE_CASES}
-        rounds = [
-            {case: time_wake(node, f"{case}_web", port) for case, port in ports.items()} for _ in range(WAKE_ROUNDS)
-        ]
+        rounds = []
+        for _ in range(WAKE_ROUNDS):
+            with node.client() as client:
+                wait_until(partial(are_all_asleep, client), "all services are asleep")
+            sleep_for(2.0)  # Let the node copy the applications' files for their next tasks.
+            rounds.append({case: time_wake(node, f"{case}_web", port) for case, port in ports.items()})
     for case in WAKE_CASES:
         runs = [each[case] for each in rounds]
         parts = " + ".join(f"{statistics.median(part):.0f}" for part in zip(*runs, strict=True))

@@ -77,6 +77,7 @@ __all__ = [
     "SupportsStats",
     "SupportsUsageSource",
     "SupportsVolumes",
+    "SupportsWakePreparation",
     "TaskBundle",
     "TaskGone",
     "Temporary",
@@ -473,6 +474,14 @@ class SupportsProgress(Protocol):
 
     def on_progress(self, report: Callable[[str], None], /) -> None:
         """Register a callback for progress messages, to be called at most about once per second."""
+
+
+@runtime_checkable
+class SupportsWakePreparation(Protocol):
+    """A controller that can shorten the start of its service's next task."""
+
+    def prepare_for_wake(self) -> None:
+        """Start any background work and return. Called when the task stops because its service scales to zero."""
 
 
 # -- errors -----------------------------------------------------------------------------------------------------------

@@ -43,6 +43,7 @@ from swarmbus.agent.drivers.process_task import (
     make_traversable,
     translate_to_temporary_errors,
 )
+from swarmbus.agent.drivers.standby_copies import StandbyCopies
 from swarmbus.agent.drivers.task_files import TaskFileStore
 from swarmbus.agent.drivers.task_ports import PortRange
 from swarmbus.agent.drivers.taskd_client import TaskdClient, has_tasks
@@ -79,6 +80,7 @@ class ProcessDriver:
                 # Let the task users traverse the path to the work directory again, because a node resets its state
                 # directory's permissions at startup.
                 make_traversable(work_dir, context.state_dir)
+        apps = AppCache(worker_dir / "programs", partial(trees_in_use, worker_dir / ProcessDriver.name), context.clock)
         self._loaded = SharedDriverState(
             directory=directory,
             state_dir=context.state_dir,
@@ -92,9 +94,8 @@ class ProcessDriver:
             ),
             ports=ports,
             files=TaskFileStore.of(context.state_dir),
-            programs=AppCache(
-                worker_dir / "programs", partial(trees_in_use, worker_dir / ProcessDriver.name), context.clock
-            ),
+            programs=apps,
+            standby=StandbyCopies(apps),
             log=context.log,
             no_sandbox=await sandbox.unavailable_reason(),
         )

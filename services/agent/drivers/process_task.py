@@ -13,6 +13,7 @@ import contextlib
 import os
 import stat
 from collections.abc import AsyncGenerator, Callable, Iterator
+from functools import partial
 from pathlib import Path
 from signal import SIGKILL
 from typing import Final
@@ -58,6 +59,7 @@ from swarmbus.agent.drivers.process_spec import (
 )
 from swarmbus.agent.drivers.process_volumes import check_volume_ownership, grant_group_access_to_volumes
 from swarmbus.agent.drivers.sandbox import may_read_keys
+from swarmbus.agent.drivers.standby_copies import StandbyCopies, StandbyCopy
 from swarmbus.agent.drivers.task_files import (
     CONFIGS_VARIABLE,
     SECRETS_VARIABLE,
@@ -111,6 +113,7 @@ class SharedDriverState(Struct, frozen=True, kw_only=True):
     ports: PortRange
     files: TaskFileStore
     programs: AppCache
+    standby: StandbyCopies
     log: Log
     no_sandbox: str = ""
     """Why this node can't create sandboxes, or empty if it can."""
@@ -153,11 +156,12 @@ class ProcessController:
             raise AlreadyPrepared("the task is already prepared")
         program = await self._download_app_files(bundle)
         ports = self._choose_ports(bundle)
-        loop = asyncio.get_running_loop()
+        standby = self._state.standby.claim(bundle.task.service_id, self._directory)
+        write = partial(self._prepare_task_on_disk, bundle, ports, program, standby)
         try:
             # Write the files in a thread so that the event loop isn't blocked. Disks are slow, and a thousand tasks may
             # arrive simultaneously.
-            await await_completion(loop.run_in_executor(None, self._prepare_task_on_disk, bundle, ports, program))
+            await await_completion(asyncio.get_running_loop().run_in_executor(None, write))
         except BaseException:
             if read_prepared_record(self._directory) is None:
                 self._ports.release(ports)
@@ -205,6 +209,7 @@ class ProcessController:
 
     async def remove(self) -> None:
         """Stop the task if necessary, delete its directories, log, and files, and release its ports."""
+        await self._state.standby.release(self._directory)  # This comes first, because taskd deletes the directory.
         if self._may_exist_in_taskd():
             with contextlib.suppress(NotFound), translate_to_temporary_errors():
                 await self._client.remove(self._id)
@@ -281,6 +286,12 @@ class ProcessController:
 
     async def locate_usage(self) -> UsageSource | None:
         return read_task_processes(self._task_dir)
+
+    def prepare_for_wake(self) -> None:
+        bundle, prepared = self._require_bundle(), read_prepared_record(self._directory)
+        if prepared is not None and prepared.program:
+            user = get_effective_user(bundle.container, prepared.isolation)
+            self._state.standby.start_copy(bundle.task.service_id, self._directory, prepared.program, user)
 
     async def open_exec(self, command: Command) -> ExecSession:
         """Run a command in the task's cgroups, with the task's environment, directory, and user."""
@@ -408,15 +419,18 @@ class ProcessController:
         return await loop.run_in_executor(programs.threads, programs.get, image, report_progress)
 
     def _prepare_task_on_disk(
-        self, bundle: TaskBundle, ports: tuple[ChosenPort, ...], program: CachedAppDirectories
+        self,
+        bundle: TaskBundle,
+        ports: tuple[ChosenPort, ...],
+        program: CachedAppDirectories,
+        standby: StandbyCopy | None,
     ) -> None:
         """Create everything that ``start`` needs, and write prepared.json last. Runs in a thread."""
         isolation = self._choose_isolation(bundle)
         self._create_task_directory(bundle, isolation)
         if program.app:
-            self._state.programs.copy_app_to_task_directory(
-                self._directory / "work", program.app, get_effective_user(bundle.container, isolation)
-            )
+            user = get_effective_user(bundle.container, isolation)
+            self._state.standby.provide_app_files(self._directory / "work", program.app, user, standby)
         if program.python and get_effective_user(bundle.container, isolation) is not None:
             make_traversable(self._state.programs.cached_directory_path(program.python), self._state.state_dir)
         files = self._write_secrets_and_configs(bundle, ports, isolation)

@@ -9,11 +9,12 @@ from msgspec import Struct, field
 
 from swarmbus.agent.core.task import REMOVE_ATTEMPTS_MAX, TaskStateMachine
 from swarmbus.agent.core.volume_locks import WritableLocation
-from swarmbus.agent.drivers.api import Controller
+from swarmbus.agent.drivers.api import Controller, SupportsWakePreparation
 from swarmbus.agent.shell.log_archive import LogArchive
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.objects import SpecVersion, Task, TaskStatus
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.workloads.scaling import IDLE_REASON
 
 LOG_COPY_RETRIES_MAX = REMOVE_ATTEMPTS_MAX - 2
 """How often a task's removal is postponed because its log is temporarily unreadable."""
@@ -42,7 +43,10 @@ class ManagedTask(Struct, eq=False):
     """The wall-clock time at which this agent started stopping the task."""
     log_copy_attempts: int = 0
 
-    def record_stop_time(self, now: float) -> None:
+    def on_stopping(self, now: float) -> None:
+        """Record the time of the stop, and let the driver prepare for a wake if the service is scaling to zero."""
+        if not self.stopped_at and self.task.reason == IDLE_REASON and self.controller is not None:
+            _prepare_for_wake(self.controller)
         self.stopped_at = self.stopped_at or now
 
     async def retain_log(self, controller: Controller, archive: LogArchive) -> None:
@@ -56,3 +60,10 @@ class ManagedTask(Struct, eq=False):
             with suppress(SwarmError):
                 await controller.terminate()
         await archive.save(self.task, self.spec, controller, may_retry=may_retry)
+
+
+def _prepare_for_wake(controller: Controller) -> None:
+    if isinstance(controller, SupportsWakePreparation):
+        # Ignore a failure, because the preparation is only an optimization and the task must still stop.
+        with suppress(OSError, SwarmError):
+            controller.prepare_for_wake()

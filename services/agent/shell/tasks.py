@@ -476,7 +476,7 @@ class TaskRunner:
                 task,
                 started=started,
                 grace_s=entry.grace_s,
-                on_stop=lambda: entry.record_stop_time(self._clock.wall()),
+                on_stop=lambda: entry.on_stopping(self._clock.wall()),
             )
         except (NoSuchDriver, TemplateError) as error:
             return self._handle_missing_controller(entry, operation, error)

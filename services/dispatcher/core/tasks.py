@@ -17,6 +17,7 @@ from swarmbus.kit.model.objects import Service, Task, TaskStatus
 from swarmbus.kit.model.specs import DriverConfig, Global, GlobalJob, ReplicatedJob, RestartPolicy, ServiceSpec
 from swarmbus.kit.model.states import EndpointMode, PublishMode, RestartCondition, TaskState
 from swarmbus.kit.model.storage.local_volumes import find_local_volume_mounts
+from swarmbus.kit.model.workloads.scaling import IDLE_REASON as IDLE_REASON
 from swarmbus.kit.model.workloads.standalone_containers import is_standalone
 from swarmbus.kit.state.view import StoreView
 
@@ -29,8 +30,6 @@ FUTURE_TOLERANCE_S = 60.0
 """A timestamp that is further in the future than this is assumed to come from a wrong clock."""
 CREATED = "created"
 PENDING = "pending task scheduling"
-IDLE_REASON = "idle"
-"""The shutdown reason of the last tasks of a service that scales to zero."""
 CANARY_ENDED_REASON = "canary ended"
 """The shutdown reason of a canary task that wasn't promoted."""
 

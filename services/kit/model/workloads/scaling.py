@@ -19,6 +19,8 @@ REQUESTS: Final = "requests"
 REQUEST_RATE: Final = "rps"
 CPU: Final = "cpu"
 MEMORY: Final = "memory"
+IDLE_REASON: Final = "idle"
+"""The shutdown reason of the last tasks of a service that scales to zero."""
 
 
 def get_active_autoscale(spec: ServiceSpec) -> Autoscale | None:
