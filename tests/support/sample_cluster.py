@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from swarmbus import service_spec
 from swarmbus.client import parsing as text
 from swarmbus.kit.messages.control import ServiceStatus
-from swarmbus.kit.messages.host_usage import HostUsage, NodeUsage
+from swarmbus.kit.messages.host_usage import HostUsage, NodeUsage, TaskUsage
 from swarmbus.kit.messages.metrics_history import MetricsPoint, ServiceMetrics
 from swarmbus.kit.messages.volumes import LocalVolumeEntry
 from swarmbus.kit.model.ids import LocalVolumeId, NodeId, SecretId, ServiceId, TaskId, build_spec_version_id
@@ -115,6 +115,7 @@ class SampleCluster:
         hosts = tuple(
             NodeUsage(
                 node_id=node.id,
+                tasks=TaskUsage(cpu_cores=0.8 - 0.2 * at, memory_bytes=(400 - 90 * at) << 20),
                 host=HostUsage(
                     cpus=8, busy_millicpus=5200 - 1500 * at, memory_bytes=16 << 30, used_memory_bytes=(9 - 2 * at) << 30
                 ),

@@ -20,7 +20,7 @@ from swarmbus.dispatcher.shell.watches import WatchStreams
 from swarmbus.kit.bus.api import Bus
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.lifecycle.app import AppDependencies
-from swarmbus.kit.messages.host_usage import HostUsage
+from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.messages.idempotency import Identity
 from swarmbus.kit.messages.routes import PortProblem
 from swarmbus.kit.messages.session import DiskUsage
@@ -115,9 +115,9 @@ class _Leader:
         """Return no rejections, because the store accepts every write."""
         return {}
 
-    def host_usage(self) -> Mapping[NodeId, HostUsage]:
+    def list_node_usage(self) -> tuple[NodeUsage, ...]:
         """Return no usage, because none is measured."""
-        return {}
+        return ()
 
     def disks(self) -> Mapping[NodeId, Sequence[DiskUsage]]:
         """Return no disks, because none are measured."""

@@ -49,7 +49,7 @@ from swarmbus.kit.errors import Details, Unavailable
 from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages import exec as exec_messages
 from swarmbus.kit.messages import images, logs, metrics_history, overlay, routes, session
-from swarmbus.kit.messages.host_usage import HostUsage
+from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.messages.routes import PortProblem
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import NodeId
@@ -243,9 +243,12 @@ class DispatcherApp:
         """Return the writes that the store rejected, with the reasons. Only the leader has them."""
         return {} if self._term is None else self._term.planning.rejections.get_unexpired(self._clock.wall())
 
-    def host_usage(self) -> Mapping[NodeId, HostUsage]:
-        """Return the CPU and memory usage of the nodes' hosts. Only the leader has it."""
-        return {} if self._term is None else self._term.agents.host_usage
+    def list_node_usage(self) -> tuple[NodeUsage, ...]:
+        """Return the CPU and memory usage of the nodes. Only the leader has it."""
+        if self._term is None:
+            return ()
+        hosts, tasks = self._term.agents.host_usage, self._term.intake.task_usage
+        return tuple(NodeUsage(node_id=node, host=hosts[node], tasks=tasks.get(node)) for node in sorted(hosts))
 
     def disks(self) -> Mapping[NodeId, Sequence[session.DiskUsage]]:
         """Return the nodes' disk space. Only the leader has it."""

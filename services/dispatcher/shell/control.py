@@ -47,7 +47,7 @@ from swarmbus.kit.messages import quotas as quota_messages
 from swarmbus.kit.messages import rebalance as moves
 from swarmbus.kit.messages import secrets_configs as payload_messages
 from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT
-from swarmbus.kit.messages.host_usage import NODE_USAGE, NodeUsage, NodeUsageList, NodeUsageRequest
+from swarmbus.kit.messages.host_usage import NODE_USAGE, NodeUsageList, NodeUsageRequest
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import (
@@ -470,8 +470,7 @@ class ControlApi:
         )
 
     def _list_node_usage(self, request: NodeUsageRequest) -> NodeUsageList:
-        reported = self._requests.leader.host_usage()
-        return NodeUsageList(nodes=tuple(NodeUsage(node_id=node, host=reported[node]) for node in sorted(reported)))
+        return NodeUsageList(nodes=self._requests.leader.list_node_usage())
 
     def _list_issues(self, request: issues.NeedsRequest) -> Iterator[issues.NeedsReply]:
         leader = self._requests.leader

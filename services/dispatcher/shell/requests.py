@@ -35,7 +35,7 @@ from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError
 from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages import backup, control, diagnosis, issues, secrets_configs, volumes
-from swarmbus.kit.messages.host_usage import HostUsage
+from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.messages.idempotency import ATTEMPTS_MAX, Identity, OutcomeReply, OutcomeRequest
 from swarmbus.kit.messages.method import Call, Empty
 from swarmbus.kit.messages.routes import PortProblem
@@ -115,8 +115,8 @@ class LeaderStateProvider(Protocol):
     def rejected_writes(self) -> Mapping[Key, RejectedWrite]:
         """Return the writes that the store rejected, with the reasons. Only the leader has them."""
 
-    def host_usage(self) -> Mapping[NodeId, HostUsage]:
-        """Return the CPU and memory usage of the nodes' hosts. Only the leader has it."""
+    def list_node_usage(self) -> tuple[NodeUsage, ...]:
+        """Return the CPU and memory usage of the nodes. Only the leader has it."""
 
     def disks(self) -> Mapping[NodeId, Sequence[DiskUsage]]:
         """Return the nodes' disk space. Only the leader has it."""

@@ -21,11 +21,20 @@ class HostUsage(Value, frozen=True, kw_only=True):
     """The memory that isn't available to new processes. Caches that the kernel can reclaim don't count."""
 
 
+class TaskUsage(Value, frozen=True, kw_only=True):
+    """The total resource usage of a node's running tasks."""
+
+    cpu_cores: float
+    memory_bytes: int
+
+
 class NodeUsage(Value, frozen=True, kw_only=True):
     """The usage that a node last reported."""
 
     node_id: NodeId
     host: HostUsage
+    tasks: TaskUsage | None = None
+    """None if the node doesn't report the usage of its tasks."""
 
 
 class NodeUsageRequest(Value, frozen=True, kw_only=True):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 from swarmbus.kit.messages.host_usage import NodeUsage
@@ -78,15 +78,22 @@ def _round_value(value: float | None) -> float | None:
     return float(f"{value:.5g}") if value is not None and math.isfinite(value) else None
 
 
-def summarize_current_usage(services: Iterable[ServiceMetrics], nodes: Iterable[NodeUsage]) -> Json:
-    """Return the latest figures of each service and each host. Those whose usage is unknown are omitted."""
+def summarize_current_usage(services: Iterable[ServiceMetrics], nodes: Sequence[NodeUsage]) -> Json:
+    """Return the latest figures of each service, of each node's tasks, and of each host, where they are known.
+
+    A node's figures are a list with one ``[CPUs, bytes]`` pair.
+    """
     return {
         "services": {
             history.service_id: {name: _round_value(_SERIES[name](history.points[-1])) for name in _CURRENT}
             for history in services
             if history.points
         },
-        "nodes": {},
+        "nodes": {
+            each.node_id: [[round(each.tasks.cpu_cores, 3), each.tasks.memory_bytes]]
+            for each in nodes
+            if each.tasks is not None and each.tasks.memory_bytes
+        },
         "hosts": {
             each.node_id: {
                 "cpus": each.host.cpus,

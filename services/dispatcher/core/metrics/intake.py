@@ -21,6 +21,7 @@ from swarmbus.dispatcher.core.metrics.recorder import HistoryRecorder
 from swarmbus.dispatcher.core.planning.loop_runner import ControlLoopRunner
 from swarmbus.dispatcher.core.sessions.traffic import TrafficHistory
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.messages.host_usage import TaskUsage
 from swarmbus.kit.messages.routes import (
     TrafficReport,
     TrafficReportReply,
@@ -56,6 +57,7 @@ class ReportIntake:
         self._canaries.get_usual_error_ratio = partial(compute_usual_error_ratio, history)
         self.recorder = HistoryRecorder(state, history, self._get_node_services)
         self.traffic = TrafficHistory()
+        self.task_usage: dict[NodeId, TaskUsage] = {}
         self._node_services: dict[NodeId, frozenset[ServiceId]] = {}
         """A cache of the services that have an unfinished task on each node."""
 
@@ -109,6 +111,10 @@ class ReportIntake:
         """Process a heartbeat's usage and metric values. Invalid ones are ignored, so that the node stays up."""
         self._planning.enqueue_keys(self._canaries, self._canaries.record_contact(node, now))
         if heartbeat.usage is not None and (rows := self._decode_usage(node, heartbeat.usage)) is not None:
+            self.task_usage[node] = TaskUsage(
+                cpu_cores=sum(row.cpu_cores for row in rows),
+                memory_bytes=min(1 << 62, round(sum(row.memory_bytes for row in rows))),
+            )
             self.recorder.record_usage(node, rows, now)
             self._deliver_usage(node, rows, now)
         for value in heartbeat.metrics:
@@ -130,6 +136,7 @@ class ReportIntake:
             self.traffic.on_service_change(event.old, event.new)
         elif event.new is None:
             self._node_services.pop(NodeId(obj.id), None)
+            self.task_usage.pop(NodeId(obj.id), None)
             self.traffic.remove_service(ServiceId(obj.id))
 
     # -- validation
