@@ -23,7 +23,17 @@ _METHODS_WITH_BODY = frozenset({b"POST", b"PUT", b"PATCH"})
 
 
 class HttpPeerBuffers:
-    __slots__ = ("_is_chunked", "at_eof", "is_bound", "is_shared", "needs_ack", "outbox", "reader", "reset_code")
+    __slots__ = (
+        "_is_chunked",
+        "at_eof",
+        "has_sent_body",
+        "is_bound",
+        "is_shared",
+        "needs_ack",
+        "outbox",
+        "reader",
+        "reset_code",
+    )
 
     def __init__(self, reader: HttpMessageParser) -> None:
         self.reader = reader
@@ -32,6 +42,8 @@ class HttpPeerBuffers:
         """Whether the peer has finished sending."""
         self.is_shared = False
         """Whether this task connection may carry the requests of other clients."""
+        self.has_sent_body = False
+        """Whether an HTTP/1.1 request body was sent on this task connection. The task may have left it unread."""
         self.is_bound = False
         """Whether a client has authenticated this task connection, so that its requests must stay on it."""
         self.reset_code = 0
@@ -53,6 +65,8 @@ class HttpPeerBuffers:
         """Queue a request's head, and return its length."""
         head = serialize_request_headers(request, forwarding_lines, upgrade)
         self._is_chunked = request.length < 0
+        if request.length:
+            self.has_sent_body = True
         self.send(head)
         return len(head)
 
@@ -87,7 +101,7 @@ class HttpPeerBuffers:
             self.send(b"0%b\r\n\r\n" % trailers)
 
     def is_clean_after(self, request: Request, status: int) -> bool:
-        """Return whether nothing of a finished exchange can leak into the next one on this task connection.
+        """Return whether this task connection can be pooled after a finished exchange. See also ``has_sent_body``.
 
         Some servers leave a body unread if they reject the request or don't expect a body, and then parse it as
         another request. Some send a body in response to HEAD. Another client would receive the extra data.

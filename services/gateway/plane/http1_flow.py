@@ -181,4 +181,5 @@ class Http1Flow(HttpProxyFlow):
 
     def _on_closed(self) -> None:
         self._lingering_close = None
+        self._connections.task_pool.discard_reserved(self._info)
         self._connections.remove(self)

@@ -148,6 +148,7 @@ class Http2Flow:
         for timer in filter(None, (self._dial_timer, self._head_timer, self._upload_timer)):
             timer.cancel()
         self._memory.remove(self)
+        self._connections.task_pool.discard_reserved(self._info)
         # The session refers back to this object, so release its buffers without waiting for the garbage collector.
         self.session.release_buffers()
         self._ready.clear()

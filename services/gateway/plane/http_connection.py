@@ -153,7 +153,7 @@ class HttpConnection(HttpEndpoint):
 class TaskConnection(HttpConnection):
     """A connection to a task, which the worker's pool holds between requests."""
 
-    __slots__ = ("_pool", "settings", "target")
+    __slots__ = ("_pool", "reserved_for", "settings", "target")
 
     def __init__(
         self,
@@ -166,6 +166,7 @@ class TaskConnection(HttpConnection):
         super().__init__(connections.shared, sock, HttpMessageParser(RESPONSE_HEAD_BYTES_MAX), owner)
         self._pool = connections.task_pool
         self.target = target
+        self.reserved_for: object = None
         self.settings = settings
         """The route's settings when the connection was opened."""
         # Don't share a task connection between clients if it uses the PROXY protocol or transparent proxying, because

@@ -481,7 +481,8 @@ class HttpProxyFlow(ABC):
         if target is None or not self._service.pool.is_eligible(target):
             target = self._choose_backend(exchanges.request, action.is_repeat)
         if target is not None and not action.is_repeat:
-            task = connections.task_pool.take(target, IDLE_S if exchanges.is_retryable else IDLE_REUSE_MAX_S)
+            task = connections.task_pool.take_reserved(target, self._info) if exchanges.request.length else None
+            task = task or connections.task_pool.take(target, IDLE_S if exchanges.is_retryable else IDLE_REUSE_MAX_S)
             if task is not None:
                 target.open += 1
                 task.owner, self._task = self, task
@@ -500,6 +501,7 @@ class HttpProxyFlow(ABC):
         task, self._task = self._task, None
         assert task is not None, "a task has responded"
         task.owner = None
+        task.reserved_for = self._info if task.has_sent_body else None
         self._connections.task_pool.add(task, self._service)
 
     def _write_access_log(self, log: WriteAccessLogAction) -> None:
