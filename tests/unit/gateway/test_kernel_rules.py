@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from swarmbus.gateway.core.nftables_rules import build_nftables_script, table_name
 from swarmbus.kit.messages.routes import Backend, Route
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
@@ -77,3 +79,9 @@ def test_untrusted_text_cannot_be_injected_into_rule() -> None:
         "meta nfproto ipv6 ip6 daddr { 2001:db8::1 } fib daddr type local tcp dport 8080 "
         "dnat ip6 to numgen random mod 1 map { 0 : fd00::1 . 20001 }"
     ]
+
+
+def test_port_is_left_to_userland_proxy_during_canary_release() -> None:
+    assert text(replace(port(task("a"), replace(task("b"), is_canary=True)), canary_version=2)) == EMPTY
+    assert text(replace(port(task("a")), canary_version=2)) == EMPTY
+    assert rules(port(task("a"), replace(task("b", draining=True), is_canary=True))) == rules(port(task("a")))
