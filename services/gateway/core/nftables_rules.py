@@ -40,6 +40,10 @@ def filter_nftables_routes(routes: Iterable[Route]) -> list[Route]:
     return sorted(found, key=lambda route: route.published_port)
 
 
+def has_canary(route: Route) -> bool:
+    return bool(route.canary_version) or any(each.is_canary and not each.draining for each in route.backends)
+
+
 def local_backends(route: Route, node_id: str) -> Sequence[Backend]:
     """Return a route's local tasks that the kernel can forward to. It can't forward to loopback addresses."""
     ours = [each for each in route.backends if each.node_id == node_id]
@@ -72,7 +76,7 @@ def build_nftables_script(routes: Iterable[Route], node_id: str, listen_addresse
 
 def _build_route_rules(route: Route, node_id: str, hosts: Sequence[str]) -> Iterator[str]:
     """Yield a rule for each address family that has both a listener and tasks."""
-    if route.canary_version or any(backend.is_canary and not backend.draining for backend in route.backends):
+    if has_canary(route):
         return
     open_tasks = [backend for backend in local_backends(route, node_id) if not backend.draining]
     for version, family in ((_V4, "ip"), (_V6, "ip6")):

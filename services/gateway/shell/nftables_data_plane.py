@@ -67,7 +67,8 @@ class NftablesDataPlane:
 
         The gateway doesn't count these connections, so it reports 1 for each task.
         """
-        if not self.ports:
+        # A port has no rule during a canary release, but the kernel still forwards the connections from before.
+        if not self.ports and not (self._listing and any(map(nftables_rules.has_canary, self._routes))):
             return {}
         return {
             backend.task_id: 1
@@ -126,6 +127,7 @@ class NftablesDataPlane:
                     for route in nftables_rules.filter_nftables_routes(self._routes)
                     if self._listen_addresses.get(route.port_key)
                     and nftables_rules.local_backends(route, self._node_id)
+                    and not nftables_rules.has_canary(route)
                 )
             self._clear_failure()
         except SystemCommandFailed as error:
