@@ -57,11 +57,10 @@ class FastPathStateMachine(HttpProxyStateMachine):
 
     def finish_get(self, raw_response: bytes, target: BackendTarget, now: float) -> None:
         """Forward the complete response to the request from ``start_get``. The caller takes the task connection."""
-        target.response_latency.record(now - self._requested_at)
         target.open -= 1
         target.bytes_out += len(raw_response)
         self.moved += len(raw_response)
-        self.meter.finish_with_response(raw_response[9] == _SERVER_ERROR_DIGIT, now)
+        self.meter.finish_with_response(target, raw_response[9] == _SERVER_ERROR_DIGIT, now)
         self.client.send_complete_response(raw_response, self._settings.hsts_s if self._is_encrypted else 0)
         self.request = self.task = self.target = None
         self.state = AWAITING_REQUEST

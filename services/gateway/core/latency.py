@@ -5,8 +5,12 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Sequence
 
+from swarmbus.kit.model.status import latency as reported
+
 BOUNDS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 """Upper bounds of the buckets. One additional bucket counts longer durations."""
+BUCKET_BY_REPORTED_BUCKET = (*(bisect_left(BOUNDS_S, bound) for bound in reported.BOUNDS_S), len(BOUNDS_S))
+"""Maps the buckets that are reported to the leader, which subdivide these, so that one search serves both."""
 
 
 class LatencyHistogram:

@@ -291,9 +291,7 @@ class BackendPool:
         if count <= 1:
             chosen = usable[0] if count else None
         elif now >= self._fast_path_from:
-            rng = self._random
-            first = rng.random_int_below(count)
-            second = rng.random_int_below(count - 1)
+            first, second = divmod(self._random.random_int_below(count * (count - 1)), count - 1)
             one, other = usable[first], usable[second + (second >= first)]
             chosen = one if one.open <= other.open else other
         else:

@@ -14,6 +14,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+from swarmbus.gateway.core.latency import BUCKET_BY_REPORTED_BUCKET
 from swarmbus.kit.model.status.latency import BOUNDS_S, BUCKETS
 
 if TYPE_CHECKING:
@@ -145,11 +146,15 @@ class RequestMeter:
         if traffic.versions is not None:
             self._attempt, self._sent_at = traffic.versions.by_version[target.is_canary], now
 
-    def finish_with_response(self, is_error: bool, now: float) -> None:
-        """Perform ``record_response`` and ``finish`` in one call, directly after ``start_sent``."""
+    def finish_with_response(self, target: BackendTarget, is_error: bool, now: float) -> None:
+        """Perform ``record_response`` and ``finish``, and record the task's latency, directly after ``start_sent``."""
         traffic = self._traffic
         assert traffic is not None, "a request has started"
-        bucket = bisect_left(BOUNDS_S, now - self._started_at)
+        seconds = now - self._started_at
+        bucket = bisect_left(BOUNDS_S, seconds)
+        histogram = target.response_latency
+        histogram.sum_s += seconds
+        histogram.counts[BUCKET_BY_REPORTED_BUCKET[bucket]] += 1
         traffic.responses.latencies[bucket] += 1
         if is_error:
             traffic.responses.errors += 1

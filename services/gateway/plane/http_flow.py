@@ -324,11 +324,13 @@ class HttpProxyFlow(ABC):
         if version == b"2" and (binds_connection or not settings.http2) and not self._accept_stream(service, request):
             return
         is_simple = method == b"GET" and not (length or is_last or binds_connection or b"upgrade" in known)
-        self._is_load, self._selected = True, None
         if service.has_request_rules:
             self._is_load = not service.is_no_wake_path(request.target)
             self._selected = service.find_selected_version(request.lines)
             is_simple = is_simple and self._is_load and self._selected is None
+        else:
+            self._is_load = True
+            self._selected = None
         if is_simple and may_use_fast_path and service.is_simple and service.policy is None:
             target = self._choose_backend(request)
             if target is None or not self._send_get(request, service, target):
@@ -463,12 +465,12 @@ class HttpProxyFlow(ABC):
         """Perform an action that closes, times, or hands off the client side."""
 
     def _choose_backend(self, request: Request, is_repeat: bool = False) -> BackendTarget | None:
-        service = self._service
-        is_hashed = service.settings.algorithm == MAGLEV
+        service, connections = self._service, self._connections
+        pool, is_hashed = service.pool, service.settings.algorithm == MAGLEV
+        if not is_hashed and pool.versions is None and not connections.mesh.unresponsive:
+            return pool.choose_target(connections.loop.now)
         client = self._info.get_client_ip(request, self._exchanges.forwarding) if is_hashed else ""
-        if service.pool.versions is None:
-            return self._connections.choose_backend(service, client)
-        return self._connections.choose_backend(service, client, selected=self._selected, is_repeat=is_repeat)
+        return connections.choose_backend(service, client, selected=self._selected, is_repeat=is_repeat)
 
     def _connect_to_backend(self, action: DialBackendAction) -> None:
         """Select a task, and use a pooled connection to it if possible. A retry always uses a new connection."""

@@ -151,9 +151,8 @@ class EpollEventLoop:
             deferred, self._deferred = self._deferred, []
             for work in deferred:
                 self.run_catching_errors(work)
-        for timer in self._pop_expired_timers():
-            if not timer.cancelled:
-                self.run_catching_errors(timer.callback)
+        if self._timers and self._timers[0][0] <= self.now:
+            self._run_expired_timers()
         if self._pending_close:
             for sock in self._pending_close:
                 self.run_catching_errors(sock.close)
@@ -168,8 +167,8 @@ class EpollEventLoop:
         if abort is not None and work != abort:
             self.run_catching_errors(abort)
 
-    def _pop_expired_timers(self) -> list[Timer]:
-        """Remove and return the expired timers.
+    def _run_expired_timers(self) -> None:
+        """Remove and run the expired timers.
 
         Any timers that their callbacks schedule wait for the next iteration, which ensures that each iteration
         finishes.
@@ -177,7 +176,9 @@ class EpollEventLoop:
         due = []
         while self._timers and self._timers[0][0] <= self.now:
             due.append(heapq.heappop(self._timers)[2])
-        return due
+        for timer in due:
+            if not timer.cancelled:
+                self.run_catching_errors(timer.callback)
 
     def _compute_poll_timeout_s(self) -> float:
         if self._deferred:
