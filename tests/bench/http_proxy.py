@@ -5,29 +5,38 @@ same three web servers, and adds forwarding headers. HTTPS ports route by host n
 browser's headers and 100 different paths, and responses are 1 KiB. The candidates alternate within each round. The
 results are medians of the rounds, and of each round's ratio to HAProxy. Caddy and Traefik are skipped unless they are
 on the PATH.
+
+Three more kinds of candidates run only if they are named, and are also compared with ``swarmbus``: ``watched`` has its
+traffic collected every second, ``canary`` also sends 5% to a canary, and ``git:REVISION`` is an earlier data plane.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import os
 import shutil
 import statistics
+import subprocess
 import sys
 import tempfile
-from collections.abc import AsyncIterator, Sequence
-from contextlib import ExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
+import msgspec
 from msgspec.structs import replace
 
+from swarmbus.kit.messages.routes import Route
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig
+from swarmbus.kit.runtime.tasks import TaskOwner
 from tests.bench.gateway import BACKENDS, NGINX, process, reachable
 from tests.support.packages import ensure_installed
 from tests.support.pki import web_certificate
-from tests.support.plane_home import HOST, backend, plane, route
+from tests.support.plane_home import HOST, Plane, backend, plane, route
 from tests.support.ports import free_port
+from tests.support.swarm import ROOT
 
 PACKAGES = {"nghttp2-client": "h2load", "nginx-light": "nginx", "haproxy": "haproxy"}
 ROUNDS = 5
@@ -98,6 +107,19 @@ https://:{https} {{
   import tasks
 }}
 """
+SERVE_ROUTES = """
+import asyncio, pathlib, sys, msgspec
+from swarmbus.kit.messages.routes import Route
+from tests.support.plane_home import plane
+
+async def serve():
+    async with plane(pathlib.Path.cwd()) as running:
+        await running.show(*msgspec.json.decode(sys.stdin.readline(), type=list[Route]))
+        print(running.pids[0], flush=True)
+        await asyncio.to_thread(sys.stdin.read)
+
+asyncio.run(serve())
+"""
 
 
 class Proxy(NamedTuple):
@@ -147,6 +169,51 @@ def configure_traefik(work_dir: Path, ports: dict[str, int], tasks: Sequence[int
 PEERS = {"haproxy": configure_haproxy, "caddy": configure_caddy, "traefik": configure_traefik}
 
 
+def build_routes(name: str, ports: dict[str, int], tasks: Sequence[int], pem: bytes) -> list[Route]:
+    backends = [backend(f"t{port}", port) for port in tasks]
+    if name == "canary":
+        backends.append(replace(backend("canary", tasks[0]), is_canary=True))
+    website = IngressConfig(http=HttpConfig(hosts=("localhost",), hsts_s=HSTS_S), tls_secret="site")
+    routes = [
+        route(ports["http"], *backends, ingress=IngressConfig(http=HttpConfig())),
+        replace(route(ports["https"], *backends, ingress=website), certificate=pem),
+    ]
+    return [replace(each, canary_version=2, canary_percent=5.0) for each in routes] if name == "canary" else routes
+
+
+async def collect_traffic_every_second(running: Plane) -> None:
+    while True:
+        await running.plane.collect_traffic()
+        await asyncio.sleep(1.0)
+
+
+@asynccontextmanager
+async def run_data_plane(name: str, directory: Path, routes: Sequence[Route]) -> AsyncIterator[int]:
+    """Run one of the swarmbus candidates, and yield the PID of its worker."""
+    directory.mkdir()
+    if not name.startswith("git:"):
+        async with plane(directory) as running, TaskOwner("bench") as owner:
+            await running.show(*routes)
+            if name != "swarmbus":
+                owner.spawn("collect", collect_traffic_every_second(running))
+            yield running.pids[0]
+        return
+    with run_earlier_data_plane(name.removeprefix("git:"), directory, routes) as pid:
+        yield pid
+
+
+@contextmanager
+def run_earlier_data_plane(revision: str, directory: Path, routes: Sequence[Route]) -> Iterator[int]:
+    archive = subprocess.check_output(["git", "archive", revision, "services", "swarmbus", "tests"], cwd=ROOT)
+    subprocess.run(["tar", "-x", "-C", directory], input=archive, check=True)
+    command, environment = [sys.executable, "-c", SERVE_ROUTES], {**os.environ, "PYTHONPATH": str(directory)}
+    with subprocess.Popen(
+        command, cwd=directory, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0
+    ) as server:
+        server.stdin.write(msgspec.json.encode(routes) + b"\n")
+        yield int(server.stdout.readline())
+
+
 @asynccontextmanager
 async def run_proxies(work_dir: Path, wanted: Sequence[str]) -> AsyncIterator[list[Proxy]]:
     (work_dir / "www" / "assets").mkdir(parents=True)
@@ -159,7 +226,7 @@ async def run_proxies(work_dir: Path, wanted: Sequence[str]) -> AsyncIterator[li
     listen = " ".join(f"listen {HOST}:{port} backlog=4096;" for port in tasks) + " tcp_nopush on;"
     (work_dir / "nginx.conf").write_text(NGINX.format(home=work_dir, listen=listen))
     isolated = ("env", "GOMAXPROCS=1", *(f"{name}={work_dir}" for name in ("HOME", "XDG_DATA_HOME", "XDG_CONFIG_HOME")))
-    with ExitStack() as stack:
+    async with AsyncExitStack() as stack:
         stack.enter_context(process("nginx", "-c", str(work_dir / "nginx.conf")))
         proxies = []
         for name, configure in PEERS.items():
@@ -168,17 +235,14 @@ async def run_proxies(work_dir: Path, wanted: Sequence[str]) -> AsyncIterator[li
                 proxies.append(
                     Proxy(name, stack.enter_context(process(*isolated, *configure(work_dir, ports, tasks))).pid, ports)
                 )
-        async with plane(work_dir) as running:
-            ports, backends = {"http": free_port(), "https": free_port()}, [backend(f"t{port}", port) for port in tasks]
-            website = IngressConfig(http=HttpConfig(hosts=("localhost",), hsts_s=HSTS_S), tls_secret="site")
-            await running.show(
-                route(ports["http"], *backends, ingress=IngressConfig(http=HttpConfig())),
-                replace(route(ports["https"], *backends, ingress=website), certificate=pem),
-            )
-            proxies.append(Proxy("swarmbus", running.pids[0], ports))
-            for port in (*tasks, *(port for proxy in proxies for port in proxy.ports.values())):
-                await reachable(port)
-            yield proxies
+        variants = [name for name in wanted if name not in PEERS]
+        for number, name in enumerate([*variants, "swarmbus"]):
+            ports = {"http": free_port(), "https": free_port()}
+            candidate = run_data_plane(name, work_dir / str(number), build_routes(name, ports, tasks, pem))
+            proxies.append(Proxy(name, await stack.enter_async_context(candidate), ports))
+        for port in (*tasks, *(port for proxy in proxies for port in proxy.ports.values())):
+            await reachable(port)
+        yield proxies
 
 
 async def measure_cpu_us(proxy: Proxy, load: Sequence[str], requests: int) -> float | None:
@@ -212,6 +276,11 @@ async def main(rounds: int, wanted: Sequence[str]) -> None:
                     for index in range(len(proxies))
                 )
                 sys.stdout.write(f"{name:24}" + "".join(f"{cell:>16}" for cell in cells) + "\n")
+                if set(wanted) - set(PEERS):
+                    ratios = (
+                        statistics.median(row[index] / row[-1] for row in results) for index in range(len(proxies))
+                    )
+                    sys.stdout.write(f"{'  ratio to swarmbus':24}" + "".join(f"{each:16.3f}" for each in ratios) + "\n")
 
 
 if __name__ == "__main__":
