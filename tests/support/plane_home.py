@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from swarmbus.ca.core.issuance import RootCaMaterial
 from swarmbus.ca.shell.crypto import RootCaSigner
 from swarmbus.gateway.core.route_table import RouteTableChange
-from swarmbus.gateway.plane.messages import MeshIdentity
+from swarmbus.gateway.plane.messages import HeldClientsReport, MeshIdentity
 from swarmbus.gateway.shell.data_plane_workers import DataPlaneWorkerPool
 from swarmbus.gateway.shell.worker_link import SILENT_S
 from swarmbus.kit.bus.identity import save_key_and_certificate, save_root_certificates
@@ -161,6 +161,7 @@ class Plane:
         silent_s: float = SILENT_S,
     ) -> None:
         self.confirmations: list[tuple[int, dict[str, int]]] = []
+        self.held_reports: list[HeldClientsReport] = []
         self.epoch = 0
         self.plane = DataPlaneWorkerPool(
             directory,
@@ -171,6 +172,7 @@ class Plane:
             orphan_s=orphan_s,
             clock=SystemClock(),
             confirmed=lambda epoch, counts: self.confirmations.append((epoch, counts)),
+            on_held_clients=self.held_reports.append,
             silent_s=silent_s,
         )
 
