@@ -12,7 +12,7 @@ from swarmbus.client.connection import ControlConnection
 from swarmbus.client.convergence import Progress, Stage
 from swarmbus.client.crud import CONFLICTS_MAX, Kind
 from swarmbus.client.waiting import IDLE_S, watch_progress
-from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument
+from swarmbus.kit.errors import Conflict, DeadlineExceeded, FailedPrecondition, InvalidArgument
 from swarmbus.kit.messages import control, deployments, metrics_history
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service, Task
@@ -202,13 +202,19 @@ class Services:
     async def rollback(self, ref: str) -> Service:
         """Roll back to the previous spec.
 
-        Raises FailedPrecondition if there is no previous spec, or Conflict on a concurrent write.
+        Raises FailedPrecondition if there is no previous spec, or Conflict on a concurrent write other than autoscaling's.
         """
-
-        def rollback(service: Service) -> control.UpdateServiceRequest:
-            return control.UpdateServiceRequest(service_id=service.id, version=service.meta.version, rollback=True)
-
-        return await self._all.update(ref, control.UPDATE_SERVICE, rollback, conflicts_max=1)
+        first = service = await self.get(ref)
+        conflicts = 0
+        while True:
+            try:
+                return await self.put_rollback(service.id, service.meta.version)
+            except Conflict:
+                # Autoscaling writes the service without changing what a rollback restores, so retry after its writes.
+                service, conflicts = await self.get(service.id), conflicts + 1
+                has_same_specs = (service.spec, service.previous_spec) == (first.spec, first.previous_spec)
+                if service.scale == first.scale or not has_same_specs or conflicts == CONFLICTS_MAX:
+                    raise
 
     async def remove(self, ref: str) -> Service:
         """Remove a service and its tasks, and return its last state. Raises NotFound."""

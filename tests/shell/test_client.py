@@ -28,6 +28,7 @@ from swarmbus.kit.errors import (
 from swarmbus.kit.messages.logs import LogBatch, LogLine
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service, Task, UpdateStatus
+from swarmbus.kit.model.scaling_specs import ScaleStatus
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, Replicated, RestartPolicy, ServiceSpec
 from swarmbus.kit.model.states import Availability, LogStream, RestartCondition, TaskState, UpdateState
 from swarmbus.kit.state.transaction import build_update_op
@@ -163,6 +164,27 @@ def test_conflicting_update_is_reapplied_to_current_spec() -> None:
         assert seen == [2, 9]
         assert changed.spec.mode == Replicated(replicas=9)
         assert changed.spec.annotations.labels == {"a": "b"}
+
+    run(work)
+
+
+@pytest.mark.parametrize("has_new_spec", [False, True])
+def test_rollback_is_retried_only_after_autoscaling_write(has_new_spec: bool) -> None:
+    async def work(client: Client, server: ControlServer, network: MemoryNetwork) -> None:
+        service = await client.services.create(web())
+        await client.services.update("web", lambda spec: replace(spec, task=replace(spec.task, force_update=1)))
+
+        def write_concurrently() -> None:
+            now = server.state.services[service.id]
+            spec = replace(now.spec, mode=Replicated(replicas=9)) if has_new_spec else now.spec
+            server.commit(build_update_op(replace(now, spec=spec, scale=ScaleStatus(replicas=3))))
+
+        server.before["control.update_service"] = write_concurrently
+        if has_new_spec:
+            with pytest.raises(Conflict):
+                await client.services.rollback("web")
+        else:
+            assert (await client.services.rollback("web")).spec == service.spec
 
     run(work)
 

@@ -10,6 +10,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
+from functools import partial
 from itertools import product, takewhile
 
 from msgspec.structs import replace
@@ -18,7 +19,7 @@ from swarmbus.client.convergence import Progress
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Service
-from swarmbus.kit.model.specs import Dependency
+from swarmbus.kit.model.specs import Dependency, ServiceSpec
 from swarmbus.kit.model.states import DependencyCondition, TaskState, UpdateState
 from swarmbus.kit.model.workloads.service_size import is_same_except_size
 from swarmbus.kit.runtime import lazy_event_loop
@@ -336,7 +337,7 @@ class Rollout:
             self._note(f"{'' if service.name in self._waiter.failures else 'also '}rolling back {service.name}")
             if (old := step.old) is not None and is_same_except_size(old, service.spec):
                 # Scaling keeps the rollback target, so a rollback would restore a version from before this deployment.
-                return [await services.put(service.id, service.meta.version, old)]
+                return [await services.update(service.id, partial(_restore_spec_if_unchanged, service, old))]
             return [await services.rollback(service.id)]
         is_new_process = step.verb is PlanAction.CREATE and step.name in self._built
         # Don't remove a newly added process if the deployment already removed another service, because the new process
@@ -378,3 +379,10 @@ def _format_interrupted_message(step: ServiceStep, left: Iterable[ServiceStep]) 
     later = ", ".join(each.name for each in left)
     unchanged = later and f", and these services are unchanged: {later}"
     return f"interrupted: service {step.name} may have changed{unchanged}. Deploy again to continue"
+
+
+def _restore_spec_if_unchanged(deployed: Service, old: ServiceSpec, current: ServiceSpec) -> ServiceSpec:
+    """Return ``old``, unless the spec has changed since the deployment. Autoscaling changes only the version."""
+    if current != deployed.spec:
+        raise concurrent_change_error(deployed.name)
+    return old
