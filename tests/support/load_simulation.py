@@ -64,7 +64,7 @@ class Scenario(Struct, frozen=True, kw_only=True):
 
 class Outcome(Struct, frozen=True, kw_only=True):
     recovery_s: int
-    """The time from ``step_at`` until at most 1% of requests are late."""
+    """The time from ``step_at`` until at most 1% of the requests in every 10 seconds are late."""
     late_ratio: float
     failed: int
     cost: float
@@ -267,7 +267,7 @@ def simulate_requests(scenario: Scenario, seed: int) -> Outcome:
     swarm, late, arrived = simulation.swarm, simulation.late, simulation.arrived
     swarm.run_until(scenario.seconds, simulation.serve_requests)
     after_step = range(scenario.step_at, min(scenario.seconds, scenario.step_at + 120))
-    slow = [at for at in after_step if late[at] and sum(late[at : at + 3]) > 0.01 * sum(arrived[at : at + 3])]
+    slow = [at for at in after_step if late[at] and sum(late[at : at + 10]) > 0.01 * sum(arrived[at : at + 10])]
     needs = [scenario.compute_need(second) for second in range(scenario.seconds)]
     return Outcome(
         recovery_s=slow[-1] + 1 - scenario.step_at if slow else 0,

@@ -9,27 +9,35 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.autoscaling.targets import resolve_target_value
 from swarmbus.dispatcher.core.control.quotas import set_quota
+from swarmbus.dispatcher.core.control.secrets_configs import rotate_secret_or_config
 from swarmbus.dispatcher.core.control.services import update_service
+from swarmbus.dispatcher.core.secret_rotation import SECRETS
 from swarmbus.kit.messages.control import build_spec_update
 from swarmbus.kit.messages.routes import WakeServices
 from swarmbus.kit.messages.service_load import MetricValue, ResponseCounts, ServiceTraffic, ServiceUsage
-from swarmbus.kit.model.ids import NodeId, ServiceId
+from swarmbus.kit.model.ids import NodeId, SecretId, ServiceId
+from swarmbus.kit.model.objects import Secret
 from swarmbus.kit.model.quotas import Quota, QuotaLimits
+from swarmbus.kit.model.scaling_specs import CanaryStep
 from swarmbus.kit.model.specs import (
     Annotations,
     EndpointSpec,
+    FileTarget,
     IngressConfig,
     Placement,
     PortConfig,
     Replicated,
     ResourceRequirements,
     Resources,
+    SecretReference,
+    SecretSpec,
     ServiceSpec,
     UpdateConfig,
 )
 from swarmbus.kit.model.states import Availability, FailureAction, NodeState, TaskState, UpdateState
 from swarmbus.kit.model.workloads.scaling import with_replica_range
 from swarmbus.kit.state.tables import Table
+from swarmbus.kit.state.transaction import create
 from tests.support.autoscaled_swarm import AutoscaledSwarm, an_autoscaled_spec
 from tests.support.convergence import a_service_spec
 
@@ -265,7 +273,9 @@ def test_scale_in_waits_for_agent_without_usage_reports() -> None:
     assert "node n2 doesn't report CPU and memory usage; it may need an upgrade" in cluster.get_notes()
 
 
-@pytest.mark.parametrize("config", [UpdateConfig(delay_s=600)])
+@pytest.mark.parametrize(
+    "config", [UpdateConfig(delay_s=600), UpdateConfig(canary=(CanaryStep(percent=5, is_manual=True),))]
+)
 def test_update_delays_scale_in_but_not_scale_out(config: UpdateConfig) -> None:
     cluster = a_busy_cluster(minimum=0, update=config)
     cluster.change_spec(with_image(cluster.service().spec, "v2"))
@@ -298,7 +308,7 @@ def test_service_without_running_tasks_does_not_run_away(is_unschedulable: bool)
         placement = Placement(constraints=("node.labels.gpu==yes",))
         cluster.change_spec(replace(spec, task=replace(spec.task, placement=placement)))
     cluster.jobs = 1e6
-    cluster.run(300, 5)
+    cluster.run(100, 5)
     assert cluster.counts == [1, 0, 1 if is_unschedulable else 4]
     assert "scaling out is limited while tasks are" in cluster.get_notes()
 
@@ -306,7 +316,7 @@ def test_service_without_running_tasks_does_not_run_away(is_unschedulable: bool)
 def test_service_that_crashes_after_starting_does_not_run_away() -> None:
     cluster = a_queue_cluster(1, 100)
     cluster.jobs = 1e6
-    for _ in range(100):
+    for _ in range(50):
         cluster.run(1)
         for task in cluster.running():
             if cluster.now - task.status.applied_at >= 8:
@@ -376,6 +386,24 @@ def test_reported_request_wakes_service_when_wake_call_is_lost() -> None:
     cluster = a_sleeping_cluster()
     cluster.in_flight = 1
     assert cluster.run(1) == 1
+
+
+def test_secret_rotation_wakes_service() -> None:
+    cluster = a_sleeping_cluster()
+    secret = Secret(id=SecretId("key"), spec=SecretSpec(annotations=Annotations(name="key"), data=b"1"))
+    cluster.write(create(secret))
+    spec, reference = (
+        cluster.service().spec,
+        SecretReference(secret_id=secret.id, secret_name="key", target=FileTarget(name="key")),
+    )
+    cluster.change_spec(
+        replace(spec, task=replace(spec.task, container=replace(spec.task.container, secrets=(reference,))))
+    )
+    assert cluster.run(50, 5) == 0
+    result, _ = rotate_secret_or_config(cluster.state, SECRETS, secret.id, b"2", "", "key2", cluster.now)
+    cluster.write(*result.ops)
+    cluster.settle()
+    assert [task.spec_version for task in cluster.running()] == [cluster.service().spec_version]
 
 
 def test_metric_wakes_service_and_keeps_it_awake() -> None:

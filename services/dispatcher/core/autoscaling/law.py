@@ -29,7 +29,7 @@ HEADROOM: Final = 1.5
 """During a backlog, the service gets this many times the tasks that would only keep up with new requests."""
 STEP_MIN: Final = 4
 """The limits on scaling out always allow this many tasks more than are ready."""
-DRAIN_S: Final = 60.0
+DRAIN_S: Final = 300.0
 """No tasks are added for a backlog that will be gone within this time."""
 _ROUNDING: Final = 1e-6
 
