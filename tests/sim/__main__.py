@@ -12,6 +12,7 @@ import time
 
 from tests.sim.corpus import load_corpus
 from tests.sim.run import SECONDS, Result, play, shorten
+from tests.sim.seed_kinds import SCALING_SEEDS_START, mix_scenarios
 
 LINES = 60
 
@@ -24,7 +25,11 @@ def main() -> int:
         "--seconds", type=float, default=180.0, help="wall-clock seconds to spend on new seeds (default 180)"
     )
     parser.add_argument("--virtual", type=float, default=SECONDS, help="virtual seconds of faults in a run")
-    parser.add_argument("--first", type=int, help="first new seed (default: from the clock)")
+    parser.add_argument(
+        "--first",
+        type=int,
+        help=f"first new seed; from {SCALING_SEEDS_START}, all runs test scaling (default: from the clock)",
+    )
     parser.add_argument("--corpus", action="store_true", help="run the seeds in the regression corpus")
     parser.add_argument("--lines", type=int, default=LINES, help="number of trailing trace lines to show")
     parser.add_argument("--trace", action="store_true", help="also show the trace of a successful run")
@@ -49,11 +54,11 @@ def _replay(seed: int, options: argparse.Namespace) -> int:
 
 
 def _run_new_seeds(options: argparse.Namespace) -> int:
-    seed = options.first if options.first is not None else time.time_ns() // 1000 % 1_000_000_000
+    seed = options.first if options.first is not None else time.time_ns() // 1000 % SCALING_SEEDS_START
     started_at, busy = time.perf_counter(), time.process_time()
     runs, virtual_s, failed = 0, 0.0, 0
     while time.perf_counter() - started_at < options.seconds:
-        result = play(seed, seconds=options.virtual)
+        result = play(mix_scenarios(seed), seconds=options.virtual)
         runs, virtual_s = runs + 1, virtual_s + result.virtual_s
         _print(_row(result))
         if result.failure is not None:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.raft.shell.app import RaftApp
+from tests.sim.seed_kinds import is_scaling_seed
 from tests.support.meetings import is_rollback_detectable
 
 if TYPE_CHECKING:
@@ -41,13 +42,16 @@ class Fault:
 
 
 RESTORE_KIND = "put back"
+LOST_REPORTS_KIND = "no reports"
 Act = Callable[["World", Fault], Awaitable[None]]
 
 
 def draw(seed: int, seconds: float) -> tuple[Fault, ...]:
     """Return the faults of a run."""
     rng = random.Random(f"{seed}/faults")
-    kinds = [kind for kind in sorted(KINDS.keys() - {RESTORE_KIND}) if rng.random() < 0.45] or ["kill"]
+    kinds = [kind for kind in sorted(KINDS.keys() - {RESTORE_KIND, LOST_REPORTS_KIND}) if rng.random() < 0.45] or [
+        "kill"
+    ]
     pace_s = rng.choice((0.7, 1.5, 3.0, 6.0))
     faults = []
     at = rng.uniform(0.5, 4.0)
@@ -63,7 +67,26 @@ def draw(seed: int, seconds: float) -> tuple[Fault, ...]:
             )
         )
         at += rng.expovariate(1 / pace_s)
+    if is_scaling_seed(seed):
+        faults += _draw_long_faults(seed, seconds)
     return tuple(sorted((*faults, *_restored(seed, seconds)), key=lambda fault: fault.at))
+
+
+def _draw_long_faults(seed: int, seconds: float) -> list[Fault]:
+    """Return the faults of a scaling run that outlast the scale-down delay and the heartbeat timeout."""
+    rng = random.Random(f"{seed}/long faults")
+    return [
+        Fault(
+            at=rng.uniform(1.0, 0.6 * seconds),
+            kind=kind,
+            node=rng.randrange(60),
+            other=0,
+            seconds=rng.uniform(15.0, 30.0),
+            size=rng.random(),
+        )
+        for kind in (LOST_REPORTS_KIND, "kill leader", rng.choice(("power", "isolate")))
+        if rng.random() < 0.6
+    ]
 
 
 def _restored(seed: int, seconds: float) -> list[Fault]:
@@ -94,7 +117,7 @@ def heal(world: World) -> None:
     world.network.heal()
     for node in world.nodes.values():
         node.disk.cancel_power_loss()
-        node.disk.full = False
+        node.disk.full = node.plane.is_unresponsive = False
         node.resume()
         node.power_on()
 
@@ -270,6 +293,13 @@ async def _lose(world: World, fault: Fault) -> None:
     world.network.loss = world.network.duplication = 0.0
 
 
+async def _stop_traffic_reports(world: World, fault: Fault) -> None:
+    plane = _node(world, fault.node).plane
+    plane.is_unresponsive = True
+    await asyncio.sleep(fault.seconds)
+    plane.is_unresponsive = False
+
+
 async def _step_clock(world: World, fault: Fault) -> None:
     node = _node(world, fault.node)
     node.clock.wall_offset += (fault.size - 0.5) * 120.0
@@ -293,6 +323,7 @@ KINDS: dict[str, Act] = {
     "kill": _kill,
     "kill leader": _kill_leader,
     "lose": _lose,
+    LOST_REPORTS_KIND: _stop_traffic_reports,
     "one way": _asymmetric_partition,
     "power": _power,
     RESTORE_KIND: _restore_store,

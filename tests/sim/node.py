@@ -33,12 +33,13 @@ from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime.notifier import ChangeNotifier
 from swarmbus.raft.config import RaftSettings
 from swarmbus.raft.shell.app import RaftApp
+from tests.sim.builds import with_older_route_watch
 from tests.sim.certificate import CertificateKeeper
 from tests.sim.disk import SimDisk
 from tests.sim.driver import SimDriver
 from tests.sim.founding import CLUSTER, CRYPTO
 from tests.sim.loop import VirtualClock
-from tests.sim.plane import SimPlane
+from tests.sim.plane import PlaneState, SimPlane
 from tests.sim.process import SimProcess
 from tests.sim.storage import SimVolumeDrivers
 from tests.support.replay import SeededIds
@@ -90,6 +91,7 @@ class SimNode:
         self.boots = 0
         self.sends_to: frozenset[TaskId] = frozenset()
         """Tasks to which this node's data plane sends new connections."""
+        self.plane = PlaneState()
         self._facts: Facts | None = None
         self._serial = 1
         self.keeper = CertificateKeeper(self)
@@ -201,6 +203,7 @@ class SimNode:
         for process in self._running_processes():
             process.kill(silently=True)
         self.sends_to = frozenset()
+        self.plane = PlaneState()
         self.disk.lose_power()
         self.world.storage.unmount(self.name)
 
@@ -305,7 +308,9 @@ class SimNode:
                 gateway = GatewaySettings(
                     state_dir=state_dir, listen_remote_api=self.remote_addr, claim_well_known_socket=False
                 )
-                return GatewayApp(gateway, runtime, make_plane=partial(SimPlane, self))
+                app = GatewayApp(gateway, runtime, make_plane=partial(SimPlane, self))
+                self.plane.is_older = self.world.builds.has_older_gateway(self)
+                return with_older_route_watch(app) if self.plane.is_older else app
             case "agent":
                 agent = AgentSettings(
                     state_dir=state_dir,

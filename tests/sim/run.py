@@ -20,13 +20,18 @@ from typing import Any
 import pysyncobj.syncobj
 
 from tests.sim.checkers import all_checkers
+from tests.sim.checkers.autoscaling import Autoscaling
+from tests.sim.checkers.canary import CanaryReleases
 from tests.sim.checkers.convergence import PROMISE, missing
 from tests.sim.checkers.history import check_history
 from tests.sim.faults import Fault, draw, heal, inject_faults
 from tests.sim.loop import PARTY, Stalled, VirtualLoop
 from tests.sim.process import SimProcess
 from tests.sim.promise import Broken
+from tests.sim.scaling_workload import ScalingWorkload
+from tests.sim.seed_kinds import is_scaling_seed
 from tests.sim.trace import Trace
+from tests.sim.traffic import Traffic
 from tests.sim.watcher import Watcher
 from tests.sim.workload import Workload
 from tests.sim.world import World
@@ -39,6 +44,11 @@ OPERATOR_DELAY_S = 15.0
 """The delay before a simulated operator repairs the nodes that can't rejoin automatically."""
 STABLE_S = 8.0
 """How long the cluster must stay converged."""
+WARM_UP_S = 8.0
+"""How long a scaling run has traffic before the faults start."""
+NO_WRITES = "a cluster under steady load writes nothing to the store"
+NO_WRITES_S = 11.0
+"""How long ``NO_WRITES`` is checked. It covers every report interval."""
 CREEP_S = 1e-6
 ROUNDS_MAX = 3_000_000
 
@@ -101,7 +111,8 @@ def play(
         world.trace.open()
         loop.set_exception_handler(world.on_loop_error)
         try:
-            scenario = story(world) if story is not None else _story(world, result, chosen, seconds)
+            random_story = _scaling_story if is_scaling_seed(seed) else _story
+            scenario = story(world) if story is not None else random_story(world, result, chosen, seconds)
             loop.run_until_complete(_play(world, result, scenario))
         except (Exception, Stalled) as error:  # noqa: BLE001 - any exception is the run's result
             result.failure = error
@@ -181,9 +192,39 @@ async def _story(world: World, result: Result, faults: tuple[Fault, ...], second
     result.done = dict(sorted(workload.done.items()))
 
 
-async def _converge(world: World) -> float:
+async def _scaling_story(world: World, result: Result, faults: tuple[Fault, ...], seconds: float) -> None:
+    traffic = Traffic(world)
+    world.checkers += (Autoscaling(traffic), CanaryReleases())
+    await world.boot()
+    workload = ScalingWorkload(world, traffic)
+    await workload.prepare()
+    world.spawn(traffic.run())
+    users = world.spawn(workload.run())
+    await asyncio.sleep(WARM_UP_S)
+    world.trace.note("world", "faults")
+    world.faulty = True
+    await inject_faults(world, faults, seconds)
+    users.cancel()
+    await asyncio.wait({users})
+    heal(world)
+    await world.builds.finish(list(world.nodes.values()))
+    result.converged_s = await _converge(world)
+    await workload.resume_autoscaling()
+    workload.reduce_load()
+    await _converge(world, workload.list_unsettled_services)
+    version = world.reference.state.version
+    await asyncio.sleep(NO_WRITES_S)
+    if world.reference.state.version != version:
+        raise Broken(NO_WRITES, f"the store went from version {version} to {world.reference.state.version}")
+    for checker in world.checkers:
+        checker.healed(world)
+    result.done = dict(sorted(workload.done.items()))
+
+
+async def _converge(world: World, list_unsettled: Callable[[], list[str]] = list) -> float:
     """Wait until the cluster converges and stays stable, and return the elapsed time."""
-    world.quiet_since = started = world.loop.time()
+    started = world.loop.time()
+    world.quiet_since = world.quiet_since or started
     stable_since: float | None = None
     while True:
         index = world.reference.index
@@ -191,7 +232,7 @@ async def _converge(world: World) -> float:
         now = world.loop.time()
         if now - started > OPERATOR_DELAY_S:
             world.repair_manager_lists()
-        pending = missing(world, index)
+        pending = missing(world, index) + list_unsettled()
         if pending:
             if stable_since is not None:
                 world.trace.note("world", f"not converged: {pending[0]}")

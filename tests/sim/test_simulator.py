@@ -16,6 +16,7 @@ import pytest
 from tests.sim.corpus import Seed, add_to_corpus, assert_passed
 from tests.sim.faults import Fault, draw
 from tests.sim.run import play
+from tests.sim.seed_kinds import mix_scenarios
 from tests.support.seeds import SEED
 
 SECONDS = float(os.environ.get("SIM_SECONDS", "20"))
@@ -30,7 +31,7 @@ SCRIPT = (
 @pytest.mark.timeout(SECONDS + SLOW_S)
 def test_new_seeds_satisfy_all_invariants() -> None:
     started = time.perf_counter()
-    for seed in itertools.count(SEED):
+    for seed in map(mix_scenarios, itertools.count(SEED)):
         result = play(seed)
         if result.failure is not None:
             add_to_corpus(Seed(seed, result.why.partition("\n")[0]))

@@ -14,6 +14,7 @@ from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.specs import Global, Replicated, ReplicatedJob
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
 from swarmbus.kit.model.storage.volumes import PublicationState
+from swarmbus.kit.model.workloads.scaling import get_desired_replicas
 from swarmbus.kit.state.state import StoreState
 from tests.sim.checkers.jobs import is_job
 from tests.sim.checkers.placement import running_tasks
@@ -130,8 +131,10 @@ def _service(state: StoreState, service: Service, running: dict[TaskId, str]) ->
         if (task.status.state is not TaskState.RUNNING or task.id not in running) and not _lacks_capacity(state, task)
     ]
     found += [f"task {task.id} of {name} is on a drained node" for task in wanted if _is_drained(state, task)]
-    if isinstance(service.spec.mode, Replicated) and not _has_each_slot_once(state, wanted, service.spec.mode.replicas):
-        found.append(f"{name} has {len(wanted)} tasks, expected {service.spec.mode.replicas}")
+    if isinstance(service.spec.mode, Replicated) and not _has_each_slot_once(
+        state, wanted, get_desired_replicas(service)
+    ):
+        found.append(f"{name} has {len(wanted)} tasks, expected {get_desired_replicas(service)}")
     if isinstance(service.spec.mode, Global):
         covered = {task.node_id for task in wanted}
         found += [

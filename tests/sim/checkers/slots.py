@@ -1,6 +1,6 @@
 """Checks that a slot has at most one task that should be running.
 
-With start-first updates, it may have one per version.
+With start-first updates and canary releases, it may have one per version.
 """
 
 from __future__ import annotations
@@ -46,4 +46,4 @@ def _tasks(commit: Commit) -> list[Task]:
 
 def _starts_first(service: Service) -> bool:
     orders = {service.spec.update.order, service.spec.rollback.order}
-    return UpdateOrder.START_FIRST in orders
+    return UpdateOrder.START_FIRST in orders or bool(service.spec.update.canary)

@@ -6,6 +6,7 @@ from swarmbus.kit.model.ids import ServiceId, TaskId, VolumeId
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import Availability, NodeState, TaskState, UpdateState
 from swarmbus.kit.model.storage.volumes import VolumeAvailability
+from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.state.state import StoreState
 from tests.sim.promise import Checker
 from tests.sim.reference import Commit
@@ -27,8 +28,10 @@ class Updates(Checker):
         before = {event.old.id: event.old for event in commit.events if isinstance(event.old, Task)}
         for event in commit.events:
             if event.old is None and isinstance(event.new, Task) and _replaces(commit.state, event.new, before):
-                self._rolling.setdefault(event.new.service_id, {})[event.new.id] = event.new.spec_version
                 service = commit.state.services.get(event.new.service_id)
+                if service is not None and get_canary_status(service) is not None:
+                    continue  # A canary task replaces nothing.
+                self._rolling.setdefault(event.new.service_id, {})[event.new.id] = event.new.spec_version
                 if service is not None:
                     self._count(commit.state, service)
 
