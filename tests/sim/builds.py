@@ -40,6 +40,8 @@ NEW_NAMES = (
     "UpdateConfig.parallelism",
 )
 """Schema names that users or control loops write, and that a cluster can start without."""
+UNUSED_BY_SCALING = ("Task.networks", "Task.volumes")
+"""The new names of a scaling run. A manager that supports autoscaling also knows everything else that the run writes."""
 
 
 class Builds:
@@ -48,7 +50,8 @@ class Builds:
     def __init__(self, seed: int) -> None:
         self._rng = random.Random(f"{seed}/builds")
         mixed = self._rng.random() < MIXED
-        self.new_names = frozenset(self._rng.sample(NEW_NAMES, self._rng.choice((1, 2)))) if mixed else frozenset()
+        names = UNUSED_BY_SCALING if is_scaling_seed(seed) else NEW_NAMES
+        self.new_names = frozenset(self._rng.sample(names, self._rng.choice((1, 2)))) if mixed else frozenset()
         self.older: set[str] = set()
         """The names of the hosts that run the older build."""
         self._finished = False

@@ -146,13 +146,14 @@ def shorten(result: Result, *, seconds: float = SECONDS, within_s: float = 60.0)
 
 def _world(loop: VirtualLoop, seed: int, directory: Path) -> World:
     rng = random.Random(f"{seed}/world")
-    managers = rng.choice((1, 3, 3, 3, 5))
+    managers = rng.choice((1, 3, 3) if is_scaling_seed(seed) else (1, 3, 3, 3, 5))
     world = World(loop, seed, directory, all_checkers(), managers=managers, workers=rng.choice((1, 2, 3)))
     if rng.random() < 0.5:
         for node in world.nodes.values():
             node.clock.drift(rng.uniform(-5e-4, 5e-4))
             node.clock.wall_offset = rng.uniform(-30.0, 30.0)
-    world.raft_pace = rng.choice((1.0, 3.0))
+    # Raft's heartbeats take most of the CPU time, and a scaling run is long.
+    world.raft_pace = 3.0 if is_scaling_seed(seed) else rng.choice((1.0, 3.0))
     return world
 
 
