@@ -35,6 +35,7 @@ from swarmbus.kit.messages import control, diagnosis, idempotency, identity, iss
 from swarmbus.kit.messages import exec as commands
 from swarmbus.kit.messages.images import RESOLVE, RegistryImage, ResolveImage
 from swarmbus.kit.messages.method import USER, Call, Empty
+from swarmbus.kit.messages.metrics_history import METRICS, MetricsReply, ServiceMetrics
 from swarmbus.kit.model.ids import ClusterId, ExecId, NodeId, ServiceId, TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import (
     Cluster,
@@ -101,6 +102,7 @@ class ControlServer:
         self.findings: tuple[diagnosis.Finding, ...] = ()
         """The findings that ``why`` returns."""
         self.needs: tuple[issues.Need, ...] = ()
+        self.metrics: tuple[ServiceMetrics, ...] = ()
         self.leader_needs: tuple[issues.Need, ...] = ()
         """Issues that only the leader knows, which a stale read lacks."""
         self.registry: dict[str, RegistryImage] | None = None
@@ -167,6 +169,7 @@ class ControlServer:
             issues.NEEDS,
             lambda context, request: issues.NeedsReply(needs=self.needs + (() if request.stale else self.leader_needs)),
         )
+        self.register(table, METRICS, lambda context, request: MetricsReply(services=self.metrics))
         self.register(table, RESOLVE, self._resolve_image)
         self.register(table, diagnosis.HISTORY, lambda context, request: diagnosis.HistoryReply())
         self.register(table, identity.UNLOCK_KEY, self._unlock_key)

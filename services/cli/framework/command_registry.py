@@ -121,7 +121,9 @@ GROUPS = (
     CommandGroup(name="attach", summary="attach to a task's main process", module="swarmbus.cli.subcommands.attach"),
     CommandGroup(name="cp", summary="copy files to or from a task", module="swarmbus.cli.subcommands.cp"),
     CommandGroup(name="logs", summary="show task logs", module="swarmbus.cli.subcommands.logs"),
-    CommandGroup(name="stats", summary="show task resource usage", module="swarmbus.cli.subcommands.stats"),
+    CommandGroup(
+        name="stats", summary="show resource usage and metrics history", module="swarmbus.cli.subcommands.stats"
+    ),
     CommandGroup(
         name="port-forward", summary="forward local ports to a task", module="swarmbus.cli.subcommands.port_forward"
     ),

@@ -244,6 +244,7 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
         "swarmctl stats web",
         "swarmctl stats web api",
         "swarmctl stats --no-stream web.1",
+        "swarmctl stats --since 24h web",
     ),
     "swarmctl top": (
         "swarmctl top",

@@ -1,4 +1,4 @@
-"""``swarmctl stats``: streams the resource usage of tasks."""
+"""``swarmctl stats``: streams the resource usage of tasks, or prints the metrics history of services."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator, Mapping
 from contextlib import AsyncExitStack, aclosing
 
 from swarmbus.cli.formatting.json_view import serialize_json_for_stdout, to_json_value
+from swarmbus.cli.formatting.metrics_table import build_history_table
 from swarmbus.cli.formatting.output import Row
 from swarmbus.cli.framework.command_context import Context, print_error_with_hints
 from swarmbus.cli.framework.command_registry import Command
@@ -15,11 +16,14 @@ from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag
 from swarmbus.cli.framework.task_selection import TASK_HELP, find_task, list_running_tasks
-from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmError, Unimplemented
 from swarmbus.kit.messages.exec import Measured
+from swarmbus.kit.messages.metrics_history import HISTORY_MAX_S, ServiceMetrics
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.languages.time_format import size
+from swarmbus.kit.model.languages.value_parsing import parse_duration_s
 from swarmbus.kit.runtime import lazy_event_loop
+from swarmbus.operations.metrics_summary import summarize_history
 from swarmbus.operations.scaling import build_no_task_error
 
 INTERVAL_S = 1.0
@@ -33,7 +37,61 @@ def _add_arguments(parser: CommandParser) -> None:
         "refs", nargs="+", metavar="TASK", help=f"{TASK_HELP}; a service selects all of its running tasks"
     )
     add_boolean_flag(parser, "--no-stream", help="print one measurement and exit")
-    add_boolean_flag(parser, "--json", help="print a line of JSON for each measurement")
+    parser.add_argument(
+        "--since",
+        metavar="DURATION",
+        help="show each service's requests, errors, latency, CPU cores, memory, and replicas for this long, such as "
+        "1h, up to 7d; times are in UTC",
+    )
+    add_boolean_flag(
+        parser, "--json", help="print a line of JSON for each measurement, or with --since, for each service"
+    )
+    parser.declare_ignored("--no-stream", with_flag="--since")
+
+
+async def _show_stats(context: Context, flags: argparse.Namespace) -> CommandExitCode:
+    if flags.since is None:
+        return await _stream_task_stats(context, flags)
+    histories = await _read_histories(context, flags.refs, _parse_period_s(flags.since))
+    context.output.print_warnings(history.notice for history in histories if history.notice)
+    for number, history in enumerate(histories):
+        if flags.json:
+            context.output.print_line(serialize_json_for_stdout(to_json_value(history)))
+            continue
+        if len(histories) > 1:
+            context.output.print_line(f"\n{history.name}" if number else history.name)
+        _print_history_table(context, history, flags.since)
+    return CommandExitCode.OK
+
+
+def _parse_period_s(text: str) -> float:
+    period_s = parse_duration_s(text, "--since")
+    if not 0 < period_s <= HISTORY_MAX_S:
+        reason = "must be at most 7d, because the history is retained for a week" if period_s else "must be more than 0"
+        raise InvalidArgument.at("--since", reason, text, hint="use a value such as 10m, 24h or 7d")
+    return period_s
+
+
+async def _read_histories(context: Context, refs: list[str], period_s: float) -> tuple[ServiceMetrics, ...]:
+    try:
+        return (await context.client.services.metrics(*refs, since_s=period_s)).services
+    except Unimplemented:
+        error: SwarmError = Unimplemented("this cluster has no metrics history: a manager runs an earlier release")
+        error.add_note("upgrade the managers, or omit --since to see live usage")
+    except NotFound as missing:
+        error = missing
+        error.add_note("with --since, name a service and not a task; `swarmctl service ls` lists the services")
+    raise error
+
+
+def _print_history_table(context: Context, history: ServiceMetrics, period: str) -> None:
+    row_s, points = summarize_history(history)
+    if points:
+        context.output.table(*build_history_table(points, row_s, history.marks))
+    elif not history.notice:
+        context.output.print_to_stderr(
+            f"service {history.name} has no metrics for the last {period}; new ones appear after about 30 seconds"
+        )
 
 
 async def _stream_task_stats(context: Context, flags: argparse.Namespace) -> CommandExitCode:
@@ -113,6 +171,9 @@ def _print_stats_table(context: Context, rows: list[Row], *, again: bool) -> Non
 
 COMMANDS = (
     Command(
-        name="stats", summary="show live resource usage of tasks", arguments=_add_arguments, run=_stream_task_stats
+        name="stats",
+        summary="show live resource usage of tasks, or the metrics history of services",
+        arguments=_add_arguments,
+        run=_show_stats,
     ),
 )
