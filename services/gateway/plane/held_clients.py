@@ -28,6 +28,8 @@ PROBE_MIN_S, PROBE_MAX_S = 0.005, 0.05
 PROBES_PER_STARTUP = 100
 """Within those limits, the interval is the task's age divided by this number."""
 FIRST_BATCH = 4
+BATCH_INTERVAL_S = 0.01
+"""Each batch has one more client than the previous one, so ``HELD_MAX`` clients are released within half a second."""
 
 
 class WaitingClient(Protocol):
@@ -132,7 +134,7 @@ class HeldClients:
         if not queue.deadlines:
             del self._routes[route]
             return
-        self._schedule_retry(route, queue, PROBE_MIN_S if queue.batch else self._compute_probe_interval_s(route))
+        self._schedule_retry(route, queue, BATCH_INTERVAL_S if queue.batch else self._compute_probe_interval_s(route))
         count = queue.batch or int(len(queue.dialing) < FIRST_BATCH)
         queue.batch += bool(queue.batch)
         for client in list(islice((each for each in queue.deadlines if each not in queue.dialing), count)):
