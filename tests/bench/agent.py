@@ -364,8 +364,7 @@ WAKE_CASES = {
     # The name, the seconds until the server listens, the number of uploaded files, and whether there is a health check.
     "process": (0, 0, False),
     "checked": (0, 0, True),
-    "source-100": (0, 100, False),
-    "source-2000": (0, 2000, False),
+    "source-500": (0, 500, False),
     "checked-slow": (2, 0, True),
 }
 WAKE_ROUNDS = 5
