@@ -64,9 +64,9 @@ class _ClusterActions:
 
 async def _run_top(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     if flags.once:
-        for line in render_as_plain_text(
-            await read_dashboard_state(context.client, context.clock.wall()), width=context.output.terminal_width
-        ):
+        state = await read_dashboard_state(context.client, context.clock.wall())
+        state["use"] = await UsageReader(context.client, context.clock).read(has_leader=bool(state["leader"]))
+        for line in render_as_plain_text(state, width=context.output.terminal_width):
             context.output.print_line(replace_control_chars(line))
         return CommandExitCode.OK
     if not sys.stdout.isatty():

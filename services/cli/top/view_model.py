@@ -9,6 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from swarmbus.cli.formatting.metrics_table import format_amount, format_error_ratio, format_latency
 from swarmbus.cli.formatting.output import format_table_lines
 from swarmbus.kit.model.languages.time_format import size
 from swarmbus.kit.model.status.health_summary import RANKS
@@ -16,7 +17,7 @@ from swarmbus.kit.model.status.health_summary import RANKS
 DashboardState = Mapping[str, Any]
 """The dashboard state as JSON: overall health, nodes, services, tasks, resource usage, and events."""
 
-HEADER = ("NAME", "RUNNING", "CPU", "MEMORY", "PORTS", "WHY")
+HEADER = ("NAME", "RUNNING", "CPU", "MEMORY", "REQ/S", "ERRORS", "P99", "PORTS", "WHY")
 SORTS = ("failing", "cpu", "memory", "name")
 """The sort orders for services. The first is the default."""
 
@@ -143,6 +144,7 @@ def build_service_rows(
             StyledTextSegment(_format_task_counts(service), service["standing"]),
             StyledTextSegment(f"{cpus[service['name']] / 1000:.0%}" if service["name"] in cpus else "", "faint"),
             StyledTextSegment(size(memory[service["name"]]) if service["name"] in memory else "", "faint"),
+            *_format_traffic(dashboard.get("use", {}).get("services", {}).get(service["id"], {})),
             StyledTextSegment(
                 " ".join(
                     f"{published or '?'}→{target}" + ("" if protocol == "tcp" else f"/{protocol}")
@@ -153,6 +155,13 @@ def build_service_rows(
         ]
         for service in services
     ]
+
+
+def _format_traffic(usage: Mapping[str, float | None]) -> Iterator[StyledTextSegment]:
+    """Yield the cells for the request rate, the share of errors, and the p99 latency. Unknown values are empty."""
+    for key, format_value in (("rps", format_amount), ("errors", format_error_ratio), ("p99", format_latency)):
+        value = usage.get(key)
+        yield StyledTextSegment("" if value is None else format_value(value), "faint")
 
 
 def _format_task_counts(service: Mapping[str, Any]) -> str:

@@ -51,6 +51,21 @@ def test_service_filter_matches_every_term(query: str, names: set[str]) -> None:
     assert {service["name"] for service in view_model.filter_and_sort_services(FAILING, query, "failing")} == names
 
 
+def test_service_rows_show_request_rate_errors_and_p99_when_measured() -> None:
+    measured, idle, unknown = HEALTHY["services"][:3]
+    usage = {
+        measured["id"]: {"cpus": None, "memory": None, "rps": 1234.5, "errors": 0.0004, "p99": 1.23},
+        idle["id"]: {"cpus": None, "memory": None, "rps": 0.0, "errors": None, "p99": None},
+    }
+    rows = view_model.build_service_rows({**HEALTHY, "use": {"services": usage}}, (measured, idle, unknown))
+    cells = [dict(zip(view_model.HEADER, (each.text for each in row), strict=True)) for row in rows]
+    assert [(row["REQ/S"], row["ERRORS"], row["P99"]) for row in cells] == [
+        ("1234", "<0.1%", "1.2s"),
+        ("0", "", ""),
+        ("", "", ""),
+    ]
+
+
 def test_services_sort_by_cpu_usage() -> None:
     cpus, _ = view_model.compute_usage_by_service(HEALTHY)
     found = [cpus[service["name"]] for service in view_model.filter_and_sort_services(HEALTHY, "", "cpu")]
