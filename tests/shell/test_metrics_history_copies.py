@@ -87,7 +87,7 @@ def test_history_is_saved_hourly_and_unusable_file_is_ignored(tmp_path: Path) ->
     async def scenario(loop: VirtualLoop) -> None:
         swarm, path = Swarm(1), tmp_path / "metrics" / "history"
         first, second, third = (create_keeper(loop, swarm) for _ in range(3))
-        await first.load(path)
+        first.load(path)
         await first.save()
         assert not path.parent.exists(), "a cluster without services writes no file"
         first.history.add_step(ServiceId("web"), "queue_length", 100, build_totals((7,)))
@@ -96,10 +96,10 @@ def test_history_is_saved_hourly_and_unusable_file_is_ignored(tmp_path: Path) ->
             await asyncio.sleep(SAVE_INTERVAL_S + 1)
         assert b"queue_length" not in path.read_bytes()
         await second.save()  # A process that stops before it has loaded the file must not replace the file.
-        await second.load(path)
+        second.load(path)
         assert list(second.history.iter_copies()) == list(first.history.iter_copies())
         path.write_bytes(path.read_bytes()[:-1])
-        await third.load(path)
+        third.load(path)
         assert not third.history.services
 
     run_virtual(scenario)

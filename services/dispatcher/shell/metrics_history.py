@@ -87,10 +87,14 @@ class HistoryKeeper:
 
     # -- the file
 
-    async def load(self, path: Path) -> None:
-        """Load the saved history. Until this is called, the history is never saved."""
+    def load(self, path: Path) -> None:
+        """Load the saved history. Until this is called, the history is never saved.
+
+        This blocks, so call it before serving. Another thread would allocate the rings in its own malloc arena, whose
+        memory the main thread can't reuse when it replaces them.
+        """
         try:
-            for copy in await asyncio.to_thread(load_history, path, self._runtime.node.facts.node_secret):
+            for copy in load_history(path, self._runtime.node.facts.node_secret):
                 self.history.merge_copy(copy)
         except (OSError, DataLoss) as error:
             self._log.warning("ignoring the saved metrics history", path=str(path), cause=str(error))

@@ -8,6 +8,7 @@ Invariant: memory is limited by the number of autoscaled services and by the siz
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Iterable, Sequence
 from math import inf
 from typing import Final
@@ -19,6 +20,7 @@ from swarmbus.kit.model.ids import NodeId, ServiceId
 
 UNIT: Final = 1000
 """Rates are integers in thousandths, so that adding and subtracting them accumulates no rounding error."""
+RATE_MAX: Final = 1 << 62
 DURATION_MIN_S: Final = 0.5
 """Shorter reports are treated as having this length, because their rates would be mostly noise."""
 INTERVAL_MAX_S: Final = 10.0
@@ -56,7 +58,9 @@ class ServiceLoad(Struct):
 class _GatewayReport(Struct):
     at: float
     interval_s: float
-    rates: list[tuple[ServiceLoad, int, int, int]]
+    loads: list[ServiceLoad]
+    rates: array[int]
+    """Each load's requests in flight, arrivals, and completions. Tuples would take five times as much memory."""
 
 
 class _UsageReport(Struct):
@@ -76,12 +80,15 @@ class LoadTracker:
         self._remove_rates(node)
         scale, find_load = UNIT / max(duration_s, DURATION_MIN_S), self.loads.get
         interval_s = min(max(duration_s, 1.0), INTERVAL_MAX_S)
-        rates = []
+        loads: list[ServiceLoad] = []
+        rates: list[int] = []
         for row in rows:
             load = find_load(row.service_id)
             if load is None:
                 continue
             in_flight = int(row.request_seconds * scale)
+            if in_flight > RATE_MAX:
+                continue
             arrivals, completions = int(row.arrivals * scale), int(row.completions * scale)
             load.in_flight += in_flight
             load.arrivals += arrivals
@@ -91,8 +98,10 @@ class LoadTracker:
                 load.requested_at = now
             if load.timed_out_at and row.responses.total > row.responses.errors:
                 load.timed_out_at = 0.0
-            rates.append((load, in_flight, arrivals, completions))
-        self._gateways[node] = _GatewayReport(now, interval_s if rows else max(interval_s, QUIET_INTERVAL_S), rates)
+            loads.append(load)
+            rates += in_flight, arrivals, completions
+        interval_s = interval_s if rows else max(interval_s, QUIET_INTERVAL_S)
+        self._gateways[node] = _GatewayReport(now, interval_s, loads, array("q", rates))
 
     def record_usage(self, node: NodeId, rows: Sequence[ServiceUsage], now: float) -> None:
         """Replace a node's CPU and memory usage with its latest measurement."""
@@ -135,11 +144,12 @@ class LoadTracker:
 
     def _remove_rates(self, node: NodeId) -> None:
         if (report := self._gateways.get(node)) is not None:
-            for load, in_flight, arrivals, completions in report.rates:
+            rates = iter(report.rates)
+            for load, in_flight, arrivals, completions in zip(report.loads, rates, rates, rates, strict=False):
                 load.in_flight -= in_flight
                 load.arrivals -= arrivals
                 load.completions -= completions
-            report.rates = []
+            report.loads = []
 
     def _remove_usage(self, node: NodeId) -> None:
         if (report := self._agents.get(node)) is not None:
