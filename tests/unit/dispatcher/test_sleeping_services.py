@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.control.local_volumes import volume_to_remove
 from swarmbus.dispatcher.core.sessions.routes import RouteTableBuilder
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.messages.service_load import ServiceTraffic
 from swarmbus.kit.messages.volumes import RemoveLocalVolumeRequest
 from swarmbus.kit.model.objects import UpdateStatus
 from swarmbus.kit.model.scaling_specs import Autoscale, ScaleStatus, ScaleTarget
@@ -33,6 +34,7 @@ from swarmbus.kit.model.states import (
 )
 from swarmbus.kit.model.workloads.scaling import with_autoscale
 from swarmbus.kit.state.transaction import build_update_op
+from tests.support.autoscaled_swarm import AutoscaledSwarm, an_autoscaled_spec
 from tests.support.convergence import Swarm, a_service_spec
 from tests.unit.dispatcher.test_volume_moves import copy_task, receiver_spec, report, sender_spec
 
@@ -234,3 +236,17 @@ def test_sleeping_service_keeps_its_route_and_count_changes_send_no_route() -> N
     table = builder.refresh(swarm.state)
     assert table is not None
     assert [(route.is_asleep, route.backends) for route in table.routes] == [(True, ())]
+
+
+def test_partial_load_does_not_cause_scale_in_when_gateway_reports_late_to_new_leader() -> None:
+    for late_s in range(4, 15):
+        swarm = AutoscaledSwarm(2)
+        swarm.create_service(an_autoscaled_spec(1, 8, "requests=10", delay_s=3))
+        set_replicas(swarm, 4)
+        swarm.become_leader()
+        row = ServiceTraffic(service_id=swarm.service().id, arrivals=190, completions=190, request_seconds=19.0)
+        for second in range(late_s + 12):
+            for node in ("n1", "n2") if second >= late_s else ("n1",):
+                swarm.report_traffic(node, [row])
+            swarm.advance_time(1)
+            assert swarm.get_replicas() == 4, (late_s, second)

@@ -20,6 +20,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.autoscaling.volume_hooks import find_service_to_await
 from swarmbus.dispatcher.core.orchestrator.task_replacement import build_replacement_task, is_node_lost
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan, is_node_up
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
@@ -75,6 +76,8 @@ class VolumePlacement(Value, frozen=True, kw_only=True):
 
     The allocator polls during a short wait, because the wait can finish without any change to a node or volume.
     """
+    awaited: Service | None = None
+    """The service that must be awake first, because the task's hooks run in one of its tasks."""
 
 
 UNPINNED = VolumePlacement()
@@ -243,6 +246,9 @@ class VolumePinningLoop:
         if template is None or not may_use_local_volume(template.task) or is_global(service.spec):
             return UNPINNED
         volumes = find_slot_pinned_volumes(view, service, task.slot, template)
+        is_copy_ready = template.task.copies is not None and volumes and not describe_volume_wait_reason(view, volumes)
+        if is_copy_ready and (awaited := find_service_to_await(view, task, volumes[0], now)) is not None:
+            return VolumePlacement(waits_for=f"service {awaited.name} to wake", is_brief=True, awaited=awaited)
         if template.task.copies is not None and template.task.copies.moves_to:
             return _move_task_placement(view, service, template.task.copies, volumes)
         if volumes:

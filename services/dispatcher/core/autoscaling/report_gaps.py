@@ -38,6 +38,8 @@ class ReportGapFinder:
         self._started_at = inf
         self._now = 0.0
         self._gateways: dict[NodeId, float] = {}
+        self._overdue_at: dict[NodeId, float] = {}
+        """When each gateway's load was last missing. It is ordered by that time."""
         self._agents: dict[NodeId, float] = {}
         self._gateway_gaps: dict[tuple[str, ...], ReportGap | None] = {}
 
@@ -51,6 +53,7 @@ class ReportGapFinder:
             self._nodes[node_id] = node
         else:
             self._nodes.pop(node_id, None)
+            self._overdue_at.pop(node_id, None)
             self._tracker.remove_node(node_id)
 
     def expect_reports(self, now: float) -> None:
@@ -66,6 +69,9 @@ class ReportGapFinder:
         self._gateways.update((node, -inf) for node in self.outdated_gateways if node in self._nodes)
         self._agents = self._tracker.expire_usage(self._nodes, self.timeout_s, now)
         self._gateway_gaps = {}
+        for node in self._gateways:
+            self._overdue_at.pop(node, None)
+            self._overdue_at[node] = now
 
     def find_gateway_gap(self, port_constraints: Collection[tuple[str, ...]]) -> ReportGap | None:
         """Return the most serious gap on the nodes that serve a service's ports, given each port's node constraints."""
@@ -76,6 +82,15 @@ class ReportGapFinder:
                 self._gateway_gaps[constraints] = self._find_port_gap(constraints)
         gaps = (gap for each in port_constraints if (gap := self._gateway_gaps[each]) is not None)
         return max(gaps, key=lambda gap: gap.restarts_delay, default=None)
+
+    def had_gateway_gap(self, port_constraints: Collection[tuple[str, ...]], since: float) -> bool:
+        """Return whether the load of a node that serves one of a service's ports was missing after a time."""
+        for node, overdue_at in reversed(self._overdue_at.items()):
+            if overdue_at <= since:
+                break
+            if any(satisfies_all_constraints(self._nodes[node], parse_constraints(each)) for each in port_constraints):
+                return True
+        return False
 
     def find_usage_gap(self, view: PlannerView, service_id: ServiceId) -> ReportGap | None:
         """Return a gap on a node that runs one of a service's tasks."""

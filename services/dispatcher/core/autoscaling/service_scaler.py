@@ -34,6 +34,7 @@ from swarmbus.dispatcher.core.autoscaling.targets import (
     resolve_target_value,
 )
 from swarmbus.dispatcher.core.autoscaling.transitions import WOKEN_BY_UPDATE
+from swarmbus.dispatcher.core.autoscaling.volume_hooks import is_needed_by_hook
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.kit.model.languages.value_parsing import format_duration
 from swarmbus.kit.model.networking.ingress import effective_port
@@ -172,11 +173,15 @@ class ServiceScaler:
         may_sleep = not autoscale.min_replicas
         if (wanted == replicas and not may_sleep) or self._hold_scale_in(context):
             return None
-        if may_sleep and now >= self.get_sleep_time() and self.is_idle() and self.has_healthy_task(context):
+        is_unused = may_sleep and now >= self.get_sleep_time() and self.is_idle()
+        if is_unused and self.has_healthy_task(context) and not is_needed_by_hook(context.view, self.service):
             self.load.requested_at = -inf
             return 0, self._describe_idleness()
         if deciding is None or any(state.load is None for state in self.targets):
             return None
+        averaged_s = min(STABLE_S, autoscale.scale_down_delay_s) + duration_s
+        if context.gaps.had_gateway_gap(self._port_constraints, now - averaged_s):
+            return None  # The averages still include a time in which a gateway's load was missing.
         lower = self._window.choose_replicas(replicas, max(autoscale.min_replicas, 1), now)
         if lower == replicas:
             return None

@@ -1,0 +1,54 @@
+"""Tests that a backup wakes a sleeping service only for its hooks, and keeps the service awake while it runs."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from swarmbus.dispatcher.core.autoscaling.volume_hooks import WAKE_WAIT_S
+from swarmbus.kit.model.specs import VolumeCopy
+from swarmbus.kit.model.states import TaskState
+from tests.support.autoscaled_swarm import AutoscaledSwarm, an_autoscaled_spec
+from tests.unit.dispatcher.test_backups import backup, report
+from tests.unit.dispatcher.test_volume_pinning import with_volume
+
+
+def run_without_traffic(swarm: AutoscaledSwarm, seconds: int) -> None:
+    for _ in range(seconds):
+        swarm.report_traffic("n1", ())
+        swarm.advance_time(1)
+
+
+def start_backup_of_sleeping_service(before: str) -> AutoscaledSwarm:
+    swarm = AutoscaledSwarm(1)
+    swarm.create_service(an_autoscaled_spec(0, 1, delay_s=5, task=with_volume().task))
+    run_without_traffic(swarm, 20)
+    assert swarm.get_replicas() == 0
+    spec = backup()
+    swarm.create_service(replace(spec, task=replace(spec.task, copies=VolumeCopy(name="data", before=before))))
+    swarm.settle(agents=False)
+    return swarm
+
+
+def test_backup_without_hooks_leaves_service_asleep() -> None:
+    swarm = start_backup_of_sleeping_service("")
+    run_without_traffic(swarm, 2)
+    assert [task.status.state for task in swarm.tasks("backup")] == [TaskState.RUNNING]
+    assert swarm.get_replicas() == 0
+
+
+def test_backup_with_hook_wakes_service_and_keeps_it_awake() -> None:
+    swarm = start_backup_of_sleeping_service("dump")
+    assert [task.status.message for task in swarm.tasks("backup")] == ["waiting for service web to wake"]
+    run_without_traffic(swarm, 30)
+    [task] = swarm.tasks("backup")
+    assert (task.status.state, len(swarm.running())) == (TaskState.RUNNING, 1)
+    report(swarm, task, TaskState.COMPLETE)
+    run_without_traffic(swarm, 20)
+    assert swarm.get_replicas() == 0
+
+
+def test_backup_stops_waiting_when_service_does_not_start() -> None:
+    swarm = start_backup_of_sleeping_service("dump")
+    swarm.responsive_nodes.clear()
+    swarm.advance_time(WAKE_WAIT_S + 1)
+    assert [task.status.state for task in swarm.tasks("backup")] == [TaskState.ASSIGNED]
