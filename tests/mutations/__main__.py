@@ -39,6 +39,8 @@ COPIED = (
 TIMEOUT_S = 1500.0
 """A run that takes longer than this has hung, however busy the host is."""
 SEEDS = 6
+SCALING_SEEDS = (2, 10, 19)
+"""The scaling runs that follow, as offsets from the first scaling seed."""
 SEEDS_CPU_S = 150.0
 """The simulator stops starting seeds after this much CPU time."""
 EXCLUDED = shutil.ignore_patterns("__pycache__", "*.pyc")
@@ -46,8 +48,8 @@ VERDICT = re.compile(r"^(?:FAILED|ERROR) (\S+)", re.MULTILINE)
 SIMULATE = [
     sys.executable,
     "-c",
-    "import sys, time; from tests.sim.run import play\n"
-    f"for seed in range(1, {SEEDS} + 1):\n"
+    "import sys, time; from tests.sim.run import play; from tests.sim.seed_kinds import SCALING_SEEDS_START\n"
+    f"for seed in (*range(1, {SEEDS} + 1), *(SCALING_SEEDS_START + n for n in {SCALING_SEEDS})):\n"
     f"    if time.process_time() > {SEEDS_CPU_S}: break\n"
     "    result = play(seed)\n"
     "    if result.failure is not None:\n"

@@ -88,6 +88,11 @@ def _dispatcher(file: str, description: str, before: str, after: str) -> Planted
     )
 
 
+def _scaling(file: str, description: str, before: str, after: str, test: str) -> Planted:
+    path, units = f"services/dispatcher/core/{file}", (f"tests/{test}",)
+    return Planted(description=description, file=path, before=before, after=after, units=units)
+
+
 def _agent(file: str, description: str, before: str, after: str) -> Planted:
     units = ("tests/unit/agent", "tests/shell/test_agent.py")
     return Planted(description=description, file=f"services/agent/core/{file}", before=before, after=after, units=units)
@@ -277,6 +282,28 @@ PLANTED = (
         "a full sync doesn't remove deleted objects",
         "    return removes + writes",
         "    return writes",
+    ),
+    # -- autoscaling and canary releases
+    _scaling(
+        "autoscaling/report_gaps.py",
+        "a service scales in on an average that lacks one gateway's load",
+        "            self._overdue_at[node] = now\n",
+        "",
+        "unit/dispatcher/test_sleeping_services.py",
+    ),
+    _scaling(
+        "canary/loop.py",
+        "a canary step ends before its duration",
+        "        if observed_s < step.duration_s or observation.failure:\n",
+        "        if observation.failure:\n",
+        "unit/dispatcher/test_canary.py",
+    ),
+    _scaling(
+        "sessions/connection_draining.py",
+        "a task that is scaled in stops while it has requests in flight",
+        "task.desired_state is TaskState.REMOVE or task.reason == IDLE_REASON",
+        "task.reason == IDLE_REASON",
+        "shell/test_minimum_drain.py",
     ),
     # -- dispatcher
     _dispatcher(

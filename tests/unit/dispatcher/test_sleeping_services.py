@@ -10,7 +10,6 @@ from swarmbus.dispatcher.core.sessions.routes import RouteTableBuilder
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.service_load import ServiceTraffic
 from swarmbus.kit.messages.volumes import RemoveLocalVolumeRequest
-from swarmbus.kit.model.objects import UpdateStatus
 from swarmbus.kit.model.scaling_specs import Autoscale, ScaleStatus, ScaleTarget
 from swarmbus.kit.model.specs import (
     ContainerSpec,
@@ -30,7 +29,6 @@ from swarmbus.kit.model.states import (
     PublishMode,
     RestartCondition,
     TaskState,
-    UpdateState,
 )
 from swarmbus.kit.model.workloads.scaling import with_autoscale
 from swarmbus.kit.state.transaction import build_update_op
@@ -148,9 +146,7 @@ def test_update_loop_starts_no_task_in_slots_of_sleeping_service() -> None:
     set_replicas(swarm, 0)
     service, before = swarm.service(), swarm.tasks()
     assert service.previous_spec is not None
-    status = UpdateStatus(state=UpdateState.ROLLBACK_STARTED, started_at=swarm.now)
-    restored = replace(service, spec=service.previous_spec, spec_version=1, update_status=status)
-    swarm.write(build_update_op(restored))
+    swarm.write(build_update_op(replace(service, spec=service.previous_spec, spec_version=1)))
     swarm.advance_time(60)
     assert swarm.tasks() == before
 
