@@ -241,18 +241,18 @@ class _Simulation:
         index, size = int(draw() * len(backends)), len(backends)
         one, other = backends[index], backends[(index + 1 + int(draw() * (size - 1))) % size]
         replica = one if one.open <= other.open else other
-        begin = max(at, replica.free_at[0])
-        if begin - at > TIMEOUT_S:
+        start = max(at, replica.free_at[0])
+        if start - at > TIMEOUT_S:
             end = at + TIMEOUT_S
             self.failed += 1
         else:
             duration_s = self.durations[int(draw() * len(self.durations))] * self.slowdowns[second]
-            end = begin + duration_s
+            end = start + duration_s
             if self.dependency:
-                end = max(begin, self.dependency[0]) + duration_s
+                end = max(start, self.dependency[0]) + duration_s
                 heapreplace(self.dependency, end)
             heapreplace(replica.free_at, end)
-            replica.work_s += end - begin
+            replica.work_s += end - start
         gateway.open, replica.open = gateway.open + 1, replica.open + 1
         gateway.arrivals += 1
         gateway.request_seconds -= at

@@ -412,6 +412,7 @@ def test_metric_wakes_service_and_keeps_it_awake() -> None:
     assert cluster.why().notes == ("asleep: redis.jobs at 0 for 30s",)
     cluster.jobs = 1.0
     assert cluster.run(5, 5) == 1
+    assert cluster.why().notes[0] == "1 replica of 0..50: redis.jobs is 1, target 100 per task"
     assert cluster.run(100, 5) == 1
     cluster.jobs = 1200.0
     assert cluster.run(30) == 12
@@ -435,6 +436,18 @@ def test_metric_without_value_holds_count_and_becomes_issue(result: str | None, 
     assert cluster.run(20, 5) == 3
     assert cluster.list_issues() == ()
     assert cluster.run(30, 5) == 0
+
+
+def test_removed_metric_service_becomes_issue_after_one_minute() -> None:
+    cluster = a_queue_cluster(0)
+    assert cluster.run(90, 5) == 0
+    cluster.remove_service("redis")
+    cluster.jobs = None
+    cluster.run(50, 5)
+    assert cluster.list_issues() == ()
+    cluster.run(15, 5)
+    (issue,) = cluster.list_issues()
+    assert issue.text == "service web stays asleep: metric redis.jobs has no value: there is no service redis"
 
 
 def test_failed_wake_is_issue_until_request_succeeds() -> None:

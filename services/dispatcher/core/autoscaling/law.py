@@ -138,8 +138,8 @@ class BacklogLimiter:
             return 0
         # Reports omit the work of the newest tasks, so each sample is a lower bound of a task's throughput.
         per_task = max((each.completions / each.running for each in samples if each.running), default=0.0)
-        keeping_up = latest.arrivals / per_task if per_task else inf
-        return max(min(each.running for each in samples) + STEP_MIN, keeping_up * HEADROOM)
+        tasks_needed = latest.arrivals / per_task if per_task else inf
+        return max(min(each.running for each in samples) + STEP_MIN, tasks_needed * HEADROOM)
 
 
 class ScaleDownWindow:

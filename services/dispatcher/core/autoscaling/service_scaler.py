@@ -77,10 +77,17 @@ class TargetState(Struct):
     load: float | None = None
     """The average load before the latest evaluation, or None if it is unknown."""
     current: float = 0.0
+    valid_at: float = -inf
+    """For a metric, when its latest value arrived. The reading itself is lost if the metric's service is removed."""
 
     @property
     def is_metric(self) -> bool:
         return "." in self.target.metric
+
+    def read_metric(self, context: ScalingContext) -> MetricReading:
+        reading = context.find_reading(self.target.metric)
+        self.valid_at = max(self.valid_at, reading.valid_at)
+        return reading
 
 
 class ServiceScaler:
@@ -147,7 +154,7 @@ class ServiceScaler:
         elif update is not None and update.state in {UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED}:
             decision = 1, WOKEN_BY_UPDATE
         for state in self.targets:
-            if state.is_metric and (value := context.find_reading(state.target.metric).value) > 0:
+            if state.is_metric and (value := state.read_metric(context).value) > 0:
                 replicas = min(max(1, ceil(min(value / state.per_task, STEP_MIN))), self.autoscale.max_replicas)
                 if decision is None or replicas > decision[0]:
                     decision = replicas, f"woken because {describe_load(state.target, value)}"
@@ -215,23 +222,28 @@ class ServiceScaler:
             self.at_maximum_since = now
         return (replicas if deciding is None else wanted), deciding
 
-    def _measure_load(self, context: ScalingContext, state: TargetState, duration_s: float) -> None:
+    def read_current_load(self, context: ScalingContext, state: TargetState) -> float | None:
+        """Return a target's load according to the latest reports, or None if it is unknown."""
         metric, load = state.target.metric, self.load
-        if metric == REQUESTS:
-            state.load, state.current = self.in_flight_sum / duration_s / UNIT, load.in_flight / UNIT
-        elif metric == REQUEST_RATE:
-            state.load, state.current = self.arrivals_sum / duration_s / UNIT, load.arrivals / UNIT
-        else:
-            if metric == CPU:
-                state.load = compute_cpu_load(load, state.per_task)
-            elif metric == MEMORY:
-                state.load = compute_memory_load(load.usage.values(), self.replicas) if state.per_task else None
-            else:
-                reading = context.find_reading(metric)
-                state.load = None if reading.problem else reading.value
-                is_unknown = context.now - max(reading.valid_at, self.load.tracked_at) > context.gaps.timeout_s
-                self._active_at = max(self._active_at, context.now if is_unknown else reading.positive_at)
-            state.current = state.load or 0.0
+        if metric in _COUNTED:
+            return (load.in_flight if metric == REQUESTS else load.arrivals) / UNIT
+        if metric == CPU:
+            return compute_cpu_load(load, state.per_task)
+        if metric == MEMORY:
+            return compute_memory_load(load.usage.values(), self.replicas) if state.per_task else None
+        reading = state.read_metric(context)
+        return None if reading.problem else reading.value
+
+    def _measure_load(self, context: ScalingContext, state: TargetState, duration_s: float) -> None:
+        metric = state.target.metric
+        state.load = self.read_current_load(context, state)
+        state.current = state.load or 0.0
+        if metric in _COUNTED:
+            state.load = (self.in_flight_sum if metric == REQUESTS else self.arrivals_sum) / duration_s / UNIT
+        elif state.is_metric:
+            positive_at = state.read_metric(context).positive_at
+            is_unknown = context.now - max(state.valid_at, self.load.tracked_at) > context.gaps.timeout_s
+            self._active_at = max(self._active_at, context.now if is_unknown else positive_at)
 
     def _find_limit(self, context: ScalingContext, state: TargetState) -> float:
         """Return the most replicas that a target can scale the service out to now."""

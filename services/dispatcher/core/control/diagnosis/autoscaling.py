@@ -62,7 +62,7 @@ def explain_scaling(view: PlannerView, service: Service, loop: AutoscaleLoop | N
     if not replicas:
         yield "asleep" + ("" if service.scale is None else f": {service.scale.reason}")
     else:
-        loads = "; ".join(_describe_loads(scaler)) if scaler is not None else ""
+        loads = "" if scaler is None or context is None else "; ".join(_describe_loads(scaler, context))
         yield f"{count} of {limits}" + (f": {loads}" if loads else "")
         if (status := service.scale) is not None:
             when = f" ({format_time_ago(status.changed_at, now)})" if status.changed_at else ""
@@ -76,11 +76,12 @@ def explain_scaling(view: PlannerView, service: Service, loop: AutoscaleLoop | N
             yield from _explain_next_change(scaler, context)
 
 
-def _describe_loads(scaler: ServiceScaler) -> Iterator[str]:
+def _describe_loads(scaler: ServiceScaler, context: ScalingContext) -> Iterator[str]:
     for state in scaler.targets:
         target = state.target
-        if state.load is not None:
-            yield describe_load(target, state.load)
+        load = scaler.read_current_load(context, state) if state.load is None or state.is_metric else state.load
+        if load is not None:
+            yield describe_load(target, load)
         else:
             detail = " from a task that is older than 30 seconds" if target.metric == CPU else ""
             yield f"no measurement{detail} for {target.metric}={format_target_value(target)}"
@@ -117,9 +118,9 @@ def find_scaling_problems(
     if scaler.replicas and scaler.load.timed_out_at and now - scaler.load.timed_out_at < WAKE_FAILURE_S:
         yield from _describe_failed_wake(view, service, scaler, placements, now)
     context = ScalingContext(view, now, loop.gaps, loop.metrics)
-    for metric in (state.target.metric for state in scaler.targets if state.is_metric):
-        reading = context.find_reading(metric)
-        since = max(reading.valid_at, scaler.load.tracked_at)
+    for target in (each for each in scaler.targets if each.is_metric):
+        metric, reading = target.target.metric, target.read_metric(context)
+        since = max(target.valid_at, scaler.load.tracked_at)
         if reading.problem and now - since >= NO_METRIC_S:
             state = f"stays at {format_count(scaler.replicas, 'replica')}" if scaler.replicas else "stays asleep"
             source, _, name = metric.rpartition(".")
