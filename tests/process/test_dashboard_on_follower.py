@@ -17,11 +17,12 @@ from playwright.sync_api import Browser, expect
 
 from swarmbus import service_spec
 from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.workloads.scaling import get_canary_status, get_desired_replicas
 from swarmbus.web.shell.tls import SELF_SIGNED_FILE
 from tests.shell.test_web_https import trust_certificate
-from tests.support.page_browser import CHROMIUM
+from tests.support.page_browser import CHROMIUM, WAIT_MS
 from tests.support.ports import free_remote_api
-from tests.support.swarm import Swarm
+from tests.support.swarm import Swarm, SwarmNode
 from tests.support.waiting import scaled, wait_until
 
 pytestmark = pytest.mark.process
@@ -36,23 +37,37 @@ class UserSession:
         with self._open("GET", "/ui/pictures", {}) as stream:
             return json.loads(stream.readline().removeprefix(b"data: "))
 
+    def inspect_service(self, name: str) -> dict[str, Any]:
+        with self._open("GET", f"/services/{name}", {}) as response:
+            return json.load(response)
+
     def remove_service(self, name: str, **headers: str) -> int:
+        return self.send("DELETE", f"/services/{name}", headers=headers)
+
+    def send(self, method: str, path: str, body: object = None, headers: dict[str, str] | None = None) -> int:
+        """Send a request, and return the status of the response."""
         try:
-            with self._open("DELETE", f"/services/{name}", headers) as response:
+            with self._open(method, path, headers or {}, body) as response:
                 return response.status
         except urllib.error.HTTPError as error:
             with error:
                 return error.code
 
-    def _open(self, method: str, path: str, headers: dict[str, str]) -> Any:
-        headers = {"Authorization": f"Bearer {self._token}", **headers}
-        request = urllib.request.Request(self.address + path, headers=headers, method=method)
+    def _open(self, method: str, path: str, headers: dict[str, str], body: object = None) -> Any:
+        headers = {"Authorization": f"Bearer {self._token}", "Content-Type": "application/json", **headers}
+        data = None if body is None else json.dumps(body).encode()
+        request = urllib.request.Request(self.address + path, data, headers, method=method)
         return urllib.request.urlopen(request, timeout=scaled(20), context=self._tls)
 
 
 @pytest.fixture(scope="module")
-def sessions(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[UserSession, ...]]:
-    """Yield the sessions of a viewer, and of an operator who is limited to the stack shop."""
+def sessions(cluster: tuple[SwarmNode, tuple[UserSession, ...]]) -> tuple[UserSession, ...]:
+    return cluster[1]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[SwarmNode, tuple[UserSession, ...]]]:
+    """Yield the leader, and the sessions of a viewer and of an operator who is limited to the stack shop."""
     tmp_path = tmp_path_factory.mktemp("follower")
     address = f"https://{free_remote_api()}"
     with Swarm(tmp_path) as swarm:
@@ -65,7 +80,7 @@ def sessions(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[UserSes
         leader.swarmctl("user", "create", "ana", "--role=operator", "--stack=shop", "--output", str(tmp_path / "ana"))
         follower.wait_log("listening for HTTP")
         tls = trust_certificate(follower.state_dir / SELF_SIGNED_FILE)
-        yield tuple(UserSession(address, tmp_path / name, tls) for name in ("vera", "ana"))
+        yield leader, tuple(UserSession(address, tmp_path / name, tls) for name in ("vera", "ana"))
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="no browser is installed (Debian: chromium)")
@@ -104,3 +119,50 @@ def test_dashboard_on_follower_limits_host_usage_and_changes_by_user_role_and_st
     assert operator.remove_service("blog_web") == 404
     assert operator.remove_service("shop_web", Origin="https://other.example") == 403
     assert operator.remove_service("shop_web") == 200
+
+
+@pytest.mark.skipif(CHROMIUM is None, reason="no browser is installed (Debian: chromium)")
+def test_operator_pins_promotes_and_aborts_only_in_own_stack(
+    cluster: tuple[SwarmNode, tuple[UserSession, ...]], browser: Browser
+) -> None:
+    leader, (viewer, operator) = cluster
+    scaling = ("--replicas=2..4", "--target=cpu=70%", "--metric=jobs=echo 1", "--update-canary=5%:manual,50%:manual")
+    options = ("--detach", "--name=shop_api", f"--label={STACK_LABEL}=shop", "--driver=fake", "--image=api:1")
+    leader.swarmctl("service", "create", *options, *scaling)
+    with leader.client() as client, closing(browser.new_page(ignore_https_errors=True)) as page:
+        page.set_default_timeout(WAIT_MS)
+        page.emulate_media(reduced_motion="reduce")
+        page.goto(f"{operator.address}#/service/{client.services.get('shop_api').id}")
+        page.locator("#sign").click()
+        page.locator("#token").fill(operator.credential)
+        page.keyboard.press("Enter")
+        page.get_by_role("button", name="Scale up").click()
+        page.get_by_role("button", name="Pin at 3").click()
+        expect(page.locator("#panel-scaling")).to_contain_text("Pinned at 3 replicas")
+        page.get_by_role("button", name="Resume autoscaling").click()
+        expect(page.locator(".notes")).to_contain_text("3 replicas of 2..4")
+        service = client.services.get("shop_api")
+        assert (get_desired_replicas(service), service.spec.metrics) == (3, {"jobs": "echo 1"})
+
+        # An operator can scale this service, but can't choose a command for it, because its driver has host access.
+        shown = operator.inspect_service("shop_api")
+        shown["Spec"]["Labels"]["swarmbus.metric.jobs"] = "echo 2"
+        update = f"/services/shop_api/update?version={shown['Version']['Index']}"
+        assert operator.send("POST", update, shown["Spec"]) == 403
+        assert [each.send("GET", "/ui/metrics/blog_web") for each in (viewer, operator)] == [200, 404]
+
+        leader.swarmctl("service", "update", "--detach", "--image=api:2", "shop_api")
+        expect(page.locator(".steps [aria-current]")).to_contain_text("waiting for promotion")
+        expect(page.locator(".task .tag")).to_have_text("canary")
+        first_step = {"version": client.services.get("shop_api").spec_version, "step": 0}
+        for verb in ("promote", "promote-fully", "abort"):
+            assert viewer.send("POST", f"/ui/service/shop_api/{verb}", first_step) == 403
+            assert operator.send("POST", f"/ui/service/blog_web/{verb}", first_step) == 404
+        page.get_by_role("button", name="Promote to 50%").click()
+        expect(page.locator(".task .tag")).to_have_count(2)
+        assert operator.send("POST", "/ui/service/shop_api/promote", first_step) == 400, "a second click is stale"
+        page.get_by_role("button", name="Abort…").click()
+        page.get_by_role("button", name="Abort update").click()
+        expect(page.locator(".steps")).to_have_count(0)
+        service = client.services.remove("shop_api")
+        assert (service.spec.task.container.image, get_canary_status(service)) == ("api:1", None)

@@ -302,7 +302,10 @@ def _moved(task: Task) -> Task:
 
 @contextmanager
 def served(responses: dict[str, Any] | Callable[[], dict[str, Any]]) -> Iterator[str]:
-    """Serve the dashboard with fixed responses by path, including ``/ui/pictures``, and yield its address."""
+    """Serve the dashboard with fixed responses by path, including ``/ui/pictures``, and yield its address.
+
+    The optional ``updates`` entry is an iterable of further events for the state stream.
+    """
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -313,22 +316,23 @@ def served(responses: dict[str, Any] | Callable[[], dict[str, Any]]) -> Iterator
             if kind:
                 self._respond(kind, file.read_bytes())
             elif path in {"/ui/pictures", "/ui/logs"}:
-                self._respond("text/event-stream", f"data: {json.dumps(known.get(path, []))}\n\n".encode(), stays=True)
+                self._respond("text/event-stream", f"data: {json.dumps(known.get(path, []))}\n\n".encode())
+                for update in known.get("updates", ()) if path == "/ui/pictures" else ():
+                    self.wfile.write(f"data: {json.dumps(update)}\n\n".encode())
+                over.wait()
             else:
                 self._respond("application/json", json.dumps(known.get(self.path, known.get(path, {}))).encode())
 
         def do_POST(self) -> None:
             self.do_GET()
 
-        def _respond(self, kind: str, body: bytes, *, stays: bool = False) -> None:
+        def _respond(self, kind: str, body: bytes) -> None:
             self.send_response(200)
             for name, value in {**HEADERS, "Content-Type": kind}.items():
                 self.send_header(name, value)
             self.end_headers()
             self.wfile.write(body)
             self.wfile.flush()
-            if stays:
-                over.wait()
 
         def log_message(self, *arguments: object) -> None:
             """Suppress the access log."""
