@@ -62,9 +62,8 @@ async def list_spec_notices(client: Client, spec: ServiceSpec, old: ServiceSpec 
 
 async def list_scaling_warnings(client: Client, specs: Sequence[ServiceSpec]) -> list[str]:
     """Return the warnings about the autoscaling of services that are about to get these specs."""
-    if all(each.autoscale is None for each in specs):
-        return []
-    stored = (each.spec for each in await client.services.list())
+    is_autoscaled = any(each.autoscale is not None for each in specs)
+    stored = [each.spec for each in await client.services.list()] if is_autoscaled else []
     return [f"warning: {each}" for each in find_scaling_warnings(specs, (*stored, *specs))]
 
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from swarmbus.kit.model.languages.scaling_syntax import format_target
 from swarmbus.kit.model.scaling_specs import Autoscale, ScaleTarget
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.scaling import CPU, MEMORY
+from swarmbus.spec.docker.scaling_labels import is_scaling_label
 
 _LISTED_MAX = 3
 
@@ -20,12 +21,22 @@ def find_scaling_warnings(specs: Iterable[ServiceSpec], services: Iterable[Servi
     by_name = {each.annotations.name.lower(): each for each in services}
     for spec in specs:
         name, autoscale = spec.annotations.name, spec.autoscale
+        if labels := sorted(filter(is_scaling_label, spec.annotations.labels)):
+            yield (
+                f"{name} has labels that have no effect ({_list_names(labels)}): they apply only when they are added "
+                "through Docker's API; use --replicas MIN..MAX, --metric, and --update-canary, or x-autoscale, "
+                "x-metrics, and x-canary in a stack file"
+            )
         if autoscale is None:
             continue
         for target in autoscale.targets:
             if problem := _describe_missing_metric(target, by_name) or _describe_unreachable_target(target, spec):
                 yield f"{name} can't scale on its target {format_target(target)}: {problem}"
         yield from _warn_about_shared_networks(spec, autoscale, by_name)
+
+
+def _list_names(names: Sequence[str]) -> str:
+    return ", ".join(names[:_LISTED_MAX]) + (", …" if len(names) > _LISTED_MAX else "")
 
 
 def _describe_missing_metric(target: ScaleTarget, services: Mapping[str, ServiceSpec]) -> str:
@@ -62,8 +73,7 @@ def _warn_about_shared_networks(
         if each.annotations.name != name and any(use.target in networks for use in each.task.networks)
     )
     if others:
-        listed = ", ".join(others[:_LISTED_MAX]) + (", …" if len(others) > _LISTED_MAX else "")
         yield (
-            f"{name} can scale to zero and shares a network with {listed}: connections over that network neither "
-            "wake it nor count as load; use its published port, or a minimum of 1"
+            f"{name} can scale to zero and shares a network with {_list_names(others)}: connections over that network "
+            "neither wake it nor count as load; use its published port, or a minimum of 1"
         )

@@ -127,8 +127,8 @@ def test_operator_pins_promotes_and_aborts_only_in_own_stack(
 ) -> None:
     leader, (viewer, operator) = cluster
     scaling = ("--replicas=2..4", "--target=cpu=70%", "--metric=jobs=echo 1", "--update-canary=5%:manual,50%:manual")
-    options = ("--detach", "--name=shop_api", f"--label={STACK_LABEL}=shop", "--driver=fake", "--image=api:1")
-    leader.swarmctl("service", "create", *options, *scaling)
+    options = ("--detach", "--name=shop_api", f"--label={STACK_LABEL}=shop", "--driver=process", "--isolation=none")
+    leader.swarmctl("service", "create", *options, *scaling, "--", "sleep", "1000")
     with leader.client() as client, closing(browser.new_page(ignore_https_errors=True)) as page:
         page.set_default_timeout(WAIT_MS)
         page.emulate_media(reduced_motion="reduce")
@@ -144,14 +144,14 @@ def test_operator_pins_promotes_and_aborts_only_in_own_stack(
         service = client.services.get("shop_api")
         assert (get_desired_replicas(service), service.spec.metrics) == (3, {"jobs": "echo 1"})
 
-        # An operator can scale this service, but can't choose a command for it, because its driver has host access.
+        # An operator can scale this service, but can't choose a command for it, because it has host access.
         shown = operator.inspect_service("shop_api")
         shown["Spec"]["Labels"]["swarmbus.metric.jobs"] = "echo 2"
         update = f"/services/shop_api/update?version={shown['Version']['Index']}"
         assert operator.send("POST", update, shown["Spec"]) == 403
         assert [each.send("GET", "/ui/metrics/blog_web") for each in (viewer, operator)] == [200, 404]
 
-        leader.swarmctl("service", "update", "--detach", "--image=api:2", "shop_api")
+        leader.swarmctl("service", "update", "--detach", "--env-add=VERSION=2", "shop_api")
         expect(page.locator(".steps [aria-current]")).to_contain_text("waiting for promotion")
         expect(page.locator(".task .tag")).to_have_text("canary")
         first_step = {"version": client.services.get("shop_api").spec_version, "step": 0}
@@ -165,4 +165,4 @@ def test_operator_pins_promotes_and_aborts_only_in_own_stack(
         page.get_by_role("button", name="Abort update").click()
         expect(page.locator(".steps")).to_have_count(0)
         service = client.services.remove("shop_api")
-        assert (service.spec.task.container.image, get_canary_status(service)) == ("api:1", None)
+        assert (service.spec.task.container.env, get_canary_status(service)) == ((), None)

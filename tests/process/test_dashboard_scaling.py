@@ -18,6 +18,7 @@ from playwright.sync_api import Browser, Page, expect
 
 from swarmbus import BlockingClient
 from swarmbus.kit.model.scaling_specs import Autoscale, CanaryStep, ScaleTarget
+from swarmbus.kit.model.specs import Annotations
 from swarmbus.web.core.metrics_charts import RANGES_S
 from tests.process.test_dashboard_accessibility import (
     DUPLICATE_IDS_SCRIPT,
@@ -143,7 +144,8 @@ def test_scaling_views_show_status_and_are_accessible(
             for script in (LOW_CONTRAST_SCRIPT, UNNAMED_ELEMENTS_SCRIPT, DUPLICATE_IDS_SCRIPT):
                 assert page.evaluate(script) == [], view
         if size == DESKTOP and "SWARMBUS_SCREENSHOTS" in os.environ:
-            page.screenshot(path=Path(os.environ["SWARMBUS_SCREENSHOTS"]) / "page-metrics.png")
+            page.set_viewport_size({"width": size[0], "height": 1400})
+            page.locator("#body").screenshot(path=Path(os.environ["SWARMBUS_SCREENSHOTS"]) / "page-metrics.png")
 
 
 def test_service_form_sets_scaling_and_preserves_it_when_editing(tmp_path: Path, browser: Browser) -> None:
@@ -176,3 +178,13 @@ def test_service_form_sets_scaling_and_preserves_it_when_editing(tmp_path: Path,
         after = dashboard.service("web").spec
         assert (after.task.container.env, after.metrics) == (("A=",), {"jobs": "echo 1"})
         assert replace(after, task=before.task) == before
+
+        labels = {"swarmbus.autoscale.max": "plenty"}
+        cache = client.services.update(
+            "cache", lambda spec: replace(spec, annotations=Annotations(name="cache", labels=labels))
+        )
+        navigate(page, f"#/new/service/{cache.id}")
+        page.get_by_label("Replicas").fill("2")
+        page.get_by_role("button", name="Update").click()
+        expect(page.locator(".status")).to_have_text("2 of 2 running")
+        assert dashboard.service("cache").spec.annotations.labels == labels

@@ -115,7 +115,7 @@ def test_docker_cli_waits_until_canary_is_promoted_or_rolled_back(cluster: tuple
         assert "waits at 100% until you run `swarmctl service promote shop`" in update.result().stderr
     assert fetch_version(port) == "2"
     failed = docker(address, *UPDATE, "--args", "false", "shop")
-    assert "the canary failed" in failed.stdout + failed.stderr
+    assert "the canary failed" in failed.stdout, failed.stdout
     assert fetch_version(port) == "2"
     docker_output(address, "service", "rm", "shop")
 

@@ -26,7 +26,8 @@ from swarmbus.kit.model.objects import (
 from swarmbus.kit.model.security.secret_fingerprints import without_fingerprints
 from swarmbus.kit.model.specs import GlobalJob, Replicated, ServiceSpec
 from swarmbus.kit.model.states import NodeState, PublishMode, Reachability, Role, TaskState, UpdateState
-from swarmbus.kit.model.workloads.scaling import get_desired_replicas
+from swarmbus.kit.model.workloads.canary import CANARY_FAILED
+from swarmbus.kit.model.workloads.scaling import get_canary_status, get_desired_replicas
 from swarmbus.spec.docker import to_docker
 from swarmbus.spec.json import Json, omit_empty_values, seconds_to_nanoseconds
 from swarmbus.web.core import tls_info
@@ -34,6 +35,8 @@ from swarmbus.web.core.attachments import NetworkAddressFormatter
 from swarmbus.web.core.times import format_rfc3339
 
 DOCKER = "docker"
+ROLLBACK_NOTICE_S = 2.0
+"""The time in which Docker's CLI, which polls five times per second, is expected to notice a canary's rollback."""
 _STATE_NAMES = {state: state.name.lower() for state in TaskState}
 _UPDATE_STATES = {
     UpdateState.UPDATING: "updating",
@@ -126,6 +129,21 @@ def with_current_replicas(service: Service, spec: ServiceSpec) -> ServiceSpec:
     """
     replicas = None if spec.autoscale is None else get_current_replicas(replace(service, spec=spec))
     return spec if replicas is None else replace(spec, mode=Replicated(replicas=replicas))
+
+
+def is_awaiting_canary_result(service: Service, now: float) -> bool:
+    """Return whether Docker's CLI must keep waiting for a service, even if each slot has an up-to-date task.
+
+    That is the case during a canary release. It is also the case just after a canary's rollback, which is immediate
+    because the stable tasks still run. If the CLI saw those tasks before it saw the rollback, it would print only that
+    the service converged.
+    """
+    update = service.update_status
+    if update is None or get_canary_status(service) is not None:
+        return update is not None
+    is_rollback = update.state in {UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_COMPLETED}
+    had_canary = bool(service.spec.update.canary) or CANARY_FAILED in update.message
+    return is_rollback and had_canary and abs(now - service.meta.updated_at) < ROLLBACK_NOTICE_S
 
 
 def service_to_json(

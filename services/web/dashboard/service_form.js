@@ -34,8 +34,9 @@ const DEBOUNCE_MS = 350; // delay between the last keystroke and the preview req
 const DEFAULT_TARGET = { name: "requests", value: "20" };
 const TARGET_METRICS = { requests: "requests in flight", rps: "requests per second", cpu: "CPU", memory: "memory" };
 
-function scalingFields(spec) {
-  const { sizing, min, max, delay, targets: current, canary } = readScalingLabels(spec?.Labels),
+function scalingFields(existing, spec) {
+  const initial = readScalingLabels(spec?.Labels, Boolean(existing?.scaling));
+  const { sizing, min, max, delay, targets: current, canary } = initial,
     replicas = spec?.Mode.Replicated.Replicas ?? 1;
   const count = (name, value) => text(name, { type: "number", min: 0, value });
   return [
@@ -145,7 +146,7 @@ function formSections(existing, spec, state, networks) {
           ["often", "Scheduled job"],
           ["once", "One-time job"],
         ]),
-      (!existing || spec.Mode.Replicated) && showWhen("life", "always", scalingFields(spec)),
+      (!existing || spec.Mode.Replicated) && showWhen("life", "always", scalingFields(existing, spec)),
       (!existing || schedule) &&
         showWhen(
           "life",
@@ -251,6 +252,7 @@ function read(form, existing, spec) {
     ...formValues,
     ...(life === "always" && readScaling(form, formValues)),
     life,
+    wasAutoscaled: Boolean(existing?.scaling),
     what: isNative ? "program" : "image",
     name: existing?.name ?? formValues.name.trim(),
     image: formValues.image?.trim() ?? "",

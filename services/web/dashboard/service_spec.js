@@ -94,8 +94,10 @@ function mode(form, old) {
 
 // -- Autoscaling and canary steps, which the Docker API has as labels
 
-// Returns the form's initial values for a service's labels.
-export function readScalingLabels(labels = {}) {
+// Returns the form's initial values for a service's labels. A service that isn't autoscaled can still have ordinary
+// labels with these names.
+export function readScalingLabels(allLabels = {}, isAutoscaled = false) {
+  const labels = isAutoscaled ? allLabels : {};
   const setting = (name) => labels[AUTOSCALE_LABEL + name],
     prefix = `${AUTOSCALE_LABEL}target.`;
   return {
@@ -106,13 +108,13 @@ export function readScalingLabels(labels = {}) {
     targets: Object.entries(labels)
       .filter(([name]) => name.startsWith(prefix))
       .map(([name, value]) => ({ name: name.slice(prefix.length), value })),
-    canary: labels[CANARY_LABEL] ?? "",
+    canary: allLabels[CANARY_LABEL] ?? "",
   };
 }
 
 // Labels whose fields weren't edited are left exactly as they are.
 function applyScalingLabels(form, labels = {}) {
-  const before = readScalingLabels(labels),
+  const before = readScalingLabels(labels, form.wasAutoscaled),
     result = { ...labels };
   const isEdited = (name) => JSON.stringify(form[name]) !== JSON.stringify(before[name]);
   if (isEdited("canary")) result[CANARY_LABEL] = form.canary || undefined;

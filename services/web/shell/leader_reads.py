@@ -12,10 +12,17 @@ ReplyT = TypeVar("ReplyT")
 LEADER_TIMEOUT_S = 2.0
 
 
-async def read_from_leader(read: Awaitable[ReplyT]) -> ReplyT | None:
-    """Return the result of a read, or None if the leader is unreachable, in safe mode, or too old to support it."""
+async def read_from_leader(read: Awaitable[ReplyT], *, is_required: bool = False) -> ReplyT | None:
+    """Return the result of a read, or None if the leader is unreachable, in safe mode, or too old to support it.
+
+    With ``is_required``, raises Unimplemented if the leader is too old.
+    """
     try:
         async with asyncio.timeout(LEADER_TIMEOUT_S):
             return await read
-    except (TimeoutError, Unavailable, DeadlineExceeded, FailedPrecondition, Unimplemented):
+    except Unimplemented:
+        if is_required:
+            raise
+        return None
+    except (TimeoutError, Unavailable, DeadlineExceeded, FailedPrecondition):
         return None

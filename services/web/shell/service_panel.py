@@ -12,7 +12,7 @@ from swarmbus.web.shell.context import HandlerContext, get_by_ref, json_response
 from swarmbus.web.shell.leader_reads import read_from_leader
 from swarmbus.web.shell.spec_version_cache import ATTEMPTS_MAX
 
-NO_HISTORY = "this manager runs an earlier release, which has no metrics history; upgrade the managers to see charts"
+NO_HISTORY = "a manager runs an earlier release, which has no metrics history; upgrade the managers to see charts"
 
 
 class ServicePanelHandlers:
@@ -27,7 +27,7 @@ class ServicePanelHandlers:
         range_s, services = RANGES_S[name], self._services
         service = await get_by_ref("service", request.match_info["ref"], lambda ref: services.get(ref, stale=True))
         try:
-            reply = await read_from_leader(services.metrics(service.id, since_s=range_s))
+            reply = await read_from_leader(services.metrics(service.id, since_s=range_s), is_required=True)
             reply = reply or await services.metrics(service.id, since_s=range_s, stale=True)
         # An older manager denies a user a method that it doesn't have. Any user who can read the service can read its
         # history from a current one.

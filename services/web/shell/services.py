@@ -21,6 +21,7 @@ from swarmbus.kit.model.workloads.standalone_containers import is_standalone
 from swarmbus.spec.docker.from_docker import get_written_replicas, parse_service_spec
 from swarmbus.spec.docker.scaling_labels import build_docker_labels, iter_scaling_warnings
 from swarmbus.spec.json import BadRequest, Json
+from swarmbus.spec.scaling_warnings import find_scaling_warnings
 from swarmbus.web.core import errors, to_docker
 from swarmbus.web.core.filters import (
     Wanted,
@@ -129,10 +130,12 @@ class ServiceHandlers:
         return json_response({"Warnings": warnings or None})
 
     async def get_compatibility_warnings(self, spec: ServiceSpec) -> tuple[str, ...]:
-        """Return warnings about settings that don't behave as they do in Docker."""
+        """Return warnings about settings that don't behave as they do in Docker, or that can't take effect."""
         notices = await self._context.client.volumes.notices(spec)
         volume_warnings = (each.replace(NO_PIN_OPTION, f"{PIN_LABEL}=no as a volume-label") for each in notices)
-        spec_warnings = (*map(str, find_service_warnings(spec)), *volume_warnings)
+        others = () if spec.autoscale is None else await self._context.client.services.list()
+        scaling_warnings = find_scaling_warnings([spec], (*(each.spec for each in others), spec))
+        spec_warnings = (*map(str, find_service_warnings(spec)), *volume_warnings, *scaling_warnings)
         wanted = {each.target for each in spec.task.networks}
         if not wanted:
             return spec_warnings
@@ -202,12 +205,12 @@ class TaskHandlers:
         published = {spec.id: to_docker.get_host_mode_ports(spec) for spec in found.specs}
         networks = await self._context.networks()
         owners = {service.id: service for service in await client.services.list()}
-        results = []
+        results, now = [], self._context.clock.wall()
         async for batch in in_batches(found.tasks):
             for task in batch:
                 owner = owners.get(task.service_id)
                 version = build_spec_version_id(task.service_id, task.spec_version)
-                if _matches_task_filters(wanted, task, owner, specs.get(version)):
+                if _matches_task_filters(wanted, task, owner, specs.get(version), now):
                     ports = published.get(version, ())
                     results.append(to_docker.task_to_json(task, templates.get(version, {}), networks, ports))
         return json_response([*map(to_docker.with_zero_based_slot, results)] if UP_TO_DATE in wanted else results)
@@ -224,14 +227,15 @@ class TaskHandlers:
         return Filters(service_ids=tuple(services), node_ids=tuple(nodes))
 
 
-def _matches_task_filters(wanted: Wanted, task: Task, owner: Service | None, spec: SpecVersion | None) -> bool:
+def _matches_task_filters(
+    wanted: Wanted, task: Task, owner: Service | None, spec: SpecVersion | None, now: float
+) -> bool:
     current = get_bool_filter(wanted, UP_TO_DATE)
-    # No task is up to date until a canary is promoted. Otherwise, Docker's CLI would report that the service converged
-    # as soon as each slot had a canary task.
     runs_current = (
-        owner is not None
+        current is not None
+        and owner is not None
         and spec is not None
-        and get_canary_status(owner) is None
+        and not to_docker.is_awaiting_canary_result(owner, now)
         and is_task_up_to_date(task, owner, spec)
     )
     name = "" if owner is None else f"{owner.spec.annotations.name}.{task.slot or task.node_id}.{task.id}"

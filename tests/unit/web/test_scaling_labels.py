@@ -12,18 +12,20 @@ from swarmbus.client.watch import ObjectChange
 from swarmbus.gateway.core.reserved_labels import service_label_denial
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.ids import ServiceId
-from swarmbus.kit.model.objects import Service
-from swarmbus.kit.model.scaling_specs import Autoscale, CanaryStep, ScaleStatus, ScaleTarget
+from swarmbus.kit.model.objects import Meta, Service, UpdateStatus
+from swarmbus.kit.model.scaling_specs import Autoscale, CanaryStatus, CanaryStep, ScaleStatus, ScaleTarget
 from swarmbus.kit.model.specs import Annotations, Replicated, ServiceSpec
+from swarmbus.kit.model.states import UpdateState
 from swarmbus.kit.state.tables import Table
 from swarmbus.spec.docker.from_docker import parse_service_spec
 from swarmbus.spec.docker.scaling_labels import CANARY, DELAY, MAX, METRIC, MIN, PINNED, TARGET, iter_scaling_warnings
 from swarmbus.spec.docker.to_docker import service_spec
+from swarmbus.spec.scaling_warnings import find_scaling_warnings
 from swarmbus.web.core.attachments import NetworkAddressFormatter
 from swarmbus.web.core.events import build_docker_event
 from swarmbus.web.core.redaction import REDACTED, redact
 from swarmbus.web.core.spec_changes import describe_change_effects, diff_service_specs
-from swarmbus.web.core.to_docker import service_to_json
+from swarmbus.web.core.to_docker import is_awaiting_canary_result, service_to_json
 
 LABELS = {
     "team": "shop",
@@ -114,6 +116,7 @@ def test_stored_label_with_scaling_name_stays_ordinary_until_it_changes() -> Non
     labels = {MAX: "plenty", CANARY: "5%", f"{METRIC}owner": "id", "swarmbus.autoscale.enabled": "yes"}
     old = replace(parse({}), annotations=Annotations(name="web", labels=labels))
     assert parse_service_spec(service_spec(old, defaults=False), old) == old
+    assert "has labels that have no effect" in next(find_scaling_warnings([old], ()))
     changed = parse({**labels, CANARY: "10%"}, old)
     assert (changed.update.canary, changed.metrics) == ((CanaryStep(percent=10),), {})
     assert CANARY not in changed.annotations.labels
@@ -152,3 +155,15 @@ def test_dashboard_plan_describes_autoscaling_and_canary() -> None:
     canary, replacement = describe_change_effects(service, restarted)
     assert "as a canary first (5%, 50%:manual)" in canary
     assert replacement.startswith("Replaces 7 tasks")
+
+
+def test_docker_cli_keeps_waiting_during_canary_and_just_after_its_rollback() -> None:
+    def is_waiting(labels: dict[str, str], status: UpdateStatus, now: float) -> bool:
+        service = replace(running(parse(labels), 2), meta=Meta(updated_at=100.0), update_status=status)
+        return is_awaiting_canary_result(service, now)
+
+    rolled_back = UpdateStatus(state=UpdateState.ROLLBACK_COMPLETED)
+    assert is_waiting(LABELS, UpdateStatus(state=UpdateState.UPDATING, canary=CanaryStatus()), 900.0)
+    assert not is_waiting(LABELS, UpdateStatus(state=UpdateState.UPDATING), 100.0)
+    assert [is_waiting(LABELS, rolled_back, now) for now in (100.5, 103.0)] == [True, False]
+    assert not is_waiting({}, rolled_back, 100.5)
