@@ -15,14 +15,14 @@ from math import exp
 from statistics import median
 
 from swarmbus.kit.model.states import BalanceAlgorithm, UpdateState
-from tests.support.canary_releases import USUAL, Behavior, CanarySwarm, build_http_endpoint
+from tests.support.canary_releases import HEALTHY, Behavior, CanarySwarm, build_http_endpoint
 from tests.support.seeds import SEED
 
 SECONDS_MAX = 4000
 Scenario = Callable[[CanarySwarm], None]
 
 
-def _set_constant(canary: Behavior, stable: Behavior = USUAL, **reporting: float) -> Scenario:
+def _set_constant(canary: Behavior, stable: Behavior = HEALTHY, **reporting: float) -> Scenario:
     def set_up(swarm: CanarySwarm) -> None:
         swarm.traffic.behavior = lambda second, step_second: (stable, canary)
         for name, value in reporting.items():
@@ -33,16 +33,19 @@ def _set_constant(canary: Behavior, stable: Behavior = USUAL, **reporting: float
 
 def _set_shared_outage(swarm: CanarySwarm) -> None:
     start, outage = swarm.rng.uniform(0, 240), Behavior(errors=0.3, slowdown=3)
-    swarm.traffic.behavior = lambda second, _: (outage, outage) if start <= second < start + 90 else (USUAL, USUAL)
+    swarm.traffic.behavior = lambda second, _: (outage, outage) if start <= second < start + 90 else (HEALTHY, HEALTHY)
 
 
 def _set_cold_start(swarm: CanarySwarm) -> None:
-    swarm.traffic.behavior = lambda _, step_second: (USUAL, Behavior(slowdown=1 + 4 * exp(-step_second / 10)))
+    swarm.traffic.behavior = lambda _, step_second: (HEALTHY, Behavior(slowdown=1 + 4 * exp(-step_second / 10)))
 
 
 def _set_stalls(swarm: CanarySwarm) -> None:
     starts, stall = [swarm.rng.uniform(0, 900) for _ in range(3)], Behavior(errors=0.2, slowdown=10)
-    swarm.traffic.behavior = lambda second, _: (USUAL, stall if any(0 <= second - at < 2 for at in starts) else USUAL)
+    swarm.traffic.behavior = lambda second, _: (
+        HEALTHY,
+        stall if any(0 <= second - at < 2 for at in starts) else HEALTHY,
+    )
 
 
 def _set_stalls_with_bad_reports(swarm: CanarySwarm) -> None:
@@ -54,7 +57,7 @@ def _set_bursts(swarm: CanarySwarm) -> None:
     """Send ten times the rate for 3 seconds in every 30, which overloads both versions."""
     rate, overloaded = swarm.traffic.rate(0), Behavior(errors=0.02, slowdown=3)
     swarm.traffic.rate = lambda second: rate * (10 if second % 30 < 3 else 0.1)
-    swarm.traffic.behavior = lambda second, _: (overloaded, overloaded) if second % 30 < 3 else (USUAL, USUAL)
+    swarm.traffic.behavior = lambda second, _: (overloaded, overloaded) if second % 30 < 3 else (HEALTHY, HEALTHY)
 
 
 def _set_failing_client(*, is_new: bool) -> Scenario:
@@ -65,12 +68,12 @@ def _set_failing_client(*, is_new: bool) -> Scenario:
 
         def get_behavior(second: int, step_second: int) -> tuple[Behavior, Behavior]:
             if is_new and second < 60:
-                return USUAL, USUAL
-            return (USUAL, failing) if position < swarm.canary.percent / 100 else (failing, USUAL)
+                return HEALTHY, HEALTHY
+            return (HEALTHY, failing) if position < swarm.canary.percent / 100 else (failing, HEALTHY)
 
         swarm.traffic.behavior = get_behavior
-        usual = USUAL.errors if is_new else (1 + USUAL.errors * rate) / (1 + rate)
-        swarm.loop.get_usual_error_ratio = lambda service, before: usual
+        baseline = HEALTHY.errors if is_new else (1 + HEALTHY.errors * rate) / (1 + rate)
+        swarm.loop.get_baseline_error_ratio = lambda service, before: baseline
 
     return set_up
 
@@ -102,12 +105,12 @@ def _set_slow_node(slowdown: float) -> Scenario:
 
 
 def _set_late_regression(swarm: CanarySwarm) -> None:
-    swarm.traffic.behavior = lambda second, _: (USUAL, Behavior(errors=0.05) if second >= 180 else USUAL)
+    swarm.traffic.behavior = lambda second, _: (HEALTHY, Behavior(errors=0.05) if second >= 180 else HEALTHY)
 
 
 def _set_sticky_regression(swarm: CanarySwarm) -> None:
     _set_constant(Behavior(errors=0.05))(swarm)
-    swarm.loop.get_usual_error_ratio = lambda service, before: USUAL.errors
+    swarm.loop.get_baseline_error_ratio = lambda service, before: HEALTHY.errors
 
 
 def _set_all_traffic(canary: Behavior) -> Scenario:
@@ -121,7 +124,7 @@ def _set_all_traffic(canary: Behavior) -> Scenario:
 
 
 GOOD: dict[str, Scenario] = {
-    "identical": _set_constant(USUAL),
+    "identical": _set_constant(HEALTHY),
     "both 2% errors": _set_constant(Behavior(errors=0.02), Behavior(errors=0.02)),
     "shared outage": _set_shared_outage,
     "cold start": _set_cold_start,
@@ -148,7 +151,7 @@ BAD: dict[str, Scenario] = {
     "sticky 5% errors": _set_sticky_regression,
     "sticky only client": _set_all_traffic(Behavior(errors=0.3)),
     "5% errors after 180 s": _set_late_regression,
-    "hangs": _set_constant(Behavior(answered=0)),
+    "hangs": _set_constant(Behavior(response_ratio=0)),
 }
 
 

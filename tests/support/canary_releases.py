@@ -41,12 +41,12 @@ class Behavior:
     slowdown: float = 1.0
     tail: float = 0.0
     """The share of responses that take ten times as long."""
-    answered: float = 1.0
+    response_ratio: float = 1.0
     """The share of requests that ever get a response."""
     extra_errors_per_s: float = 0.0
 
 
-USUAL = Behavior()
+HEALTHY = Behavior()
 
 
 @dataclass
@@ -54,7 +54,7 @@ class Traffic:
     """The requests to a service, and how reliably the gateways report them."""
 
     rate: Callable[[int], float] = lambda second: 100.0
-    behavior: Callable[[int, int], tuple[Behavior, Behavior]] = lambda second, step_second: (USUAL, USUAL)
+    behavior: Callable[[int, int], tuple[Behavior, Behavior]] = lambda second, step_second: (HEALTHY, HEALTHY)
     """Returns the behavior of the stable and the canary version, given the age of the release and of its step."""
     actual_share: Callable[[float], float] = lambda share: share
     median_ms: float = 60.0
@@ -142,7 +142,7 @@ class CanarySwarm(Swarm):
             )
             self.canary_errors += new.errors
             total = stable.total + new.total
-            arrivals = total + draw_poisson(rng, rate * share * (1 - behaviors[1].answered))
+            arrivals = total + draw_poisson(rng, rate * share * (1 - behaviors[1].response_ratio))
             if arrivals:
                 row = ServiceTraffic(
                     service_id=self.service().id,
@@ -169,7 +169,7 @@ class CanarySwarm(Swarm):
 def _draw_responses(
     rng: random.Random, rate: float, median_ms: float, behavior: Behavior, *, has_extra_errors: bool
 ) -> ResponseCounts:
-    rate *= behavior.answered
+    rate *= behavior.response_ratio
     parts, sums = _compute_latency_shares(round(median_ms * behavior.slowdown), behavior.tail)
     latencies: dict[int, int] = {}
     if rate > 20:

@@ -7,7 +7,9 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.secrets_configs import create_secret_or_config, rotate_secret_or_config
 from swarmbus.dispatcher.core.control.services import compute_service_status, update_service
+from swarmbus.dispatcher.core.orchestrator.rebalance import find_best_task_moves
 from swarmbus.dispatcher.core.orchestrator.rolling_update import WAITING
+from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
 from swarmbus.dispatcher.core.secret_rotation import SECRETS
 from swarmbus.dispatcher.core.tasks import CANARY_ENDED_REASON, is_task_active
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
@@ -24,6 +26,8 @@ from swarmbus.kit.model.specs import (
     Placement,
     PortConfig,
     Replicated,
+    ResourceRequirements,
+    Resources,
     RestartPolicy,
     SecretReference,
     SecretSpec,
@@ -42,7 +46,7 @@ from swarmbus.kit.model.states import (
 from swarmbus.kit.model.workloads.canary import count_canary_tasks, is_waiting_for_promotion
 from swarmbus.kit.model.workloads.scaling import with_autoscale
 from swarmbus.kit.state.transaction import build_remove_op, build_update_op
-from tests.support.canary_releases import USUAL, Behavior, CanarySwarm, build_http_endpoint
+from tests.support.canary_releases import HEALTHY, Behavior, CanarySwarm, build_http_endpoint
 from tests.support.convergence import a_service_spec
 
 STEPS = "5%:10s,50%:10s"
@@ -66,7 +70,7 @@ def request(swarm: CanarySwarm, **options: bool) -> None:
 
 
 def break_canary(swarm: CanarySwarm, errors: float = 0.5) -> None:
-    swarm.traffic.behavior = lambda *_: (USUAL, Behavior(errors=errors))
+    swarm.traffic.behavior = lambda *_: (HEALTHY, Behavior(errors=errors))
 
 
 def hold_starts(swarm: CanarySwarm) -> None:
@@ -191,7 +195,7 @@ def test_failed_canary_is_rolled_back_without_touching_stable_tasks() -> None:
     assert swarm.service().previous_spec is None
 
 
-def test_canary_that_refuses_first_requests_suggests_health_check() -> None:
+def test_canary_that_fails_first_requests_suggests_health_check() -> None:
     swarm = start_release("25%")
     break_canary(swarm, 1)
     swarm.run_traffic(10)
@@ -285,6 +289,34 @@ def test_stable_task_next_to_canary_is_not_restarted_against_its_policy() -> Non
     swarm.end_task(swarm.list_running("v1")[0], TaskState.FAILED)
     swarm.run_traffic(10)
     assert swarm.list_running_images() == ["v1"] * 3 + ["v2"]
+
+
+def test_canary_starts_when_all_stable_tasks_have_exited_permanently() -> None:
+    swarm = CanarySwarm(restart=RestartPolicy(condition=RestartCondition.NONE))
+    for task in swarm.running():
+        swarm.end_task(task, TaskState.FAILED)
+    swarm.settle()
+    swarm.release(steps=STEPS)
+    assert swarm.list_running_images() == ["v2"]
+    swarm.run_traffic(30)
+    swarm.advance_time(30)
+    assert swarm.list_running_images() == ["v2"] * 4
+
+
+def test_canary_with_higher_priority_does_not_evict_stable_tasks() -> None:
+    resources = ResourceRequirements(reservations=Resources(nano_cpus=2 * 10**9))
+    task = TaskSpec(driver="fake", container=ContainerSpec(image="v1"), resources=resources)
+    swarm = CanarySwarm(nodes=1, task=task)
+    cluster = swarm.state.cluster
+    assert cluster is not None
+    scheduling = replace(cluster.spec.scheduling, evictions_max=10)
+    swarm.write(build_update_op(replace(cluster, spec=replace(cluster.spec, scheduling=scheduling))))
+    stable = swarm.running()
+    urgent = replace(task, container=ContainerSpec(image="v2"), placement=Placement(priority=10))
+    update = UpdateConfig(canary=parse_canary_steps(STEPS, "steps"))
+    change_spec(swarm, replace(swarm.service().spec, task=urgent, update=update))
+    swarm.run_traffic(30)
+    assert swarm.running() == stable
 
 
 def test_drained_node_does_not_fail_canary() -> None:
@@ -381,6 +413,15 @@ def test_canary_after_paused_update_rolls_back_to_last_working_version() -> None
     assert swarm.list_running_images() == [*STABLE, "v3"]
 
 
+def test_rebalancing_skips_service_with_paused_canary() -> None:
+    swarm = start_release("100%:manual", nodes=1)
+    request(swarm, pause=True)
+    swarm.add_node("n2")
+    swarm.settle()
+    scheduler = swarm.planning.loop(Scheduler).state
+    assert not find_best_task_moves(scheduler, swarm.planning.pending, [swarm.service()], 10, swarm.now)
+
+
 def test_label_and_scale_changes_keep_canary_and_its_timer() -> None:
     swarm = start_release("25%:10s,50%:manual")
     canary = swarm.list_running("v2")
@@ -407,6 +448,18 @@ def test_canary_follows_replica_count_of_autoscaler() -> None:
     swarm.write(build_update_op(replace(swarm.service(), scale=ScaleStatus(replicas=10))))
     swarm.settle()
     assert (swarm.canary.percent, swarm.list_running_images()) == (25, ["v1"] * 10 + ["v2"] * 3)
+
+
+def test_update_wakes_sleeping_service_with_stable_task_and_canary() -> None:
+    swarm = CanarySwarm(replicas=1)
+    change_spec(swarm, with_autoscale(swarm.service().spec, Autoscale(min_replicas=0, max_replicas=1)))
+    swarm.write(build_update_op(replace(swarm.service(), scale=ScaleStatus(replicas=0))))
+    swarm.settle()
+    assert not swarm.running()
+    spec = swarm.service().spec
+    task = replace(spec.task, container=ContainerSpec(image="v2"))
+    change_spec(swarm, replace(spec, task=task, update=UpdateConfig(canary=parse_canary_steps("25%", "steps"))))
+    assert (swarm.canary.percent, swarm.list_running_images()) == (25, ["v1", "v2"])
 
 
 def test_editing_canary_steps_restarts_release_and_removing_them_is_rejected() -> None:

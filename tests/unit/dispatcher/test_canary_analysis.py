@@ -31,6 +31,10 @@ def test_canary_analysis_promotes_good_release(scenario: str) -> None:
     assert "inconclusive" not in outcome.message
 
 
+def test_canary_analysis_tolerates_failing_client_that_moves_to_canary_in_later_step() -> None:
+    assert not run_release("sticky failing client", 10, SEED, "0.1%:60s,89%:30s").is_rolled_back
+
+
 def test_canary_analysis_rolls_back_5_percent_errors_within_10_seconds_and_50_errors() -> None:
     outcomes = sorted((run_release("5% errors", 1000, SEED + n) for n in range(5)), key=lambda each: each.seconds)
     assert all(each.is_rolled_back and each.errors <= 50 for each in outcomes)
@@ -58,5 +62,5 @@ def test_canary_analysis_rolls_back_bad_release(scenario: str, steps: str, cause
 
 
 @pytest.mark.parametrize("steps", [BLUE_GREEN, "100%:20s"])
-def test_canary_with_all_traffic_tolerates_usual_errors(steps: str) -> None:
+def test_canary_with_all_traffic_tolerates_baseline_errors(steps: str) -> None:
     assert not run_release("both 2% errors", 1000, SEED, steps).is_rolled_back

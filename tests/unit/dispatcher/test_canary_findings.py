@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from swarmbus.dispatcher.core.canary.baseline import compute_usual_error_ratio
+from swarmbus.dispatcher.core.canary.baseline import compute_baseline_error_ratio
 from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyzer
 from swarmbus.dispatcher.core.control.diagnosis.why import why
 from swarmbus.dispatcher.core.control.issues.context import IssueContext
@@ -16,7 +16,7 @@ from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.specs import ContainerSpec, Placement, TaskSpec
 from swarmbus.kit.model.states import FailureAction
 from swarmbus.kit.model.status.latency import BUCKETS
-from tests.support.canary_releases import USUAL, Behavior, CanarySwarm
+from tests.support.canary_releases import HEALTHY, Behavior, CanarySwarm
 
 
 def explain(swarm: CanarySwarm) -> WhyReply:
@@ -53,7 +53,7 @@ def test_why_suggests_promotion_at_manual_canary_step() -> None:
 @pytest.mark.parametrize("action", [FailureAction.PAUSE, FailureAction.CONTINUE])
 def test_failed_canary_raises_issue_until_next_update(action: FailureAction) -> None:
     swarm = CanarySwarm()
-    swarm.traffic.behavior = lambda *_: (USUAL, Behavior(errors=0.3))
+    swarm.traffic.behavior = lambda *_: (HEALTHY, Behavior(errors=0.3))
     swarm.release(steps="25%:20s", failure_action=action)
     swarm.run_traffic(30)
     swarm.advance_time(30)
@@ -94,10 +94,10 @@ def test_why_reports_inconclusive_canary_after_update() -> None:
     assert explain(swarm).notes == ("canary inconclusive: only 0 responses",)
 
 
-def test_usual_error_ratio_ignores_outage_that_has_ended_and_canary_itself() -> None:
+def test_baseline_error_ratio_ignores_past_outage_and_canary_itself() -> None:
     history, service = MetricsHistory(), ServiceId("web")
-    assert compute_usual_error_ratio(history, service, 0) is None
+    assert compute_baseline_error_ratio(history, service, 0) is None
     for step in range(1000, 1040):
         errors = 1.0 if 1020 <= step < 1030 else 50.0
         history.add_step(service, "", step, build_totals([100.0, errors, None, None, None], [0] * BUCKETS))
-    assert compute_usual_error_ratio(history, service, 1030 * STEP_S) == pytest.approx(0.01)
+    assert compute_baseline_error_ratio(history, service, 1030 * STEP_S) == pytest.approx(0.01)

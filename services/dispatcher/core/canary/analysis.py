@@ -99,16 +99,19 @@ class _Sample:
 class CanaryAnalysis:
     """The evidence about one canary. Add rows as they arrive, and call ``evaluate`` once per report interval."""
 
-    def __init__(self, *, is_sticky: bool = False, usual_error_ratio: float | None = None) -> None:
-        """``is_sticky`` means that clients keep their version. ``usual_error_ratio`` is from before the release."""
+    def __init__(self, *, is_sticky: bool = False, baseline_error_ratio: float | None = None) -> None:
+        """``is_sticky`` means that clients keep their version. ``baseline_error_ratio`` is from before the release."""
         self.is_sticky = is_sticky
-        self._usual_error_ratio = usual_error_ratio
+        self._baseline_error_ratio = baseline_error_ratio
         self.stable, self.canary = ResponseTotals(), ResponseTotals()
         self.scores = dict.fromkeys(Check, 0.0)
         self._evidence = {check: _Sample() for check in Check}
         """The responses since each score was last zero. Messages quote them, because totals hide a late regression."""
         self._pending = _Sample()
         self._recent_total = self._recent_canary = self._recent_expected = 0.0
+        self._percent = 0.0
+        self._stable_at_share = ResponseTotals()
+        """The stable responses since the share last changed, which is when sticky clients change their version."""
 
     @property
     def is_in_doubt(self) -> bool:
@@ -117,6 +120,10 @@ class CanaryAnalysis:
     def add_row(self, row: ServiceTraffic) -> None:
         versions, pending = row.versions, self._pending
         assert versions is not None, "the caller passes only rows of this canary"
+        if versions.percent != self._percent:
+            self._percent, self._stable_at_share = versions.percent, ResponseTotals()
+        if self.is_sticky:
+            self._stable_at_share.add_counts(versions.stable)
         if versions.percent == 0:
             self.stable.add_counts(versions.stable)
             return
@@ -207,8 +214,8 @@ class CanaryAnalysis:
         return configured if is_explained or not self._recent_total else self._recent_canary / self._recent_total
 
     def _estimate_stable_error_ratio(self) -> float:
-        if self.stable.total < BASELINE_MIN and self._usual_error_ratio is not None:
-            return self._usual_error_ratio
+        if self.stable.total < BASELINE_MIN and self._baseline_error_ratio is not None:
+            return self._baseline_error_ratio
         return (self.stable.errors + 1) / (self.stable.total + ASSUMED_RESPONSES)
 
     def _count_moved_errors(self, sample: _Sample, share: float) -> float:
@@ -217,11 +224,11 @@ class CanaryAnalysis:
         A client that repeats a failing request makes its version look worse, but the service as a whole has no more
         errors than before the release.
         """
-        if not self.is_sticky or not self._usual_error_ratio or share == 0:
+        if not self.is_sticky or not self._baseline_error_ratio or share == 0:
             return 0.0
         total = sample.stable.total + sample.canary.total
-        stable_ratio = (self.stable.errors + sample.stable.errors) / max(1, self.stable.total + sample.stable.total)
-        return max(0.0, self._usual_error_ratio - stable_ratio) * total * (1 - share) / share
+        stable_ratio = self._stable_at_share.errors / max(1, self._stable_at_share.total)
+        return max(0.0, self._baseline_error_ratio - stable_ratio) * total * (1 - share) / share
 
     # -- descriptions
 

@@ -8,10 +8,10 @@ from swarmbus.dispatcher.core.metrics.series import STEP_S
 from swarmbus.kit.model.ids import ServiceId
 
 WINDOWS_S = (60, 300)
-"""The lowest ratio among these periods counts, so that an outage that has ended doesn't excuse a canary's errors."""
+"""The lowest ratio among these periods counts, so that a past outage doesn't excuse a canary's errors."""
 
 
-def compute_usual_error_ratio(history: MetricsHistory, service_id: ServiceId, before: float) -> float | None:
+def compute_baseline_error_ratio(history: MetricsHistory, service_id: ServiceId, before: float) -> float | None:
     """Return the share of errors among a service's responses before a time, or None if it had too few responses."""
     found = history.services.get(service_id)
     series = None if found is None else found.series.get("")

@@ -65,7 +65,7 @@ class CanaryLoop:
         self._new_id = new_id
         self.gateways_without_reports: Collection[NodeId] = frozenset()
         """The nodes whose gateways are too old to split traffic. They send all of it to the stable version."""
-        self.get_usual_error_ratio: Callable[[ServiceId, float], float | None] = lambda service, before: None
+        self.get_baseline_error_ratio: Callable[[ServiceId, float], float | None] = lambda service, before: None
         """Returns a service's error ratio before the given time, if known."""
         self._releases: dict[ServiceId, CanaryObservation | None] = {}
         """The services with a canary, with the observation once they have been planned."""
@@ -97,7 +97,9 @@ class CanaryLoop:
         if canary is not None:
             self._releases.setdefault(obj.id)
             if isinstance(old, Service) and get_canary_status(old) is None and old.meta.version != obj.meta.version:
-                self._releases[obj.id] = None  # A new release can reuse the version number of one that just failed.
+                self._releases[obj.id] = (
+                    None  # A new release can reuse the version number of a release that just failed.
+                )
         return self._mark_slots_stale(obj.id)
 
     def on_task_change(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
@@ -180,8 +182,8 @@ class CanaryLoop:
         status = service.update_status
         assert status is not None
         assert status.canary is not None
-        usual = self.get_usual_error_ratio(service.id, status.started_at)
-        analysis = CanaryAnalysis(is_sticky=_is_sticky(service.spec), usual_error_ratio=usual)
+        baseline = self.get_baseline_error_ratio(service.id, status.started_at)
+        analysis = CanaryAnalysis(is_sticky=_is_sticky(service.spec), baseline_error_ratio=baseline)
         observation = self._releases[service.id] = CanaryObservation(status.canary.version, analysis, now)
         return observation
 
@@ -223,7 +225,7 @@ class CanaryLoop:
     def _describe_failure(
         self, view: PlannerView, service: Service, step: CanaryStep, observation: CanaryObservation
     ) -> str:
-        """Return why the canary has failed, or an empty string if it hasn't."""
+        """Return the reason that the canary failed, or an empty string if it hasn't."""
         if observation.slots.failed is not None:
             return f"{CANARY_FAILED} at {step.percent:g}% {describe_task_failure(view, observation.slots.failed.id)}"
         if not observation.is_failure_confirmed(self._seen_at, self._interval_s):
@@ -271,7 +273,7 @@ def _update_share(
 
 
 def _describe_wait(step: CanaryStep, observation: CanaryObservation) -> str:
-    """Return what a step is waiting for, as the end of its status message."""
+    """Return the condition that a step waits for, as the end of its status message."""
     slots = observation.slots
     if not slots.needed:
         return ": waiting for the service to have replicas"

@@ -17,7 +17,7 @@ from swarmbus.kit.model.scaling_specs import CanaryStep
 
 WARM_UP_S = 30.0
 """Latency isn't judged for this long after a step or a canary task starts, or for a quarter of a shorter step."""
-NODE_SILENCE_S = 7.0
+NODE_TIMEOUT_S = 7.0
 """If a canary task's node is silent for this long plus one report interval, its errors are attributed to the node."""
 ALIVE_PERIODS = 3
 """A failed check takes effect when each canary task's node has been alive within this many evaluations before it."""
@@ -74,7 +74,7 @@ class CanaryObservation:
         return self._elapsed_s + (0.0 if self._counting_since is None else now - self._counting_since)
 
     def get_observed_s(self, gateways: Collection[NodeId], now: float) -> float:
-        """Return how much of the step all of these gateways have reported on."""
+        """Return the seconds of the step that all of these gateways have reported on."""
         return min(self.get_elapsed_s(now), min((self._reported_s.get(node, 0.0) for node in gateways), default=0.0))
 
     def list_lagging_gateways(self, gateways: Iterable[NodeId], lag_s: float, now: float) -> list[NodeId]:
@@ -92,7 +92,7 @@ class CanaryObservation:
         if check is not None and not self.failure:
             self.failure, self._failed_at = self.analysis.describe_failure(check), now
             self._has_early_errors = check in {Check.ERRORS, Check.MISSING} and now - self._warm_up_start < WARM_UP_S
-        if self._get_oldest_contact(seen_at) < now - NODE_SILENCE_S - interval_s:
+        if self._get_oldest_contact(seen_at) < now - NODE_TIMEOUT_S - interval_s:
             self.discard_evidence()
 
     def discard_evidence(self) -> None:

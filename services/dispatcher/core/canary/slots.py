@@ -72,7 +72,8 @@ class CanarySlotPlanner:
         self._occupied = 0
         self._removable: list[Task] = []
         """The canary tasks that can be stopped without leaving their slot empty."""
-        self._free: list[SlotKey] = []
+        self._free: list[tuple[bool, SlotKey]] = []
+        """The slots that can take a canary task, each with whether it lacks a stable task."""
 
     def plan_slots(self) -> Slices[CanarySlots]:
         for slot, tasks in self._view.get_tasks_by_slot(self._service.id).items():
@@ -80,7 +81,7 @@ class CanarySlotPlanner:
             self._inspect_slot(slot, list(tasks.values()))
         result = self._result
         missing = result.needed - self._occupied
-        for slot in sorted(self._free)[: min(max(0, missing), STARTED_TASKS_MAX)]:
+        for _, slot in sorted(self._free)[: min(max(0, missing), STARTED_TASKS_MAX)]:
             result.writes.append((new_task(self._view, self._service, slot, self._new_id(), self._now),))
         self._removable.sort(key=lambda task: (task.id in result.running, -task.slot))
         for task in self._removable[: max(0, -missing)]:
@@ -96,9 +97,12 @@ class CanarySlotPlanner:
         if len(stable) > 1:
             self._stop_superseded_tasks(stable)
         if not canaries:
-            # A slot with two stable tasks is being rebalanced or still has a task of an earlier update.
-            if len(stable) == 1 and self._may_replace([t for t in own if t.spec_version >= self._first_version]):
-                self._free.append(slot)
+            # A slot with two stable tasks is being rebalanced or still has a task of an earlier update. A slot whose
+            # stable task won't be restarted can take a canary, so that a release can fix a service that has crashed.
+            is_abandoned = not stable and tasks[-1].desired_state < TaskState.REMOVE and not self._may_replace(others)
+            earlier = [task for task in own if task.spec_version >= self._first_version]
+            if (len(stable) == 1 or is_abandoned) and self._may_replace(earlier):
+                self._free.append((is_abandoned, slot))
             return
         self._occupied += 1
         if not stable and self._may_replace(others):
@@ -131,8 +135,10 @@ class CanarySlotPlanner:
         view, stable = self._view, self._stable
         current = [t for t in tasks if is_task_up_to_date(t, stable, view.spec(t.service_id, t.spec_version))]
         is_running = any(task.status.state is TaskState.RUNNING for task in current)
-        # If the slot has no task of the stable version, its oldest task takes that role.
-        for task in tasks if current else tasks[1:]:
+        if not current:  # The slot's oldest running task takes the role of the stable task.
+            oldest = min(tasks, key=lambda task: task.status.state is not TaskState.RUNNING)
+            current, is_running = [task for task in tasks if task.spec_version == oldest.spec_version], True
+        for task in tasks:
             if task not in current and (is_running or task.spec_version > stable.spec_version):
                 self._stop_task(task)
 

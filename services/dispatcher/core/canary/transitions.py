@@ -163,7 +163,7 @@ def list_analyzed_ports(spec: ServiceSpec) -> list[PortConfig]:
 
 
 def describe_limited_analysis(spec: ServiceSpec) -> str:
-    """Return what a canary is judged by if the service has no HTTP port, or else an empty string."""
+    """Return a note on the limits of the analysis if the service has no HTTP port, or else an empty string."""
     ports = list_analyzed_ports(spec)
     if any(port.ingress.http is not None for port in ports):
         return ""

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
-from swarmbus.dispatcher.core.canary.baseline import compute_usual_error_ratio
+from swarmbus.dispatcher.core.canary.baseline import compute_baseline_error_ratio
 from swarmbus.dispatcher.core.canary.loop import CanaryLoop
 from swarmbus.dispatcher.core.metrics.history import MetricsHistory
 from swarmbus.dispatcher.core.metrics.pacing import ReportPacer
@@ -54,7 +54,7 @@ class ReportIntake:
         self._canaries = planning.loop(CanaryLoop)
         self.pacer = ReportPacer()
         history = history or MetricsHistory()
-        self._canaries.get_usual_error_ratio = partial(compute_usual_error_ratio, history)
+        self._canaries.get_baseline_error_ratio = partial(compute_baseline_error_ratio, history)
         self.recorder = HistoryRecorder(state, history, self._get_node_services)
         self.traffic = TrafficHistory()
         self.task_usage: dict[NodeId, TaskUsage] = {}

@@ -59,7 +59,7 @@ def is_waiting_for_promotion(service: Service) -> bool:
 
 
 def count_canary_tasks(steps: Sequence[CanaryStep], index: int, replicas: int) -> int:
-    """Return how many canary tasks a step needs. A step without traffic is sized for the next step that has some."""
+    """Return the number of canary tasks for a step. A step without traffic is sized for the step after it."""
     percent = next((step.percent for step in steps[index:] if step.percent > 0), 0.0)
     return min(replicas, max(1, ceil(round(percent * replicas / 100, 6))))
 
