@@ -105,7 +105,7 @@ def pack_usage(service_id: ServiceId, cores: float) -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("gateways", "rows", "interval_s"), [(3, 1000, 1), (100, 30, 5), (10, 4000, 4), (500, 1, 10), (100, 0, 1)]
+    ("gateways", "rows", "interval_s"), [(3, 1000, 1), (100, 30, 5.3), (10, 4000, 4.5), (500, 1, 10), (100, 0, 1)]
 )
 def test_report_interval_grows_with_busy_gateways_and_rows(gateways: int, rows: int, interval_s: float) -> None:
     pacer = ReportPacer()

@@ -1,7 +1,7 @@
 """Sets the interval between a gateway's traffic reports, so that their cost to the leader is limited.
 
 Each call costs the leader far more than each row. The interval therefore grows with the number of gateways that have
-traffic to report, and with the total number of their rows.
+traffic to report, and with the total number of their rows. The two parts are added, so that they share one budget.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class ReportPacer:
     @property
     def interval_s(self) -> float:
         """The minimum time between two reports of a gateway."""
-        return min(max(INTERVAL_MIN_S, len(self._busy) / CALLS_PER_S, self._rows / ROWS_PER_S), REPORT_INTERVAL_S)
+        return min(max(INTERVAL_MIN_S, len(self._busy) / CALLS_PER_S + self._rows / ROWS_PER_S), REPORT_INTERVAL_S)
 
     def record_report(self, node: NodeId, rows: int, now: float) -> None:
         """Record how many rows of watched services a gateway reported."""
