@@ -83,6 +83,7 @@ nav:
       - reference/ports.md
       - reference/roles.md
       - reference/metrics.md
+      - reference/metrics-history.md
       - reference/drivers.md
       - reference/driver-protocols.md
       - reference/python-client.md

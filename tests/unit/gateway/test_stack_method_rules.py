@@ -7,12 +7,16 @@ import pytest
 
 from swarmbus.gateway.core.role_permissions import MINIMUM_ROLE
 from swarmbus.gateway.core.stack_permissions import FOR_OPERATORS, RULES, get_stack_access_rule
-from swarmbus.kit.errors import PermissionDenied
+from swarmbus.gateway.core.stack_scope import ClusterObjectSnapshot, StackScope
+from swarmbus.kit.errors import NotFound, PermissionDenied
 from swarmbus.kit.messages.method import Call
+from swarmbus.kit.messages.metrics_history import METRICS, MetricsReply, MetricsRequest, ServiceMetrics
 from swarmbus.kit.messages.registry import BY_NAME
-from swarmbus.kit.model.ids import ResourceId
-from swarmbus.kit.model.objects import Resource
+from swarmbus.kit.model.ids import ResourceId, ServiceId
+from swarmbus.kit.model.objects import Resource, Service
 from swarmbus.kit.model.security.users import User, UserRole, decode_user, encode_user_resource
+from swarmbus.kit.model.specs import Annotations, ServiceSpec, TaskSpec
+from swarmbus.kit.model.stacks import STACK_LABEL
 
 CI = User(name="ci", role=UserRole.OPERATOR, public_key=b"c" * 32, ends_at=2e9, stacks=("site", "pr-*"))
 
@@ -42,6 +46,25 @@ def test_every_write_method_checks_request_against_stack_scope() -> None:
     write_methods = {name for name in RULES if isinstance(method := BY_NAME[name], Call) and method.is_write}
     free = {name for name in write_methods if (rule := RULES[name]) is not None and rule.check.__name__ == "_unchanged"}
     assert not free
+
+
+def test_stack_scoped_user_reads_metrics_of_own_services_only() -> None:
+    own, other = (
+        Service(
+            id=ServiceId(f"id-{stack}"),
+            spec=ServiceSpec(
+                annotations=Annotations(name=f"{stack}_web", labels={STACK_LABEL: stack}), task=TaskSpec()
+            ),
+        )
+        for stack in ("site", "shop")
+    )
+    scope, rule = StackScope(CI, ClusterObjectSnapshot(services=(own, other))), get_stack_access_rule(METRICS.name, CI)
+    assert rule.check(scope, MetricsRequest(services=("site_web",))).services == (own.id,)
+    for ref in (other.id, other.name):
+        with pytest.raises(NotFound):
+            rule.check(scope, MetricsRequest(services=(own.id, ref)))
+    histories = tuple(ServiceMetrics(service_id=each.id, name=each.name, step_s=10) for each in (own, other))
+    assert rule.filter_reply(scope, MetricsReply(services=histories)).services == histories[:1]
 
 
 class OldUser(msgspec.Struct, frozen=True, kw_only=True):
