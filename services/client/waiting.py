@@ -28,7 +28,8 @@ _TABLES = ("service", "task", "spec")
 class StabilityCheck:
     """Reports a service as CONVERGED only after it has stayed converged for ``stable_s`` seconds.
 
-    Jobs are exempt, because completed tasks stay completed.
+    The same applies to AWAITING_PROMOTION, so that a canary that exits immediately fails the wait. Jobs are exempt,
+    because completed tasks stay completed.
     """
 
     def __init__(self, clock: Clock, stable_s: float) -> None:
@@ -41,7 +42,7 @@ class StabilityCheck:
 
         Until the service has been converged for long enough, the returned stage is VERIFYING.
         """
-        if progress.job or progress.stage is not Stage.CONVERGED or self._stable_s <= 0:
+        if progress.job or progress.stage not in {Stage.CONVERGED, Stage.AWAITING_PROMOTION} or self._stable_s <= 0:
             self._since = None
             return progress, None
         now = self._clock.monotonic()

@@ -108,12 +108,10 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
         "swarmctl service create --name web --replicas 3 --publish 8080:80 nginx:1.27",
         "swarmctl service create --name api --publish 8081:80 --secret db-password --driver process --"
         " python3 /srv/api.py --port '{{.Task.Port}}'",
-        "swarmctl service create --name shop --replicas 2..10 --target requests=20 -p published=80,target=80,http shop:1",
         "swarmctl service create --name report --mode replicated-job --schedule '30 2 * * *' report:4",
     ),
     "swarmctl service update": (
         "swarmctl service update --image nginx:1.28 web",
-        "swarmctl service update --image shop:2 --update-canary 5%,25%,50% shop",
         "swarmctl service update --env-add LEVEL=debug --env-rm OLD web",
         "swarmctl service update --update-order start-first --update-failure-action rollback web",
     ),
@@ -134,7 +132,7 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
     ),
     "swarmctl service scale": (
         "swarmctl service scale web=6",
-        "swarmctl service scale web=6 api=2",
+        "swarmctl service scale web=auto api=2..10",
         "swarmctl service scale -d web=0",
     ),
     "swarmctl service ls": (

@@ -10,6 +10,7 @@ from swarmbus.kit.model.languages.image_names import is_in_builtin_registry
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.status.health_summary import format_count
+from swarmbus.kit.model.workloads.scaling import is_asleep
 from swarmbus.operations.stack.addresses import PublishedAddress, describe_address
 from swarmbus.operations.stack.plan import IMAGE, SIGNS, DeploymentPlan, FieldDifference, PlanAction
 from swarmbus.operations.stack.versions import format_short_image
@@ -96,9 +97,11 @@ def format_deploy_result(
     name: str, services: Iterable[Service], addresses: Sequence[PublishedAddress], *, is_ready: bool
 ) -> str:
     """Return the line that states which version runs, and where it can be reached."""
+    services = tuple(services)
+    state = "is asleep" if services and all(map(is_asleep, services)) else "is running" if is_ready else "is starting"
     images = {each.spec.task.container.image for each in services}
     versions = sorted(format_short_image(image) for image in images if is_in_builtin_registry(image))
-    summary = f"{versions[0] if len(versions) == 1 else name} {'is running' if is_ready else 'is starting'}"
+    summary = f"{versions[0] if len(versions) == 1 else name} {state}"
     is_single = len({each.service for each in addresses}) == 1
     sentences = (
         describe_address(each, "It" if is_single and not each.is_local else each.service, is_ready=is_ready)

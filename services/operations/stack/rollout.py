@@ -15,7 +15,7 @@ from itertools import product, takewhile
 
 from msgspec.structs import replace
 
-from swarmbus.client.convergence import Progress
+from swarmbus.client.convergence import Progress, Stage
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Service
@@ -132,9 +132,9 @@ class Rollout:
                 if self._waiter.failures:
                     return False
                 await self._check_not_replaced((need.service,))
-            if need.service in self._waiter.awaiting_promotion:
+            if need.service in self._converged and self._converged[need.service].stage is Stage.AWAITING_PROMOTION:
                 error = FailedPrecondition(f"{step.name} needs the new version of {need.service}, which is a canary")
-                error.add_note("promote it, and then deploy again")
+                error.add_note(f"run `swarmctl service promote {need.service}`, and then deploy again")
                 self._waiter.record_failure(self._applied[need.service], error)
                 return False
         for name in step.after_backing:
@@ -216,9 +216,24 @@ class Rollout:
         for name in names:
             if name not in current:
                 raise concurrent_change_error(name, "removed")
-            if not self._is_unchanged(current[name]):
+            if self._was_canary_rolled_back(current[name]):
+                self._record_canary_failure(current[name])
+            elif not self._is_unchanged(current[name]):
                 raise concurrent_change_error(name)
         return [current[name] for name in sorted(names)]
+
+    def _was_canary_rolled_back(self, service: Service) -> bool:
+        """Return whether a service was rolled back after the wait for it stopped at a manual canary step."""
+        progress = self._converged.get(service.name)
+        is_rollback = _has_state(service, UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_COMPLETED)
+        return is_rollback and progress is not None and progress.stage is Stage.AWAITING_PROMOTION
+
+    def _record_canary_failure(self, service: Service) -> None:
+        assert service.update_status is not None, "the service was rolled back"
+        if service.name not in self._waiter.failures:
+            error = StartupFailed(f"{service.name}: {service.update_status.message}")
+            error.add_note(f"  hint: run `swarmctl why {service.name}` for details")
+            self._waiter.record_failure(service, error)
 
     def _is_unchanged(self, service: Service) -> bool:
         step = self._steps[service.name]

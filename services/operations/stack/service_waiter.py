@@ -53,6 +53,7 @@ class ServiceWaiter:
 
     def record_failure(self, service: Service, error: SwarmError) -> None:
         self.failures[service.name] = error
+        self.awaiting_promotion.discard(service.name)
         self.observer.on_service_failed(service, error)
 
     async def wait(

@@ -260,3 +260,12 @@ def test_service_is_converged_after_update_that_requires_no_task_replacement() -
     base = swarm.service()
     seen = Convergence(base, swarm.tasks(), swarm.state.get_spec_versions(base.id).values()).progress()
     assert seen.stage is Stage.CONVERGED
+
+
+def test_manual_canary_step_is_reported_only_after_stable_period() -> None:
+    clock = ManualClock()
+    check = StabilityCheck(clock, 5.0)
+    progress = replace(Convergence(service(), [], []).progress(), stage=Stage.AWAITING_PROMOTION)
+    assert check.judge(progress)[0].stage is Stage.VERIFYING
+    clock.advance(5.0)
+    assert check.judge(progress) == (progress, None)
