@@ -13,8 +13,17 @@ from swarmbus.dispatcher.core.control import backup
 from swarmbus.dispatcher.core.control.services import update_service
 from swarmbus.kit.messages.control import UpdateServiceRequest
 from swarmbus.kit.messages.quotas import CheckQuotasRequest, PlannedService
-from swarmbus.kit.model.specs import Annotations, Replicated, ResourceRequirements, Resources, ServiceSpec, UpdateConfig
+from swarmbus.kit.model.specs import (
+    Annotations,
+    Mount,
+    Replicated,
+    ResourceRequirements,
+    Resources,
+    ServiceSpec,
+    UpdateConfig,
+)
 from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.workloads.scaling import get_desired_replicas, with_fixed_replicas
 from swarmbus.kit.state.tables import Table, decode_object
 from swarmbus.operations.scaling import find_canary_task_ids, parse_service_size, scale_service
@@ -149,3 +158,14 @@ async def test_backup_taken_during_canary_restores_stable_version(swarm: Swarm, 
     await start_canary(swarm, client)
     _, op = backup._recreate_service(swarm.service(NAME))
     assert decode_object(Table.SERVICE, op.object).spec.task.container.image == "v1"
+
+
+@with_client
+async def test_canary_is_rejected_when_scaled_up_service_has_pinned_volume(swarm: Swarm, client: Client) -> None:
+    spec = build_spec()
+    container = replace(spec.task.container, mounts=(Mount(type=MountType.VOLUME, source="data", target="/data"),))
+    await client.services.create(replace(spec, task=replace(spec.task, container=container)))
+    swarm.advance_time(10)
+    await client.services.scale(NAME, 3)
+    with pytest.raises(InvalidArgument, match="volume data allows only one"):
+        await client.services.update(NAME, lambda old: replace(old, update=MANUAL))

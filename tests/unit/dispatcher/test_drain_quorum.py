@@ -9,6 +9,7 @@ from swarmbus.dispatcher.core.control.nodes import update_node
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import UpdateNodeRequest
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.scaling_specs import Autoscale, ScaleTarget
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, Mount, Replicated, TaskSpec
 from swarmbus.kit.model.states import Availability, MountType
 from tests.support.convergence import Swarm, a_service_spec
@@ -88,3 +89,14 @@ def test_label_change_and_repeated_drain_are_allowed() -> None:
         assert update_node(
             swarm.state, UpdateNodeRequest(node_id=node.id, version=node.meta.version, spec=spec), None
         ).ops
+
+
+def test_drain_quorum_of_autoscaled_service_uses_current_replicas() -> None:
+    swarm = Swarm(3)
+    autoscale = Autoscale(min_replicas=3, max_replicas=9, targets=(ScaleTarget(metric="cpu", value=1),))
+    swarm.create_service(replace(cluster_of(3).service("db").spec, mode=Replicated(), autoscale=autoscale))
+    swarm.advance_time(10)
+    first, second = node_of(swarm, 1), node_of(swarm, 2)
+    drain(swarm, first)
+    with pytest.raises(FailedPrecondition, match="needs 2 of its 3 slots"):
+        drain(swarm, second)

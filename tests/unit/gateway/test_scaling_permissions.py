@@ -1,4 +1,4 @@
-"""Tests who may change autoscaling settings and metric commands, and who may promote or abort an update."""
+"""Tests the permissions for autoscaling settings, metric commands, and promoting or aborting an update."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.cli.subcommands.service_flags import add_service_create_flags, add_service_update_flags
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages.control import ServiceStatus
-from swarmbus.kit.model.ids import NetworkId, ServiceId
+from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId
 from swarmbus.kit.model.languages import scaling_syntax as syntax
 from swarmbus.kit.model.languages.flatten import to_json_value
 from swarmbus.kit.model.networking.ingress import get_effective_ports
@@ -27,8 +27,11 @@ from swarmbus.kit.model.states import UpdateState
 from swarmbus.kit.model.validation.validate import find_service_errors
 from swarmbus.kit.model.workloads.scaling import with_fixed_replicas
 from swarmbus.operations.apps.one_off_spec import build_one_off_spec
+from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.scaling import build_no_task_error
+from swarmbus.operations.stack.directory_deploy import _get_current_scaling
 from swarmbus.operations.stack.plan import DeploymentPlan, format_plan, plan_services
+from swarmbus.operations.volume_backups.restore_tests import VolumeConsumer, restore_test_spec
 from swarmbus.spec.flags.service import apply_update_flags, build_spec_from_create_flags
 from swarmbus.spec.scaling_warnings import find_scaling_warnings
 from swarmbus.spec.stack.file import StackFile, parse_stack_files
@@ -280,10 +283,25 @@ def test_service_list_shows_scaling_notes_except_in_templates() -> None:
     assert "asleep" in str(build_no_task_error(asleep))
 
 
-def test_one_off_task_has_no_scaling_settings() -> None:
+def test_one_off_task_and_restore_test_have_no_scaling_settings() -> None:
     source = Service(id=WEB, spec=create(f"{AUTOSCALED} --metric n=true --update-canary 5%"))
-    spec = build_one_off_spec(source, "once", (), ())
-    assert (spec.autoscale, spec.metrics, spec.update.canary) == (None, {}, ())
+    consumer = VolumeConsumer(source, 1, "data")
+    for spec in (
+        build_one_off_spec(source, "once", (), ()),
+        restore_test_spec(consumer, name="test", volume="copy", node=NodeId("n1"), network=None),
+    ):
+        assert (spec.autoscale, spec.metrics, spec.update.canary) == (None, {}, ())
+
+
+def test_procfile_deployment_drops_metrics_when_service_gains_host_access() -> None:
+    events = []
+    context = Context(None, CallbackReporter(events.append))
+    container = Service(id=WEB, spec=create("--metric n=id", "shop_web"))
+    native = replace(container, spec=replace(container.spec, task=replace(container.spec.task, driver="process")))
+    assert _get_current_scaling(context, "shop", [container], is_native=False)["web"].metrics
+    assert _get_current_scaling(context, "shop", [native], is_native=True)["web"].metrics
+    assert not _get_current_scaling(context, "shop", [container], is_native=True)["web"].metrics
+    assert len(events) == 1
 
 
 def test_support_bundle_redacts_metric_commands() -> None:

@@ -54,10 +54,10 @@ def describe_canary_volume_conflict(volume: str) -> str:
 
 
 def _check_autoscale(problems: Problems, spec: ServiceSpec, autoscale: Autoscale, replicas_max: int) -> None:
-    shown = format_replica_range(autoscale)
+    formatted = format_replica_range(autoscale)
     if not isinstance(spec.mode, Replicated) or spec.task.restart.condition is RestartCondition.NONE:
         hint = "use a fixed number of replicas, or the replicated mode with the restart condition any or on-failure"
-        problems.add("autoscale", "only replicated services that restart can autoscale", shown, hint)
+        problems.add("autoscale", "only replicated services that restart can autoscale", formatted, hint)
         return
     problems.check_range("autoscale.max_replicas", autoscale.max_replicas, 1, replicas_max)
     problems.check_range("autoscale.min_replicas", autoscale.min_replicas, 0, max(autoscale.max_replicas, 0))
@@ -68,7 +68,7 @@ def _check_autoscale(problems: Problems, spec: ServiceSpec, autoscale: Autoscale
         return
     if not targets and autoscale.max_replicas > 1:
         hint = "add --target requests=20 or --target cpu=70%; in a stack file, add target: {requests: 20}"
-        problems.add("autoscale", "a range of replicas needs a target", shown, hint)
+        problems.add("autoscale", "a range of replicas needs a target", formatted, hint)
     for index, target in enumerate(targets):
         path = f"autoscale.targets[{index}]"
         _check_target(problems, path, spec, target)
@@ -78,7 +78,7 @@ def _check_autoscale(problems: Problems, spec: ServiceSpec, autoscale: Autoscale
     sources = {name.lower() for name in list_target_services(spec)}
     if autoscale.min_replicas == 0 and not sources - {spec.annotations.name.lower()} and not has_counted_port(spec):
         reason = f"nothing can wake the service: scaling to zero {_NO_PORT}"
-        problems.add("autoscale", reason, shown, f"{_PORT_HINT}, or add a target on another service's metric")
+        problems.add("autoscale", reason, formatted, f"{_PORT_HINT}, or add a target on another service's metric")
 
 
 def _check_target(problems: Problems, path: str, spec: ServiceSpec, target: ScaleTarget) -> None:
@@ -86,23 +86,23 @@ def _check_target(problems: Problems, path: str, spec: ServiceSpec, target: Scal
     if metric not in {REQUESTS, REQUEST_RATE, CPU, MEMORY} and not _SERVICE_METRIC.fullmatch(metric):
         problems.add(path, "is not a known target", metric, TARGET_HINT)
         return
-    shown = f"{metric}={target.value:g}{'%' if target.is_percent else ''}"
+    formatted = f"{metric}={target.value:g}{'%' if target.is_percent else ''}"
     most = PERCENT_MAX if target.is_percent else TARGET_MAX
     if target.is_percent and metric not in {CPU, MEMORY}:
-        problems.add(path, "only cpu and memory targets can be percentages", shown, "remove the percent sign")
+        problems.add(path, "only cpu and memory targets can be percentages", formatted, "remove the percent sign")
     elif not TARGET_MIN <= target.value <= most:
-        problems.add(path, f"must be between {TARGET_MIN:g} and {most:.0f}", shown)
+        problems.add(path, f"must be between {TARGET_MIN:g} and {most:.0f}", formatted)
     elif metric in {REQUESTS, REQUEST_RATE} and not has_counted_port(spec):
-        problems.add(path, _NO_PORT, shown, f"{_PORT_HINT}, or use a cpu target")
+        problems.add(path, _NO_PORT, formatted, f"{_PORT_HINT}, or use a cpu target")
     elif metric == MEMORY and not target.is_percent and target.value < MEMORY_TARGET_BYTES_MIN:
-        problems.add(path, "is less than 1 MiB", shown, "add a unit, as in memory=512m or memory=70%")
+        problems.add(path, "is less than 1 MiB", formatted, "add a unit, as in memory=512m or memory=70%")
     elif (
         metric == MEMORY
         and target.is_percent
         and not (resources.reservations.memory_bytes or resources.limits.memory_bytes)
     ):
         hint = "reserve or limit memory, or use a size such as memory=512m"
-        problems.add(path, "a percentage needs a memory reservation or limit", shown, hint)
+        problems.add(path, "a percentage needs a memory reservation or limit", formatted, hint)
 
 
 def has_counted_port(spec: ServiceSpec) -> bool:
