@@ -193,6 +193,7 @@ def test_failed_canary_is_rolled_back_without_touching_stable_tasks() -> None:
     assert swarm.status.message.startswith("rollback completed, after the canary failed at 25%: ")
     assert (swarm.running(), swarm.state.tasks[canary.id].reason) == (stable, CANARY_ENDED_REASON)
     assert swarm.service().previous_spec is None
+    assert "health check" not in swarm.status.message
 
 
 def test_canary_that_fails_first_requests_suggests_health_check() -> None:
