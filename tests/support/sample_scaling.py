@@ -19,7 +19,7 @@ from swarmbus.kit.model.workloads.scaling import with_autoscale
 from swarmbus.web.core.metrics_charts import RANGES_S, build_chart_data
 from tests.support.sample_cluster import NOW, SampleCluster
 
-STEPS_S = {3600.0: 10.0, 86_400.0: 300.0, 604_800.0: 3600.0}
+STEPS_S = {600.0: 10.0, 3600.0: 10.0, 86_400.0: 300.0, 604_800.0: 3600.0}
 GAP = (0.20, 0.24)
 """The part of each period in which nothing was measured."""
 DEPLOY, ROLLBACK, SECOND_DEPLOY = 0.42, 0.46, 0.80

@@ -13,7 +13,7 @@ from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import DataPlane, Protocol, PublishMode
 from swarmbus.spec.json import Json
 
-RANGES_S: Final = {"hour": 3600.0, "day": 86_400.0, "week": HISTORY_MAX_S}
+RANGES_S: Final = {"minutes": 600.0, "hour": 3600.0, "day": 86_400.0, "week": HISTORY_MAX_S}
 
 
 def _compute_error_ratio(point: MetricsPoint) -> float | None:

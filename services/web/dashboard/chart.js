@@ -52,7 +52,7 @@ export function chooseValueTicks(values, { least, isWhole, getBase, digits = [1,
   return Array.from({ length }, (_, at) => round((first + at) * size, 12));
 }
 
-// Returns the local times to label, with the label of each: every ten minutes, three hours, or day.
+// Returns the local times to label, with the label of each: every two or ten minutes, three hours, or day.
 export function chooseTimeTicks({ start, step, count }) {
   const span = step * count,
     ticks = [],
@@ -60,7 +60,7 @@ export function chooseTimeTicks({ start, step, count }) {
   const [minutes, options] =
     span > 2 * 86400
       ? [1440, { weekday: "short", day: "numeric" }]
-      : [span > 2 * 3600 ? 180 : 10, { hour: "2-digit", minute: "2-digit" }];
+      : [span > 2 * 3600 ? 180 : span > 1200 ? 10 : 2, { hour: "2-digit", minute: "2-digit" }];
   // Counting in local minutes keeps the ticks on round times when daylight saving time starts or ends.
   for (let index = 0; ; index += 1) {
     const tick = new Date(date.getFullYear(), date.getMonth(), date.getDate(), 0, index * minutes),

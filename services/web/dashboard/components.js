@@ -111,7 +111,9 @@ export function notes(item, taskVersion) {
 }
 
 export function diagnostics(item, taskVersion) {
-  const { findings = [], last_words: logLines = [] } = readDiagnosis(item, taskVersion);
+  const { findings: all = [], last_words: logLines = [] } = readDiagnosis(item, taskVersion);
+  // The progress of a canary release has its own section.
+  const findings = all.filter(({ waits_for: cause }) => !item.canary || !cause.endsWith(item.update));
   if (!findings.length && !logLines.length) return "";
   const color = ["bad", "warn"].includes(item.standing) ? item.standing : "";
   return el(

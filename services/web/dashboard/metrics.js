@@ -7,8 +7,8 @@ import { address } from "./lists.js";
 import { formatDuration, formatShortTime, pluralize, sentence } from "./format.js";
 import * as api from "./api.js";
 
-const RANGES = { hour: "1 hour", day: "24 hours", week: "7 days" };
-const REFRESH_S = { hour: 10, day: 60, week: 60 };
+const RANGES = { minutes: "10 min", hour: "1 hour", day: "24 hours", week: "7 days" };
+const REFRESH_S = { minutes: 10, hour: 10, day: 60, week: 60 };
 const MARK_NAMES = { deploy: "Deployment", canary: "Canary step", rollback: "Rollback", scale: "Scaling" };
 const TOOLTIP_MARKS_MAX = 3,
   LISTED_MARKS_MAX = 50;
@@ -18,7 +18,7 @@ const CURRENT_POINTS = 3; // a value is shown as current if it is among this man
 let shown = null,
   cursor = null;
 
-function listCharts({ series, custom, protocol }, { scaling }) {
+function listCharts({ series, custom, protocol }) {
   const filled = (values, color = "blue") => [{ values, color, isFilled: true }];
   const isTcp = protocol === "tcp";
   const traffic = [
@@ -45,7 +45,7 @@ function listCharts({ series, custom, protocol }, { scaling }) {
     ...(protocol || series.rps.some(Boolean) ? traffic : []),
     series.replicas.some((value) => value !== null) && {
       name: "Replicas",
-      note: scaling && (scaling.pinned ? "pinned" : `auto ${scaling.min}..${scaling.max}`),
+      note: "running tasks",
       unit: UNITS.count,
       showsScaling: true,
       lines: [{ values: series.replicas, color: "gray", isFilled: true, isStepped: true }],
@@ -251,7 +251,7 @@ function loadHistory(item, range, now) {
     [shown, cursor] = [null, null];
   if (result?.series) {
     const timeline = { ...result, timeTicks: chooseTimeTicks(result) };
-    shown = { id: item.id, range, timeline, charts: listCharts(result, item) };
+    shown = { id: item.id, range, timeline, charts: listCharts(result) };
   }
   return result;
 }
