@@ -135,6 +135,10 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
     # which those images are checked.
     "swarmbus.versions": _REMOVABLE,
     "swarmbus.platforms": _REMOVABLE,
+    # The web process converts these labels to spec fields, which have their own checks. A stored one has no effect.
+    "swarmbus.autoscale.": _REMOVABLE,
+    "swarmbus.metric.": _REMOVABLE,
+    "swarmbus.update.canary": _REMOVABLE,
     LEFT: _REMOVABLE,
     REJECTED_FINGERPRINT_LABEL: _REMOVABLE,
     SHARED_LABEL: _ADMINS,
@@ -152,6 +156,8 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
     NETWORK_LABEL: _ADMINS,
     NAME_LABEL: _ADMINS,
 }
+_PREFIXES: Final = tuple(name for name in LABELS if name.endswith("."))
+"""The entries of ``LABELS`` that apply to every label that starts with them."""
 
 
 def get_label_denial_reason(target: LabeledObjectType, new: Annotations, old: Mapping[str, str]) -> str:
@@ -159,7 +165,7 @@ def get_label_denial_reason(target: LabeledObjectType, new: Annotations, old: Ma
     for label in sorted({*new.labels, *old}):
         if not label.lower().startswith(PREFIX) or new.labels.get(label) == old.get(label):
             continue
-        rule = LABELS.get(INGRESS_PREFIX if label.startswith(INGRESS_PREFIX) else label, _ADMINS)
+        rule = LABELS.get(next(filter(label.startswith, _PREFIXES), label), _ADMINS)
         if label not in new.labels:
             if not rule.removable:
                 return f"cannot remove the reserved {target} label {label} (keep {label}={old[label]})"

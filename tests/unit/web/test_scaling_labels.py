@@ -119,6 +119,8 @@ def test_stored_label_with_scaling_name_stays_ordinary_until_it_changes() -> Non
     assert "has labels that have no effect" in next(find_scaling_warnings([old], ()))
     changed = parse({**labels, CANARY: "10%"}, old)
     assert (changed.update.canary, changed.metrics) == ((CanaryStep(percent=10),), {})
+    assert service_label_denial(parse({}, old), old) == ""
+    assert "cannot set the reserved" in service_label_denial(old, None)
     assert CANARY not in changed.annotations.labels
     both = replace(parse(LABELS), annotations=old.annotations)
     assert parse_service_spec(service_spec(both, defaults=False), both) == both
