@@ -111,6 +111,12 @@ def test_application_is_rolled_back_after_server_error_or_early_crash(client: Bl
     with pytest.raises(DeployFailed, match="GET /login returned 500"):
         deploy_directory(client, tmp_path, stable_s=0, environment={"STATUS": "500", "WORK": "exec sleep 2000"})
     assert get_specs(client, "shop") == working
+    # This deployment only scales the worker, so undoing it must not restore the worker's earlier, failed version.
+    scaled_worker = client.services.scale("shop_worker", 2).spec
+    with pytest.raises(DeployFailed, match="GET /login returned 500"):
+        deploy_directory(client, tmp_path, stable_s=0, environment={"STATUS": "500"})
+    assert get_specs(client, "shop")["shop_worker"] == scaled_worker
+    client.services.scale("shop_worker", 1)
     with pytest.raises(DeployFailed, match=r"shop_worker: failed after \d+ s"):
         deploy_directory(client, tmp_path, stable_s=60, environment={"WORK": "sleep 2; exit 1"})
     assert get_specs(client, "shop") == working

@@ -20,6 +20,7 @@ from swarmbus.kit.model.objects import Endpoint, JobStatus, NetworkAddresses, Se
 from swarmbus.kit.model.specs import Annotations, DriverConfig, IngressConfig, Replicated
 from swarmbus.kit.model.states import Availability, LogStream, NodeState, Role
 from swarmbus.kit.model.storage.volumes import VolumeSpec
+from swarmbus.kit.model.workloads.service_size import is_same_except_size
 from swarmbus.kit.state.transaction import build_update_op, create
 from tests.support.control_server import AT
 from tests.support.overlay_nodes import enable_overlays
@@ -90,6 +91,7 @@ def test_docker_cli_manages_services(web_process: WebHarness) -> None:
     assert "web.1" in docker_output(web_process, "service", "ps", "web")
     docker_output(web_process, "service", "scale", "-d", "web=5")
     assert service(web_process).spec.mode == Replicated(replicas=5)
+    assert is_same_except_size(spec, service(web_process).spec), "scaling must keep the rollback target"
     docker_output(web_process, "service", "update", "-d", "-q", "--image", "nginx:2", "--env-add", "B=2", "web")
     assert sorted(service(web_process).spec.task.container.env) == ["A=1", "B=2"]
     docker_output(web_process, "service", "rollback", "-d", "-q", "web")

@@ -92,6 +92,8 @@ class RoutingTablePublisher:
             self.defer_task_shutdown(event.old, event.new)
         elif event.table is Table.NODE and event.new is None:
             self.remove_node(NodeId(event.object.id))
+            # A node that is only down stays in this set, because it can return without reopening its route stream.
+            self.gateways_without_reports.discard(NodeId(event.object.id))
         elif isinstance(event.old, Service) and cancels_minimum_drain(
             event.old, self._state.services.get(event.old.id)
         ):
@@ -103,7 +105,6 @@ class RoutingTablePublisher:
 
     def remove_node(self, node: NodeId) -> None:
         self.outdated_gateways.discard(node)
-        self.gateways_without_reports.discard(node)
         self._gateways.remove_gateway(node)
         self._overlay_nodes.remove_gateway(node)
 
