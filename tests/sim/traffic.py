@@ -63,8 +63,6 @@ class Traffic:
         self._rng = random.Random(f"{world.seed}/traffic")
         self.loads: dict[str, Load] = {}
         """The load of each service, by name."""
-        self.answered = 0
-        """The number of single requests that reached a task."""
 
     def set_rate(self, name: str, rate: float) -> None:
         self.loads.setdefault(name, Load()).changes.append((self._world.loop.time(), rate))
@@ -147,7 +145,6 @@ class Traffic:
             _add_sample(node, route, TrafficSample(0, int(is_served), TICK_S, _build_outcomes(int(is_served), 0)))
             if is_served:
                 del held[route.service_id]
-                self.answered += 1
         gateway = cast("GatewayApp | None", node.app("gateway"))
         if held and gateway is not None:
             gateway._ingress.wake.add_held_clients(HeldClientsReport(list(held), []))

@@ -16,11 +16,11 @@ from tests.sim.world import World
 IN_RANGE = "an autoscaled service stays within its range"
 KEEPS_COUNT = "a deployment doesn't reset the number of replicas"
 COVERS_LOAD = "a service doesn't scale in or sleep below its steady load"
-ANSWERED = "a request to a sleeping service is answered"
+SERVED = "a request to a sleeping service is served"
 DRAINED = "scaling in stops a task only after its requests finish"
 STEADY_S = 20.0
 """A load that has lasted this long must be known to the leader, or be known to be missing."""
-ANSWER_WITHIN_S = 30.0
+SERVED_WITHIN_S = 30.0
 """The longest wait of a client while there are no faults."""
 
 
@@ -58,8 +58,8 @@ class Autoscaling(Checker):
             return
         for node in world.nodes.values():
             for service_id, since in node.plane.held.items():
-                if now - max(since, world.quiet_since) > ANSWER_WITHIN_S:
-                    raise Broken(ANSWERED, f"{node.name} has held a client of {service_id} since {since:.1f}")
+                if now - max(since, world.quiet_since) > SERVED_WITHIN_S:
+                    raise Broken(SERVED, f"{node.name} has held a client of {service_id} since {since:.1f}")
             for task_id in node.plane.count_draining_requests(now) if now > world.quiet_since + QUIET_S else ():
                 task = world.reference.state.tasks.get(task_id)
                 host = None if task is None else world.by_id(task.node_id)
@@ -69,7 +69,7 @@ class Autoscaling(Checker):
     def healed(self, world: World) -> None:
         for node in world.nodes.values():
             if node.plane.held:
-                raise Broken(ANSWERED, f"{node.name} still holds clients of {sorted(node.plane.held)}")
+                raise Broken(SERVED, f"{node.name} still holds clients of {sorted(node.plane.held)}")
 
 
 def _check_range(commit: Commit, service: Service, created: Task | None = None) -> None:
