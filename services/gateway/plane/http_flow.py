@@ -467,8 +467,13 @@ class HttpProxyFlow(ABC):
     def _choose_backend(self, request: Request, is_repeat: bool = False) -> BackendTarget | None:
         service, connections = self._service, self._connections
         pool, is_hashed = service.pool, service.settings.algorithm == MAGLEV
-        if not is_hashed and pool.versions is None and not connections.mesh.unresponsive:
-            return pool.choose_target(connections.loop.now)
+        if not (is_hashed or is_repeat or connections.mesh.unresponsive):  # The usual cases are inlined for speed.
+            if pool.versions is None:
+                return pool.choose_target(connections.loop.now)
+            for version in pool.versions.choose_pools("", 0, self._selected):
+                if (target := version.choose_target(connections.loop.now)) is not None:
+                    return target
+            return None
         client = self._info.get_client_ip(request, self._exchanges.forwarding) if is_hashed else ""
         return connections.choose_backend(service, client, selected=self._selected, is_repeat=is_repeat)
 
