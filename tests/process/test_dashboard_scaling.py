@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections import deque
 from collections.abc import Iterator
 from pathlib import Path
 from queue import SimpleQueue
@@ -17,6 +18,8 @@ from msgspec.structs import replace
 from playwright.sync_api import Browser, Page, expect
 
 from swarmbus import BlockingClient
+from swarmbus.kit.errors import Unimplemented
+from swarmbus.kit.messages.metrics_history import METRICS
 from swarmbus.kit.model.scaling_specs import Autoscale, CanaryStep, ScaleTarget
 from swarmbus.kit.model.specs import Annotations
 from swarmbus.web.core.metrics_charts import RANGES_S
@@ -151,7 +154,10 @@ def test_scaling_views_show_status_and_are_accessible(
 def test_service_form_sets_scaling_and_preserves_it_when_editing(tmp_path: Path, browser: Browser) -> None:
     with serve_dashboard(tmp_path) as dashboard, BlockingClient(tmp_path / "control.sock") as client:
         client.services.update("web", lambda spec: replace(spec, metrics={"jobs": "echo 1"}))
+        older = deque(Unimplemented("unknown method") for _ in range(1000))
+        dashboard.web.call(lambda server: server.fail_before.update({METRICS.name: older}))
         page = opened(browser, dashboard.address)
+        page.emulate_media(reduced_motion="reduce")
         sign_in(page)
         open_details(page, "web")
         page.get_by_role("link", name="Metrics").click()

@@ -6,6 +6,7 @@ from aiohttp import web
 
 from swarmbus.kit.errors import Conflict, FailedPrecondition, PermissionDenied, Unimplemented
 from swarmbus.spec.json import BadRequest, read_object_strictly
+from swarmbus.web.core.errors import make_not_found_error
 from swarmbus.web.core.metrics_charts import RANGES_S, build_chart_data
 from swarmbus.web.core.scaling_view import find_stale_request_reason
 from swarmbus.web.shell.context import HandlerContext, get_by_ref, json_response, read_json_body
@@ -33,6 +34,8 @@ class ServicePanelHandlers:
         # history from a current one.
         except (Unimplemented, PermissionDenied):
             return json_response({"unavailable": NO_HISTORY})
+        if not reply.services:  # The service has just moved to a stack that the user can't see.
+            raise make_not_found_error("service", service.name)
         return json_response(build_chart_data(reply.services[0], service.spec, range_s=range_s, until=reply.until))
 
     async def control_update(self, request: web.Request) -> web.StreamResponse:
