@@ -33,6 +33,7 @@ nav:
       - guides/applications.md
       - guides/deployments.md
       - guides/rolling-updates.md
+      - guides/autoscaling.md
       - guides/secrets.md
       - guides/volumes.md
       - guides/jobs.md

@@ -22,6 +22,8 @@ SPANS = {"container": 0.0, "chaos": 0.5, "conformance": 0.5, "sim": 0.7, "proces
 LONG_FILES = (
     "process/test_shared_cluster_guide.py",
     "process/test_application_deploy_guide.py",
+    "process/test_autoscaling_guide.py",
+    "process/test_scaling_cluster.py",
     "process/test_single_databases.py",
     "process/test_preview_environments_end_to_end.py",
     "process/test_tutorial.py",
