@@ -211,14 +211,14 @@ GUARDS = (
     ),
     # -- outgoing and incoming files
     _guard(
-        "cli/subcommands/tar_archives.py",
+        "operations/tar_archives.py",
         "a link in an archive can point outside the destination",
         'if entry.linkname.startswith("/") or ups > depth or ".." in parts[ups:]:',
         "if False:",
         "unit/cli/test_archives.py",
     ),
     _guard(
-        "cli/subcommands/tar_archives.py",
+        "operations/tar_archives.py",
         "an archive entry is written through a symbolic link",
         "os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW",
         "os.O_WRONLY | os.O_CREAT | os.O_TRUNC",

@@ -17,13 +17,13 @@ from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import CommandParser, UsageError
 from swarmbus.cli.framework.task_selection import TASK_HELP, find_task
-from swarmbus.cli.subcommands.tar_archives import open_archive_unpacker, stream_tar_archive
 from swarmbus.client.task_exec import ExecSession
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.exec import ReadFiles, WriteFiles
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.states import LogStream
 from swarmbus.kit.runtime.tasks import TaskOwner
+from swarmbus.operations.tar_archives import open_archive_unpacker, stream_tar_archive
 
 STREAM = "-"
 """The path argument that stands for a tar archive on standard input or output."""

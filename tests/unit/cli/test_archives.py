@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.cli.subcommands.tar_archives import open_archive_unpacker, stream_tar_archive
+from swarmbus.operations.tar_archives import open_archive_unpacker, stream_tar_archive
 from tests.support.running import run_async
 
 
