@@ -6,11 +6,13 @@ import os
 import shutil
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from swarmbus.cli.supervisor import run
+from swarmbus.dispatcher.config import DispatcherSettings
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.lifecycle.exit_codes import ExitCode
 from swarmbus.kit.runtime.log import LogEvent, set_log_sink
@@ -131,6 +133,16 @@ print(sorted(os.listdir("n1")))
     command = ("unshare", "--mount", "sh", "-ec", mount_script, "sh", sys.executable, "-c", script)
     done = subprocess.run(command, cwd=traversable_dir, capture_output=True, text=True, timeout=scaled(30), check=False)
     assert done.stdout == "['.lock', 'raft']\n", done.stderr
+
+
+@pytest.mark.parametrize("remove", [Layout.clear_store, Layout.remove_node_state])
+def test_metrics_history_is_removed_by_demotion_and_leave(tmp_path: Path, remove: Callable[[Layout], None]) -> None:
+    path = DispatcherSettings(state_dir=tmp_path).metrics_history_path
+    for each in (tmp_path / "raft", path.parent):
+        each.mkdir()
+    path.touch()
+    remove(Layout(tmp_path))
+    assert not path.parent.exists()
 
 
 def test_python_without_pidfd_open_is_rejected(

@@ -70,7 +70,7 @@ class MetricsHistory:
     # -- copies
 
     def iter_copies(self, since: float = 0.0) -> Iterator[SeriesCopy]:
-        """Yield what each series has gained since a time. The history can change between two items."""
+        """Yield the points of each series since a time. The history can change between two items."""
         for service_id, found in list(self.services.items()):
             for metric, series in list(found.series.items()):
                 marks = found.marks if not metric and found.marked_at >= since else b""

@@ -6,6 +6,7 @@ name or image, because a service can move to a stack whose users may not see its
 
 from __future__ import annotations
 
+import zlib
 from collections import Counter
 from collections.abc import Iterable, Iterator
 
@@ -53,19 +54,19 @@ def _describe_changes(old: Service, new: Service) -> Iterator[tuple[str, str]]:
 def unpack_marks(packed: bytes) -> list[MetricsMark]:
     """Return packed marks, or none if they can't be decoded."""
     try:
-        rows = _decode_rows(packed) if packed else ()
-    except (msgspec.DecodeError, UnicodeDecodeError):
+        rows = _decode_rows(zlib.decompress(packed)) if packed else ()
+    except (msgspec.DecodeError, UnicodeDecodeError, zlib.error):
         return []
     return [MetricsMark(at=at, kind=kind, text=text) for at, kind, text in rows]
 
 
 def add_marks(packed: bytes, marks: Iterable[MetricsMark], not_before: float) -> bytes:
     """Return packed marks with these added, without duplicates, oldest first."""
-    rows = {*(_decode_rows(packed) if packed else ()), *((mark.at, mark.kind, mark.text) for mark in marks)}
-    kept = sorted(row for row in rows if row[0] >= not_before)
-    while len(kept) > MARKS_MAX:
-        kept.remove(_find_least_useful(kept))
-    return bytes(memoryview(msgspec.msgpack.encode(kept)))  # The encoder's result is overallocated.
+    rows = {(mark.at, mark.kind, mark.text) for mark in (*unpack_marks(packed), *marks)}
+    retained = sorted(row for row in rows if row[0] >= not_before)
+    while len(retained) > MARKS_MAX:
+        retained.remove(_find_least_useful(retained))
+    return zlib.compress(msgspec.msgpack.encode(retained))
 
 
 def _find_least_useful(rows: list[_Row]) -> _Row:

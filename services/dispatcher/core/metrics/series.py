@@ -90,7 +90,7 @@ class Series:
         self._totals = [b""] * len(RINGS)
 
     def add_step(self, step: int, totals: Totals) -> None:
-        """Record a step. If the clock has gone back, the step replaces everything that was recorded after it."""
+        """Record a step. An earlier step than the last one replaces all later points."""
         if step != self.end:
             self._move_end(step, ())
         self._move_end(step + 1, totals)
@@ -114,8 +114,8 @@ class Series:
             elif moved > size:
                 self._rings[index] = b""
             else:
-                kept = ring[max(0, len(ring) - (size - moved) * width) :]
-                self._rings[index] = kept + (layout.pack_point(totals) + layout.gap * (moved - 1))
+                retained = ring[max(0, len(ring) - (size - moved) * width) :]
+                self._rings[index] = retained + (layout.pack_point(totals) + layout.gap * (moved - 1))
         self.end = end
 
     def iter_points(self, index: int, first: int, end: int) -> Iterator[tuple[int, list[float | None]]]:
