@@ -155,15 +155,15 @@ def _measure_idle_cpu(swarm: Swarm) -> None:
 def _print_shares(swarm: Swarm, label: str) -> None:
     select.select([], [], [], IDLE_S)
     pids = {name: _processes(node) for name, node in swarm.nodes.items()}
-    before = {name: sum(map(_exact_cpu_time_s, pids[name])) for name in pids}
+    before = {name: sum(map(measure_exact_cpu_time_s, pids[name])) for name in pids}
     select.select([], [], [], QUIET_S)
-    shares = {name: (sum(map(_exact_cpu_time_s, pids[name])) - before[name]) / QUIET_S for name in pids}
+    shares = {name: (sum(map(measure_exact_cpu_time_s, pids[name])) - before[name]) / QUIET_S for name in pids}
     leader = swarm.leader().name
     parts = ", ".join(f"{name}{' leads' if name == leader else ''} {share:.2%}" for name, share in shares.items())
     print(f"{'CPU use of an idle ' + label:<36} {parts}")
 
 
-def _exact_cpu_time_s(pid: int) -> float:
+def measure_exact_cpu_time_s(pid: int) -> float:
     """Return a process's exact CPU time, including runs that are shorter than a kernel clock tick."""
     threads = Path(f"/proc/{pid}/task").glob("*/schedstat")
     return sum(int(each.read_text().split()[0]) for each in threads) / 1e9
