@@ -43,6 +43,7 @@ class CanaryObservation:
         self._reported_s: dict[NodeId, float] = {}
         self._reports: Counter[NodeId] = Counter()
         """The number of each gateway's reports since the last evaluation."""
+        self._had_reports = True
 
     # -- the step's timer
 
@@ -84,8 +85,9 @@ class CanaryObservation:
 
     def evaluate(self, step: CanaryStep, seen_at: Mapping[NodeId, float], interval_s: float, now: float) -> None:
         """Score the latest reports. ``seen_at`` has the time of each node's last heartbeat or report."""
-        # Jitter can put two of a gateway's reports in one evaluation, and none in the next.
-        periods = min(2, max(self._reports.values(), default=1))
+        # Jitter can leave one evaluation without reports, and put two of a gateway's reports in the next.
+        periods = 1 if self._had_reports else min(2, max(self._reports.values(), default=1))
+        self._had_reports = bool(self._reports)
         self._reports.clear()
         warm_s = now - self._warm_up_start - min(WARM_UP_S, step.duration_s / 4)
         check = self.analysis.evaluate(warm_s=warm_s, periods=periods)
