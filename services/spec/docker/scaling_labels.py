@@ -71,15 +71,15 @@ def apply_scaling_labels(spec: ServiceSpec, old: ServiceSpec) -> ServiceSpec:
 
     Raises InvalidArgument if a label can't be parsed.
     """
-    written, stored, shown = spec.annotations.labels, old.annotations.labels, _format_settings(old)
+    written, stored, returned = spec.annotations.labels, old.annotations.labels, _format_settings(old)
     settings = {
         name: value
         for name, value in written.items()
-        if is_scaling_label(name) and (name in shown or stored.get(name) != value)
+        if is_scaling_label(name) and (name in returned or stored.get(name) != value)
     }
     labels = {name: value for name, value in written.items() if name not in settings}
-    labels |= {name: stored[name] for name in settings if name in shown and name in stored}
-    changed = {name for name, value in settings.items() if shown.get(name) != value}
+    labels |= {name: stored[name] for name in settings if name in returned and name in stored}
+    changed = {name for name, value in settings.items() if returned.get(name) != value}
     # An unchanged label keeps its stored value, which can be more precise than its text.
     steps = old.update.canary if CANARY in settings else ()
     if CANARY in changed:

@@ -62,7 +62,7 @@ def build_chart_data(history: ServiceMetrics, spec: ServiceSpec, *, range_s: flo
 
 
 def _get_measured_protocol(spec: ServiceSpec) -> str:
-    """Return what the gateways count for a service: ``http`` requests, ``tcp`` connections, or nothing."""
+    """Return the protocol whose traffic the gateways count for a service: ``http``, ``tcp``, or an empty string."""
     ports = (effective_port(port, spec.annotations.labels) for port in spec.endpoint.ports)
     served = [
         port.ingress

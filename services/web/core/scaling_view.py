@@ -49,7 +49,7 @@ def can_abort_update(service: Service) -> bool:
 
 
 def find_stale_request_reason(service: Service, *, version: int, step: int | None) -> str:
-    """Return why a request to promote or abort no longer applies, or an empty string.
+    """Return the reason that a request to promote or abort no longer applies, or an empty string.
 
     ``version`` is the spec version that the user saw, and ``step`` is the canary step, if the request depends on it.
     """

@@ -12,10 +12,10 @@ const REFRESH_S = { minutes: 10, hour: 10, day: 60, week: 60 };
 const MARK_NAMES = { deploy: "Deployment", canary: "Canary step", rollback: "Rollback", scale: "Scaling" };
 const TOOLTIP_MARKS_MAX = 3,
   LISTED_MARKS_MAX = 50;
-const CURRENT_POINTS = 3; // a value is shown as current if it is among this many newest points
+const CURRENT_POINTS = 3; // a value is displayed as current if it is among this many newest points
 
 // The history on screen. The cursor is a time, so that it stays on its point when new points arrive.
-let shown = null,
+let displayed = null,
   cursor = null;
 
 function listCharts({ series, custom, protocol }) {
@@ -64,7 +64,7 @@ function listCharts({ series, custom, protocol }) {
 // -- Readout
 
 function getCursorIndex() {
-  const { start, step, count } = shown.timeline,
+  const { start, step, count } = displayed.timeline,
     index = cursor ? Math.floor((cursor.at - start) / step) : -1;
   return index >= 0 && index < count ? index : null;
 }
@@ -118,7 +118,7 @@ function drawReadout(chart, timeline, index) {
 // -- Pointer and keyboard input. Only the charts are drawn again, which is faster than rendering the page.
 
 function moveCursor(plot, index) {
-  const { start, step, count } = shown.timeline;
+  const { start, step, count } = displayed.timeline;
   cursor =
     index === null
       ? null
@@ -129,7 +129,7 @@ function moveCursor(plot, index) {
 const SNAP_PX = 4; // a point can be narrower than a pixel, so the pointer selects a mark that is this close
 function onPointerMove({ currentTarget: plot, clientX }) {
   const { left, width } = plot.getBoundingClientRect(),
-    { timeline } = shown;
+    { timeline } = displayed;
   const position = ((clientX - left) / width) * timeline.count;
   const [nearest] = timeline.marks
     .filter(({ kind }) => kind !== "scale")
@@ -144,7 +144,7 @@ const onLeave = ({ currentTarget: plot, pointerType }) => {
 };
 
 function onKeyDown(event) {
-  const { timeline } = shown,
+  const { timeline } = displayed,
     current = getCursorIndex(),
     index = current ?? timeline.count,
     stride = event.shiftKey ? 10 : 1;
@@ -166,7 +166,7 @@ function onKeyDown(event) {
 // -- Rendering
 
 function drawChart(chart, number) {
-  const { timeline } = shown,
+  const { timeline } = displayed,
     { name, note, lines, emptyText = "No data for this period" } = chart,
     index = getCursorIndex();
   const hasData = lines.some(({ values }) => values.some((value) => value !== null));
@@ -205,7 +205,7 @@ function drawChart(chart, number) {
       : el("p", { class: "no-data" }, emptyText),
   );
 }
-const drawCharts = () => shown.charts.map(drawChart);
+const drawCharts = () => displayed.charts.map(drawChart);
 
 function drawMarkList(marks, now) {
   const row = ({ at, kind, text }) =>
@@ -242,30 +242,30 @@ function drawToolbar(item, range, marks) {
   );
 }
 
-// Updates `shown`. The previous history stays on screen while a request is in progress, and if it fails.
+// Updates `displayed`. The previous history stays on screen while a request is in progress, and if it fails.
 function loadHistory(item, range, now) {
   const version = `${Math.floor(now / REFRESH_S[range])} ${item.changed}`,
     result = cachedQuery(`metrics ${item.id} ${range}`, version, () => api.metrics(item.id, range));
-  const isOtherRange = shown?.range !== range;
-  if (shown?.id !== item.id || result?.unavailable || (result?.loadError && isOtherRange))
-    [shown, cursor] = [null, null];
+  const isOtherRange = displayed?.range !== range;
+  if (displayed?.id !== item.id || result?.unavailable || (result?.loadError && isOtherRange))
+    [displayed, cursor] = [null, null];
   if (result?.series) {
     const timeline = { ...result, timeTicks: chooseTimeTicks(result) };
-    shown = { id: item.id, range, timeline, charts: listCharts(result) };
+    displayed = { id: item.id, range, timeline, charts: listCharts(result) };
   }
   return result;
 }
 
 export function metricsTab(item, state) {
-  const asked = new URLSearchParams(location.hash.split("?")[1]).get("range"),
-    range = Object.hasOwn(RANGES, asked) ? asked : "hour";
+  const requested = new URLSearchParams(location.hash.split("?")[1]).get("range"),
+    range = Object.hasOwn(RANGES, requested) ? requested : "hour";
   const result = loadHistory(item, range, state.now),
     error = result?.loadError && sentence(`Failed to load the history: ${result.loadError}`);
-  if (!shown) {
+  if (!displayed) {
     const text = error || (result?.unavailable ? sentence(result.unavailable) : "Loading…");
     return [drawToolbar(item, range, []), el("p", { class: "none", role: "status" }, text)];
   }
-  const { marks, step, protocol, notice } = shown.timeline;
+  const { marks, step, protocol, notice } = displayed.timeline;
   return [
     drawToolbar(item, range, marks),
     error && el("p", { class: "warn", role: "status" }, `${error} The charts may be out of date.`),
@@ -277,7 +277,7 @@ export function metricsTab(item, state) {
         "Requests, errors, and latency aren't measured, because this service has no published TCP port that the " +
           "gateways serve.",
       ),
-    el("div", { class: "charts", id: "charts", "aria-busy": shown.range !== range && "true" }, drawCharts()),
+    el("div", { class: "charts", id: "charts", "aria-busy": displayed.range !== range && "true" }, drawCharts()),
     marks.length > 0 && drawMarkList(marks, state.now),
     el(
       "p",
