@@ -39,7 +39,7 @@ COPIED = (
 TIMEOUT_S = 1500.0
 """A run that takes longer than this has hung, however busy the host is."""
 SEEDS = 6
-SCALING_SEEDS = (2, 10, 19)
+SCALING_SEEDS = (8, 10, 19)
 """The scaling runs that follow, as offsets from the first scaling seed."""
 SEEDS_CPU_S = 150.0
 """The simulator stops starting seeds after this much CPU time."""

@@ -195,7 +195,8 @@ async def _story(world: World, result: Result, faults: tuple[Fault, ...], second
 
 async def _scaling_story(world: World, result: Result, faults: tuple[Fault, ...], seconds: float) -> None:
     traffic = Traffic(world)
-    world.checkers += (Autoscaling(traffic), CanaryReleases())
+    autoscaling = Autoscaling(traffic)
+    world.checkers += (autoscaling, CanaryReleases())
     await world.boot()
     workload = ScalingWorkload(world, traffic)
     await workload.prepare()
@@ -210,6 +211,7 @@ async def _scaling_story(world: World, result: Result, faults: tuple[Fault, ...]
     heal(world)
     await world.builds.finish(list(world.nodes.values()))
     result.converged_s = await _converge(world)
+    autoscaling.has_converged = True
     await workload.resume_autoscaling()
     workload.reduce_load()
     await _converge(world, workload.list_unsettled_services)

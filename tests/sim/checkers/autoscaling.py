@@ -7,7 +7,6 @@ from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.scaling import get_active_autoscale, get_desired_replicas
 from tests.sim.checkers.placement import running_tasks
-from tests.sim.checkers.routes import QUIET_S
 from tests.sim.promise import Broken, Checker
 from tests.sim.reference import Commit
 from tests.sim.traffic import LATENCY_S, Traffic
@@ -27,6 +26,8 @@ SERVED_WITHIN_S = 30.0
 class Autoscaling(Checker):
     def __init__(self, traffic: Traffic) -> None:
         self._traffic = traffic
+        self.has_converged = False
+        """Whether the cluster has recovered from the faults, so that every gateway's requests reach the leader."""
 
     def committed(self, commit: Commit) -> None:
         for event in commit.events:
@@ -60,7 +61,7 @@ class Autoscaling(Checker):
             for service_id, since in node.plane.held.items():
                 if now - max(since, world.quiet_since) > SERVED_WITHIN_S:
                     raise Broken(SERVED, f"{node.name} has held a client of {service_id} since {since:.1f}")
-            for task_id in node.plane.count_draining_requests(now) if now > world.quiet_since + QUIET_S else ():
+            for task_id in node.plane.count_draining_requests(now) if self.has_converged else ():
                 task = world.reference.state.tasks.get(task_id)
                 host = None if task is None else world.by_id(task.node_id)
                 if host is None or (task.desired_state is TaskState.REMOVE and task_id not in running_tasks(host)):
