@@ -141,7 +141,7 @@ class WatchRoutes(Value, frozen=True, kw_only=True):
     has_policies: bool = False
     """Whether the gateway supports access controls and request rewriting. If not, such routes have no backends."""
     reports_traffic: bool = False
-    """Whether the gateway reports load, wakes services, and splits traffic. If not, its table has no canary tasks."""
+    """Whether the gateway reports load, wakes services, and splits traffic. If not, it can't select canary tasks."""
 
 
 class RouteTable(Part, frozen=True, kw_only=True):

@@ -46,11 +46,14 @@ def test_route_marks_canary_tasks_and_has_their_share() -> None:
     assert [each.task_id for each in route.backends if each.is_canary] == list_tasks_of(swarm, "v2")
 
 
-def test_older_gateway_gets_no_canary_tasks() -> None:
+def test_older_gateway_selects_no_canary_tasks_but_relays_to_those_on_its_node() -> None:
     swarm = start_release()
     table = RouteTable(epoch=1, full=True, routes=(build_route(swarm),))
-    [route] = filter_table_for_node(table, NodeId("n1"), reports_traffic=False).routes
-    assert sorted(each.task_id for each in route.backends) == list_tasks_of(swarm, "v1")
+    [canary] = (each for each in table.routes[0].backends if each.is_canary)
+    for node, relayed in ((canary.node_id, [canary.task_id]), (NodeId("other"), [])):
+        [route] = filter_table_for_node(table, node, reports_traffic=False).routes
+        assert sorted(each.task_id for each in route.backends if not each.draining) == list_tasks_of(swarm, "v1")
+        assert [each.task_id for each in route.backends if each.draining] == relayed
 
 
 def test_discovery_and_dns_omit_canary_tasks() -> None:

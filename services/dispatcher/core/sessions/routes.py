@@ -362,15 +362,20 @@ def filter_table_for_node(
 
     An older gateway would ignore a route's access controls, so unless ``has_policies`` is set, such a route has no
     backends. The route stays in the table, so that its requests don't go to another service. Unless
-    ``reports_traffic`` is set, the table has no canary tasks, because the gateway would give them a full share.
+    ``reports_traffic`` is set, the gateway can't select canary tasks, because it would give them a full share. Those on
+    its own node are listed as draining, so that it still relays the connections that other gateways send to them.
     """
 
     def filter_route(route: Route) -> Route:
         if not has_policies and list_required_options(route.ingress):
             route = replace(route, backends=(), password_hashes={})
         if not reports_traffic and route.canary_version:
-            stable = tuple(backend for backend in route.backends if not backend.is_canary)
-            route = replace(route, backends=stable, canary_version=0, canary_percent=0.0)
+            backends = tuple(
+                replace(backend, draining=True, is_canary=False) if backend.is_canary else backend
+                for backend in route.backends
+                if not backend.is_canary or backend.node_id == node
+            )
+            route = replace(route, backends=backends, canary_version=0, canary_percent=0.0)
         if (route.certificate or route.password_hashes) and route.nodes is not None and node not in route.nodes:
             route = replace(route, certificate=b"", password_hashes={})
         return route
