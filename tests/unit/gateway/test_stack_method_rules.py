@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from swarmbus.gateway.core.role_permissions import MINIMUM_ROLE
-from swarmbus.gateway.core.stack_permissions import FOR_OPERATORS, RULES, get_stack_access_rule
+from swarmbus.gateway.core.stack_permissions import FOR_OPERATORS, RULES, StackAccessRule, get_stack_access_rule
 from swarmbus.gateway.core.stack_scope import ClusterObjectSnapshot, StackScope
 from swarmbus.kit.errors import NotFound, PermissionDenied
 from swarmbus.kit.messages.method import Call
@@ -44,7 +44,8 @@ def test_method_without_rule_is_denied_to_stack_scoped_users() -> None:
 def test_every_write_method_checks_request_against_stack_scope() -> None:
     """A new write method that only filters its reply could change other stacks' objects."""
     write_methods = {name for name in RULES if isinstance(method := BY_NAME[name], Call) and method.is_write}
-    free = {name for name in write_methods if (rule := RULES[name]) is not None and rule.check.__name__ == "_unchanged"}
+    no_check = StackAccessRule().check
+    free = {name for name in write_methods if (rule := RULES[name]) is not None and rule.check is no_check}
     assert not free
 
 
