@@ -12,7 +12,8 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import cache, partial
 
 import msgspec
 from msgspec.structs import replace
@@ -122,9 +123,10 @@ class RouteTableBuilder:
         stale, self._stale = self._stale, {}
         changed: dict[str, Route] = {}
         removed: dict[str, None] = {}
+        find_nodes = cache(partial(_find_serving_nodes, view))  # Many ports can have the same constraints.
         for service_id in stale:
             service = view.services.get(service_id)
-            found = () if service is None else tuple(self._build_service_routes(view, service))
+            found = () if service is None else tuple(self._build_service_routes(view, service, find_nodes))
             routes = {route.key: route for route in self._within_size_limit(service_id, found)}
             removed |= dict.fromkeys(key for key in self._of_service.get(service_id, ()) if key not in routes)
             changed |= {key: route for key, route in routes.items() if self._routes.get(key) != route}
@@ -252,7 +254,9 @@ class RouteTableBuilder:
                 if any(key in self._routes and self._routes[key].nodes is not None for key in keys):
                     self._stale[service_id] = None
 
-    def _build_service_routes(self, view: StoreView, service: Service) -> Iterable[Route]:
+    def _build_service_routes(
+        self, view: StoreView, service: Service, find_nodes: Callable[[tuple[str, ...]], tuple[NodeId, ...]]
+    ) -> Iterable[Route]:
         if service.endpoint is None:
             return
         ports = [get_served_port(service, port) for port in service.endpoint.ports if _is_ingress_port(port)]
@@ -273,7 +277,7 @@ class RouteTableBuilder:
                 protocol=port.protocol,
                 ingress=self._resolve_ingress_config(port),
                 labels=_get_reverse_proxy_labels(service),
-                nodes=_find_nodes_serving_port(view, port),
+                nodes=find_nodes(port.ingress.nodes) if port.ingress.nodes else None,
                 backends=_drain_disconnected_backends(view, backends),
                 certificate=read_current_data(view.secrets, port.ingress.tls_secret),
                 is_watched=autoscale is not None or canary is not None,
@@ -404,11 +408,9 @@ def _get_acme_challenge_responses(view: StoreView) -> dict[str, str]:
     return {path: text for order in orders for path, text in order.answers.items()}
 
 
-def _find_nodes_serving_port(view: StoreView, port: PortConfig) -> tuple[NodeId, ...] | None:
-    """Return the nodes that serve a port, or None if all nodes do."""
-    if not port.ingress.nodes:
-        return None
-    constraints = parse_constraints(port.ingress.nodes)
+def _find_serving_nodes(view: StoreView, expressions: tuple[str, ...]) -> tuple[NodeId, ...]:
+    """Return the nodes that satisfy the constraints of a port's ``nodes`` option."""
+    constraints = parse_constraints(expressions)
     present = (node for node in view.nodes.values() if not node.status.archived)
     return tuple(sorted(node.id for node in present if satisfies_all_constraints(node, constraints)))
 
