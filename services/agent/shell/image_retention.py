@@ -16,6 +16,7 @@ from http.client import HTTPConnection, HTTPException
 from typing import Final
 
 from swarmbus.kit.model.languages.image_names import is_in_builtin_registry, split_image
+from swarmbus.kit.model.validation.validate import PORT_MAX
 from swarmbus.kit.runtime.clock import Clock
 
 INTERVAL_S: Final = 3600.0
@@ -65,6 +66,10 @@ def touch_image(image: str) -> None:
     """Mark all blobs of an image as recently used, if the node's registry has them and responds."""
     name, _, digest = split_image(image)
     host, _, repository = name.partition("/")
+    # Check the port, because the name can come from any service's spec, and not every driver validates it.
+    port = host.partition(":")[2]
+    if not (port.isascii() and port.isdecimal() and len(port) <= len(str(PORT_MAX)) and int(port) <= PORT_MAX):
+        return
     connection = HTTPConnection(host, timeout=TIMEOUT_S)
     try:
         connection.request("GET", f"/v2/{repository}/manifests/{digest}", headers=ONLY_IF_CACHED)
@@ -75,7 +80,7 @@ def touch_image(image: str) -> None:
         for part in (manifest["config"], *manifest["layers"]):
             connection.request("HEAD", f"/v2/{repository}/blobs/{part['digest']}", headers=ONLY_IF_CACHED)
             connection.getresponse().read()
-    except (OSError, HTTPException, ValueError, KeyError, TypeError):
+    except (OSError, HTTPException, ValueError, KeyError, TypeError, RecursionError):
         return  # Ignore the error. The registry may not be running, or another server may be listening on its port.
     finally:
         connection.close()
