@@ -25,7 +25,7 @@ from swarmbus.agent.shell.health import run_command
 from swarmbus.agent.shell.managed_task import ManagedTask
 from swarmbus.agent.taskd.processes import all_pids
 from swarmbus.kit.errors import SwarmError
-from swarmbus.kit.messages.service_load import MetricCommand, MetricValue
+from swarmbus.kit.messages.service_load import METRIC_COMMANDS_MAX, MetricCommand, MetricValue
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.states import LogStream, TaskState
 from swarmbus.kit.runtime.clock import Clock
@@ -36,8 +36,6 @@ INTERVAL_S = 5.0
 TIMEOUT_S = 10.0
 RESULT_AGE_MAX_S = 30.0
 """An older result isn't reported. Results get this old only if more commands are due than the node can run."""
-COMMANDS_MAX = 2000
-"""The maximum number of metrics on one node. Further commands are ignored."""
 CONCURRENT_MAX = 16
 """Health checks have a separate limit, so that slow metric commands can't delay them."""
 RUN_VARIABLE = "SWARMBUS_METRIC_RUN"
@@ -67,7 +65,7 @@ class MetricCommandRunner:
 
     def set_commands(self, commands: Iterable[MetricCommand]) -> None:
         """Replace the commands to run. A run in progress finishes first, and its result is discarded."""
-        wanted = tuple(commands)[:COMMANDS_MAX]
+        wanted = tuple(commands)[:METRIC_COMMANDS_MAX]
         self._commands = {(each.task_id, each.name): each for each in wanted}
         self._results = {each: self._results[each] for each in wanted if each in self._results}
         for key in sorted(self._commands.keys() - self._active):

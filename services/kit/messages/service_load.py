@@ -19,6 +19,8 @@ from swarmbus.kit.model.value import Value
 
 ROWS_MAX = 4000
 """The maximum number of rows in one report."""
+METRIC_COMMANDS_MAX = 2000
+"""The maximum number of metric commands on one node. Further commands don't run."""
 
 Count = Annotated[int, Meta(ge=0, le=1 << 32)]
 Amount = Annotated[float, Meta(ge=0, le=1 << 53)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import msgspec
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.sessions.metric_commands import choose_metric_commands
@@ -11,6 +12,7 @@ from swarmbus.kit.model.scaling_specs import CanaryStatus
 from swarmbus.kit.model.specs import Global, Replicated, ServiceSpec, UpdateConfig
 from swarmbus.kit.model.states import NodeState, UpdateState
 from swarmbus.kit.state.transaction import build_update_op
+from swarmbus.kit.wire.codec import BYTES_MAX
 from tests.support.convergence import Swarm, a_service_spec
 from tests.unit.dispatcher.test_sleeping_services import build_spec, set_replicas, start_service
 
@@ -85,3 +87,21 @@ def test_images_of_sleeping_service_and_of_stable_version_are_retained() -> None
     status = UpdateStatus(state=UpdateState.UPDATING, canary=CanaryStatus())
     swarm.write(build_update_op(replace(swarm.service(), update_status=status)))
     assert list_retained_images(swarm.state) == (stable,)
+
+
+def test_long_metric_commands_neither_overflow_heartbeat_reply_nor_displace_other_services() -> None:
+    swarm = Swarm(1)
+    metrics = {f"m{number}": "\N{GRINNING FACE}" * 4096 for number in range(16)}
+    for number in range(17):
+        swarm.create_service(a_service_spec(f"large{number}", replicas=1, metrics=metrics))
+    swarm.create_service(a_service_spec("queue", metrics={"jobs": "echo 1"}))
+    swarm.settle()
+    (node,) = swarm.state.nodes
+    commands = choose_metric_commands(swarm.state, node)
+    assert len(msgspec.msgpack.encode(commands)) < BYTES_MAX // 3
+    assert len({each.task_id for each in commands}) == 18
+
+
+def test_overlong_image_name_is_not_listed_for_retention() -> None:
+    swarm = start_service(with_image(build_spec(), f"127.0.0.1:5000/{'x' * 200_000}@sha256:{'0' * 64}"))
+    assert list_retained_images(swarm.state) == ()

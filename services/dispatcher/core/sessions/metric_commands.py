@@ -11,14 +11,18 @@ to run commands with those.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from itertools import chain, zip_longest
 
-from swarmbus.kit.messages.service_load import MetricCommand
+from swarmbus.kit.messages.service_load import METRIC_COMMANDS_MAX, MetricCommand
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.workloads.canary import is_canary_task
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, is_task_up_to_date
 from swarmbus.kit.state.view import StoreView
+
+COMMANDS_BYTES_MAX = 1 << 20
+"""The maximum total size of a node's commands. A heartbeat whose reply is too large would end the node's session."""
 
 
 def choose_metric_commands(view: StoreView, node: NodeId) -> tuple[MetricCommand, ...]:
@@ -32,9 +36,19 @@ def choose_metric_commands(view: StoreView, node: NodeId) -> tuple[MetricCommand
     for task in local_tasks if candidates else ():
         if task.service_id in candidates:
             candidates[task.service_id].append(task)
-    return tuple(
-        command for service, tasks in candidates.items() for command in _choose_commands(view, services[service], tasks)
-    )
+    return _limit_commands([_choose_commands(view, services[service], tasks) for service, tasks in candidates.items()])
+
+
+def _limit_commands(by_service: list[list[MetricCommand]]) -> tuple[MetricCommand, ...]:
+    """Return the commands that fit within a node's limits. Each service's first command has priority over any second."""
+    chosen: list[MetricCommand] = []
+    bytes_left = COMMANDS_BYTES_MAX
+    for command in filter(None, chain.from_iterable(zip_longest(*by_service))):
+        size = len(command.command.encode())
+        if size <= bytes_left and len(chosen) < METRIC_COMMANDS_MAX:
+            chosen.append(command)
+            bytes_left -= size
+    return tuple(chosen)
 
 
 def _choose_commands(view: StoreView, service: Service, local_tasks: list[Task]) -> list[MetricCommand]:

@@ -7,6 +7,9 @@ from swarmbus.kit.model.languages.image_names import is_in_builtin_registry
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.state.view import StoreView
 
+NAME_LENGTH_MAX = 512
+"""No registry has an image with a longer name. This limit also keeps the list within one heartbeat reply."""
+
 
 def list_retained_images(view: StoreView) -> tuple[str, ...]:
     """Return the images of the services that can scale to zero, and the stable images of canary releases.
@@ -19,4 +22,5 @@ def list_retained_images(view: StoreView) -> tuple[str, ...]:
             images.add(service.spec.task.container.image)
         if get_canary_status(service) is not None and service.previous_spec is not None:
             images.add(service.previous_spec.task.container.image)
-    return tuple(sorted(filter(is_in_builtin_registry, images))[:RETAINED_IMAGES_MAX])
+    valid = (image for image in images if len(image) <= NAME_LENGTH_MAX and image.isascii())
+    return tuple(sorted(filter(is_in_builtin_registry, valid))[:RETAINED_IMAGES_MAX])
