@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Sequence
 from itertools import pairwise
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -154,6 +155,16 @@ def test_usage_and_metrics_count_only_from_node_that_runs_task() -> None:
     leader.run(60, lambda second: leader.beat(N1, pack_usage(leader.web, 1), (replace(value, error="failed"),)))
     point = leader.query().points[-1]
     assert (point.cpu_cores, point.memory_bytes, point.metrics) == (None, None, {}), "a partial total is a gap"
+
+
+def test_repeated_rows_and_metric_values_are_processed_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    leader, recorder = Leader(), Mock()
+    monkeypatch.setattr(leader.intake, "recorder", recorder)
+    row, task = ServiceTraffic(service_id=leader.web), leader.swarm.running()[0]
+    leader.intake.record_traffic(N1, TrafficReport(duration_s=1, services=pack_rows([row] * 100)), leader.now)
+    recorder.record_traffic.assert_called_once_with(1, [row], leader.now)
+    leader.beat(task.node_id, metrics=[MetricValue(task_id=task.id, name="jobs", value=n % 2) for n in range(100)])
+    recorder.record_metric.assert_called_once()
 
 
 # -- rates and gaps

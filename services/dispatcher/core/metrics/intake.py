@@ -28,6 +28,7 @@ from swarmbus.kit.messages.routes import (
     WakeServices,
 )
 from swarmbus.kit.messages.service_load import (
+    METRIC_COMMANDS_MAX,
     MetricValue,
     ServiceTraffic,
     ServiceUsage,
@@ -117,7 +118,8 @@ class ReportIntake:
             )
             self.recorder.record_usage(node, rows, now)
             self._deliver_usage(node, rows, now)
-        for value in heartbeat.metrics:
+        # Skip repetitions, because a value that rises above 0 makes the autoscaler check every service.
+        for value in {(each.task_id, each.name): each for each in heartbeat.metrics[:METRIC_COMMANDS_MAX]}.values():
             task = self._state.tasks.get(value.task_id)
             if task is None or task.node_id != node or not _is_unfinished(task) or not math.isfinite(value.value):
                 continue
@@ -142,8 +144,14 @@ class ReportIntake:
     # -- validation
 
     def _select_valid(self, rows: list[ServiceTraffic]) -> list[ServiceTraffic]:
+        """Return a report's valid rows, at most one per service."""
         services = self._state.services
-        return [row for row in rows if row.service_id in services and row.responses.errors <= row.responses.total]
+        valid = {
+            row.service_id: row
+            for row in rows
+            if row.service_id in services and row.responses.errors <= row.responses.total
+        }
+        return list(valid.values())
 
     def _decode_usage(self, node: NodeId, data: bytes) -> list[ServiceUsage] | None:
         """Return a node's valid rows, at most one per service, or None if the rows can't be decoded."""
