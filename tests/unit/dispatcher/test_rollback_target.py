@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.scaling_specs import Autoscale, ScaleTarget
 from swarmbus.kit.model.specs import EndpointSpec, PortConfig, Replicated, ReplicatedJob, UpdateConfig
 from swarmbus.kit.model.workloads.scaling import with_autoscale
@@ -132,3 +133,15 @@ def test_scaling_job_keeps_rollback_target() -> None:
     swarm.update_service("web", replace(swarm.service().spec, mode=larger))
     restored = swarm.update_service("web", rollback=True).spec
     assert (restored.task.container.image, restored.mode) == ("v1", larger)
+
+
+def test_abort_cannot_undo_rollback_after_scaling() -> None:
+    swarm = Swarm(1)
+    swarm.create_service(replicas=2)
+    swarm.settle()
+    swarm.set_image("web", "v2")
+    swarm.advance_time(60)
+    swarm.update_service("web", rollback=True)
+    swarm.update_service("web", replace(swarm.service().spec, mode=Replicated(replicas=3)))
+    with pytest.raises(FailedPrecondition, match="already being rolled back"):
+        swarm.update_service("web", abort=True)

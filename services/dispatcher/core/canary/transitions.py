@@ -128,7 +128,9 @@ def check_can_abort(service: Service) -> None:
         raise FailedPrecondition(
             f"no update of service {name!r} is in progress; to undo the last one, run `swarmctl service rollback {name}`"
         )
-    if status.state in {UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED}:
+    # Scaling during a rollback changes its state to UPDATING, and keeps the rejected version as the previous spec.
+    is_restoring = service.spec_version < service.previous_spec_version
+    if is_restoring or status.state in {UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED}:
         raise FailedPrecondition(f"service {name!r} is already being rolled back")
 
 
