@@ -62,6 +62,7 @@ from swarmbus.kit.model.workloads.app_variables import is_app_process, parse_rec
 from swarmbus.kit.model.workloads.confinement import CONFINED
 from swarmbus.kit.model.workloads.stack_expiry import expires_with_stack, parse_expiry_record
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
+from swarmbus.kit.state.transaction_checks import is_being_updated
 
 _TEMPLATE = "{{"
 PLANNED_SPECS_MAX = 200
@@ -110,7 +111,8 @@ def _check_spec(
         _check_not_system_secret(user, name, system)
     admin_services = [each for each in services if _get_admin_only_reason(each, system)]
     _check_login_services(user, spec, old, admin_services, system)
-    mounts = [each for service in admin_services for each in service.spec.task.container.mounts]
+    protected = [(each, guarded) for each in admin_services for guarded in _list_protected_specs(each, system)]
+    mounts = [mount for _, guarded in protected for mount in guarded.task.container.mounts]
     shared = next((mount.source for mount in spec.task.container.mounts if _may_share_volume(mount, mounts)), None)
     if shared is not None:
         raise _admin_required_error(
@@ -120,7 +122,7 @@ def _check_spec(
     # operator lacks.
     for secret in get_acme_hosts_by_secret(spec):
         check_secret_or_config_rotation(user, secret, services, system)
-    theirs = {name: each for each in admin_services for name in _served_hosts(each.spec)}
+    theirs = {name: each for each, guarded in protected for name in _served_hosts(guarded)}
     known = frozenset() if old is None else _served_hosts(old)
     for port, host in sorted(_served_hosts(spec)):
         other = theirs.get((port, host))
@@ -141,7 +143,8 @@ def _check_login_services(
     """Reject a service that would authorize an admin-only service's requests, or send its own to such a service."""
     added = get_login_service_names(spec) - (set() if old is None else get_login_service_names(old))
     for service in admin_services:
-        if spec.annotations.name.lower() in get_login_service_names(service.spec):
+        logins = (get_login_service_names(each) for each in _list_protected_specs(service, system))
+        if any(spec.annotations.name.lower() in names for names in logins):
             relation = f"this service authorizes the requests of service {service.name}"
         elif service.name.lower() in added:
             relation = f"forward-auth would send requests to service {service.name}"
@@ -169,7 +172,7 @@ def check_service_update(
     restored = before.previous_spec if request.rollback or request.abort else None
     # An abort may restore a spec that only an admin can have written. Any other spec could give the operator control of
     # the service, so it must pass the operator's own checks.
-    if restored is not None and not (task_host_access(restored.task) or _find_system_secret(restored.task, system)):
+    if restored is not None and not _is_privileged(restored, system):
         _check_spec(user, restored, before.spec, services, system)
 
 
@@ -228,9 +231,13 @@ def check_version_unchanged(noun: str, stored: Service | Secret | Config, versio
 
 def is_read_by(service: Service, name: str) -> bool:
     """Return whether a service uses the named secret or config, in its container or in a port's options."""
-    container = service.spec.task.container
+    return _is_read_by_spec(service.spec, name)
+
+
+def _is_read_by_spec(spec: ServiceSpec, name: str) -> bool:
+    container = spec.task.container
     read = {each.secret_name for each in container.secrets} | {each.config_name for each in container.configs}
-    read |= get_port_secret_names(service.spec) | get_error_page_config_names(service.spec)
+    read |= get_port_secret_names(spec) | get_error_page_config_names(spec)
     return name.lower() in {each.lower() for each in read}
 
 
@@ -239,7 +246,8 @@ def check_secret_or_config_rotation(
 ) -> None:
     """Reject new contents for the named secret or config if an admin-only service uses it."""
     for service in services:
-        if is_read_by(service, name) and (reason := _get_admin_only_reason(service, system)):
+        is_read = any(_is_read_by_spec(spec, name) for spec in _list_protected_specs(service, system))
+        if is_read and (reason := _get_admin_only_reason(service, system)):
             raise _admin_required_error(user, f"{name} is read by service {service.name}, which {reason}")
 
 
@@ -263,7 +271,7 @@ def check_new_secret(user: User, spec: SecretSpec, services: Iterable[Service], 
         )
     # Check the services too, because a certificate that is still being ordered has no secret yet.
     for service in services:
-        if name.lower() in get_port_secret_names(service.spec):
+        if any(name.lower() in get_port_secret_names(each) for each in _list_protected_specs(service, system)):
             check_secret_or_config_rotation(user, name, (service,), system)
 
 
@@ -343,6 +351,22 @@ def _get_admin_only_reason(service: Service, system: SystemSecrets) -> str:
         if spec is not None and (secret := _find_system_secret(spec.task, system)):
             return f"uses the system secret {secret}"
     return ""
+
+
+def _is_privileged(spec: ServiceSpec, system: SystemSecrets) -> bool:
+    return bool(task_host_access(spec.task) or _find_system_secret(spec.task, system))
+
+
+def _list_protected_specs(service: Service, system: SystemSecrets) -> tuple[ServiceSpec, ...]:
+    """Return the specs of an admin-only service whose volumes, hostnames, secrets, and configs operators can't use.
+
+    During an update, that includes a privileged previous spec. Its tasks can still be running, and an operator can
+    restore it by aborting the update.
+    """
+    previous = service.previous_spec
+    if previous is not None and is_being_updated(service) and _is_privileged(previous, system):
+        return service.spec, previous
+    return (service.spec,)
 
 
 def _is_scaled_or_restarted(old: ServiceSpec, new: ServiceSpec) -> bool:

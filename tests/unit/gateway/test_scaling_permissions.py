@@ -2,24 +2,40 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+from functools import partial
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.gateway.core.operator_permissions import check_service_update
+from swarmbus.gateway.core.operator_permissions import (
+    check_secret_or_config_rotation,
+    check_service_creation,
+    check_service_update,
+)
 from swarmbus.gateway.core.redaction import redact_for_role
 from swarmbus.gateway.core.stack_permissions import RULES
 from swarmbus.gateway.core.stack_scope import ClusterObjectSnapshot, StackScope
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied
 from swarmbus.kit.messages.control import UPDATE_SERVICE, UpdateServiceRequest
 from swarmbus.kit.model.ids import ServiceId
-from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.ingress_specs import HttpConfig, IngressConfig
+from swarmbus.kit.model.objects import Service, UpdateStatus
 from swarmbus.kit.model.scaling_specs import Autoscale, CanaryStep, ScaleTarget
 from swarmbus.kit.model.security.users import User, UserRole
-from swarmbus.kit.model.specs import Annotations, ContainerSpec, Mount, ServiceSpec, TaskSpec, UpdateConfig
+from swarmbus.kit.model.specs import (
+    Annotations,
+    ContainerSpec,
+    EndpointSpec,
+    Mount,
+    PortConfig,
+    ServiceSpec,
+    TaskSpec,
+    UpdateConfig,
+)
 from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.states import MountType, UpdateState
 from swarmbus.kit.model.workloads.scaling import with_autoscale, with_fixed_replicas
 
 OPERATOR = User(name="otto", role=UserRole.OPERATOR, public_key=b"o" * 32, ends_at=1.0)
@@ -79,6 +95,27 @@ def test_operator_cannot_gain_volume_of_admin_only_service_by_aborting_its_updat
     previous = replace(PLAIN, task=TaskSpec(container=ContainerSpec(image="nginx", mounts=(VOLUME,))))
     with pytest.raises(PermissionDenied, match="volume site_data"):
         check_update(NATIVE, previous, abort=True)
+
+
+def with_http(spec: ServiceSpec, **options: Any) -> ServiceSpec:
+    port = PortConfig(target_port=80, published_port=80, ingress=IngressConfig(http=HttpConfig(**options)))
+    return replace(spec, endpoint=EndpointSpec(ports=(port,)))
+
+
+@pytest.mark.parametrize("state", [UpdateState.UPDATING, UpdateState.PAUSED, UpdateState.COMPLETED])
+def test_operator_cannot_use_resources_of_privileged_spec_that_abort_would_restore(state: UpdateState) -> None:
+    stable = with_http(NATIVE, hosts=("admin.test",), basic_auth_secret="users", forward_auth="login:80/")
+    services = [Service(id=WEB, spec=PLAIN, previous_spec=stable, update_status=UpdateStatus(state=state))]
+    own = replace(PLAIN, annotations=Annotations(name="own"))
+    specs = (
+        replace(own, task=TaskSpec(container=ContainerSpec(image="nginx", mounts=(VOLUME,)))),
+        with_http(own, hosts=("admin.test",)),
+        replace(own, annotations=Annotations(name="login")),
+    )
+    checks = [partial(check_service_creation, OPERATOR, spec, services) for spec in specs]
+    for check in (*checks, partial(check_secret_or_config_rotation, OPERATOR, "users", services)):
+        with nullcontext() if state is UpdateState.COMPLETED else pytest.raises(PermissionDenied, match="host access"):
+            check()
 
 
 @pytest.mark.parametrize("metric", ["prod_queue.jobs", "PROD_queue.jobs", "site_admin.jobs", "site_ADMIN.jobs", "x.y"])
