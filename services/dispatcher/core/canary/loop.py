@@ -18,7 +18,6 @@ from swarmbus.dispatcher.core.canary.analysis import CanaryAnalysis
 from swarmbus.dispatcher.core.canary.observation import CanaryObservation
 from swarmbus.dispatcher.core.canary.slots import CanarySlotPlanner
 from swarmbus.dispatcher.core.canary.transitions import (
-    INCONCLUSIVE,
     STARTING,
     advance_canary,
     describe_limited_analysis,
@@ -42,7 +41,7 @@ from swarmbus.kit.model.objects import Node, Object, Service, Task
 from swarmbus.kit.model.scaling_specs import CanaryStatus, CanaryStep
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import BalanceAlgorithm, FailureAction, NodeState, UpdateState
-from swarmbus.kit.model.workloads.canary import CANARY_FAILED, get_canary_step
+from swarmbus.kit.model.workloads.canary import CANARY_FAILED, INCONCLUSIVE, get_canary_step
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.state.state import ObjectChangeEvent

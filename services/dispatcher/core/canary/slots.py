@@ -131,13 +131,15 @@ class CanarySlotPlanner:
                 self._removable.append(task)
 
     def _stop_superseded_tasks(self, tasks: Sequence[Task]) -> None:
-        """Stop the tasks of a third version, from a replaced canary or an unfinished update, next to a stable task."""
+        """Stop the tasks next to a stable task that remain from a replaced canary or an unfinished update."""
         view, stable = self._view, self._stable
         current = [t for t in tasks if is_task_up_to_date(t, stable, view.spec(t.service_id, t.spec_version))]
         is_running = any(task.status.state is TaskState.RUNNING for task in current)
         if not current:  # The slot's oldest running task takes the role of the stable task.
             oldest = min(tasks, key=lambda task: task.status.state is not TaskState.RUNNING)
             current, is_running = [task for task in tasks if task.spec_version == oldest.spec_version], True
+        elif current[-1].status.state is TaskState.RUNNING:
+            current = current[-1:]  # The slot has finished moving to another node.
         for task in tasks:
             if task not in current and (is_running or task.spec_version > stable.spec_version):
                 self._stop_task(task)

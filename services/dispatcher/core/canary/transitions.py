@@ -18,7 +18,7 @@ from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.scaling_specs import CanaryStatus
 from swarmbus.kit.model.specs import PortConfig, Replicated, ServiceSpec
 from swarmbus.kit.model.states import Protocol, PublishMode, TaskState, UpdateState
-from swarmbus.kit.model.workloads.canary import CANARY_FAILED, describe_canary_step, find_canary_versions
+from swarmbus.kit.model.workloads.canary import NOT_COMPARED, describe_canary_step, find_canary_versions
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
 from swarmbus.kit.state.transaction_checks import is_being_updated
@@ -26,8 +26,6 @@ from swarmbus.kit.state.view import StoreView
 
 IN_PROGRESS = "update in progress"
 STARTING = ": waiting for its tasks to start"
-INCONCLUSIVE = "canary inconclusive: "
-NOT_COMPARED = "canary judged only by "
 STOPPED_TASKS_MAX = 200
 """The maximum number of canary tasks to stop in the write that ends a release. The loops stop the others afterward."""
 
@@ -59,6 +57,9 @@ def apply_canary_rules(old: Service, new: Service) -> Service:
 
 def _should_start_canary(old: Service, new: Service) -> bool:
     """Return whether an update has canary steps, changes the tasks, and has stable tasks to compare with."""
+    is_rolling_out = old.update_status is not None and old.update_status.state is UpdateState.UPDATING
+    if is_rolling_out and old.previous_spec is not None and is_same_work(old.previous_spec, new.spec):
+        return False  # A canary would first replace the remaining old tasks with the version that is being withdrawn.
     has_replicas = all(isinstance(each.spec.mode, Replicated) and each.spec.mode.replicas for each in (old, new))
     return bool(new.spec.update.canary) and has_replicas and not is_same_work(old.spec, new.spec)
 
@@ -101,12 +102,6 @@ def advance_canary(service: Service, *, fully: bool = False, note: str = "") -> 
     note = status.canary.failure or note
     message = f"{IN_PROGRESS}; {note}" if note else IN_PROGRESS
     return replace(service, update_status=replace(status, canary=None, message=message))
-
-
-def get_canary_note(message: str) -> str:
-    """Return the end of an update's status message that qualifies its canary's result, or an empty string."""
-    starts = (message.find(f"; {each}") for each in (CANARY_FAILED, INCONCLUSIVE, NOT_COMPARED))
-    return message[min((start for start in starts if start >= 0), default=len(message)) :]
 
 
 def promote_canary(service: Service, *, fully: bool) -> Service:

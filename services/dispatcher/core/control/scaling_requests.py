@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from swarmbus.dispatcher.core.volume_affinity import volume_pins_slot
+from swarmbus.dispatcher.core.volume_affinity import max_concurrent_tasks, volume_pins_slot
 from swarmbus.kit.errors import InvalidArgument, Problem
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.specs import Mount, Replicated, ServiceSpec
@@ -38,13 +38,26 @@ def find_canary_volume_conflicts(view: StoreView, spec: ServiceSpec) -> Iterator
         if _is_exclusive_cluster_volume(view, mount):
             hint = "remove the canary steps, or use a volume that tasks can share"
             yield Problem(path="update.canary", reason=describe_canary_volume_conflict(mount.source), hint=hint)
-    # A service that was scaled up from one replica still has the pinned volume of that replica.
+    for source in dict.fromkeys(_iter_pinned_mount_sources(view, spec)):
+        yield Problem(path="update.canary", reason=describe_canary_volume_conflict(source), hint=CANARY_VOLUME_HINT)
+
+
+def _iter_pinned_mount_sources(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
+    """Yield the source of each mount whose volume is pinned and has a single writer.
+
+    A volume stays pinned even if the spec wouldn't pin it now, such as after scaling up or a change to start-first.
+    """
+    if not spec.task.container.mounts:
+        return
     service = view.find_service_by_name(spec.annotations.name)
-    for mounted in () if service is None else list_slot_volume_mounts(spec, service.id, 1):
+    service_id = "" if service is None else service.id
+    slots = {1, *(task.slot for task in (() if service is None else view.tasks_of_service(service.id).values()))}
+    for mounted in (each for slot in slots for each in list_slot_volume_mounts(spec, service_id, slot)):
         volume = view.find_pinned_volume(mounted.key)
-        if volume is not None and volume.slot and volume_pins_slot(view, spec, mounted, volume, volume.slot):
-            reason = describe_canary_volume_conflict(mounted.mount.source)
-            yield Problem(path="update.canary", reason=reason, hint=CANARY_VOLUME_HINT)
+        if volume is None or not volume_pins_slot(view, spec, mounted, volume, volume.slot):
+            continue
+        if volume.slot or mounted.is_slots_own or max_concurrent_tasks(spec) == 1:
+            yield mounted.mount.source
 
 
 def _is_exclusive_cluster_volume(view: StoreView, mount: Mount) -> bool:

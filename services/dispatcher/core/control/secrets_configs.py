@@ -20,6 +20,7 @@ from swarmbus.dispatcher.core.control.results import (
     check_version,
     derive_object_id,
 )
+from swarmbus.dispatcher.core.control.scaling_requests import find_canary_volume_conflicts
 from swarmbus.dispatcher.core.secret_rotation import (
     CONFIGS,
     SECRETS,
@@ -221,7 +222,8 @@ def _update_service_to_new_version(
     )
     if is_being_updated(service) and get_canary_status(service) is None:
         fresh = preserve_rollback_target(service, fresh)
-    else:
+    elif get_canary_status(service) is not None or not any(find_canary_volume_conflicts(view, spec)):
+        # A rotation isn't validated, and a volume may have been pinned since the service got its canary steps.
         fresh = apply_canary_rules(service, fresh)
     yield build_update_op(fresh)
     template = get_unstored_spec_version(view, fresh)

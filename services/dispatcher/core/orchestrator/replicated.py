@@ -25,6 +25,8 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from itertools import islice
 from operator import itemgetter
 
+from msgspec.structs import replace
+
 from swarmbus.dispatcher.core.orchestrator.sleeping_slots import iter_free_slots
 from swarmbus.dispatcher.core.orchestrator.task_replacement import build_task_for_empty_slot
 from swarmbus.dispatcher.core.planning.control_loop import (
@@ -200,8 +202,11 @@ def is_slot_filled(view: PlannerView, slot: Slot, now: float) -> bool:
 
 def _stop_slot_tasks(service: Service, tasks: Sequence[Task]) -> list[Task]:
     """Return the changed tasks of a slot that the service no longer needs."""
-    if is_asleep(service) and tasks and (is_task_active(tasks[-1]) or is_stopped_for_sleep(tasks[-1])):
-        return [with_desired_state(task, TaskState.SHUTDOWN, IDLE_REASON) for task in tasks if is_task_active(task)]
+    if is_asleep(service) and tasks and (any(map(is_task_active, tasks)) or is_stopped_for_sleep(tasks[-1])):
+        stopped = [with_desired_state(task, TaskState.SHUTDOWN, IDLE_REASON) for task in tasks if is_task_active(task)]
+        # The newest task's reason marks the slot as asleep. That task has already ended if a release was rolled back.
+        is_marked = is_task_active(tasks[-1]) or is_stopped_for_sleep(tasks[-1])
+        return stopped if is_marked else [*stopped, replace(tasks[-1], reason=IDLE_REASON)]
     return [with_desired_state(task, TaskState.REMOVE) for task in tasks if task.desired_state < TaskState.REMOVE]
 
 

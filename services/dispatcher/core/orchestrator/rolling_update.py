@@ -21,7 +21,7 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.canary.transitions import IN_PROGRESS, get_canary_note
+from swarmbus.dispatcher.core.canary.transitions import IN_PROGRESS
 from swarmbus.dispatcher.core.orchestrator.exit_reason import describe_exit, describe_task_location
 from swarmbus.dispatcher.core.orchestrator.global_mode import is_node_eligible
 from swarmbus.dispatcher.core.orchestrator.task_replacement import may_still_be_running
@@ -55,6 +55,7 @@ from swarmbus.kit.model.objects import Node, Object, Service, Task, UpdateStatus
 from swarmbus.kit.model.specs import Mount
 from swarmbus.kit.model.states import FailureAction, MountType, PublishMode, TaskState, UpdateOrder, UpdateState
 from swarmbus.kit.model.storage.volumes import AccessSharing
+from swarmbus.kit.model.workloads.canary import get_canary_note
 from swarmbus.kit.model.workloads.constraints import parse_constraints
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.state.state import ObjectChangeEvent

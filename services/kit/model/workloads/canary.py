@@ -20,6 +20,8 @@ from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, is_task_
 
 CANARY_FAILED = "the canary failed"
 """Starts the part of an update's status message that explains why its canary failed."""
+INCONCLUSIVE = "canary inconclusive: "
+NOT_COMPARED = "canary judged only by "
 
 
 def is_canary_task(task: Task, service: Service, template: SpecVersion | None) -> bool:
@@ -56,6 +58,12 @@ def is_waiting_for_promotion(service: Service) -> bool:
     if status is None or status.canary is None or step is None:
         return False
     return step.is_manual and status.canary.started_at > 0 and status.state is UpdateState.UPDATING
+
+
+def get_canary_note(message: str) -> str:
+    """Return the end of an update's status message that qualifies its canary's result, or an empty string."""
+    starts = (message.find(f"; {each}") for each in (CANARY_FAILED, INCONCLUSIVE, NOT_COMPARED))
+    return message[min((start for start in starts if start >= 0), default=len(message)) :]
 
 
 def count_canary_tasks(steps: Sequence[CanaryStep], index: int, replicas: int) -> int:

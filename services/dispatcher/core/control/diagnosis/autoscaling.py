@@ -120,10 +120,12 @@ def find_scaling_problems(
     context = ScalingContext(view, now, loop.gaps, loop.metrics)
     for target in (each for each in scaler.targets if each.is_metric):
         metric, reading = target.target.metric, target.read_metric(context)
+        source, _, name = metric.rpartition(".")
+        if not scaler.replicas and source.lower() == service.name.lower():
+            continue  # A sleeping service has no task to run its own metric command in.
         since = max(target.valid_at, scaler.load.tracked_at)
         if reading.problem and now - since >= NO_METRIC_S:
             state = f"stays at {format_count(scaler.replicas, 'replica')}" if scaler.replicas else "stays asleep"
-            source, _, name = metric.rpartition(".")
             remedy = (
                 f"check `swarmctl why {source}`, or set the command with "
                 f"`swarmctl service update --metric {name}=COMMAND {source}`"

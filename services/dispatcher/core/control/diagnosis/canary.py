@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from swarmbus.dispatcher.core.canary.loop import RESPONSES_MIN, CanaryLoop
-from swarmbus.dispatcher.core.canary.transitions import describe_limited_analysis, get_canary_note, list_analyzed_ports
+from swarmbus.dispatcher.core.canary.transitions import describe_limited_analysis, list_analyzed_ports
 from swarmbus.dispatcher.core.control.diagnosis.remedies import format_logs_command
 from swarmbus.dispatcher.core.control.object_lookup import format_name_list
 from swarmbus.dispatcher.core.orchestrator.rolling_update import WAITING
@@ -13,7 +13,7 @@ from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.kit.messages.diagnosis import Finding
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service
-from swarmbus.kit.model.workloads.canary import CANARY_FAILED, get_canary_step
+from swarmbus.kit.model.workloads.canary import CANARY_FAILED, get_canary_note, get_canary_step
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 
 REPORTS_MISSING_S = 30.0

@@ -277,8 +277,9 @@ def _diagnose_terminated_task(view: PlannerView, service: Service, task: Task, n
         return None
     since = task.status.applied_at or task.status.timestamp
     ended = ", ".join(filter(None, ("nothing: the task stopped", describe_exit(task))))
-    if task.reason == IDLE_REASON:
-        return _build_task_finding(view, task, "nothing: the task stopped because its service was idle", since=since)
+    if task.reason == IDLE_REASON:  # A task that had failed earlier has this reason if it was the newest in its slot.
+        text = ended if task.status.error else "nothing: the task stopped because its service was idle"
+        return _build_task_finding(view, task, text, since=since)
     if task.reason:
         return _build_task_finding(
             view, task, f"nothing: the task was evicted from its node ({task.reason})", since=since

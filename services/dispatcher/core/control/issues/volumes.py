@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
+from functools import cache, partial
 
 from msgspec.structs import replace
 
@@ -15,19 +16,26 @@ from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
 from swarmbus.dispatcher.core.tasks import is_task_active
 from swarmbus.kit.messages.issues import Need
 from swarmbus.kit.messages.volumes import BACKUP_LOST, BACKUP_UNREACHABLE, BACKUP_WARNING, VolumeProblem
+from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.languages.cron import parse_cron, parse_zone
 from swarmbus.kit.model.objects import Service, Task, get_stack_name
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import BAD, WARN
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key
+from swarmbus.kit.model.workloads.scaling import get_desired_replicas
 from swarmbus.kit.model.workloads.system_tasks import Backup
+from swarmbus.kit.state.view import StoreView
 
 BACKUP_OVERDUE_S = 86400.0
 """A backup is overdue this many seconds after its scheduled time, or earlier if the next backup is also due."""
 
 
 def find_backup_issues(context: IssueContext) -> Iterator[Need]:
+    unused = cache(partial(_list_volumes_of_unstarted_slots, context.view))
     for job, backup in iter_backup_jobs(context.view):
+        if not latest_backup_time(job) and backup.volume in unused():
+            continue
         key, problem = backup.volume, find_worst_backup_problem(context.view, job, backup)
         due_at, cause = _missed_backup_time(job, context.now), _find_backup_outage_cause(context, backup)
         if problem is not None and not (due_at and problem.backup_state == BACKUP_WARNING):
@@ -55,6 +63,20 @@ def find_backup_issues(context: IssueContext) -> Iterator[Need]:
                 yield replace(
                     _build_backup_issue(job, key.name, stalled.meta.created_at, text, remedy), caused_by=cause
                 )
+
+
+def _list_volumes_of_unstarted_slots(view: StoreView) -> set[VolumeKey]:
+    """Return the per-slot volumes that don't exist because autoscaling hasn't needed their slots yet.
+
+    A stack has a backup job for every slot up to the maximum, so that a slot is covered as soon as it starts.
+    """
+    keys: set[VolumeKey] = set()
+    for service in view.services.values():
+        spec = service.spec
+        if spec.autoscale is not None and spec.task.container.mounts:
+            for slot in range(get_desired_replicas(service) + 1, spec.autoscale.max_replicas + 1):
+                keys.update(each.key for each in list_slot_volume_mounts(spec, service.id, slot) if each.is_slots_own)
+    return keys - {get_volume_key(each.held) for each in view.local_volumes.values()} if keys else keys
 
 
 def _find_backup_outage_cause(context: IssueContext, backup: Backup) -> str:
