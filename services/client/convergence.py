@@ -14,13 +14,13 @@ from enum import StrEnum
 
 from swarmbus.kit.model.ids import NodeId, ServiceId, SpecVersionId, TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import Object, Service, SpecVersion, Task
-from swarmbus.kit.model.specs import Global, GlobalJob, Replicated, ReplicatedJob, RestartPolicy
+from swarmbus.kit.model.specs import Global, GlobalJob, Replicated, ReplicatedJob, RestartPolicy, ServiceSpec
 from swarmbus.kit.model.states import RestartCondition, TaskState, UpdateState
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.model.workloads.canary import describe_canary_step, is_waiting_for_promotion
+from swarmbus.kit.model.workloads.canary import describe_canary_step, get_canary_note, is_waiting_for_promotion
 from swarmbus.kit.model.workloads.images_in_use import SHORT_DIGEST
 from swarmbus.kit.model.workloads.scaling import get_canary_status, get_desired_replicas, is_asleep
-from swarmbus.kit.model.workloads.spec_equivalence import is_task_up_to_date
+from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, is_task_up_to_date
 from swarmbus.kit.state.transaction import Action
 
 
@@ -91,6 +91,7 @@ class Convergence:
     """Tracks one service and its tasks. Set ``rollback`` if the user requested a rollback.
 
     With ``ignore_canary``, a service converges during a canary release once each slot runs either version.
+    ``canary_spec`` continues an earlier tracker's ``canary_spec``.
     """
 
     def __init__(
@@ -101,6 +102,7 @@ class Convergence:
         *,
         rollback: bool = False,
         ignore_canary: bool = False,
+        canary_spec: ServiceSpec | None = None,
     ) -> None:
         self._service = service
         self._tasks: dict[TaskId, Task] = {task.id: task for task in tasks}
@@ -108,6 +110,13 @@ class Convergence:
         self._rollback = rollback
         self._ignore_canary = ignore_canary
         self._removed = False
+        self.canary_spec = canary_spec
+        """The spec of the first canary release that was seen. Its update doesn't succeed if another one replaces it."""
+        self._record_canary()
+
+    def _record_canary(self) -> None:
+        if self.canary_spec is None and not self._ignore_canary and get_canary_status(self._service) is not None:
+            self.canary_spec = self._service.spec
 
     @property
     def is_canary_running(self) -> bool:
@@ -128,6 +137,7 @@ class Convergence:
                     self._removed = True
                 elif thing.meta.version >= self._service.meta.version:
                     self._service = thing
+                    self._record_canary()
             case Task() if thing.service_id == self._service.id:
                 known = self._tasks.get(thing.id)
                 if removed:
@@ -223,10 +233,10 @@ class Convergence:
         if update is not None and update.state in _FAILED_UPDATES and not self._is_requested_rollback(update.state):
             why = f": {update.message}" if update.message else ""
             return Stage.FAILED, _FAILED_UPDATES[update.state] + why
-        if failure := self._find_slot_failure(groups):
+        if failure := self._describe_replaced_canary() or self._find_slot_failure(groups):
             return Stage.FAILED, failure
-        if is_waiting_for_promotion(self._service):
-            return Stage.AWAITING_PROMOTION, describe_canary_step(self._service)
+        if step := self._describe_step_awaiting_promotion():
+            return Stage.AWAITING_PROMOTION, step
         if update is not None and update.state in _IN_PROGRESS:
             return Stage.WORKING, update.message
         if self._is_idle_until_next_run(groups):
@@ -234,8 +244,26 @@ class Convergence:
         if not groups and isinstance(self._service.spec.mode, Global | GlobalJob):
             return Stage.WORKING, "waiting for the first task"
         if done == desired and (self._is_job or len(groups) == desired):
-            return Stage.CONVERGED, "asleep" if is_asleep(self._service) else ""
+            note = "" if update is None else get_canary_note(update.message).removeprefix("; ")
+            return Stage.CONVERGED, note or ("asleep" if is_asleep(self._service) else "")
         return Stage.WORKING, ""
+
+    def _describe_replaced_canary(self) -> str:
+        """Return a failure if the service has another version than its canary had. A rollback has its own result."""
+        update = self._service.update_status
+        if self.canary_spec is None or is_same_work(self.canary_spec, self._service.spec):
+            return ""
+        if update is not None and update.state in {UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_COMPLETED}:
+            return ""
+        return "another update replaced the canary release"
+
+    def _describe_step_awaiting_promotion(self) -> str:
+        """Describe the canary step that doesn't finish without a user, or return an empty string."""
+        canary, is_empty = get_canary_status(self._service), self._service.spec.mode == Replicated(replicas=0)
+        if canary is None or not (is_empty or is_waiting_for_promotion(self._service)):
+            return ""
+        step = describe_canary_step(self._service) + (" without replicas" if is_empty else "")
+        return f"{canary.failure}; {step}" if canary.failure else step
 
     def _find_slot_failure(self, groups: tuple[Group, ...]) -> str:
         """Return the reason that a slot won't converge, or an empty string."""

@@ -77,7 +77,7 @@ async def watch_progress(
             item = await changes.next(timeout_s=left_s)
             if item is OPENED or view is None:
                 view = await _load_convergence_tracker(
-                    connection, service_id, rollback=rollback, ignore_canary=ignore_canary
+                    connection, service_id, view, rollback=rollback, ignore_canary=ignore_canary
                 )
             elif isinstance(item, control.ObjectEvents):
                 for change in changes_of(item):
@@ -157,9 +157,22 @@ async def _with_final_details(connection: ControlConnection, progress: Progress)
 
 
 async def _load_convergence_tracker(
-    connection: ControlConnection, service_id: ServiceId, *, rollback: bool, ignore_canary: bool
+    connection: ControlConnection,
+    service_id: ServiceId,
+    earlier: Convergence | None,
+    *,
+    rollback: bool,
+    ignore_canary: bool,
 ) -> Convergence:
     service = await connection.call(control.GET_SERVICE, control.GetRequest(ref=service_id))
     filters = control.Filters(service_ids=(service_id,))
     tasks = await connection.call(control.LIST_TASKS, control.ListRequest(filters=filters))
-    return Convergence(service.service, tasks.tasks, tasks.specs, rollback=rollback, ignore_canary=ignore_canary)
+    canary_spec = None if earlier is None else earlier.canary_spec
+    return Convergence(
+        service.service,
+        tasks.tasks,
+        tasks.specs,
+        rollback=rollback,
+        ignore_canary=ignore_canary,
+        canary_spec=canary_spec,
+    )

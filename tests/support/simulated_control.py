@@ -13,6 +13,7 @@ from swarmbus.client.client import Client
 from swarmbus.dispatcher.core.planning.control_loop import Key, PlannerView
 from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
+from swarmbus.dispatcher.shell.audit import AuditReader
 from swarmbus.dispatcher.shell.control import ControlApi
 from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
 from swarmbus.dispatcher.shell.requests import RequestProcessor
@@ -26,8 +27,10 @@ from swarmbus.kit.messages.routes import PortProblem
 from swarmbus.kit.messages.session import DiskUsage
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.transaction import Op, TxResult
 from swarmbus.kit.store.client import StoreClient
+from swarmbus.kit.store.replica import ChangeBatch
 from tests.support.convergence import Swarm
 from tests.support.dispatching import StubSupervisorLink
 from tests.support.memory_bus import MemoryBus, MemoryNetwork
@@ -125,7 +128,7 @@ class _Leader:
 
 
 def methods_of(swarm: Swarm, bus: Bus) -> Table:
-    """Return the control API's methods, served from an in-memory cluster. Watch streams aren't supported."""
+    """Return the control API's methods, served from an in-memory cluster. There is no audit log."""
     runtime = AppDependencies(
         process="dispatcher",
         clock=SwarmTime(swarm),
@@ -135,11 +138,14 @@ def methods_of(swarm: Swarm, bus: Bus) -> Table:
         node=StubSupervisorLink(),
     )
     table = Table(trusted=True)
-    store, reads, watches = (
-        cast("StoreClient", _Store(swarm)),
-        cast("ReadBarrier", _Reads()),
-        cast("WatchStreams", None),
-    )
+    store, reads = cast("StoreClient", _Store(swarm)), cast("ReadBarrier", _Reads())
+    watches = WatchStreams(swarm.state, cast("AuditReader", None))
+
+    def publish_changes(events: list[ObjectChangeEvent]) -> None:
+        if events:
+            watches.on_store_changes(ChangeBatch(version=swarm.state.version, events=tuple(events)))
+
+    swarm.on_events.append(publish_changes)
     ControlApi(RequestProcessor(table, runtime, store, swarm.state, reads, _Leader(swarm)), watches).serve()
     return table
 

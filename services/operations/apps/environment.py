@@ -20,7 +20,8 @@ from swarmbus.kit.model.languages.image_names import split_image
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Global, Replicated
-from swarmbus.kit.model.workloads.app_variables import is_app_process
+from swarmbus.kit.model.workloads.app_variables import is_app_process, with_app_variables
+from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
 from swarmbus.kit.runtime import lazy_event_loop
 from swarmbus.operations.context import Context
 from swarmbus.operations.scaling import skip_canary
@@ -154,7 +155,7 @@ def _report_changes(context: Context, app: str, old: AppVariables, changes: Chan
 
 async def _is_working(context: Context, service: Service) -> bool:
     await lazy_event_loop.ensure_started()
-    async with aclosing(context.client.services.progress(service.id)) as steps:
+    async with aclosing(context.client.services.progress(service.id, ignore_canary=True)) as steps:
         progress = await anext(steps)
     return progress.done >= progress.desired
 
@@ -185,6 +186,12 @@ async def _update_processes(deployment: Deployment, app: str, *, is_rollback: bo
     raise Conflict(f"the variables of {app} were modified concurrently")
 
 
+def _has_only_new_variables(service: Service, variables: AppVariables) -> bool:
+    """Return False if a service's update has other changes, such as those of a release that awaits promotion."""
+    stable = service.previous_spec
+    return stable is not None and is_same_work(with_app_variables(stable, variables.values), service.spec)
+
+
 def _get_version(service: Service) -> str:
     return split_image(service.spec.task.container.image)[2]
 
@@ -204,7 +211,7 @@ async def _update_services(
         context.output.on_interrupt = interrupted
         context.output.print_to_stderr(f"updating {service.name}")
         updated.append(await context.client.services.update(service.id, partial(add_variables, variables=variables)))
-        if is_rollback:
+        if is_rollback and _has_only_new_variables(updated[-1], variables):
             await skip_canary(context.client, updated[-1])
     for service in updated if deployment.options.wait or must_wait else ():
         # A scheduled job has nothing to wait for, because it receives the variables in its next run.

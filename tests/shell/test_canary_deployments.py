@@ -1,0 +1,234 @@
+"""Tests what waits, deployments, and ``env set`` report about canary releases, against the leader's real decisions."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+import pytest
+
+from swarmbus import CanaryStep, Client, DeployFailed, FailedPrecondition, deploy_stack
+from swarmbus.client.convergence import Progress, Stage
+from swarmbus.kit.messages.control import CallerInfo
+from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.objects import Task
+from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.specs import UpdateConfig
+from swarmbus.kit.model.states import FailureAction, TaskState, UpdateState
+from swarmbus.kit.model.workloads.scaling import get_canary_status
+from swarmbus.operations.apps.environment import change_variables
+from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, ProgressEvent
+from swarmbus.operations.stack import verification
+from swarmbus.operations.stack.addresses import list_published_addresses
+from swarmbus.operations.stack.deployment import Deployment
+from swarmbus.operations.stack.http_check import HttpResult
+from swarmbus.operations.stack.options import DeployOptions
+from swarmbus.operations.stack.service_waiter import DeploymentObserver
+from swarmbus.operations.stack.variables_record import fetch_variables
+from tests.support.autoscaled_swarm import an_autoscaled_spec
+from tests.support.convergence import Swarm, a_service_spec
+from tests.support.running import run_async
+from tests.support.simulated_control import client_of
+from tests.unit.dispatcher.test_sleeping_services import set_replicas
+
+LONG = UpdateConfig(canary=(CanaryStep(percent=50, duration_s=86400),))
+APP = """
+services:
+  web:
+    image: IMAGE
+    x-driver: fake
+    deploy: {replicas: 4, labels: {swarmbus.program: here}, update_config: {x-canary: ["25%:manual"]}}
+"""
+WORKER = """
+  worker:
+    image: v1
+    x-driver: fake
+    deploy: {labels: {swarmbus.program: here}, update_config: {failure_action: rollback}}
+"""
+JOB = """
+  release: {image: v1, x-driver: fake, depends_on: [web], deploy: {mode: replicated-job}}
+"""
+
+
+def with_running_clock(test: Callable[[Swarm, Client], Awaitable[None]]) -> Callable[[], None]:
+    """Run a test while the cluster's time passes quickly. The client is an admin."""
+
+    async def advance_time(swarm: Swarm) -> None:
+        while True:
+            swarm.advance_time(1)
+            await asyncio.sleep(0.001)
+
+    async def whoami() -> CallerInfo:
+        return CallerInfo(role=UserRole.ADMIN)
+
+    async def run() -> None:
+        swarm = Swarm(1)
+        async with client_of(swarm) as client, asyncio.timeout(20), asyncio.TaskGroup() as group:
+            client.whoami = whoami
+            clock = group.create_task(advance_time(swarm))
+            await test(swarm, client)
+            clock.cancel()
+
+    return lambda: run_async(run())
+
+
+def start_canary(swarm: Swarm, config: UpdateConfig) -> None:
+    swarm.create_service(a_service_spec(replicas=2, update=config))
+    swarm.settle()
+    swarm.set_image("web", "v2")
+    swarm.settle()
+
+
+async def deploy(client: Client, image: str, more: str = "") -> None:
+    content = APP.replace("IMAGE", image) + more
+    await deploy_stack(client, content=content, name="shop", stable_s=0, resolve_image="never")
+
+
+async def set_bad_variable(
+    swarm: Swarm, client: Client, crashing: str, progress: ProgressCallback | None = None
+) -> None:
+    """Set a variable that crashes one service, and check that the change is reverted."""
+
+    def crash(task: Task) -> TaskState | None:
+        template = swarm.state.spec(task.service_id, task.spec_version)
+        is_bad = template.annotations.name == crashing and "BAD=1" in template.task.container.env
+        return TaskState.FAILED if is_bad else None
+
+    swarm.behavior = crash
+    deployment = Deployment(
+        Context(client, CallbackReporter(progress)), DeployOptions(stable_s=0), DeploymentObserver()
+    )
+    await change_variables(deployment, "shop", {"BAD": "1"})
+    assert list(deployment.failures) == [crashing]
+    assert (await fetch_variables(client, "shop")).values == {}
+    assert swarm.service("shop_web").spec.task.container.env == ()
+
+
+def list_images(swarm: Swarm) -> list[str]:
+    tasks = swarm.state.tasks_of_service(swarm.service("shop_web").id).values()
+    return sorted(swarm.images(task for task in tasks if task.desired_state is TaskState.RUNNING))
+
+
+# -- waiting
+
+
+@with_running_clock
+async def test_wait_fails_when_another_update_replaces_canary(swarm: Swarm, client: Client) -> None:
+    def replace_canary(_: Progress) -> None:
+        if swarm.service().spec.task.container.image == "v2":
+            swarm.set_image("web", "v3", UpdateConfig(canary=(CanaryStep(percent=50, duration_s=1),)))
+
+    start_canary(swarm, LONG)
+    with pytest.raises(FailedPrecondition, match="another update replaced the canary"):
+        await client.services.wait("web", on_progress=replace_canary)
+
+
+@with_running_clock
+async def test_wait_fails_when_service_is_scaled_during_rollback_of_canary(swarm: Swarm, client: Client) -> None:
+    def abort_and_scale(_: Progress) -> None:
+        if get_canary_status(swarm.service()):
+            swarm.update_service("web", abort=True)
+            swarm.scale("web", 3)
+
+    start_canary(swarm, LONG)
+    with pytest.raises(FailedPrecondition, match="another update replaced the canary"):
+        await client.services.wait("web", on_progress=abort_and_scale)
+
+
+@with_running_clock
+async def test_wait_stops_when_canary_has_no_replicas(swarm: Swarm, client: Client) -> None:
+    start_canary(swarm, LONG)
+    swarm.scale("web", 0)
+    assert (await client.services.wait("web", timeout_s=3)).stage is Stage.AWAITING_PROMOTION
+
+
+@with_running_clock
+async def test_wait_reports_limits_of_canary_result(swarm: Swarm, client: Client) -> None:
+    start_canary(swarm, UpdateConfig(canary=(CanaryStep(percent=50, duration_s=5),)))
+    progress = await client.services.wait("web")
+    assert progress.stage is Stage.CONVERGED
+    assert progress.message.startswith("canary judged only by its tasks")
+
+
+@with_running_clock
+async def test_wait_reports_failed_canary_when_failure_action_is_continue(swarm: Swarm, client: Client) -> None:
+    start_canary(
+        swarm, UpdateConfig(canary=(CanaryStep(percent=50, is_manual=True),), failure_action=FailureAction.CONTINUE)
+    )
+    swarm.end_task(next(task for task in swarm.running() if task.spec_version == 2), TaskState.FAILED)
+    swarm.advance_time(30)
+    assert "the canary failed" in (await client.services.wait("web")).message
+    await client.services.promote("web")
+    assert "the canary failed" in (await client.services.wait("web")).message
+
+
+# -- deployments
+
+
+@with_running_clock
+async def test_deploy_fails_when_job_needs_service_that_awaits_promotion(swarm: Swarm, client: Client) -> None:
+    await deploy(client, "v1")
+    with pytest.raises(DeployFailed, match="shop_release needs the new version of shop_web"):
+        await deploy(client, "v2", JOB)
+    assert swarm.state.find_service_by_name("shop_release") is None
+    assert list_images(swarm) == ["v1"] * 4 + ["v2"]
+
+
+@pytest.mark.parametrize(("remaining", "requests"), [(1, 2), (0, 1)])
+def test_http_check_skips_tasks_that_autoscaling_stops(
+    remaining: int, requests: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    @with_running_clock
+    async def check(swarm: Swarm, client: Client) -> None:
+        swarm.create_service(an_autoscaled_spec(0, 2, "requests=10"))
+        set_replicas(swarm, 2)
+        first, second = (task.id for task in swarm.running())
+        requested = []
+
+        async def respond(_: Context, task_id: TaskId, *__: object) -> HttpResult:
+            requested.append(task_id)
+            set_replicas(swarm, remaining)
+            return HttpResult("/", status=200 if task_id == first else 0)
+
+        monkeypatch.setattr(verification, "check_http", respond)
+        (address,) = list_published_addresses(swarm.service(), await client.nodes.list())
+        checked = await verification.check_http_of_any_task(
+            Context(client, CallbackReporter(None)), swarm.service(), (second, first), address, DeployOptions()
+        )
+        assert checked == ((first, HttpResult("/", status=200)) if remaining else None)
+        assert requested == [second, first][:requests]
+
+    check()
+
+
+# -- variables
+
+
+@with_running_clock
+async def test_env_set_restores_values_without_canary(swarm: Swarm, client: Client) -> None:
+    def promote_before_restoring(event: ProgressEvent) -> None:
+        if event.message.startswith("restoring"):
+            swarm.update_service("shop_web", promote=True)
+            swarm.advance_time(120)
+
+    await deploy(client, "v1", WORKER)
+    await set_bad_variable(swarm, client, "shop_worker", promote_before_restoring)
+    service = swarm.service("shop_web")
+    assert service.previous_spec.task.container.env == ("BAD=1",)
+    assert service.update_status.state is UpdateState.COMPLETED
+
+
+@with_running_clock
+async def test_env_set_does_not_promote_earlier_canary_when_it_restores_values(swarm: Swarm, client: Client) -> None:
+    await deploy(client, "v1", WORKER)
+    await deploy(client, "v2", WORKER)
+    await set_bad_variable(swarm, client, "shop_worker")
+    assert list_images(swarm) == ["v1"] * 4 + ["v2"]
+
+
+@with_running_clock
+async def test_env_set_restores_values_that_break_service_during_canary(swarm: Swarm, client: Client) -> None:
+    await deploy(client, "v1")
+    await deploy(client, "v2")
+    await set_bad_variable(swarm, client, "shop_web")
+    assert list_images(swarm) == ["v1"] * 4
