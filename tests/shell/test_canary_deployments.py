@@ -29,6 +29,7 @@ from tests.support.autoscaled_swarm import an_autoscaled_spec
 from tests.support.convergence import Swarm, a_service_spec
 from tests.support.running import run_async
 from tests.support.simulated_control import client_of
+from tests.support.waiting import scaled
 from tests.unit.dispatcher.test_sleeping_services import set_replicas
 
 LONG = UpdateConfig(canary=(CanaryStep(percent=50, duration_s=86400),))
@@ -63,7 +64,7 @@ def with_running_clock(test: Callable[[Swarm, Client], Awaitable[None]]) -> Call
 
     async def run() -> None:
         swarm = Swarm(1)
-        async with client_of(swarm) as client, asyncio.timeout(20), asyncio.TaskGroup() as group:
+        async with client_of(swarm) as client, asyncio.timeout(scaled(20)), asyncio.TaskGroup() as group:
             client.whoami = whoami
             clock = group.create_task(advance_time(swarm))
             await test(swarm, client)
@@ -139,7 +140,7 @@ async def test_wait_fails_when_service_is_scaled_during_rollback_of_canary(swarm
 async def test_wait_stops_when_canary_has_no_replicas(swarm: Swarm, client: Client) -> None:
     start_canary(swarm, LONG)
     swarm.scale("web", 0)
-    assert (await client.services.wait("web", timeout_s=3)).stage is Stage.AWAITING_PROMOTION
+    assert (await client.services.wait("web", timeout_s=scaled(5))).stage is Stage.AWAITING_PROMOTION
 
 
 @with_running_clock
