@@ -79,7 +79,7 @@ def test_update_waits_through_timed_canary_step(node: SwarmNode) -> None:
     run(node, "service create --name api --update-canary 50%:3s --update-monitor 0s --driver process -- sleep 1000")
     output = run(node, "service update api -- sleep 2000")
     assert "canary at 50%" in output
-    assert output.endswith("1 out of 1 tasks, converged\n")
+    assert "1 out of 1 tasks, converged, canary judged only by its tasks" in output.splitlines()[-1]
 
 
 def test_procfile_deployment_keeps_scaling_settings_and_rollback_skips_canary(
