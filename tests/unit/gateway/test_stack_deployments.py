@@ -417,7 +417,7 @@ def test_task_events_follow_visibility_of_their_service() -> None:
 
 
 SETTINGS: dict[type[Any], str] = {
-    ServiceSpec: "annotations task mode update rollback endpoint depends_on rebalance spelled_out",
+    ServiceSpec: "annotations task mode update rollback endpoint depends_on rebalance spelled_out autoscale metrics",
     TaskSpec: "driver driver_options container resources restart placement log_driver networks force_update copies",
     Placement: "constraints preferences platforms max_replicas strategy affinity anti_affinity priority",
     PortConfig: "name protocol target_port published_port publish_mode ingress",
@@ -431,5 +431,5 @@ SETTINGS: dict[type[Any], str] = {
 
 @pytest.mark.parametrize("kind", SETTINGS, ids=lambda kind: kind.__name__)
 def test_every_spec_field_is_reviewed_for_stack_scope(kind: type[Any]) -> None:
-    hint = "can it name or touch anything outside of a stack? See to it in gateway/core/stack_admission.py, then say so here"
+    hint = "if the new field can refer to objects outside a stack, check it in stack_admission.py; then list it here"
     assert set(kind.__struct_fields__) == set(SETTINGS[kind].split()), hint

@@ -79,6 +79,8 @@ EDGE_EXAMPLES = {
     "forward-auth-header": "Remote-User",
     "error-page": "sorry",
     "maintenance": "",
+    "no-wake": "/healthz",
+    "canary-header": "X-Canary",
 }
 
 
