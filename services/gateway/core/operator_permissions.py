@@ -42,7 +42,7 @@ from swarmbus.kit.model.networking.port_policies import (
     get_port_secret_names,
 )
 from swarmbus.kit.model.objects import Config, Network, Secret, Service
-from swarmbus.kit.model.security.host_access import service_host_access, task_host_access
+from swarmbus.kit.model.security.host_access import find_host_access_settings, service_host_access, task_host_access
 from swarmbus.kit.model.security.system_secrets import BUILT_IN, SystemSecrets
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import (
@@ -174,6 +174,12 @@ def check_service_update(
     # the service, so it must pass the operator's own checks.
     if restored is not None and not _is_privileged(restored, system):
         _check_spec(user, restored, before.spec, services, system)
+    elif restored is not None and (
+        gained := _list_privileges(restored, system) - _list_privileges(before.spec, system)
+    ):
+        raise _admin_required_error(
+            user, f"aborting the update of service {before.name} would restore its {min(gained)}"
+        )
 
 
 def get_planned_service_specs(user: User, plan: CheckQuotasRequest) -> list[ServiceSpec]:
@@ -355,6 +361,12 @@ def _get_admin_only_reason(service: Service, system: SystemSecrets) -> str:
 
 def _is_privileged(spec: ServiceSpec, system: SystemSecrets) -> bool:
     return bool(task_host_access(spec.task) or _find_system_secret(spec.task, system))
+
+
+def _list_privileges(spec: ServiceSpec, system: SystemSecrets) -> set[str]:
+    privileges = {f"host access ({setting})" for setting in find_host_access_settings(spec.task)}
+    secret = _find_system_secret(spec.task, system)
+    return privileges | {f"use of the system secret {secret}"} if secret else privileges
 
 
 def _list_protected_specs(service: Service, system: SystemSecrets) -> tuple[ServiceSpec, ...]:

@@ -97,6 +97,15 @@ def test_operator_cannot_gain_volume_of_admin_only_service_by_aborting_its_updat
         check_update(NATIVE, previous, abort=True)
 
 
+def test_operator_cannot_abort_update_that_removes_host_access() -> None:
+    root = Mount(type=MountType.BIND, source="/", target="/host")
+    mounted = replace(NATIVE, task=replace(NATIVE.task, container=replace(NATIVE.task.container, mounts=(root,))))
+    for current, previous, setting in ((PLAIN, NATIVE, "driver process"), (NATIVE, mounted, "mount of /")):
+        with pytest.raises(PermissionDenied, match=f"would restore its host access .{setting}"):
+            check_update(current, previous, abort=True)
+    check_update(mounted, NATIVE, abort=True)
+
+
 def with_http(spec: ServiceSpec, **options: Any) -> ServiceSpec:
     port = PortConfig(target_port=80, published_port=80, ingress=IngressConfig(http=HttpConfig(**options)))
     return replace(spec, endpoint=EndpointSpec(ports=(port,)))

@@ -43,15 +43,19 @@ def service_host_access(service: Service) -> str:
 
 def task_host_access(task: TaskSpec) -> str:
     """Return the first setting that gives a task access to its host, or an empty string."""
+    return next(find_host_access_settings(task), "")
+
+
+def find_host_access_settings(task: TaskSpec) -> Iterator[str]:
+    """Yield each setting that gives a task access to its host."""
     if task.copies is not None:
         # A backup reads all of a volume's data, and runs commands in other services' tasks.
-        return f"backup of volume {task.copies.name}"
-    if task.driver == "fake":
-        return ""  # The fake driver doesn't run anything.
-    return next(_find_host_access_settings(task), "")
+        yield f"backup of volume {task.copies.name}"
+    if task.driver != "fake":  # The fake driver doesn't run anything.
+        yield from _find_driver_access_settings(task)
 
 
-def _find_host_access_settings(task: TaskSpec) -> Iterator[str]:
+def _find_driver_access_settings(task: TaskSpec) -> Iterator[str]:
     container = task.container
     if is_confined(task):
         container = replace(container, isolation=_DEFAULT_CONTAINER.isolation)
