@@ -46,6 +46,9 @@ SLOW_START_MIN_FRACTION = 0.05
 """The fraction of its full weight that a new task gets at the beginning of slow start."""
 LOCAL_LEEWAY = 4
 """A task on this node is preferred unless it has more than twice a remote task's connections, plus this number."""
+BACKLOG_MIN = 8
+"""A task with more requests in progress than this may have a backlog."""
+BACKLOG_DRAWS_MAX = 6
 
 _MULTIPLIER = 6364136223846793005
 _INCREMENT = 1442695040888963407
@@ -79,6 +82,8 @@ class LoadBalancingPolicy(NamedTuple):
     algorithm: str = P2C
     slow_start_s: float = 0.0
     local_first: bool = False
+    avoids_backlogs: bool = False
+    """Whether ``p2c`` compares more than two tasks after a scale-out. See ``BackendPool._avoid_backlog``."""
 
 
 class BackendTarget:
@@ -294,10 +299,26 @@ class BackendPool:
             first, second = divmod(self._random.random_int_below(count * (count - 1)), count - 1)
             one, other = usable[first], usable[second + (second >= first)]
             chosen = one if one.open <= other.open else other
+            if chosen.open > BACKLOG_MIN and self._rules.avoids_backlogs and self.has_new_targets(now):
+                chosen = self._avoid_backlog(usable, chosen)
         else:
             chosen = self._choose_by_policy(usable, now, client)
         if chosen is not None and chosen.ejected_until:
             chosen.ejected_until = max(chosen.ejected_until, now + PROBE_S)
+        return chosen
+
+    def _avoid_backlog(self, usable: list[BackendTarget], chosen: BackendTarget) -> BackendTarget:
+        """Compare a busy task with a few more, and return the least busy one.
+
+        After a burst, the old tasks and the first new ones have long queues. If they are a quarter of all tasks, two
+        choices alone would add one request in twenty to those queues until they are gone.
+        """
+        for _ in range(BACKLOG_DRAWS_MAX):
+            other = usable[self._random.random_int_below(len(usable))]
+            if other.open < chosen.open:
+                chosen = other
+                if chosen.open <= BACKLOG_MIN:
+                    break
         return chosen
 
     def is_eligible(self, target: BackendTarget) -> bool:

@@ -116,6 +116,7 @@ class RouteScaling(NamedTuple):
     canary_percent: float = 0.0
     no_wake: list[str] = []
     canary_header: str = ""
+    is_watched: bool = False
 
 
 class PortRoute(NamedTuple):

@@ -190,7 +190,9 @@ class PublishedPort:
     @property
     def load_balancing_policy(self) -> LoadBalancingPolicy:
         settings = self.settings
-        return LoadBalancingPolicy(settings.algorithm, settings.slow_start_s, settings.local_first)
+        return LoadBalancingPolicy(
+            settings.algorithm, settings.slow_start_s, settings.local_first, self.scaling.is_watched
+        )
 
     @property
     def is_at_connection_limit(self) -> bool:

@@ -56,7 +56,14 @@ def to_data_plane_route(route: Route, node_id: str, workers: int) -> PortRoute:
             trusted_proxies=list(http.trusted_proxies), http2=http.http2, h2c=http.h2c, compress=http.compress
         )
     endpoints = [end for backend in route.backends if (end := _build_backend_endpoint(backend, node_id)) is not None]
-    scaling = RouteScaling(route.service_id, route.hold_s, route.is_asleep, route.canary_version, route.canary_percent)
+    scaling = RouteScaling(
+        route.service_id,
+        route.hold_s,
+        route.is_asleep,
+        route.canary_version,
+        route.canary_percent,
+        is_watched=route.is_watched,
+    )
     if http is not None:
         scaling = scaling._replace(no_wake=list(http.no_wake), canary_header=http.canary_header)
     return PortRoute(route.key, endpoints, settings, scaling)

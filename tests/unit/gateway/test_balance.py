@@ -11,6 +11,7 @@ from swarmbus.gateway.core.load_balancer import (
     STRIKES_TO_EJECT,
     BackendPool,
     BackendTarget,
+    LoadBalancingPolicy,
     RandomSource,
 )
 
@@ -39,6 +40,21 @@ def test_less_busy_of_two_tasks_is_chosen() -> None:
     pool = pool_of("idle", "busy")
     pool.targets["busy"].open = 5
     assert set(count_choices(pool, 0.0)) == {"idle"}
+
+
+def test_requests_avoid_backlogs_after_autoscaled_service_scales_out() -> None:
+    def measure_backlogged_share(now: float, *, avoids_backlogs: bool) -> float:
+        pool = pool_of("0")
+        targets = [BackendTarget(str(number), "127.0.0.1", 8000 + number) for number in range(20)]
+        pool.replace(targets, 0.0, LoadBalancingPolicy(avoids_backlogs=avoids_backlogs))
+        for name, target in pool.targets.items():
+            target.open = 500 if int(name) < 6 else 9
+        choices = count_choices(pool, now, 5000)
+        return sum(choices[str(number)] for number in range(6)) / choices.total()
+
+    assert measure_backlogged_share(1.0, avoids_backlogs=True) < 0.002
+    assert measure_backlogged_share(1.0, avoids_backlogs=False) > 0.05
+    assert measure_backlogged_share(100.0, avoids_backlogs=True) > 0.05
 
 
 def test_open_connections_are_balanced() -> None:
