@@ -22,7 +22,8 @@ def main(names: list[str]) -> int:
         sys.stderr.write(f"no bench called {', '.join(unknown)}; there are {', '.join(benchmark_names())}\n")
         return 2
     failed = 0
-    for name in names or benchmark_names():
+    # `scaling` runs the benchmarks whose names start with `scaling_`.
+    for name in names or [each for each in benchmark_names() if not each.startswith("scaling_")]:
         load = os.getloadavg()[0]
         sys.stdout.write(f"\n== {name} (load {load:.2f}{', not quiet' if load > 1 else ''})\n")
         sys.stdout.flush()

@@ -5,16 +5,14 @@ Start rates use an in-process agent and a scripted dispatcher, from the assignme
 include the longest gap between heartbeats, which are normally one second apart. The other results come from a real
 node's agent.
 
-Run it alone on an idle host: ``python -m tests.bench.agent [node] [processes] [containers] [logs] [usage] [wake]``. The
-``logs`` benchmark reads a gigabyte of task output in several ways, ``usage`` measures the cost of usage reporting, and
-``wake`` splits the response time of a service that was scaled to zero into its parts.
+Run it alone on an idle host: ``python -m tests.bench.agent [node] [processes] [containers] [logs] [usage]``. The
+``logs`` benchmark reads a gigabyte of task output in several ways, and ``usage`` measures the cost of usage reporting.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import statistics
 import subprocess
 import sys
@@ -22,12 +20,10 @@ import tempfile
 import threading
 import time
 import timeit
-import urllib.request
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from functools import partial
-from itertools import pairwise
 from pathlib import Path
 from types import SimpleNamespace
 from typing import NamedTuple
@@ -40,7 +36,6 @@ from swarmbus.agent.drivers.api import UsageSource
 from swarmbus.agent.drivers.docker import EXPENSIVE_CALLS_MAX
 from swarmbus.agent.drivers.process_exec import read_task_processes
 from swarmbus.agent.shell.usage import TaskUsageMonitor
-from swarmbus.client.blocking import BlockingClient
 from swarmbus.dispatcher.core.sessions.metric_commands import choose_metric_commands
 from swarmbus.kit.messages.service_load import unpack_usage
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, Replicated, ServiceSpec, TaskSpec
@@ -51,8 +46,6 @@ from swarmbus.kit.runtime.log import set_log_sink
 from tests.bench.taskd import cpu_s, pss_bytes
 from tests.support import convergence, docker_engine, rootfs
 from tests.support.agents import ScriptedDispatcher, make_spec, make_task, one_world, task_id
-from tests.support.ports import free_port
-from tests.support.source_apps import write_files
 from tests.support.stop_all import stop_all
 from tests.support.swarm import ROOT, SWARMCTL, Swarm, SwarmNode, clean_environment
 from tests.support.task_usage import build_entry
@@ -349,91 +342,12 @@ def measure_usage() -> None:
         show(f"leader, heartbeat of 1000 tasks, {label}", [each * 1000 for each in times], "ms of CPU")
 
 
-WAKE_SERVER = """
-import os, select, socket, time
-started_at = time.time()
-select.select([], [], [], float(os.environ["START_S"]))
-server = socket.create_server(("", int(os.environ["PORT"])))
-times = f"{started_at} {time.time()}"
-while True:
-    with server.accept()[0] as client:
-        if client.recv(4096):
-            client.sendall(f"HTTP/1.0 200 OK\\r\\nContent-Length: {len(times)}\\r\\n\\r\\n{times}".encode())
-"""
-WAKE_CASES = {
-    # The name, the seconds until the server listens, the number of uploaded files, and whether there is a health check.
-    "process": (0, 0, False),
-    "checked": (0, 0, True),
-    "source-500": (0, 500, False),
-    "checked-slow": (2, 0, True),
-}
-WAKE_ROUNDS = 5
-WAKE_PYTHON = ("/usr/bin/python3", "-IS", "-c", WAKE_SERVER)
-
-
-def deploy_sleeping_service(node: SwarmNode, directory: Path, name: str) -> int:
-    """Deploy one of ``WAKE_CASES`` as a stack, and return its port."""
-    (start_s, files, has_check), port = WAKE_CASES[name], free_port()
-    service = {
-        "x-driver": "process",
-        "command": WAKE_PYTHON,
-        "environment": {"START_S": str(start_s)},
-        "ports": [f"{port}:80"],
-        "deploy": {"x-autoscale": {"min": 0, "max": 1, "scale_down_delay": "2s"}},
-        **({"build": "."} if files else {}),
-        **({"healthcheck": {"test": ["TCP", "80"]}} if has_check else {}),
-    }
-    sources = {f"data{number // 20}/{number}.txt": f"{number}\n" * 1000 for number in range(files)}
-    write_files(directory, {**sources, "stack.yaml": json.dumps({"services": {"web": service}})})
-    node.swarmctl("stack", "deploy", "-c", str(directory / "stack.yaml"), name)
-    return port
-
-
-def are_all_asleep(client: BlockingClient) -> bool:
-    return all(task.status.state.terminal for case in WAKE_CASES for task in client.services.tasks(f"{case}_web"))
-
-
-def time_wake(node: SwarmNode, service: str, port: int) -> list[float]:
-    """Wake a service, and return the milliseconds of each part of the response time."""
-    with node.client() as client:
-        sent_at = time.time()
-        with urllib.request.urlopen(f"http://127.0.0.1:{port}/") as response:
-            started_at, listening_at = map(float, response.read().split())
-        done_at = time.time()
-        task = max(client.services.tasks(service), key=lambda task: task.meta.created_at)
-    worker = node.state_dir / "worker"
-    prepared_at = (worker / "process" / task.id / "prepared.json").stat().st_mtime
-    spawned_at = json.loads((worker / "tasks" / task.id / "pid.json").read_text())["started_at"]
-    times = (sent_at, task.meta.created_at, prepared_at, spawned_at, started_at, listening_at, done_at)
-    return [1000 * (later - earlier) for earlier, later in pairwise(times)]
-
-
-def measure_wake() -> None:
-    """Measure where the time goes when a request wakes a service on a real node."""
-    print("median ms: total = leader + assign and prepare + confirm and spawn + launch + program + until the response")
-    with tempfile.TemporaryDirectory() as name, Swarm(Path(name)) as swarm:
-        Path(name).chmod(0o711)
-        node = swarm.start("n1")
-        ports = {case: deploy_sleeping_service(node, Path(name, case), case) for case in WAKE_CASES}
-        rounds = []
-        for _ in range(WAKE_ROUNDS):
-            with node.client() as client:
-                wait_until(partial(are_all_asleep, client), "all services are asleep")
-            sleep_for(2.0)  # Let the node copy the applications' files for their next tasks.
-            rounds.append({case: time_wake(node, f"{case}_web", port) for case, port in ports.items()})
-    for case in WAKE_CASES:
-        runs = [each[case] for each in rounds]
-        parts = " + ".join(f"{statistics.median(part):.0f}" for part in zip(*runs, strict=True))
-        print(f"{case:14} {statistics.median(map(sum, runs)):6.0f} = {parts}   (best {min(map(sum, runs)):.0f})")
-
-
 PARTS = {
     "node": measure_node,
     "processes": measure_processes,
     "containers": measure_containers,
     "logs": measure_logs,
     "usage": measure_usage,
-    "wake": measure_wake,
 }
 
 
