@@ -23,7 +23,6 @@ LONG_FILES = (
     "process/test_shared_cluster_guide.py",
     "process/test_application_deploy_guide.py",
     "process/test_autoscaling_guide.py",
-    "process/test_scaling_cluster.py",
     "process/test_single_databases.py",
     "process/test_preview_environments_end_to_end.py",
     "process/test_tutorial.py",

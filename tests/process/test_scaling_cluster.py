@@ -93,7 +93,6 @@ def test_autoscaling_out_and_in_loses_no_request(managers: Managers) -> None:
     assert light.responses.keys() == heavy.responses.keys() == {V1}
 
 
-@pytest.mark.slow
 def test_request_wakes_service_through_node_without_its_task(managers: Managers) -> None:
     _, first, second = managers
     website = Website(first, "web", *SLEEP, *build_placement(first))
@@ -169,6 +168,7 @@ def test_stopped_gateway_causes_no_scale_in_or_sleep(managers: Managers) -> None
     website.wait_for_replicas(0)
 
 
+@pytest.mark.slow
 def test_killed_leader_causes_no_scale_in_no_early_promotion_and_no_lost_request(managers: Managers) -> None:
     """One election covers a service under steady load, a sleeping one, a canary release, and the history."""
     leader, first, second = managers
