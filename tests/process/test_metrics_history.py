@@ -47,7 +47,18 @@ def test_metrics_history_survives_leader_change_and_restart(tmp_path: Path) -> N
         first.kill()
         wait_until(lambda: read_points(second)[-1].at > killed_at + 10, "the new leader has added a point", 90)
         table = second.swarmctl("stats", "--since", "1h", "web")
-        assert table.split()[:10] == ["TIME", "REPLICAS", "REQ/S", "ERRORS", "P50", "P95", "P99", "CPU", "MEMORY", "JOBS"]
+        assert table.split()[:10] == [
+            "TIME",
+            "REPLICAS",
+            "REQ/S",
+            "ERRORS",
+            "P50",
+            "P95",
+            "P99",
+            "CPU",
+            "MEMORY",
+            "JOBS",
+        ]
 
         for node in (second, third):
             node.stop()
