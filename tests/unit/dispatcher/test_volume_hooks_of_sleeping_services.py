@@ -1,7 +1,8 @@
-"""Tests that a backup wakes a sleeping service only for its hooks, and keeps the service awake while it runs."""
+"""Tests that a backup starts a slot that autoscaling stopped only for its hooks, and keeps it running meanwhile."""
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.autoscaling.volume_hooks import WAKE_WAIT_S
@@ -9,6 +10,7 @@ from swarmbus.kit.model.specs import VolumeCopy
 from swarmbus.kit.model.states import TaskState
 from tests.support.autoscaled_swarm import AutoscaledSwarm, an_autoscaled_spec
 from tests.unit.dispatcher.test_backups import backup, report
+from tests.unit.dispatcher.test_sleeping_services import set_replicas
 from tests.unit.dispatcher.test_volume_pinning import with_volume
 
 
@@ -52,3 +54,24 @@ def test_backup_stops_waiting_when_service_does_not_start() -> None:
     swarm.responsive_nodes.clear()
     swarm.advance_time(WAKE_WAIT_S + 1)
     assert [task.status.state for task in swarm.tasks("backup")] == [TaskState.ASSIGNED]
+
+
+@pytest.mark.parametrize("minimum", [0, 1])
+@pytest.mark.parametrize("is_scaled_in", [True, False])
+def test_backup_with_hook_runs_in_slot_that_autoscaling_does_not_need(minimum: int, is_scaled_in: bool) -> None:
+    swarm = AutoscaledSwarm(1)
+    task = with_volume(source="data-{{.Task.Slot}}").task
+    swarm.create_service(an_autoscaled_spec(minimum, 4, "requests=10", delay_s=5, task=task))
+    set_replicas(swarm, 3)
+    run_without_traffic(swarm, 60 * is_scaled_in)
+    assert swarm.get_replicas() == (minimum if is_scaled_in else 3)
+    spec = backup()
+    swarm.create_service(replace(spec, task=replace(spec.task, copies=VolumeCopy(name="data-2", after="unlock"))))
+    swarm.settle(agents=False)
+    assert (swarm.tasks("backup")[0].status.state is TaskState.NEW) == is_scaled_in
+    run_without_traffic(swarm, 90)
+    [copier] = swarm.tasks("backup")
+    assert (copier.status.state, sorted(each.slot for each in swarm.running())) == (TaskState.RUNNING, [1, 2])
+    report(swarm, copier, TaskState.COMPLETE)
+    run_without_traffic(swarm, 60)
+    assert swarm.get_replicas() == minimum

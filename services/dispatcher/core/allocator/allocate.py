@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.allocator.address_leases import IpAddressLeases
 from swarmbus.dispatcher.core.allocator.ports import AllocatedPorts, PortAllocator
 from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
-from swarmbus.dispatcher.core.autoscaling.volume_hooks import wake_for_hook
+from swarmbus.dispatcher.core.autoscaling.volume_hooks import scale_for_hooks
 from swarmbus.dispatcher.core.orchestrator.dependencies import WAITING, describe_unmet_dependencies
 from swarmbus.dispatcher.core.planning.control_loop import (
     AtomicWriteStep,
@@ -36,7 +36,6 @@ from swarmbus.dispatcher.core.volume_affinity import is_pinning_setting_changed
 from swarmbus.kit.model.ids import NetworkId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Cluster, Endpoint, LocalVolume, NetworkAddresses, Node, Object, Service, Task
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.workloads.scaling import is_asleep
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 
@@ -162,8 +161,8 @@ class Allocator:
         steps: list[AtomicWriteStep] = []
         for task in waiting:
             placement = self._pinning.get_required_placement(view, service, task, now)
-            if placement.awaited is not None and is_asleep(placement.awaited):
-                steps.append(AtomicWriteStep(key=service.id, puts=(wake_for_hook(placement.awaited, now),)))
+            if placement.awaited is not None and (scaled := scale_for_hooks(view, placement.awaited, now)):
+                steps.append(AtomicWriteStep(key=service.id, puts=(scaled,)))
             if placement.waits_for:
                 self._waiting_for_volumes[service.id] = placement.is_brief or self._waiting_for_volumes.get(
                     service.id, False

@@ -247,7 +247,7 @@ class VolumePinningLoop:
             return UNPINNED
         volumes = find_slot_pinned_volumes(view, service, task.slot, template)
         is_copy_ready = template.task.copies is not None and volumes and not describe_volume_wait_reason(view, volumes)
-        if is_copy_ready and (awaited := find_service_to_await(view, task, volumes[0], now)) is not None:
+        if is_copy_ready and (awaited := find_service_to_await(view, task, now)) is not None:
             return VolumePlacement(waits_for=f"service {awaited.name} to wake", is_brief=True, awaited=awaited)
         if template.task.copies is not None and template.task.copies.moves_to:
             return _move_task_placement(view, service, template.task.copies, volumes)

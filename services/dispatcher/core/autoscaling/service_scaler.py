@@ -34,7 +34,7 @@ from swarmbus.dispatcher.core.autoscaling.targets import (
     resolve_target_value,
 )
 from swarmbus.dispatcher.core.autoscaling.transitions import WOKEN_BY_UPDATE
-from swarmbus.dispatcher.core.autoscaling.volume_hooks import is_needed_by_hook
+from swarmbus.dispatcher.core.autoscaling.volume_hooks import count_replicas_for_hooks
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.kit.model.languages.value_parsing import format_duration
 from swarmbus.kit.model.networking.ingress import effective_port
@@ -181,7 +181,7 @@ class ServiceScaler:
         if (wanted == replicas and not may_sleep) or self._hold_scale_in(context):
             return None
         is_unused = may_sleep and now >= self.get_sleep_time() and self.is_idle()
-        if is_unused and self.has_healthy_task(context) and not is_needed_by_hook(context.view, self.service):
+        if is_unused and self.has_healthy_task(context) and not count_replicas_for_hooks(context.view, self.service):
             self.load.requested_at = -inf
             return 0, self._describe_idleness()
         if deciding is None or any(state.load is None for state in self.targets):
@@ -190,7 +190,7 @@ class ServiceScaler:
         if context.gaps.had_gateway_gap(self._port_constraints, now - averaged_s):
             return None  # The averages still include a time in which a gateway's load was missing.
         lower = self._window.choose_replicas(replicas, max(autoscale.min_replicas, 1), now)
-        if lower == replicas:
+        if lower == replicas or (lower := max(lower, count_replicas_for_hooks(context.view, self.service))) >= replicas:
             return None
         delay = format_duration(autoscale.scale_down_delay_s)
         return lower, f"lower load for {delay}: {describe_load(deciding.target, deciding.load or 0.0)}"

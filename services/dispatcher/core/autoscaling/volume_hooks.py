@@ -1,4 +1,4 @@
-"""Keeps a service that can scale to zero awake for the hooks of a volume backup or move, which run in its task.
+"""Keeps an autoscaled service's slot running for the hooks of a volume backup or move, which run in its task.
 
 Skipping a hook instead would back up a stale database dump and report success.
 """
@@ -6,58 +6,83 @@ Skipping a hook instead would back up a stale database dump and report success.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import chain, islice
 from typing import Final
 
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.tasks import is_in_future, is_task_active
 from swarmbus.dispatcher.core.volume_affinity import find_slot_pinned_volumes, slots_with_data
-from swarmbus.kit.model.objects import LocalVolume, Service, Task
+from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.scaling_specs import ScaleStatus
-from swarmbus.kit.model.specs import VolumeCopy
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.workloads.scaling import get_active_autoscale
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key
+from swarmbus.kit.model.workloads.scaling import get_active_autoscale, get_desired_replicas
 from swarmbus.kit.state.view import StoreView
 
 WAKE_WAIT_S: Final = 300.0
 """How long a copy waits for the service's task. It then starts anyway, so that its hook reports the failure."""
 
 
-def find_service_to_await(view: StoreView, copier: Task, volume: LocalVolume, now: float) -> Service | None:
-    """Return the sleeping or waking service in whose task a copy's hooks must run."""
-    since = copier.meta.created_at or now
-    if not _has_hooks_for(view, copier, volume) or now > since + WAKE_WAIT_S or is_in_future(since, now):
+def find_service_to_await(view: StoreView, copier: Task, now: float) -> Service | None:
+    """Return the autoscaled service in which a copy's hooks must run, if the volume's slot isn't running yet."""
+    since, key = copier.meta.created_at or now, _find_hook_volume(view, copier)
+    if key is None or now > since + WAKE_WAIT_S or is_in_future(since, now):
         return None
     for service in view.services.values():
-        if any(each.id == volume.id for each in _iter_volumes_after_wake(view, service)):
-            tasks = view.tasks_of_service(service.id).values()
-            is_running = any(is_task_active(task) and task.status.state is TaskState.RUNNING for task in tasks)
+        if any(each == key for _, each in _iter_volumes_above_minimum(view, service)):
+            is_running = any(
+                get_volume_key(volume.held) == key
+                for task in view.tasks_of_service(service.id).values()
+                if is_task_active(task) and task.status.state is TaskState.RUNNING
+                for volume in find_slot_pinned_volumes(view, service, task.slot, service.spec)
+            )
             return None if is_running else service
     return None
 
 
-def wake_for_hook(service: Service, now: float) -> Service:
-    return replace(service, scale=ScaleStatus(replicas=1, reason="woken by a volume's backup hook", changed_at=now))
+def scale_for_hooks(view: StoreView, service: Service, now: float) -> Service | None:
+    """Return the service with the replicas that hooks need, or None if it already has them."""
+    current, needed = get_desired_replicas(service), count_replicas_for_hooks(view, service)
+    if needed <= current:
+        return None
+    reason = f"{'scaled out' if current else 'woken'} by a volume's backup hook"
+    return replace(service, scale=ScaleStatus(replicas=needed, reason=reason, changed_at=now))
 
 
-def is_needed_by_hook(view: StoreView, service: Service) -> bool:
-    """Return whether a copy of one of a service's volumes is in progress and has hooks."""
-    return any(
-        is_task_active(task) and not task.status.state.terminal and _has_hooks_for(view, task, volume)
-        for volume in _iter_volumes_after_wake(view, service)
-        for task in view.tasks_of_node(volume.node_id).values()
-    )
+def count_replicas_for_hooks(view: StoreView, service: Service) -> int:
+    """Return the number of replicas that the hooks of unfinished copies need, or 0 if the minimum is enough."""
+    if not service.spec.task.container.mounts:
+        return 0
+    keys = {
+        key
+        for job in view.services.values()
+        if job.spec.task.copies is not None
+        for task in view.tasks_of_service(job.id).values()
+        if is_task_active(task) and not task.status.state.terminal and (key := _find_hook_volume(view, task))
+    }
+    volumes = _iter_volumes_above_minimum(view, service) if keys else ()
+    return max((replicas for replicas, key in volumes if key in keys), default=0)
 
 
-def _has_hooks_for(view: StoreView, task: Task, volume: LocalVolume) -> bool:
+def _find_hook_volume(view: StoreView, task: Task) -> VolumeKey | None:
+    """Return the volume that a task copies, if the copy has hooks."""
     template = view.spec(task.service_id, task.spec_version)
-    copy = (None if template is None else template.task.copies) or VolumeCopy(name="")
-    return bool(copy.before or copy.after) and (copy.engine, copy.name) == (volume.held.engine, volume.name)
+    copy = None if template is None else template.task.copies
+    return VolumeKey(engine=copy.engine, name=copy.name) if copy is not None and (copy.before or copy.after) else None
 
 
-def _iter_volumes_after_wake(view: StoreView, service: Service) -> Iterator[LocalVolume]:
-    """Yield the pinned volumes of the first slot of a service that can scale to zero."""
+def _iter_volumes_above_minimum(view: StoreView, service: Service) -> Iterator[tuple[int, VolumeKey]]:
+    """Yield the pinned volumes that autoscaling can leave without a task, each with the replicas that give it one."""
     autoscale = get_active_autoscale(service.spec)
-    if autoscale is not None and not autoscale.min_replicas and service.spec.task.container.mounts:
-        slots = slots_with_data(view, service) or [task.slot for task in view.tasks_of_service(service.id).values()]
-        yield from find_slot_pinned_volumes(view, service, min(slots, default=1), service.spec)
+    if autoscale is None or not service.spec.task.container.mounts:
+        return
+    with_data = slots_with_data(view, service)
+    first = min(with_data or [task.slot for task in view.tasks_of_service(service.id).values()], default=1)
+    others = () if with_data is None else (slot for slot in range(1, autoscale.max_replicas + 1) if slot != first)
+    seen: set[VolumeKey] = set()
+    for replicas, slot in enumerate(islice(chain((first,), others), autoscale.max_replicas), 1):
+        keys = {get_volume_key(each.held) for each in find_slot_pinned_volumes(view, service, slot, service.spec)}
+        if replicas > autoscale.min_replicas:
+            yield from ((replicas, key) for key in keys - seen)
+        seen |= keys
