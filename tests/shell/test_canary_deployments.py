@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 
 import pytest
 
@@ -164,6 +165,21 @@ async def test_wait_reports_failed_canary_when_failure_action_is_continue(swarm:
 
 
 # -- deployments
+
+
+def test_deploy_rotates_secret_and_removes_canary_steps(tmp_path: Path) -> None:
+    @with_running_clock
+    async def check(swarm: Swarm, client: Client) -> None:
+        content = APP.replace("IMAGE", "v1") + f"    secrets: [key]\nsecrets: {{key: {{file: {tmp_path}/key}}}}\n"
+        for key, text in (("old", content), ("new", content.replace('x-canary: ["25%:manual"]', "parallelism: 1"))):
+            (tmp_path / "key").write_text(key)
+            result = await deploy_stack(client, content=text, name="shop", stable_s=0, resolve_image="never")
+        service = swarm.service("shop_web")
+        (secret,) = service.spec.task.container.secrets
+        assert (result.converged, service.spec.update.canary) == (True, ())
+        assert swarm.state.secrets[secret.secret_id].spec.data == b"new"
+
+    check()
 
 
 @with_running_clock

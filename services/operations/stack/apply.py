@@ -20,8 +20,10 @@ from swarmbus.kit.model.security.secret_fingerprints import SALT_BYTES, select_f
 from swarmbus.kit.model.specs import ConfigSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
+from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.operations.context import Context, run_blocking
+from swarmbus.operations.scaling import skip_canary
 from swarmbus.operations.stack.plan import DeploymentPlan, PlanAction, ServiceStep, is_unscheduled_job
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.networks import NOUN as NETWORK
@@ -91,7 +93,24 @@ async def _apply_secret_or_config(
             else client.configs.update(step.name, lambda old: _with_new_labels(old, config))
         )
     ids = {(step.noun, step.name): (rotation.secret or rotation.config or written).id}
-    return _with_resolved_references(plan, partial(resolve_secret_and_config_ids, ids=ids), rotation.services)
+    resolve = partial(resolve_secret_and_config_ids, ids=ids)
+    for each in plan.steps:
+        if each.name in rotation.services and each.spec and each.old and each.old.update.canary:
+            await _skip_unwanted_canary(client, each.spec, resolve)
+    return _with_resolved_references(plan, resolve, rotation.services)
+
+
+async def _skip_unwanted_canary(
+    client: Client, wanted: ServiceSpec, resolve: Callable[[ServiceSpec], ServiceSpec]
+) -> None:
+    """Promote the canary of a rotation if the deployment removes the steps, which a release in progress prevents.
+
+    A canary that has other changes isn't promoted.
+    """
+    if not wanted.update.canary:
+        service = await client.services.get(wanted.annotations.name)
+        if service.previous_spec is not None and is_same_work(resolve(service.previous_spec), service.spec):
+            await skip_canary(client, service)
 
 
 def _with_new_labels(old: SpecT, new: SpecT) -> SpecT:
