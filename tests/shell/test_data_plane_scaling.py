@@ -293,6 +293,18 @@ def test_request_is_held_when_its_task_stops_before_route_is_asleep(plane: Stepp
     assert plane.receive(client).endswith(b"\r\n\r\na")
 
 
+@http_and_tcp
+def test_held_client_keeps_waiting_when_service_is_pinned(plane: SteppedPlane, settings: PortSettings) -> None:
+    plane.route(settings, **ASLEEP)
+    client = plane.send()
+    plane.run_until(lambda: plane.wakes)
+    plane.advance(10.0)
+    plane.route(settings)
+    plane.advance(10.0)
+    plane.route(settings, plane.add_task("a"))
+    assert plane.receive(client).endswith(b"\r\n\r\na")
+
+
 def test_disconnected_client_stops_waking_service(plane: SteppedPlane) -> None:
     plane.route(HTTP, **ASLEEP)
     client = plane.send()

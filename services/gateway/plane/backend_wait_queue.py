@@ -36,9 +36,9 @@ class BackendWaitQueue:
         changed.
         """
         now, published = self._loop.now, waiting.published
-        if published.scaling.hold_s:
+        # A held client keeps its deadline if the service can no longer sleep, because its task is still starting.
+        if published.scaling.hold_s or self.held.is_holding(waiting):
             return self.held.add(waiting, since)
-        self.held.remove(waiting)
         if now >= since + WAIT_S or now >= published.pool.changed_at + WAIT_S:
             return False
         if published not in self._ports:

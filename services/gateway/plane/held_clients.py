@@ -69,7 +69,7 @@ class HeldClients:
         """Hold a client that no task accepted, and return whether it is held. ``since`` is when it started waiting."""
         route = client.published
         queue = self._routes.get(route) or self._routes.setdefault(route, _RouteQueue())
-        deadline = since + route.scaling.hold_s
+        deadline = queue.deadlines.get(client, since + route.scaling.hold_s)
         is_full = len(queue.deadlines) >= HELD_MAX and client not in queue.deadlines
         is_held = not is_full and not self._is_hopeless(client, deadline)
         if is_held:
@@ -87,6 +87,10 @@ class HeldClients:
             self._is_reporting = True
             self._loop.call_later(WAKE_INTERVAL_S, self._repeat_report)
         return is_held
+
+    def is_holding(self, client: WaitingClient) -> bool:
+        queue = self._routes.get(client.published)
+        return queue is not None and client in queue.deadlines
 
     def remove(self, client: WaitingClient) -> None:
         queue = self._routes.get(client.published)
