@@ -7,12 +7,14 @@ import shutil
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
-from swarmbus.agent.drivers.api import Stats, UsageSource
+from swarmbus.agent.drivers.api import Stats, SupportsExec, UsageSource
 from swarmbus.agent.drivers.docker_task import find_container_cgroups
-from swarmbus.agent.shell.metric_commands import MetricCommandRunner
+from swarmbus.agent.shell import metric_commands
+from swarmbus.agent.shell.metric_commands import CONCURRENT_MAX, MetricCommandRunner
 from swarmbus.agent.shell.usage import TaskUsageMonitor
 from swarmbus.kit.messages.service_load import MetricCommand, unpack_usage
 from swarmbus.kit.model.specs import ContainerSpec
@@ -95,6 +97,23 @@ def test_slow_metric_command_never_overlaps_and_stops_when_unassigned(tmp_path: 
         assert "start\nstart" not in runs.read_text()
 
     run(work)
+
+
+def test_hanging_metric_commands_of_one_task_do_not_delay_other_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def run_command(_: object, line: str, __: float) -> float:
+        return await asyncio.Event().wait() if line == "hang" else 1.0
+
+    async def scenario() -> None:
+        entries = {task_id(number): build_entry(number, Mock(spec=SupportsExec)) for number in (1, 2)}
+        runner = MetricCommandRunner(SystemClock(), entries)
+        hanging = [MetricCommand(task_id=ONE, name=f"m{number}", command="hang") for number in range(CONCURRENT_MAX)]
+        runner.set_commands([*hanging, MetricCommand(task_id=task_id(2), name="jobs", command="echo 1")])
+        await eventually(runner.get_latest_values)
+        assert [(each.name, each.value) for each in runner.get_latest_values()] == [("jobs", 1.0)]
+        await runner.close()
+
+    monkeypatch.setattr(metric_commands, "run_metric_command", run_command)
+    run_async(scenario())
 
 
 def test_heartbeat_reports_usage_of_fake_tasks(tmp_path: Path) -> None:

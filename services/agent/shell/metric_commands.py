@@ -17,6 +17,7 @@ import secrets
 import signal
 from collections.abc import Iterable, Mapping
 from contextlib import aclosing, suppress
+from weakref import WeakValueDictionary
 
 from swarmbus.agent.core.health import truncate_reason
 from swarmbus.agent.core.metric_output import OUTPUT_BYTES_MAX, MetricFailed, parse_metric_output
@@ -38,6 +39,8 @@ RESULT_AGE_MAX_S = 30.0
 """An older result isn't reported. Results get this old only if more commands are due than the node can run."""
 CONCURRENT_MAX = 16
 """Health checks have a separate limit, so that slow metric commands can't delay them."""
+TASK_CONCURRENT_MAX = 4
+"""The part of ``CONCURRENT_MAX`` that one task can use, so that its hanging commands don't delay other services."""
 RUN_VARIABLE = "SWARMBUS_METRIC_RUN"
 KILL_ROUNDS_MAX = 10
 _KILL_SCRIPT = 'for file in $(grep -ls "$1" /proc/[0-9]*/environ); do pid=${file%/*}; kill -9 "${pid##*/}"; done'
@@ -62,6 +65,7 @@ class MetricCommandRunner:
         self._active: set[_Key] = set()
         self._results: dict[MetricCommand, tuple[float, MetricValue]] = {}
         self._slots = asyncio.Semaphore(CONCURRENT_MAX)
+        self._task_slots: WeakValueDictionary[TaskId, asyncio.Semaphore] = WeakValueDictionary()
 
     def set_commands(self, commands: Iterable[MetricCommand]) -> None:
         """Replace the commands to run. A run in progress finishes first, and its result is discarded."""
@@ -81,8 +85,9 @@ class MetricCommandRunner:
         await self._owner.close()
 
     async def _run_periodically(self, key: _Key) -> None:
+        task_slots = self._task_slots.setdefault(key[0], asyncio.Semaphore(TASK_CONCURRENT_MAX))
         while key in self._commands:
-            async with self._slots:
+            async with task_slots, self._slots:
                 started_at = self._clock.monotonic()
                 if (command := self._commands.get(key)) is not None:
                     value = await self._measure(command)
