@@ -44,6 +44,8 @@ class Behavior:
     response_ratio: float = 1.0
     """The share of requests that ever get a response."""
     extra_errors_per_s: float = 0.0
+    refuses: bool = False
+    """Whether every connection is refused. Such an error has no latency."""
 
 
 HEALTHY = Behavior()
@@ -169,6 +171,9 @@ class CanarySwarm(Swarm):
 def _draw_responses(
     rng: random.Random, rate: float, median_ms: float, behavior: Behavior, *, has_extra_errors: bool
 ) -> ResponseCounts:
+    if behavior.refuses:
+        refused = draw_poisson(rng, rate)
+        return ResponseCounts(total=refused, errors=refused)
     rate *= behavior.response_ratio
     parts, sums = _compute_latency_shares(round(median_ms * behavior.slowdown), behavior.tail)
     latencies: dict[int, int] = {}

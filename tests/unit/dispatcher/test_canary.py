@@ -196,11 +196,13 @@ def test_failed_canary_is_rolled_back_without_touching_stable_tasks() -> None:
     assert "health check" not in swarm.status.message
 
 
-def test_canary_that_fails_first_requests_suggests_health_check() -> None:
+@pytest.mark.parametrize("refuses", [True, False])
+def test_failed_canary_suggests_health_check_only_when_it_refuses_connections(refuses: bool) -> None:
     swarm = start_release("25%")
-    break_canary(swarm, 1)
+    swarm.traffic.behavior = lambda *_: (HEALTHY, Behavior(errors=1, refuses=refuses))
     swarm.run_traffic(10)
-    assert swarm.status.message.endswith("add a health check")
+    assert "the canary failed" in swarm.status.message
+    assert swarm.status.message.endswith("add a health check") == refuses
 
 
 @pytest.mark.parametrize("history", [0, 5])
