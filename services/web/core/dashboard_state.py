@@ -20,7 +20,7 @@ from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import Reachability
 from swarmbus.kit.model.status import health_summary, node_status_messages
 from swarmbus.kit.model.status.display_text import format_status_message
-from swarmbus.kit.model.workloads.canary import is_canary_task
+from swarmbus.kit.model.workloads.canary import can_abort_update, is_canary_task
 from swarmbus.kit.model.workloads.system_tasks import is_system_service
 from swarmbus.spec.json import Json
 from swarmbus.web.core import jobs, scaling_view, storage_view
@@ -203,7 +203,7 @@ def _service_to_json(
         if update is None
         else format_status_message(health_summary.format_update_message(update.message)) or update.state.value,
         "update_started": 0 if update is None else sanitize_timestamp(update.started_at),
-        "updating": scaling_view.can_abort_update(service),
+        "updating": can_abort_update(service),
         "scaling": scaling_view.summarize_autoscaling(service),
         "canary": scaling_view.summarize_canary(service, status),
         "version": service.spec_version,

@@ -42,12 +42,6 @@ def summarize_canary(service: Service, status: ServiceStatus) -> Json | None:
     }
 
 
-def can_abort_update(service: Service) -> bool:
-    """Return whether an update, other than a rollback, is in progress or paused."""
-    update = service.update_status
-    return update is not None and update.state in {UpdateState.UPDATING, UpdateState.PAUSED}
-
-
 def find_stale_request_reason(service: Service, *, version: int, step: int | None) -> str:
     """Return the reason that a request to promote or abort no longer applies, or an empty string.
 

@@ -135,13 +135,15 @@ def test_scaling_job_keeps_rollback_target() -> None:
     assert (restored.task.container.image, restored.mode) == ("v1", larger)
 
 
-def test_abort_cannot_undo_rollback_after_scaling() -> None:
+@pytest.mark.parametrize("restores_newer_version", [False, True])
+def test_abort_cannot_undo_rollback_after_scaling(restores_newer_version: bool) -> None:
     swarm = Swarm(1)
     swarm.create_service(replicas=2)
     swarm.settle()
     swarm.set_image("web", "v2")
-    swarm.advance_time(60)
-    swarm.update_service("web", rollback=True)
+    for _ in range(1 + restores_newer_version):
+        swarm.advance_time(60)
+        swarm.update_service("web", rollback=True)
     swarm.update_service("web", replace(swarm.service().spec, mode=Replicated(replicas=3)))
     with pytest.raises(FailedPrecondition, match="already being rolled back"):
         swarm.update_service("web", abort=True)

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.secrets_configs import create_secret_or_config
 from swarmbus.dispatcher.core.secret_rotation import SECRETS
-from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.ids import SecretId, VolumeId
 from swarmbus.kit.model.objects import Volume
 from swarmbus.kit.model.scaling_specs import CanaryStep
@@ -21,6 +21,7 @@ from swarmbus.kit.model.specs import (
     Placement,
     SecretReference,
     SecretSpec,
+    ServiceSpec,
     TaskSpec,
     UpdateConfig,
     VolumeCopy,
@@ -77,14 +78,16 @@ def test_start_first_canary_is_rejected_when_volume_is_already_pinned(source: st
         swarm.update_service("web", with_volume("web", source, replicas=replicas, update=START_FIRST))
 
 
-def test_rotation_starts_no_canary_on_volume_that_was_pinned_after_steps_were_set() -> None:
-    swarm = Swarm(1)
+def with_secret(swarm: Swarm, spec: ServiceSpec) -> ServiceSpec:
     secret = SecretSpec(annotations=Annotations(name="key"), data=b"1")
     swarm.write(*create_secret_or_config(swarm.state, SECRETS, secret, "", "key1").ops)
     reference = SecretReference(secret_id=SecretId("key1"), secret_name="key", target=FileTarget(name="key"))
-    spec = with_volume("web", update=START_FIRST)
-    container = replace(spec.task.container, secrets=(reference,))
-    swarm.create_service(replace(spec, task=replace(spec.task, container=container)))
+    return replace(spec, task=replace(spec.task, container=replace(spec.task.container, secrets=(reference,))))
+
+
+def test_rotation_starts_no_canary_on_volume_that_was_pinned_after_steps_were_set() -> None:
+    swarm = Swarm(1)
+    swarm.create_service(with_secret(swarm, with_volume("web", update=START_FIRST)))
     swarm.advance_time(30)
     (volume,) = swarm.state.local_volumes.values()
     swarm.write(build_update_op(replace(volume, kept=True, slot=1)))
@@ -156,3 +159,27 @@ def test_backup_of_slot_that_autoscaling_never_started_is_not_an_issue() -> None
     swarm.responsive_nodes.clear()
     set_replicas(swarm, 2)
     assert "data-2" in {issue.name for issue in swarm.list_issues()}
+
+
+def test_abort_cannot_undo_rollback_after_rotation() -> None:
+    swarm = Swarm(1)
+    swarm.create_service(with_secret(swarm, a_service_spec(replicas=2)))
+    swarm.set_image("web", "v2")
+    swarm.advance_time(60)
+    swarm.update_service("web", rollback=True)
+    hold_starts(swarm)
+    rotate_secret(swarm, "key2")
+    with pytest.raises(FailedPrecondition, match="already being rolled back"):
+        swarm.update_service("web", abort=True)
+
+
+def test_canary_after_paused_rollback_does_not_treat_rejected_version_as_stable() -> None:
+    swarm = Swarm(1)
+    swarm.create_service(replicas=2)
+    swarm.set_image("web", "rejected")
+    swarm.advance_time(60)
+    restored = swarm.update_service("web", rollback=True).spec.task
+    swarm.scale("web", 3)
+    swarm.update_service("web", pause=True)
+    swarm.set_image("web", "v3", MANUAL)
+    assert swarm.update_service("web", abort=True).spec.task == restored

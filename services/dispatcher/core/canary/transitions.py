@@ -17,8 +17,13 @@ from swarmbus.kit.model.networking.ingress import get_effective_ports
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.scaling_specs import CanaryStatus
 from swarmbus.kit.model.specs import PortConfig, Replicated, ServiceSpec
-from swarmbus.kit.model.states import Protocol, PublishMode, TaskState, UpdateState
-from swarmbus.kit.model.workloads.canary import NOT_COMPARED, describe_canary_step, find_canary_versions
+from swarmbus.kit.model.states import FailureAction, Protocol, PublishMode, TaskState, UpdateState
+from swarmbus.kit.model.workloads.canary import (
+    NOT_COMPARED,
+    can_abort_update,
+    describe_canary_step,
+    find_canary_versions,
+)
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
 from swarmbus.kit.state.transaction_checks import is_being_updated
@@ -39,7 +44,7 @@ def apply_canary_rules(old: Service, new: Service) -> Service:
     if status is None or (running is None and not _should_start_canary(old, new)):
         return new
     was_paused = old.update_status is not None and old.update_status.state is UpdateState.PAUSED
-    if running is not None or (was_paused and old.previous_spec is not None):
+    if running is not None or (was_paused and can_abort_update(old) and old.previous_spec is not None):
         new = replace(preserve_rollback_target(old, new), update_status=status)
     if running is not None and is_same_work(old.spec, new.spec):
         if not steps:
@@ -119,13 +124,11 @@ def promote_canary(service: Service, *, fully: bool) -> Service:
 def check_can_abort(service: Service) -> None:
     """Raise FailedPrecondition unless a service has an update that can be aborted."""
     status, name = service.update_status, service.name
-    if status is None or not is_being_updated(service):
+    if status is None or not is_being_updated(service) or status.on_failure is FailureAction.CONTINUE:
         raise FailedPrecondition(
             f"no update of service {name!r} is in progress; to undo the last one, run `swarmctl service rollback {name}`"
         )
-    # Scaling during a rollback changes its state to UPDATING, and keeps the rejected version as the previous spec.
-    is_restoring = service.spec_version < service.previous_spec_version
-    if is_restoring or status.state in {UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED}:
+    if not can_abort_update(service):
         raise FailedPrecondition(f"service {name!r} is already being rolled back")
 
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from swarmbus.kit.model.objects import Service, SpecVersion, Task
 from swarmbus.kit.model.scaling_specs import CanaryStep
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
-from swarmbus.kit.model.states import UpdateState
+from swarmbus.kit.model.states import FailureAction, UpdateState
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, is_task_up_to_date
 
@@ -58,6 +58,18 @@ def is_waiting_for_promotion(service: Service) -> bool:
     if status is None or status.canary is None or step is None:
         return False
     return step.is_manual and status.canary.started_at > 0 and status.state is UpdateState.UPDATING
+
+
+def can_abort_update(service: Service) -> bool:
+    """Return whether an update is in progress or paused, and its previous spec is the version to return to.
+
+    A rollback that is scaled or rotated becomes an update that pauses on failure, and its previous spec is the rejected
+    version. The update of slots that a finished update or rollback skipped continues on failure.
+    """
+    status = service.update_status
+    if status is None or status.on_failure in {FailureAction.PAUSE, FailureAction.CONTINUE}:
+        return False
+    return status.state in {UpdateState.UPDATING, UpdateState.PAUSED}
 
 
 def get_canary_note(message: str) -> str:
