@@ -50,6 +50,18 @@ class TrafficReportPlanner:
         self._interval_s = INTERVAL_MIN_S
         self._was_busy = True
         """Whether the leader's latest figures may show load, so that an empty report is urgent."""
+        self._lost_since: float | None = None
+
+    @property
+    def has_loss(self) -> bool:
+        """Whether a report is due immediately, to announce lost counts before the leader closes their period."""
+        return self._lost_since is not None
+
+    def record_loss(self, report: TrafficReport, planned_at: float) -> None:
+        """Record that a report may not have reached the leader."""
+        watched_s, other_s = report.duration_s * bool(report.services), report.other_duration_s
+        if lost_s := max(report.lost_s, watched_s, other_s * bool(report.other_services)):
+            self._lost_since = planned_at - lost_s
 
     def set_interval(self, interval_s: float) -> None:
         """Apply the interval from the leader's reply."""
@@ -59,9 +71,12 @@ class TrafficReportPlanner:
         self, samples: Iterable[Mapping[str, TrafficSample]], watched: frozenset[str], now: float
     ) -> TrafficReport | None:
         """Add the samples that all workers took just now, and return a report if one is due."""
+        latest = _ReportPeriod(now)  # Sum the workers first, because a retired worker has an earlier canary step.
         for by_service in samples:
             for service_id, sample in by_service.items():
-                (self._watched if service_id in watched else self._others).add(service_id, sample)
+                latest.add(service_id, sample)
+        for service_id, sample in latest.samples.items():
+            (self._watched if service_id in watched else self._others).add(service_id, sample)
         duration_s, rows, other_duration_s, other_rows = 0.0, b"", 0.0, b""
         if now + _EARLY_S >= self._others.since + REPORT_INTERVAL_S:
             other_duration_s, other_rows = self._others.take(now)
@@ -71,10 +86,15 @@ class TrafficReportPlanner:
             self._watched.since, self._was_busy = now, True
         elif now + _EARLY_S >= self._watched.since + (interval_s if is_busy else min(interval_s, QUIET_INTERVAL_S)):
             (duration_s, rows), self._was_busy = self._watched.take(now), is_busy
-        if not duration_s and not other_rows:
+        lost_s, self._lost_since = 0.0 if self._lost_since is None else now - self._lost_since, None
+        if not duration_s and not other_rows and not lost_s:
             return None
         return TrafficReport(
-            duration_s=duration_s, services=rows, other_duration_s=other_duration_s, other_services=other_rows
+            duration_s=duration_s,
+            services=rows,
+            other_duration_s=other_duration_s,
+            other_services=other_rows,
+            lost_s=lost_s,
         )
 
 

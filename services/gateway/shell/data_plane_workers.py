@@ -23,6 +23,7 @@ from pathlib import Path
 from swarmbus.gateway.core import nftables_rules
 from swarmbus.gateway.core.route_table import RouteTableChange
 from swarmbus.gateway.plane import messages
+from swarmbus.gateway.plane.channel import WorkerControlChannel
 from swarmbus.gateway.plane.mesh import MESH
 from swarmbus.gateway.plane.messages import (
     AcmeChallengeResponses,
@@ -323,6 +324,9 @@ class DataPlaneWorkerPool:
             case _:
                 self._log.warning("unexpected message from data plane worker", kind=type(message).__name__)
 
+    def on_worker_retired(self, channel: WorkerControlChannel) -> None:
+        self._traffic.add_retired_worker(channel)
+
     def on_worker_lost(self, number: int, why: str) -> None:
         self._traffic.stop_awaiting(number)
         self.problems.on_worker_lost(number, why)
@@ -513,6 +517,7 @@ class DataPlaneWorkerPool:
     async def _release_resources(self) -> None:
         self._schedule_bind_retry(False)
         await self._owner.close()
+        self._traffic.close()
         self._unwatch_listeners()
         for listener in self._listeners.values():
             listener.close()

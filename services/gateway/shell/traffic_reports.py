@@ -4,7 +4,7 @@
 
 Invariants:
 
-- Counts that can't be delivered are dropped, so that old traffic never appears new.
+- Counts that can't be delivered are dropped, so that old traffic never appears new. The next report states that.
 - Nothing is reported while a worker doesn't respond, because its load is unknown and may not be zero.
 - A failed call doesn't affect the route table stream, which uses the same connection.
 """
@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from swarmbus.gateway.core.route_table import RouteTableReplica
 from swarmbus.gateway.core.traffic_reports import INTERVAL_MIN_S, TrafficReportPlanner
+from swarmbus.gateway.plane.channel import ChannelLost, WorkerControlChannel
 from swarmbus.gateway.plane.messages import WAKE_INTERVAL_S, HeldClientsReport, TrafficRequest, WorkerTraffic
 from swarmbus.gateway.shell.worker_link import WorkerLink
 from swarmbus.kit.bus.connection import Connection
@@ -39,8 +40,19 @@ class TrafficCollector:
     def __init__(self, links: Sequence[WorkerLink]) -> None:
         self._links = links
         self._replies: list[WorkerTraffic] = []
-        self._awaited: set[int] = set()
+        self._awaited: set[int | WorkerControlChannel] = set()
+        """The numbers of the workers, and the channels of the retired workers, whose replies are missing."""
         self._is_complete = asyncio.Event()
+        self._retired: set[WorkerControlChannel] = set()
+
+    def add_retired_worker(self, channel: WorkerControlChannel) -> None:
+        """Count a replaced worker's open connections until it exits. A release that can't count closes the channel."""
+        self._retired.add(channel)
+        asyncio.get_running_loop().add_reader(channel.sock.fileno(), self._read_retired_worker, channel)
+
+    def close(self) -> None:
+        for channel in list(self._retired):
+            self._remove_retired_worker(channel)
 
     async def collect(self) -> list[WorkerTraffic] | None:
         """Return the samples of all workers. If one doesn't respond in time, return None and retain the others."""
@@ -48,6 +60,12 @@ class TrafficCollector:
             if link.up.is_set() and number not in self._awaited:
                 self._awaited.add(number)
                 link.send(TrafficRequest())
+        for channel in self._retired - self._awaited:
+            self._awaited.add(channel)
+            try:
+                channel.send(TrafficRequest())
+            except ChannelLost:
+                self._remove_retired_worker(channel)
         if self._awaited:
             self._is_complete.clear()
             try:
@@ -62,10 +80,26 @@ class TrafficCollector:
         self._replies.append(reply)
         self.stop_awaiting(number)
 
-    def stop_awaiting(self, number: int) -> None:
-        self._awaited.discard(number)
+    def stop_awaiting(self, worker: int | WorkerControlChannel) -> None:
+        self._awaited.discard(worker)
         if not self._awaited:
             self._is_complete.set()
+
+    def _read_retired_worker(self, channel: WorkerControlChannel) -> None:
+        try:
+            for message, _ in channel.receive():
+                if isinstance(message, WorkerTraffic):
+                    # This worker's route table is out of date. Of merged samples, the last one sets the canary step.
+                    self._replies.insert(0, message)
+                    self.stop_awaiting(channel)
+        except ChannelLost:
+            self._remove_retired_worker(channel)
+
+    def _remove_retired_worker(self, channel: WorkerControlChannel) -> None:
+        asyncio.get_running_loop().remove_reader(channel.sock.fileno())
+        channel.close()
+        self._retired.discard(channel)
+        self.stop_awaiting(channel)
 
 
 class TrafficReporter:
@@ -96,7 +130,7 @@ class TrafficReporter:
         planner = TrafficReportPlanner(sampled_at)
         while True:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout_at(sampled_at + REPORT_INTERVAL_S):
+                async with asyncio.timeout_at(sampled_at + (0.0 if planner.has_loss else REPORT_INTERVAL_S)):
                     await self._is_watching.wait()
             await asyncio.sleep(sampled_at + INTERVAL_MIN_S - clock())
             replies = await _collect_from_all_workers(collect)
@@ -109,6 +143,7 @@ class TrafficReporter:
             except Unimplemented:
                 raise
             except SwarmError as error:
+                planner.record_loss(report, sampled_at)
                 Log("ingress").debug("failed to report traffic to the leader", cause=str(error))
 
 

@@ -64,6 +64,9 @@ class WorkerLinkCallbacks(Protocol):
     def on_worker_message(self, number: int, message: Message) -> None:
         """Handle a message from a worker."""
 
+    def on_worker_retired(self, channel: WorkerControlChannel) -> None:
+        """Take over the channel of a worker from another release, which is finishing its open connections."""
+
     def on_worker_lost(self, number: int, why: str) -> None:
         """Handle the loss of a worker and its connections."""
 
@@ -129,12 +132,16 @@ class WorkerLink:
 
     def close(self) -> None:
         """Close the link. The worker keeps running for a limited time."""
+        if (channel := self._detach_channel()) is not None:
+            channel.close()
+
+    def _detach_channel(self) -> WorkerControlChannel | None:
         channel, self._channel = self._channel, None
         if channel is not None:
             loop = asyncio.get_running_loop()
             loop.remove_reader(channel.sock.fileno())
             loop.remove_writer(channel.sock.fileno())
-            channel.close()
+        return channel
 
     async def _relay_messages(self, channel: WorkerControlChannel) -> bool:
         """Relay the worker's messages until the link is lost.
@@ -166,6 +173,8 @@ class WorkerLink:
                                     version=version,
                                 )
                                 channel.send(RetireWorkerCommand(RETIREMENT_S))
+                                self._detach_channel()
+                                self._owner.on_worker_retired(channel)
                                 return False
                             self.up.set()
                             self._log.info("data plane worker is ready", plane_pid=self.pid, listeners=len(held))

@@ -208,6 +208,8 @@ class TrafficReport(Value, frozen=True, kw_only=True):
     """The length of the period that ``other_services`` covers."""
     other_services: bytes = b""
     """The rows of services that aren't watched (``Route.is_watched``). They are sent every ``REPORT_INTERVAL_S``."""
+    lost_s: float = 0.0
+    """If earlier reports with traffic failed, the time since the start of the period that they covered."""
 
 
 class TrafficReportReply(Value, frozen=True, kw_only=True):

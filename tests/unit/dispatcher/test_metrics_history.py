@@ -211,6 +211,18 @@ def test_idle_service_has_zero_requests_only_while_every_gateway_is_connected() 
     assert (worker.requests_per_s, worker.cpu_cores, worker.replicas) == (None, 0, 0), "it has no published port"
 
 
+def test_history_has_gap_for_lost_traffic_report() -> None:
+    def report(second: int) -> None:
+        if second == 46:
+            leader.intake.record_traffic(N1, TrafficReport(lost_s=2.0), leader.now)
+        if second != 45:
+            leader.report(10)
+
+    leader = Leader()
+    leader.run(95, report)
+    assert leader.get_rates() == [10, 10, 10, None, 10, 10, 10]
+
+
 def test_history_has_gap_for_leader_pause_and_leader_change() -> None:
     leader = Leader()
     for interrupt in (lambda: None, leader.start_term):

@@ -29,6 +29,17 @@ def test_gateway_without_traffic_or_watched_route_reports_nothing() -> None:
     assert not run_seconds(60, (), frozenset())
 
 
+def test_lost_report_is_announced_until_leader_receives_notice() -> None:
+    planner = TrafficReportPlanner(0.0)
+    report = planner.plan_report([{"web": REQUEST}], frozenset(), 10.0)
+    for now in (11.0, 12.0):
+        planner.record_loss(report, now - 1)
+        report = planner.plan_report([], frozenset(), now)
+        assert report == TrafficReport(lost_s=now)
+    planner.record_loss(TrafficReport(duration_s=5.0), 12.0)
+    assert planner.plan_report([], frozenset(), 13.0) is None, "a report without traffic loses nothing"
+
+
 def test_unwatched_service_is_reported_every_ten_seconds_only_after_traffic() -> None:
     reports = run_seconds(60, {3, 4, 45}, frozenset())
     assert {now: (each.duration_s, each.other_duration_s) for now, each in reports.items()} == {

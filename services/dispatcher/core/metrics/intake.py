@@ -90,6 +90,8 @@ class ReportIntake:
         """Process a gateway's report. Raises InvalidArgument, without using any row, if the rows can't be decoded."""
         watched = self._select_valid(unpack_traffic(report.services))
         others = self._select_valid(unpack_traffic(report.other_services))
+        if report.lost_s >= DURATION_MIN_S:
+            self.recorder.record_loss(min(report.lost_s, DURATION_MAX_S), now)
         if _is_plausible(report.other_duration_s):
             self._record_responses(report.other_duration_s, others, now)
         if _is_plausible(report.duration_s):

@@ -53,6 +53,7 @@ class _OpenStep(Struct):
     length_s: float = STEP_S
     """The real length of the step. The cluster's clock runs faster or slower after the host's clock was set."""
     has_all_gateways: bool = True
+    has_lost_report: bool = False
 
 
 class _NodeUsage(Struct):
@@ -124,6 +125,11 @@ class HistoryRecorder:
                     counts[_ERRORS] += responses.errors * share
                 for bucket, count in responses.latencies.items():
                     counts[bucket] += count * share
+
+    def record_loss(self, duration_s: float, now: float) -> None:
+        """Record that some of the traffic of a recent period is missing, so that the period has no rates."""
+        for step, _ in self._split_period(now - duration_s, now):
+            self._open_step(step).has_lost_report = True
 
     def record_usage(self, node: NodeId, rows: Sequence[ServiceUsage], now: float) -> None:
         usage = self._usage[node]
@@ -222,7 +228,9 @@ class HistoryRecorder:
             if service is None or service.meta.created_at >= (number + 1) * STEP_S:
                 continue
             counts: Sequence[float] | None = step.counts.get(service_id)
-            if counts is None and step.has_all_gateways and self._is_counted(service, counted):
+            if step.has_lost_report:
+                counts = None
+            elif counts is None and step.has_all_gateways and self._is_counted(service, counted):
                 counts = _NO_COUNTS
             rates = (None, None) if counts is None else [counts[each] / step.length_s for each in (_RESPONSES, _ERRORS)]
             replicas = step.replicas.get(service_id, 0)
