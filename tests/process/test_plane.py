@@ -15,17 +15,14 @@ from pathlib import Path
 import pytest
 
 from swarmbus.gateway.core.load_balancer import PROBE_S
-from swarmbus.gateway.core.traffic_counters import TrafficSample
 from swarmbus.gateway.plane.channel import ChannelLost, WorkerControlChannel
 from swarmbus.gateway.plane.messages import (
     ListenerHandoff,
     ListenerHandoffComplete,
     Message,
     RetireWorkerCommand,
-    TrafficRequest,
     WorkerCounters,
     WorkerHello,
-    WorkerTraffic,
 )
 from swarmbus.gateway.shell.listeners import create_listening_socket
 from swarmbus.gateway.shell.shared_ports import find_shared_ports
@@ -511,15 +508,9 @@ def test_proxy_worker_from_other_release_hands_over_its_listeners_and_exits(tmp_
             listener.close()
             control_socket.close()
             await starting
-            websocket = {"web": TrafficSample(0, 0, 1.0, [])}
-            received.clear()
-            collecting = asyncio.gather(running.plane.collect_traffic())
-            await eventually(lambda: _receive_messages(channel, received))
-            assert received == [TrafficRequest()], "the old worker's open connections are still load"
-            channel.send(WorkerTraffic(websocket))
-            assert await collecting == [[WorkerTraffic(websocket), WorkerTraffic({})]]
+            assert await running.plane.collect_traffic() is not None
+            assert channel.receive() == [], "a release that doesn't count traffic must get no request"
             channel.close()
-            assert await running.plane.collect_traffic() == [WorkerTraffic({})]
             await running.show(route(port, task.backend()))
             assert list(await early) == ["a"], "the new worker must serve a client that the old worker left queued"
             pid = running.pids[0]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 from pathlib import Path
@@ -10,10 +11,12 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.gateway.plane.messages import WorkerHealthReport, decode
+from swarmbus.gateway.shell import worker_link
+from swarmbus.kit.runtime.host.processes import wait_for_exit
 from tests.support.plane_home import Plane, PlaneClient, halted, plane, route, tasks
 from tests.support.ports import free_port
 from tests.support.running import run_async
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, scaled
 
 pytestmark = pytest.mark.process
 
@@ -48,6 +51,42 @@ def test_held_clients_are_counted_once_across_workers_and_not_after_their_worker
             while await collect_arrivals(running):
                 continue
             await running.show()
+
+    run_async(scenario())
+
+
+def test_connections_of_retired_worker_are_counted_until_it_exits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class NextBuild:
+        """Differs from the first worker's build only."""
+
+        is_first = True
+
+        def __ne__(self, other: object) -> bool:
+            was_first, self.is_first = self.is_first, False
+            return was_first
+
+    async def scenario() -> None:
+        port = free_port()
+        async with tasks("a") as (task,):
+            old = Plane(tmp_path)
+            await old.plane.start()
+            await old.show(route(port, task.backend()))
+            client, (pid,) = await PlaneClient.connect(port), old.pids
+            assert await client.send_line() == "a"
+            await old.plane.detach()
+            monkeypatch.setattr(worker_link, "BUILD", NextBuild())
+            async with plane(tmp_path) as running:
+                await running.show(route(port, task.backend()))
+                assert running.pids != [pid]
+                async with asyncio.timeout(scaled(10)):
+                    while not (arrivals := await collect_arrivals(running)):
+                        continue
+                assert (arrivals, await client.send_line()) == ([0], "a")
+                await client.disconnect()
+                assert await wait_for_exit(pid, timeout_s=scaled(10))
+                assert await collect_arrivals(running) == []
 
     run_async(scenario())
 

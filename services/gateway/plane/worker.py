@@ -179,6 +179,8 @@ class DataPlaneWorker:
                 self._drain_and_exit(within_s)
             case RetireWorkerCommand(within_s=within_s):
                 self._hand_over_to_new_worker(within_s)
+                # This unrequested sample shows the gateway that it can keep requesting this worker's traffic.
+                self._send_to_gateway(WorkerTraffic(self._ports.take_traffic_samples()))
 
     def _apply_config_message(
         self, message: TransparentProxyConfig | AcmeChallengeResponses | SharedFilePaths | OverlayNamespacePath

@@ -43,11 +43,12 @@ class TrafficCollector:
         self._awaited: set[int | WorkerControlChannel] = set()
         """The numbers of the workers, and the channels of the retired workers, whose replies are missing."""
         self._is_complete = asyncio.Event()
-        self._retired: set[WorkerControlChannel] = set()
+        self._retired: dict[WorkerControlChannel, bool] = {}
+        """Whether each retired worker counts traffic. A request would be a protocol error for an earlier release."""
 
     def add_retired_worker(self, channel: WorkerControlChannel) -> None:
-        """Count a replaced worker's open connections until it exits. A release that can't count closes the channel."""
-        self._retired.add(channel)
+        """Count a replaced worker's open connections until it exits."""
+        self._retired[channel] = False
         asyncio.get_running_loop().add_reader(channel.sock.fileno(), self._read_retired_worker, channel)
 
     def close(self) -> None:
@@ -60,7 +61,7 @@ class TrafficCollector:
             if link.up.is_set() and number not in self._awaited:
                 self._awaited.add(number)
                 link.send(TrafficRequest())
-        for channel in self._retired - self._awaited:
+        for channel in {each for each, counts in self._retired.items() if counts} - self._awaited:
             self._awaited.add(channel)
             try:
                 channel.send(TrafficRequest())
@@ -88,7 +89,9 @@ class TrafficCollector:
     def _read_retired_worker(self, channel: WorkerControlChannel) -> None:
         try:
             for message, _ in channel.receive():
-                if isinstance(message, WorkerTraffic):
+                if isinstance(message, WorkerTraffic) and not self._retired[channel]:
+                    self._retired[channel] = True  # Discard the first sample, which covers the time without a gateway.
+                elif isinstance(message, WorkerTraffic):
                     # This worker's route table is out of date. Of merged samples, the last one sets the canary step.
                     self._replies.insert(0, message)
                     self.stop_awaiting(channel)
@@ -98,7 +101,7 @@ class TrafficCollector:
     def _remove_retired_worker(self, channel: WorkerControlChannel) -> None:
         asyncio.get_running_loop().remove_reader(channel.sock.fileno())
         channel.close()
-        self._retired.discard(channel)
+        del self._retired[channel]
         self.stop_awaiting(channel)
 
 
