@@ -9,7 +9,9 @@ from dataclasses import dataclass
 from swarmbus.kit.messages.control import TaskCount
 from swarmbus.kit.messages.supervise import MetricFamily, MetricSample
 from swarmbus.kit.model.objects import Node, Service
+from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import NodeState, Role, TaskState
+from swarmbus.kit.model.workloads.scaling import get_desired_replicas
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,6 +34,7 @@ def build_metric_families(inventory: ClusterMetricsInput) -> list[MetricFamily]:
     present = [node for node in inventory.nodes if not node.status.archived]
     nodes = Counter(node.status.state for node in present)
     running = {each.service_id: each.tasks for each in inventory.tasks if each.state is TaskState.RUNNING}
+    replicated = (each for each in inventory.services if isinstance(each.spec.mode, Replicated))
     return [
         _build_gauge_family("swarm_manager_leader", "Whether this manager is the leader", {(): leads}),
         _build_gauge_family(
@@ -64,6 +67,12 @@ def build_metric_families(inventory: ClusterMetricsInput) -> list[MetricFamily]:
             "swarmbus_service_tasks_running",
             "Running tasks by service",
             {(each.spec.annotations.name,): running.get(each.id, 0) for each in inventory.services},
+            "service",
+        ),
+        _build_gauge_family(
+            "swarmbus_service_tasks_desired",
+            "Desired tasks by replicated service; 0 while a service is asleep",
+            {(each.name,): get_desired_replicas(each) for each in replicated},
             "service",
         ),
         _build_gauge_family(

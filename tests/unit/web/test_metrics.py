@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import Node, NodeDescription, NodeStatus
+from swarmbus.kit.model.ids import NodeId, ServiceId
+from swarmbus.kit.model.objects import Node, NodeDescription, NodeStatus, Service
+from swarmbus.kit.model.scaling_specs import ScaleStatus
 from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.runtime.telemetry.prometheus_format import format_prometheus_metrics
 from swarmbus.web.core.metrics import ClusterMetricsInput, build_metric_families
+from tests.support.autoscaled_swarm import an_autoscaled_spec
 
 
 def test_archived_nodes_appear_only_in_archived_count() -> None:
@@ -23,3 +25,16 @@ def test_archived_nodes_appear_only_in_archived_count() -> None:
     assert 'swarm_manager_nodes{state="down"} 0' in text
     assert "swarmbus_nodes_archived 1" in text
     assert "gone" not in text
+
+
+def test_desired_tasks_distinguish_sleeping_service_from_outage() -> None:
+    services = tuple(
+        Service(id=ServiceId(name), spec=an_autoscaled_spec(0, 5, name=name), scale=ScaleStatus(replicas=replicas))
+        for name, replicas in (("asleep", 0), ("awake", 3))
+    )
+    inventory = ClusterMetricsInput(
+        node_id="a", cluster_id="c", nodes=(), services=services, tasks=(), secrets=0, configs=0
+    )
+    text = format_prometheus_metrics(build_metric_families(inventory))
+    assert 'swarmbus_service_tasks_desired{service="asleep"} 0' in text
+    assert 'swarmbus_service_tasks_desired{service="awake"} 3' in text
