@@ -110,6 +110,10 @@ async def _report_volume_pinned_tasks(context: Context, node: Node) -> None:
     """Report the tasks that can't move to another node because their data is on this one."""
     with suppress(SwarmError):
         for finding in (await context.client.why(node.id)).findings:
-            if finding.volume:
+            if finding.volume and finding.state == "asleep":
+                context.output.print_to_stderr(
+                    f"{finding.about} can't wake: it would wait for {finding.waits_for}; to fix: {finding.mend}"
+                )
+            elif finding.volume:
                 task = finding.about.removeprefix("task ").rpartition(".")[0]
                 context.output.print_to_stderr(f"{task} is waiting for {finding.waits_for}; to fix: {finding.mend}")

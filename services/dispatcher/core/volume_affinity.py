@@ -148,6 +148,12 @@ def slots_with_data(view: StoreView, service: Service) -> Collection[SlotKey] | 
     return slots if slots or has_own else None
 
 
+def find_first_slot(view: StoreView, service: Service) -> SlotKey:
+    """Return the slot that an autoscaled service uses at one replica, as far as its volumes are concerned."""
+    slots = slots_with_data(view, service) or [task.slot for task in view.tasks_of_service(service.id).values()]
+    return min(slots, default=1)
+
+
 def is_waiting_for_pinned_node(view: StoreView, task: Task) -> bool:
     """Return whether a task must wait for its unreachable node, because that node has its volumes."""
     if not task.slot or task.node_id is None:

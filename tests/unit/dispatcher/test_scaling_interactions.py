@@ -26,7 +26,7 @@ from swarmbus.kit.model.specs import (
     UpdateConfig,
     VolumeCopy,
 )
-from swarmbus.kit.model.states import FailureAction, MountType, TaskState, UpdateOrder, UpdateState
+from swarmbus.kit.model.states import Availability, FailureAction, MountType, TaskState, UpdateOrder, UpdateState
 from swarmbus.kit.model.storage.volumes import AccessMode, AccessSharing, VolumeSpec
 from swarmbus.kit.state.transaction import build_update_op, create
 from tests.support.autoscaled_swarm import AutoscaledSwarm, an_autoscaled_spec
@@ -183,3 +183,22 @@ def test_canary_after_paused_rollback_does_not_treat_rejected_version_as_stable(
     swarm.update_service("web", pause=True)
     swarm.set_image("web", "v3", MANUAL)
     assert swarm.update_service("web", abort=True).spec.task == restored
+
+
+@pytest.mark.parametrize("state", ["drained", "down"])
+def test_sleeping_service_that_cannot_reach_its_volume_is_reported(state: str) -> None:
+    swarm = AutoscaledSwarm(2)
+    swarm.create_service(an_autoscaled_spec(0, 1, task=with_volume().task))
+    swarm.advance_time(30)
+    node = swarm.running()[0].node_id
+    set_replicas(swarm, 0)
+    assert swarm.list_issues() == ()
+    if state == "down":
+        swarm.lose_node(node)
+    else:
+        swarm.change_node(node, spec=replace(swarm.state.nodes[node].spec, availability=Availability.DRAIN))
+    swarm.advance_time(60)
+    (issue,) = (each for each in swarm.list_issues() if each.kind == "volume")
+    assert issue.text.startswith("web is asleep, and can't wake: it would wait for ")
+    (finding,) = (each for each in swarm.why(node).findings if each.volume)
+    assert (finding.about, finding.volume, state in finding.waits_for) == ("service web", "data", True)

@@ -12,7 +12,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.tasks import is_in_future, is_task_active
-from swarmbus.dispatcher.core.volume_affinity import find_slot_pinned_volumes, slots_with_data
+from swarmbus.dispatcher.core.volume_affinity import find_first_slot, find_slot_pinned_volumes, slots_with_data
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.scaling_specs import ScaleStatus
 from swarmbus.kit.model.states import TaskState
@@ -77,8 +77,7 @@ def _iter_volumes_above_minimum(view: StoreView, service: Service) -> Iterator[t
     autoscale = get_active_autoscale(service.spec)
     if autoscale is None or not service.spec.task.container.mounts:
         return
-    with_data = slots_with_data(view, service)
-    first = min(with_data or [task.slot for task in view.tasks_of_service(service.id).values()], default=1)
+    with_data, first = slots_with_data(view, service), find_first_slot(view, service)
     others = () if with_data is None else (slot for slot in range(1, autoscale.max_replicas + 1) if slot != first)
     seen: set[VolumeKey] = set()
     for replicas, slot in enumerate(islice(chain((first,), others), autoscale.max_replicas), 1):

@@ -28,6 +28,7 @@ from swarmbus.dispatcher.core.tasks import is_global, is_task_active
 from swarmbus.dispatcher.core.volume_affinity import (
     describe_stale_copy,
     describe_volume_wait_reason,
+    find_first_slot,
     find_slot_pinned_volumes,
     find_stale_volume_copy,
     is_volume_unpinned,
@@ -39,6 +40,7 @@ from swarmbus.kit.model.objects import LocalVolume, Service, Task
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
 from swarmbus.kit.model.storage.local_volumes import get_volume_key
 from swarmbus.kit.model.workloads.constraints import parse_constraints
+from swarmbus.kit.model.workloads.scaling import is_asleep
 from swarmbus.kit.state.view import StoreView, get_node_name
 
 PROBLEMS_MAX = 100
@@ -97,7 +99,7 @@ def tasks_waiting_for_node(view: StoreView, node_id: NodeId) -> Iterator[Task]:
 
 def find_volume_problems(view: StoreView) -> tuple[VolumeProblem, ...]:
     """Return the volumes that are unavailable, and those with several copies that a user must choose between."""
-    waiting = list(_blocked_task_problems(view))
+    waiting = [*_blocked_task_problems(view), *_blocked_wake_problems(view)]
     named = {volume for each in waiting for volume in each.volume.split(", ")}
     idle = (each for each in view.local_volumes.values() if each.kept and each.held.made_at and each.name not in named)
     return (*waiting, *_unreachable_volume_problems(view, idle), *_ambiguous_volume_problems(view))[:PROBLEMS_MAX]
@@ -122,6 +124,33 @@ def _blocked_task_problems(view: StoreView) -> Iterator[VolumeProblem]:
             service=service.name,
             tasks=tuple(sorted(tasks)),
             since=_node_down_since(view, volumes[0]),
+        )
+
+
+def iter_blocked_wakes(view: StoreView) -> Iterator[tuple[Service, LocalVolume, VolumeWaitReason]]:
+    """Yield each sleeping service whose pinned volume is on a node that can't run tasks."""
+    for service in view.services.values():
+        if service.spec.task.container.mounts and is_asleep(service):
+            volumes = find_slot_pinned_volumes(view, service, find_first_slot(view, service), service.spec)
+            if volumes and volumes[0].move is None and not can_node_keep_tasks(view.nodes.get(volumes[0].node_id)):
+                reason = VolumeWaitReason(
+                    describe_volume_wait_reason(view, volumes),
+                    _suggest_volume_fix(view, service.name, volumes),
+                    ", ".join(dict.fromkeys(volume.name for volume in volumes)),
+                    _node_down_since(view, volumes[0]),
+                )
+                yield service, volumes[0], reason
+
+
+def _blocked_wake_problems(view: StoreView) -> Iterator[VolumeProblem]:
+    for service, volume, reason in iter_blocked_wakes(view):
+        yield VolumeProblem(
+            volume=reason.volume,
+            node=get_node_name(view, volume.node_id),
+            what=f"{service.name} is asleep, and can't wake: it would wait for {reason.waits_for}",
+            mend=reason.remedy,
+            service=service.name,
+            since=reason.since,
         )
 
 

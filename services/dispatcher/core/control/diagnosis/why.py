@@ -35,7 +35,7 @@ from swarmbus.dispatcher.core.control.diagnosis.rejected_writes import why_write
 from swarmbus.dispatcher.core.control.diagnosis.remedies import format_logs_command, format_restart_command
 from swarmbus.dispatcher.core.control.diagnosis.responses import diagnose_responses
 from swarmbus.dispatcher.core.control.diagnosis.tasks import diagnose_task
-from swarmbus.dispatcher.core.control.diagnosis.volumes import tasks_waiting_for_node
+from swarmbus.dispatcher.core.control.diagnosis.volumes import iter_blocked_wakes, tasks_waiting_for_node
 from swarmbus.dispatcher.core.control.object_lookup import (
     find_node,
     find_service,
@@ -182,10 +182,8 @@ def diagnose_node(view: PlannerView, node: Node, placements: PlacementAnalyzer, 
             waits_for=f"user action: the node accepts no tasks because it is {_availability_label(node.spec.availability)}",
             mend=f"run `swarmctl node activate {format_node_reference(view, node.id)}`",
         )
-    for task in () if can_node_keep_tasks(node) else tasks_waiting_for_node(view, node.id):
-        finding = diagnose_task(view, task, placements, now)
-        if finding is not None and finding.volume:
-            yield finding
+    if not can_node_keep_tasks(node):
+        yield from _diagnose_pinned_volumes(view, node, placements, now)
     for service, store in iter_backup_stores(view):
         volumes = list_volumes_in_store(view, service, store) if store.node_id == node.id else ()
         if volumes and (outage := find_store_node_outage(view, service, store, volumes[0])):
@@ -200,6 +198,20 @@ def diagnose_node(view: PlannerView, node: Node, placements: PlacementAnalyzer, 
     if node.role is not node.spec.desired_role:
         waits_for = f"its role to become {node.spec.desired_role.value}: it needs a new certificate first"
         yield Finding(about=name, state=f"role {node.role.value}", waits_for=waits_for)
+
+
+def _diagnose_pinned_volumes(
+    view: PlannerView, node: Node, placements: PlacementAnalyzer, now: float
+) -> Iterator[Finding]:
+    """Yield the tasks and sleeping services that can't run without an unavailable node, which has their volumes."""
+    for task in tasks_waiting_for_node(view, node.id):
+        finding = diagnose_task(view, task, placements, now)
+        if finding is not None and finding.volume:
+            yield finding
+    for service, volume, wait in iter_blocked_wakes(view):
+        if volume.node_id == node.id:
+            about = f"service {service.name}"
+            yield Finding(about=about, state="asleep", waits_for=wait.waits_for, mend=wait.remedy, volume=wait.volume)
 
 
 def diagnose_update(service: Service, name: str, placements: PlacementAnalyzer) -> Iterator[Finding]:
