@@ -178,8 +178,12 @@ def list_commands_in_source() -> list[list[str]]:
     """Return the commands in the strings of the diagnosis code, with a sample for each inserted value."""
     root, texts = Path(why.__file__).parent.parent, set()
     for path in (*root.glob("diagnosis/*.py"), *root.glob("issues/*.py"), *root.glob("backup_*.py")):
+        fragments: set[ast.AST] = set()
         for node in ast.walk(ast.parse(path.read_text())):
+            if node in fragments:
+                continue
             if isinstance(node, ast.JoinedStr):
+                fragments.update(each for each in node.values if isinstance(each, ast.Constant))
                 texts.add("".join(str(each.value) if isinstance(each, ast.Constant) else "x" for each in node.values))
             elif isinstance(node, ast.Constant) and isinstance(node.value, str) and "``" not in node.value:
                 texts.add(node.value)
