@@ -79,12 +79,14 @@ class RoleCluster:
         return {name for name, node in self.seen().items() if node.status.state is NodeState.READY}
 
     def task_pids(self) -> dict[str, int]:
+        """Return the running tasks' process IDs, except on the nodes that single tests add and remove."""
+        nodes = {node_id for name, node_id in self.ids().items() if name in {"n1", "n2", "n3", "n4"}}
         with self.leader_node.client() as client:
             service = client.services.get("sleepers")
             return {
                 task.id: task.status.pid
                 for task in client.tasks.list(Filters(service_ids=(service.id,)))
-                if task.status.state is TaskState.RUNNING
+                if task.status.state is TaskState.RUNNING and task.node_id in nodes
             }
 
     def set_managers(self, *managers: str) -> None:
@@ -115,6 +117,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RoleCluster]:
     with Swarm(tmp_path_factory.mktemp("village")) as swarm:
         cluster = RoleCluster(swarm)
         first = swarm.start("n1")
+        # Tests kill nodes and restart them later. If such a node were marked down meanwhile, its task would be replaced.
+        first.swarmctl("cluster", "update", "--dispatcher-heartbeat", "60s")
         joining = [swarm.joining(name) for name in ("n2", "n3", "n4")]
         for node in joining:
             node.start(wait=False)
@@ -134,7 +138,7 @@ def check_tasks_unaffected(cluster: RoleCluster, request: pytest.FixtureRequest)
     yield
     if request.session.testsfailed > failed:
         sys.stderr.write("\n".join(node.log_tail() for node in cluster.swarm.nodes.values()) + "\n")
-    elif not any(name in request.node.name for name in ("n5", "n6")):
+    else:
         assert cluster.task_pids() == tasks
         for pid in tasks.values():
             os.kill(pid, 0)
@@ -247,6 +251,7 @@ def test_down_worker_is_removable_without_force_but_manager_must_be_demoted_firs
     cluster.set_managers("n1", "n2")
     leader_node = cluster.node("n1")
     assert "demote it first" in leader_node.swarmctl("node", "rm", "--force", "n2", code=1)
+    leader_node.swarmctl("cluster", "update", "--dispatcher-heartbeat", "5s")  # This test waits until a node is down.
     token = cluster.swarm.token("worker", leader_node)
     joins = ("--join-addr", leader_node.remote_api, "--join-token", token)
     node = cluster.swarm.node("n6", *joins, "--restart-grace", "1s")
