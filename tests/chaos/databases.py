@@ -90,6 +90,13 @@ class FaultInjector:
         wait_until(
             lambda: self._cluster.query(streaming).strip() == "2", "both replicas have every database row", SETTLED_S
         )
+        # Patroni promotes only a replica that it has recorded as synchronous, which takes some seconds after a failover.
+        read_record = ("exec", "shop_etcd.1", "--", "etcdctl", "get", "/service/db/sync")
+        wait_until(
+            lambda: '"sync_standby":"db.' in self._cluster.swarmctl(*read_record).stdout,
+            "Patroni has recorded a synchronous replica",
+            SETTLED_S,
+        )
         number = self._rng.randrange(MANAGERS)
         self._machines.replace(number)
         self._cluster.remove_old_copies()
