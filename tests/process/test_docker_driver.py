@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import signal
 import socket
 import urllib.request
 from collections.abc import Iterator
@@ -420,6 +421,19 @@ def test_exec_forwards_input_and_output(engine: DockerEngine, tmp_path: Path) ->
             with pytest.raises(TimeoutError):
                 await run_command(controller, ("sh", "-c", "exec sleep 7654321"), 0.3)
             await eventually(lambda: "7654321" not in engine.cli("top", container_name(node)))
+
+    run_async(scenario())
+
+
+def test_exec_command_is_killed_when_session_closes_before_it_starts(engine: DockerEngine, tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with node_on(engine, tmp_path) as node:
+            controller = await node.task("sleep 100000")
+            await prepare_and_start(controller)
+            session = await controller.open_exec(Command(argv=("sleep", "7654321")))
+            await session.close()
+            async with asyncio.timeout(scaled(10)):
+                assert await session.wait() == 128 + signal.SIGKILL
 
     run_async(scenario())
 

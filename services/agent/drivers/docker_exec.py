@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
 CHECK_INTERVAL_S = 1.0
 """How often to poll the state of an exec command, in case the engine's exit event is missed."""
+START_TIMEOUT_S, START_CHECK_INTERVAL_S = 10.0, 0.05
+"""How long closing a session waits for its command to start, so that it can kill the command."""
 
 
 class _WaitableTask(Protocol):
@@ -84,8 +86,13 @@ class DockerExecSession(_BaseExecSession):
         """
         await super().close()
         try:
-            state = await self._engine.inspect_exec(self._exec_id)
-        except (DriverError, NotFound, AlreadyExists):
+            async with asyncio.timeout(START_TIMEOUT_S):
+                # The engine accepts the stream before it starts the process, so there may be no PID yet.
+                state = await self._engine.inspect_exec(self._exec_id)
+                while not state.pid and state.exit_code is None:
+                    await asyncio.sleep(START_CHECK_INTERVAL_S)
+                    state = await self._engine.inspect_exec(self._exec_id)
+        except (DriverError, NotFound, AlreadyExists, TimeoutError):
             return
         if state.running and state.pid and self._is_in_container(state.pid):
             with contextlib.suppress(ProcessLookupError, PermissionError):
