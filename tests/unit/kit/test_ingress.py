@@ -315,3 +315,13 @@ def test_ingress_validation_limits_number_of_errors() -> None:
     ports = (PortConfig(target_port=80, ingress=IngressConfig(http=HttpConfig(hosts=("ü" * 300,) * 10_000))),)
     spec = ServiceSpec(annotations=Annotations(name="odd"), endpoint=EndpointSpec(ports=ports))
     assert len(validate_service_spec(spec)) <= FOUND_MAX + 1
+
+
+def test_port_labels_are_parsed_once_when_applied_repeatedly() -> None:
+    port, labels = PortConfig(target_port=80), {"swarmbus.ingress.80.path": "/a,/b"}
+    first = effective_port(port, labels).ingress
+    assert first.http is not None
+    assert first.http.paths == ("/a", "/b")
+    assert effective_port(port, dict(labels)).ingress is first
+    unhashable = PortConfig(target_port=80, ingress=IngressConfig(addresses=["127.0.0.1"]))
+    assert effective_port(unhashable, labels).ingress.http == first.http

@@ -229,10 +229,21 @@ def apply_labels_to_port(port: PortConfig, labels: Mapping[str, str]) -> PortCon
                     label,
                     f"use {to_stored_label_key(label)}",
                 )
-            options += [(option, text.strip()) for text in _split_label_value(option, labels[label])]
+            options.append((option, labels[label]))
     if options:
-        port = replace(port, ingress=apply_ingress_options(port.ingress, options, "annotations.labels"))
+        try:
+            ingress = _apply_label_options(port.ingress, tuple(options))
+        except TypeError:  # A Python caller used a list instead of a tuple, so the settings can't be a cache key.
+            ingress = _apply_label_options.__wrapped__(port.ingress, tuple(options))
+        port = replace(port, ingress=ingress)
     return _with_default_tls_secret(port)
+
+
+@lru_cache(maxsize=8)
+def _apply_label_options(ingress: IngressConfig, options: tuple[tuple[str, str], ...]) -> IngressConfig:
+    """Parse and apply label values. The result is cached, because validating a spec applies its labels many times."""
+    values = [(option, text.strip()) for option, value in options for text in _split_label_value(option, value)]
+    return apply_ingress_options(ingress, values, "annotations.labels")
 
 
 def _split_label_value(option: str, value: str) -> list[str]:
