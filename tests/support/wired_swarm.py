@@ -20,7 +20,7 @@ from swarmbus.kit.bus.identity import look_at_identity
 from swarmbus.kit.errors import SwarmError
 from tests.support.netns import BridgedHosts
 from tests.support.swarm import Swarm, SwarmNode
-from tests.support.waiting import scaled
+from tests.support.waiting import scaled, wait_until
 
 NAMESPACES_DIR = Path("/run/netns")
 MANAGERS = 3
@@ -82,7 +82,14 @@ class WiredSwarm:
         self.cut_power(number)
         shutil.rmtree(lost.state_dir)
         self.first.swarmctl("node", "demote", lost.name)
-        self.first.swarmctl("node", "rm", "--force", lost.name)
+
+        def try_to_remove() -> bool:
+            with contextlib.suppress(AssertionError):  # The node leaves the Raft group shortly after its demotion.
+                self.first.swarmctl("node", "rm", "--force", lost.name)
+                return True
+            return False
+
+        wait_until(try_to_remove, f"{lost.name} is removed")
         self.nodes[number] = self._new(number).start(wait=False)
         self.nodes[number].wait_ready(READY_S)
 
