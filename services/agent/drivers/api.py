@@ -404,7 +404,7 @@ class SupportsUsageSource(Protocol):
     """A controller whose task the agent can measure directly, which is cheaper than calling ``stats`` repeatedly."""
 
     async def locate_usage(self) -> UsageSource | None:
-        """Return where a started task's usage is accounted, or None if the agent must call ``stats``."""
+        """Return the source of a started task's usage figures, or None if the agent must call ``stats``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

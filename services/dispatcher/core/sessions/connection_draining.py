@@ -47,7 +47,7 @@ NO_EPOCH = -1
 
 
 def get_minimum_drain_s(service: Service | None, task: Task) -> float:
-    """Return how long a stopping task's requests have to finish, even if its ports specify a shorter time."""
+    """Return the minimum time for a stopping task's requests to finish, even if its ports specify a shorter time."""
     if service is None or not isinstance(service.spec.mode, Replicated):
         return 0.0
     is_scaled_in = task.desired_state is TaskState.REMOVE or task.reason == IDLE_REASON
