@@ -48,5 +48,6 @@ class Backups:
         """
         written = 0
         for part in parts:
-            written += (await self._connection.call(RESTORE, RestoreRequest(objects=part.objects))).written
+            request = RestoreRequest(objects=part.objects, at=part.at, has_local_volumes=part.has_local_volumes)
+            written += (await self._connection.call(RESTORE, request)).written
         return written

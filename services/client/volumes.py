@@ -110,6 +110,13 @@ class Volumes:
 
     keep = pin  # The old name remains for backward compatibility.
 
+    async def plan_move(self, request: volumes.VolumeMoveRequest) -> volumes.VolumeMovePlan:
+        """Return the volumes and services that a move would affect, and its destination. Nothing is changed.
+
+        Raises FailedPrecondition if the services couldn't start at the destination.
+        """
+        return await self._connection.call(volumes.PLAN_VOLUME_MOVE, request)
+
     async def remove_local(self, name: str, node: str, *, force: bool = False) -> None:
         """Remove a local volume and its data from a node. The request is rejected while a task uses it.
 

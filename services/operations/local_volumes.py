@@ -10,7 +10,7 @@ from swarmbus.kit.messages.volumes import LocalVolumeEntry
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.languages.time_format import format_time_ago, size
 from swarmbus.kit.model.objects import LocalVolume, Node
-from swarmbus.kit.model.states import Availability, NodeState
+from swarmbus.kit.model.status.volume_availability import describe_unavailability
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, get_volume_reference_names
 from swarmbus.operations.context import Context
 
@@ -50,14 +50,7 @@ def get_node_display_name(node_id: NodeId, nodes: Nodes) -> str:
 
 def format_unavailable_suffix(volume: LocalVolume, nodes: Nodes) -> str:
     """Return the reason that a volume is unavailable, as a suffix for its node's name."""
-    node = nodes.get(volume.node_id)
-    if node is None:
-        return " (gone)"
-    if node.status.state is not NodeState.READY:
-        return f" ({node.status.state.name.lower()})"
-    if volume.missing:
-        return " (not found)"
-    return " (drained)" if node.spec.availability is Availability.DRAIN else ""
+    return f" ({reason})" if (reason := describe_unavailability(volume, nodes)) else ""
 
 
 def format_removal_prompt(entry: LocalVolumeEntry, nodes: Nodes, now: float) -> str:

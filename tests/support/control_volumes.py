@@ -13,6 +13,8 @@ from swarmbus.dispatcher.core.control.filters import list_volumes
 from swarmbus.dispatcher.core.control.local_volumes import pin_volume, volume_to_remove
 from swarmbus.dispatcher.core.control.volume_warnings import collect_volume_warnings
 from swarmbus.dispatcher.core.control.volumes import create_volume, find_volume, remove_volume, update_volume
+from swarmbus.dispatcher.core.planning.changed_view import ViewWithPendingChanges
+from swarmbus.dispatcher.core.volume_move_rules import plan_volume_move
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.bus.rpc import Table as Methods
 from swarmbus.kit.messages import control, volumes
@@ -40,6 +42,7 @@ class Volumes:
         server.register(table, volumes.LIST_LOCAL_VOLUMES, self._list_local)
         server.register(table, volumes.VOLUME_NOTICES, self._notices)
         server.register(table, volumes.VOLUME_PROBLEMS, self._problems)
+        server.register(table, volumes.PLAN_VOLUME_MOVE, self._plan_move)
         server.register(table, volumes.KEEP_VOLUME, self._pin)
         server.register(table, volumes.REMOVE_LOCAL_VOLUME, self._remove_local)
 
@@ -71,6 +74,9 @@ class Volumes:
     def _problems(self, context: Context, request: volumes.VolumeProblemsRequest) -> volumes.VolumeProblems:
         state = self._server.state
         return volumes.VolumeProblems(troubles=(*find_volume_problems(state), *find_backup_problems(state)))
+
+    def _plan_move(self, context: Context, request: volumes.VolumeMoveRequest) -> volumes.VolumeMovePlan:
+        return plan_volume_move(ViewWithPendingChanges(self._server.state), request)
 
     def _pin(self, context: Context, request: volumes.KeepVolumeRequest) -> volumes.KeepVolumeReply:
         result, reply = pin_volume(self._server.state, request)

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from swarmbus.agent.core.task_bundle import NodeFacts, build_template_scope
 from swarmbus.agent.core.templates import TemplateError, render_mount_source
-from swarmbus.kit.messages.session import ReportVolumes
+from swarmbus.kit.messages.session import ReportVolumes, VolumePin
 from swarmbus.kit.model.ids import SessionId
 from swarmbus.kit.model.objects import SpecVersion, Task
 from swarmbus.kit.model.storage.local_volumes import (
@@ -65,6 +65,8 @@ class LocalVolumeRecord(Value, frozen=True, kw_only=True):
     held: HeldVolume
     mark: str
     on_own_disk: bool = False
+    is_superseded: bool = False
+    """Whether the leader last reported that another node has the pinned copy."""
 
 
 class LocalVolumeInventory:
@@ -137,13 +139,17 @@ class LocalVolumeInventory:
             else ""
         )
 
-    def record_usage(self, key: VolumeKey, *, size_bytes: int, written_at: float) -> None:
-        """Record a volume's size and last write time, if they changed enough to report."""
+    def record_pin(self, pin: VolumePin) -> None:
+        if (note := self._notes.get(pin.volume)) is not None:
+            self._notes[pin.volume] = replace(note, is_superseded=pin.is_elsewhere)
+
+    def record_usage(self, key: VolumeKey, *, size_bytes: int, written_at: float, is_exact: bool = False) -> None:
+        """Record a volume's size and last write time. Without ``is_exact``, small changes are ignored."""
         if key not in self._present:
             return
         note = self._notes[key]
         held = note.held
-        is_known = bool(held.size_bytes or held.written_at)
+        is_known = bool(held.size_bytes or held.written_at) and not is_exact
         if not is_known or abs(size_bytes - held.size_bytes) > max(held.size_bytes / 4, SIZE_STEP_BYTES):
             held = replace(held, size_bytes=size_bytes)
         if not is_known or written_at - held.written_at > TIME_STEP_S:
@@ -169,7 +175,10 @@ class LocalVolumeInventory:
             truncated = {key.engine for key in self._present if key not in reported}
             engines = [engine for engine in engines if engine not in truncated]
         removed = tuple(held for _, held in sorted(self._removed.items())[:VOLUMES_MAX])
-        return ReportVolumes(session_id=SessionId(""), engines=tuple(engines), volumes=volumes, removed=removed)
+        superseded = tuple(key for key in map(get_volume_key, volumes) if self._notes[key].is_superseded)
+        return ReportVolumes(
+            session_id=SessionId(""), engines=tuple(engines), volumes=volumes, removed=removed, superseded=superseded
+        )
 
     def on_report_acknowledged(self, report: ReportVolumes) -> None:
         """Record that the leader has received this report."""
@@ -182,7 +191,7 @@ def needs_report(report: ReportVolumes, reported: ReportVolumes | None) -> bool:
     """Return whether a report must be sent to a leader that last received ``reported``."""
     if reported is None or report.removed:
         return True
-    return (report.engines, report.volumes) != (reported.engines, reported.volumes)
+    return replace(reported, removed=()) != report
 
 
 def mounted_volumes(task: Task, spec: SpecVersion, node: NodeFacts) -> Iterator[VolumeKey]:

@@ -2,7 +2,8 @@
 
 ``core.volume_inventory`` decides what to report to the leader, and ``shell.session`` sends the report. Volumes that no
 container engine manages are directories in ``<state-dir>/worker/volumes``. Other volumes are found by querying each
-engine. ``<state-dir>/worker/volumes.json`` caches the results across agent restarts.
+engine. ``<state-dir>/worker/volumes.json`` stores the results. The file remains when the node leaves its cluster, so that
+a restored cluster can recognize the volumes.
 """
 
 from __future__ import annotations
@@ -31,11 +32,12 @@ from swarmbus.agent.shell.directory_jobs import (
     run_throttled,
 )
 from swarmbus.kit.errors import InvalidArgument, SwarmError, Unavailable
-from swarmbus.kit.messages.session import ReportVolumes
+from swarmbus.kit.messages.session import ReportVolumes, VolumePin
 from swarmbus.kit.model.storage.local_volumes import VOLUMES_MAX, HeldVolume, VolumeKey, get_volume_key, is_volume_name
 from swarmbus.kit.model.storage.volume_backups import REMOVED
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.files import make_directory, write_atomic
+from swarmbus.kit.runtime.host.former_node_ids import VOLUME_RECORDS, read_former_node_ids
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.notifier import ChangeNotifier
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -70,7 +72,8 @@ class LocalVolumeTracker:
         self._clock = clock
         self._owner = owner
         self._directory = worker_dir / "volumes"
-        self._notes_file = worker_dir / "volumes.json"
+        self._notes_file = worker_dir / VOLUME_RECORDS
+        self._former_ids = read_former_node_ids(worker_dir)
         self._engines = engines
         self._mounted = mounted
         self._log = Log("volumes")
@@ -179,6 +182,12 @@ class LocalVolumeTracker:
     def on_report_acknowledged(self, report: ReportVolumes) -> None:
         self._inventory.on_report_acknowledged(report)
 
+    def record_pins(self, pins: Collection[VolumePin]) -> None:
+        for pin in pins:
+            self._inventory.record_pin(pin)
+        if self._inventory.records_to_persist != self._saved_notes:
+            self.request_scan()  # A scan saves the records.
+
     def remove(self, volume: HeldVolume) -> None:
         """Remove a volume and its data unless a task uses it, and then report the resulting state to the leader."""
         self._owner.spawn(f"remove volume {volume.name}", self._remove_volume_if_unused(volume))
@@ -190,7 +199,8 @@ class LocalVolumeTracker:
                 "too many volumes to report to the cluster", volumes=len(self._inventory.volumes), told=VOLUMES_MAX
             )
         self._is_truncated = self._is_truncated or is_truncated
-        return self._inventory.build_report(self._mounted() if is_truncated else ())
+        report = self._inventory.build_report(self._mounted() if is_truncated else ())
+        return msgspec.structs.replace(report, former_ids=self._former_ids)
 
     # -- scanning
 
@@ -262,13 +272,18 @@ class LocalVolumeTracker:
     # -- measuring
 
     async def _measure_sizes_periodically(self) -> None:
-        await asyncio.sleep(MEASURE_AFTER_S)
+        # If this host has rejoined, a restored cluster may be waiting for the exact time of each volume's last write.
+        is_exact = bool(self._former_ids)
+        await (self._first_scan_done.wait() if is_exact else asyncio.sleep(MEASURE_AFTER_S))
         while True:
             for held in self._inventory.volumes:
                 key, extent = get_volume_key(held), DirectoryUsage()
                 if (path := self._data_path(key)) is not None:
                     await run_throttled(measure_disk_usage(path, extent), self._clock, share=MEASURE_SHARE)
-                    self._inventory.record_usage(key, size_bytes=extent.size_bytes, written_at=extent.written_at)
+                    self._inventory.record_usage(
+                        key, size_bytes=extent.size_bytes, written_at=extent.written_at, is_exact=is_exact
+                    )
+            is_exact = False
             await self._save_volume_records()
             await asyncio.sleep(MEASURE_S)
 

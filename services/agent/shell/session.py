@@ -410,6 +410,8 @@ class _SessionAttempt:
             self._images.handle_request(question)
         for volume in message.doomed_volumes:
             self._session._local_volumes.remove(volume)
+        if message.volume_pins:
+            self._session._local_volumes.record_pins(message.volume_pins)
 
     async def _receive_assignments(self, session_id: SessionId) -> None:
         assert self._connection is not None, "a registered session has a connection"

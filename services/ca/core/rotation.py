@@ -147,7 +147,7 @@ def plan_next_renewal_batch(view: StoreView, issuer: bytes) -> tuple[Op, ...]:
 def find_nodes_pending_rotation(view: StoreView, issuer: bytes) -> list[Node]:
     """Return the nodes that haven't confirmed that they use a certificate from this issuer."""
     nodes = sorted(view.nodes.values(), key=lambda node: node.id)
-    return [node for node in nodes if node.certificate.issuer != issuer]
+    return [node for node in nodes if node.certificate.issuer != issuer and node.backed_up_at is None]
 
 
 def plan_rotation_completion(cluster: Cluster, worker_entropy: bytes, manager_entropy: bytes) -> tuple[Op, ...]:

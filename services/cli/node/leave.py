@@ -6,7 +6,7 @@ and its state directory is emptied.
 Invariants:
 
 - Without ``--force``, nothing is deleted until the tasks have moved and the node has no Raft vote.
-- The data of named volumes is never touched.
+- The data of named volumes is never touched. If the host may have data, its node ID is recorded for a restored cluster.
 - If the command is interrupted, running it again resumes it.
 """
 
@@ -31,12 +31,13 @@ from swarmbus.kit.errors import (
 )
 from swarmbus.kit.messages import control, supervise
 from swarmbus.kit.messages.method import MANAGER
+from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.security.unlock_key import parse_unlock_key
 from swarmbus.kit.runtime.ids import create_system_rng
 from swarmbus.kit.runtime.log import set_up
 from swarmbus.supervisor.config import NodeSettings
 from swarmbus.supervisor.shell.known_managers import load_managers
-from swarmbus.supervisor.shell.layout import Layout
+from swarmbus.supervisor.shell.layout import VOLUMES, Layout
 
 DRAIN_TIMEOUT_S = 120.0
 CHECK_INTERVAL_S = 0.5
@@ -68,7 +69,8 @@ async def leave_cluster(settings: NodeSettings, *, force: bool, report: Reporter
                 await _deregister_node(link, identity, report)
         finally:
             await link.close()
-    layout.remove_node_state()
+    has_data = force or (settings.state_dir / "worker" / VOLUMES).exists()
+    layout.remove_node_state(NodeId(identity.node_id) if has_data else None)
     report(f"node {identity.node_id} has left the cluster")
 
 

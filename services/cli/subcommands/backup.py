@@ -17,8 +17,10 @@ from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag, add_json_flag
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.languages.time_format import format_timestamp
 from swarmbus.kit.model.objects import Config, Extension, Resource, Secret, Service
+from swarmbus.kit.model.workloads.restored_services import restores_previous_spec
 from swarmbus.kit.runtime.files import write_atomic
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.kit.runtime.text_files import format_secret_path, read_text
@@ -118,16 +120,37 @@ async def _restore_backup(context: Context, flags: argparse.Namespace) -> None:
         )
     if flags.dry_run:
         context.output.print_line(f"would restore {_format_backup_summary(content)}")
+        _report_rolled_back_services(context, content)
         return
     written = await context.client.backups.restore(content.parts)
     context.output.print_line(
         f"restored {written} of {len(content.objects)} objects: {_format_backup_summary(content)}"
     )
     if rest := len(content.objects) - written:
-        context.output.print_to_stderr(
-            f"{format_count(rest, 'object')} not restored: already present, or tied to nodes that have not joined yet"
-        )
+        context.output.print_to_stderr(f"{format_count(rest, 'object')} not restored: already present, or not needed")
+    _report_rolled_back_services(context, content)
+    await _report_awaited_volumes(context)
     context.output.print_to_stderr("services start as capacity allows; run `swarmctl service ls` to see their progress")
+
+
+def _report_rolled_back_services(context: Context, content: BackupContent) -> None:
+    for service in (each for each in content.objects if isinstance(each, Service) and restores_previous_spec(each)):
+        context.output.print_to_stderr(
+            f"{service.name} gets its previous version, because its update was unfinished at the time of the backup"
+        )
+
+
+async def _report_awaited_volumes(context: Context) -> None:
+    """Report the volumes that are pinned to hosts that haven't rejoined."""
+    former = {
+        node.id for node in await context.client.nodes.list(Filters(archived=True)) if node.backed_up_at is not None
+    }
+    entries = await context.client.volumes.list_local() if former else ()
+    if names := sorted(each.volume.name for each in entries if each.volume.kept and each.volume.node_id in former):
+        context.output.print_to_stderr(
+            f"services that mount these volumes wait until the hosts with the data rejoin: {', '.join(names)}; "
+            "run `swarmctl why` to see what is missing"
+        )
 
 
 async def _objects_not_in_backup(context: Context, content: BackupContent) -> list[str]:

@@ -259,11 +259,16 @@ def print_move_result(context: Context, result: MoveResult) -> None:
         return
     downtime_note = f", and {', '.join(result.services)} moved with it after {result.downtime_s:.0f} s of downtime"
     context.output.print_line(f"{name} is on {result.node}{downtime_note if result.services and not pending else ''}")
+    for key in result.other_volumes:
+        context.output.print_line(f"{key.name} is on {result.node} too, because the same tasks need it")
     for each in pending:
         context.output.print_to_stderr(
             f"{each} is not running there yet: run `swarmctl why {each}` to see what it is waiting for"
         )
-    context.output.print_to_stderr(f"{old} still has the old copy: `swarmctl volume rm --node {old} {name}` removes it")
+    names = " ".join(key.name for key in (result.volume, *result.other_volumes))
+    context.output.print_to_stderr(
+        f"{old} still has the old copy: `swarmctl volume rm --node {old} {names}` removes it"
+    )
 
 
 COMMANDS = (

@@ -18,6 +18,7 @@ from swarmbus.dispatcher.core.orchestrator.jobs import CronScheduleLoop, JobLoop
 from swarmbus.dispatcher.core.orchestrator.lost_nodes import LostNodeLoop
 from swarmbus.dispatcher.core.orchestrator.one_off_tasks import OneOffCleanupLoop
 from swarmbus.dispatcher.core.orchestrator.rebalance import RebalanceLoop
+from swarmbus.dispatcher.core.orchestrator.rejoined_nodes import RejoinLoop
 from swarmbus.dispatcher.core.orchestrator.replicated import Replicated
 from swarmbus.dispatcher.core.orchestrator.restart import TaskRestartLoop
 from swarmbus.dispatcher.core.orchestrator.rolling_update import RollingUpdateLoop
@@ -25,9 +26,13 @@ from swarmbus.dispatcher.core.orchestrator.stack_expiry import StackExpiryLoop
 from swarmbus.dispatcher.core.orchestrator.task_reaper import TaskReaper
 from swarmbus.dispatcher.core.orchestrator.version_gc import SecretConfigVersionCollector, SpecVersionCollector
 from swarmbus.dispatcher.core.orchestrator.volume_moves import VolumeMoveLoop
+from swarmbus.dispatcher.core.orchestrator.volume_restores import VolumeRestoreLoop
 from swarmbus.dispatcher.core.planning.control_loop import ControlLoop
+from swarmbus.dispatcher.core.planning.loop_runner import ControlLoopRunner
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
 from swarmbus.dispatcher.core.tasks import NewId
+from swarmbus.kit.messages.session import ReportVolumes
+from swarmbus.kit.model.ids import NodeId
 
 
 def create_control_loops(new_id: NewId, first: tuple[ControlLoop, ...] = ()) -> tuple[ControlLoop, ...]:
@@ -43,6 +48,8 @@ def create_control_loops(new_id: NewId, first: tuple[ControlLoop, ...] = ()) -> 
         OneOffCleanupLoop(),  # Runs early, so that later loops skip the services that it removes.
         LostNodeLoop(pinning),  # Orphans tasks, which later loops then treat as terminated.
         pinning,  # This loop selects the node for tasks that have pinned volumes.
+        RejoinLoop(pinning),  # Runs after the nodes' volume reports are written.
+        VolumeRestoreLoop(pinning),  # Changes a pin before tasks are placed, and sees every node that returns.
         Allocator(pinning),  # Runs before the orchestrators, so that the tasks they create are already allocated.
         CanaryLoop(new_id),  # Runs before the loops that replace tasks, so that a failed canary isn't restarted.
         ConstraintEnforcer(new_id),  # Evicts and replaces tasks in one step.
@@ -62,3 +69,10 @@ def create_control_loops(new_id: NewId, first: tuple[ControlLoop, ...] = ()) -> 
         SpecVersionCollector(),  # Deletes unused task templates, after TaskReaper has deleted their tasks.
         SecretConfigVersionCollector(),  # Deletes unused secret and config versions, after their templates are deleted.
     )
+
+
+def apply_volume_report(planning: ControlLoopRunner, node_id: NodeId, report: ReportVolumes) -> None:
+    """Pass a node's report of its local volumes to the loops that read it."""
+    pinning, rejoin = planning.loop(VolumePinningLoop), planning.loop(RejoinLoop)
+    planning.enqueue_keys(pinning, pinning.apply_volume_report(node_id, report))
+    planning.enqueue_keys(rejoin, rejoin.get_keys())

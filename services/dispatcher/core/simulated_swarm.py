@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
-from swarmbus.dispatcher.core.control_loops import create_control_loops
+from swarmbus.dispatcher.core.control_loops import apply_volume_report, create_control_loops
 from swarmbus.dispatcher.core.planning.loop_runner import load_control_loop_runner
 from swarmbus.dispatcher.core.planning.pending_state import TransactionProposal
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
@@ -159,14 +159,13 @@ class SimulatedSwarm:
 
     def report_volumes(self, node: NodeId, *removed: HeldVolume) -> None:
         """Report a node's local volumes to the leader, as its agent does."""
-        pinning = self.planning.loop(VolumePinningLoop)
         report = ReportVolumes(
             session_id=SessionId(""),
             engines=("", DOCKER),
             volumes=tuple(self.held.get(node, {}).values()),
             removed=removed,
         )
-        self.planning.enqueue_keys(pinning, pinning.apply_volume_report(node, report))
+        apply_volume_report(self.planning, node, report)
 
     def _create_volumes(self, node: NodeId, updates: list[StatusUpdate]) -> bool:
         """Create the volumes of starting tasks. Return True if any were created."""

@@ -11,24 +11,33 @@ if updates are start-first, or if the user disables pinning.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
+from typing import Final
 
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.planning.control_loop import SlotKey, can_node_keep_tasks
-from swarmbus.dispatcher.core.tasks import is_global, is_job
+from swarmbus.dispatcher.core.tasks import get_job_iteration, is_global, is_job, is_stopped_for_sleep, is_task_active
 from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import Cluster, LocalVolume, Node, Object, Service, SpecVersion, Task
+from swarmbus.kit.model.languages.wildcards import extract_slot_number
+from swarmbus.kit.model.objects import Cluster, LocalVolume, Meta, Node, NodeStatus, Object, Service, SpecVersion, Task
 from swarmbus.kit.model.specs import Replicated, ReplicatedJob, ServiceSpec, TaskSpec
-from swarmbus.kit.model.states import Availability, MountType, NodeState, UpdateOrder
+from swarmbus.kit.model.states import Availability, MountType, NodeState, TaskState, UpdateOrder
 from swarmbus.kit.model.storage.local_volumes import (
+    HeldVolume,
     VolumeKey,
     build_local_volume_id,
     get_requested_pinning,
     get_volume_key,
 )
 from swarmbus.kit.model.workloads.standalone_containers import is_standalone
+from swarmbus.kit.model.workloads.system_tasks import find_unapplied_restore
 from swarmbus.kit.state.view import StoreView, get_node_name
+
+UNKNOWN_NODE: Final = NodeId("unknown")
+"""The former node that has the volumes whose location a cluster backup doesn't record."""
+_ANY_SLOT: Final = NodeId("\0")
+"""A placeholder for the slot number in a volume name, used to extract the number from actual names."""
 
 
 def iter_local_volume_mounts(task: Task, template: SpecVersion, node: Node) -> Iterator[DataMount]:
@@ -106,6 +115,56 @@ def find_slot_pinned_volumes(
         if volume is not None and volume_pins_slot(view, service.spec, mounted, volume, slot):
             found.append(volume)
     return found
+
+
+def iter_pinned_volume_slots(view: StoreView) -> Iterator[tuple[LocalVolume, Service, int]]:
+    """Yield each pinned volume with the slots that must run on its node, including slots that have no task."""
+    pinned = {get_volume_key(volume.held): volume for volume in view.local_volumes.values() if volume.kept}
+    for service in view.services.values() if pinned else ():
+        if is_global(service.spec) or not service.spec.task.container.mounts:
+            continue
+        tasks = view.tasks_of_service(service.id).values()
+        slots = {task.slot for task in tasks if is_task_active(task) or is_stopped_for_sleep(task)} or {1}
+        for mounted in list_slot_volume_mounts(service.spec, service.id, _ANY_SLOT):
+            if not mounted.is_slots_own:
+                found = [(pinned[mounted.key], slot) for slot in sorted(slots) if mounted.key in pinned]
+            else:
+                matches = (
+                    (volume, extract_slot_number(mounted.key.name, _ANY_SLOT, key.name))
+                    for key, volume in pinned.items()
+                )
+                found = [(volume, slot) for volume, slot in matches if slot is not None]
+            for volume, slot in found:
+                if volume.held.engine == mounted.key.engine and volume_pins_slot(
+                    view, service.spec, mounted, volume, slot
+                ):
+                    yield volume, service, slot
+
+
+def list_volumes_to_pin(
+    view: StoreView, service: Service, slot: SlotKey, template: ServiceSpec | SpecVersion
+) -> list[VolumeKey]:
+    """Return a slot's volumes that need a pin and have none."""
+    mounts = list_slot_volume_mounts(template, service.id, slot)
+    needed = (each.key for each in mounts if not is_volume_unpinned(view, service.spec, each))
+    return [key for key in needed if view.find_pinned_volume(key) is None]
+
+
+def get_owning_slot(spec: ServiceSpec, mounted: DataMount, slot: int) -> int:
+    """Return the value of ``LocalVolume.slot`` for a volume that is pinned for a slot's task."""
+    is_shared = mounted.is_slots_own or get_volume_pin_setting(spec, mounted) or not isinstance(spec.mode, Replicated)
+    return 0 if is_shared else slot
+
+
+def find_tasks_using_volume(view: StoreView, node_id: NodeId, key: VolumeKey) -> Iterator[tuple[Task, Service | None]]:
+    """Yield the tasks that have a node's copy of a volume mounted, or are about to."""
+    node = view.nodes.get(node_id)
+    for task in view.tasks_of_node(node_id).values():
+        template = view.spec(task.service_id, task.spec_version)
+        if node is None or task.status.state.terminal or template is None or not template.task.container.mounts:
+            continue
+        if any(mounted.key == key for mounted in iter_local_volume_mounts(task, template, node)):
+            yield task, view.services.get(task.service_id)
 
 
 def may_use_local_volume(template: TaskSpec) -> bool:
@@ -188,6 +247,10 @@ def describe_volume_wait_reason(view: StoreView, volumes: list[LocalVolume]) -> 
     node = view.nodes.get(first.node_id)
     if can_node_keep_tasks(node):
         return ""
+    if first.node_id == UNKNOWN_NODE:
+        return f"its volume {first.name}, whose node is not known from the cluster backup"
+    if node is not None and node.backed_up_at is not None:
+        return f"its volume {first.name}, which was on node {node.name or node.id} at the time of the cluster backup"
     state = (
         "no longer in the cluster"
         if node is None
@@ -212,6 +275,51 @@ def mark_copies_stale(
         is_other = each.id != pinned.id and get_volume_key(each.held) == get_volume_key(pinned.held)
         if is_other and each.moved_to is None and each.node_id not in in_use:
             yield replace(each, moved_to=pinned.node_id)
+
+
+def get_or_build_copy(view: StoreView, node_id: NodeId, key: VolumeKey) -> LocalVolume:
+    """Return the record of a node's copy of a volume, or a new record if the node hasn't reported one."""
+    volume_id, held = build_local_volume_id(node_id, key), HeldVolume(name=key.name, engine=key.engine)
+    return view.local_volumes.get(volume_id) or LocalVolume(id=volume_id, node_id=node_id, held=held)
+
+
+def relocate_volume(view: StoreView, pinned: LocalVolume, node_id: NodeId) -> LocalVolume:
+    """Return the record that pins a volume's data on another node."""
+    volume_id = build_local_volume_id(node_id, get_volume_key(pinned.held))
+    copy = view.local_volumes.get(volume_id) or replace(pinned, id=volume_id, node_id=node_id, meta=Meta())
+    return replace(copy, kept=True, slot=pinned.slot, missing=False, move=None, moved_to=None)
+
+
+def mark_copy_old(view: StoreView, pinned: LocalVolume, node_id: NodeId) -> tuple[LocalVolume, ...]:
+    """Return the write that marks the result of a canceled move or restore as an old copy."""
+    copy = get_or_build_copy(view, node_id, get_volume_key(pinned.held))
+    return () if copy.kept else (replace(copy, moved_to=pinned.node_id),)
+
+
+def build_former_node(node_id: NodeId, backed_up_at: float) -> Node:
+    """Return the record of a node from a cluster backup (see ``orchestrator/rejoined_nodes.py``)."""
+    status = NodeStatus(state=NodeState.DOWN, since=backed_up_at, archived=True)
+    return Node(id=node_id, status=status, backed_up_at=backed_up_at)
+
+
+def find_restore_job(services: Iterable[Service], key: VolumeKey) -> Service | None:
+    """Return the newest job that restores a volume and isn't applied. The job may have failed."""
+    jobs = (each for each in services if (restore := find_unapplied_restore(each.spec)) and restore.volume == key)
+    return max(jobs, key=lambda job: (job.meta.created_at, job.id), default=None)
+
+
+def has_job_failed(view: StoreView, job: Service) -> bool:
+    """Return whether the task of a job that runs only once has exited without completing."""
+    tasks = (task for task in view.tasks_of_service(job.id).values() if task.job_iteration == get_job_iteration(job))
+    return any(task.status.state in {TaskState.FAILED, TaskState.REJECTED} for task in tasks)
+
+
+def describe_restore_wait(key: VolumeKey, job: Service) -> str:
+    return f"its volume {key.name} to be restored by {job.name}"
+
+
+def describe_copy_choice(key: VolumeKey) -> str:
+    return f"user action on its volume {key.name}: several nodes have a copy, and none is pinned"
 
 
 def describe_stale_copy(view: StoreView, old: LocalVolume) -> str:

@@ -33,6 +33,7 @@ from swarmbus.kit.messages.session import (
     HeartbeatReply,
     SessionMessage,
     SessionRequest,
+    VolumePin,
 )
 from swarmbus.kit.model.ids import NodeId, SessionId
 from swarmbus.kit.model.objects import ManagerPeer, Node, Service, Task
@@ -50,7 +51,7 @@ from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction import Action
 from swarmbus.kit.state.view import StoreView
 
-NodeRequest = LogRequest | ExecRequest | ImageQuestion | HeldVolume
+NodeRequest = LogRequest | ExecRequest | ImageQuestion | HeldVolume | VolumePin
 """A one-time request to a node. A ``HeldVolume`` is a request to remove that volume."""
 SESSION_WAIT_S = 5.0
 """The maximum wait for a node to open a new session after its previous one closed."""
@@ -88,6 +89,7 @@ class _SessionStream:
             exec_requests=tuple(each for each in pending_requests if isinstance(each, ExecRequest)),
             image_questions=tuple(each for each in pending_requests if isinstance(each, ImageQuestion)),
             doomed_volumes=tuple(each for each in pending_requests if isinstance(each, HeldVolume)),
+            volume_pins=tuple(each for each in pending_requests if isinstance(each, VolumePin)),
         )
         self._is_first = False
         self._node, self._roots = node, roots
@@ -157,7 +159,7 @@ class AgentStreams:
             # Catch up with the store before rejecting an unknown node. The node may have just joined, and it never
             # retries after NotFound.
             await self._reads.fresh()
-        if node not in self._state.nodes:
+        if node not in self._state.nodes or self._state.nodes[node].backed_up_at is not None:
             raise NotFound(f"node {node} is not in the cluster")
         fresh = SessionId(self._ids.new("session"))
         now = self._clock.wall()

@@ -35,6 +35,7 @@ from swarmbus.dispatcher.core.control.results import RequestResult
 from swarmbus.dispatcher.core.control.task_list import count_tasks, list_tasks
 from swarmbus.dispatcher.core.control.volume_warnings import collect_volume_warnings
 from swarmbus.dispatcher.core.secret_rotation import CONFIGS, SECRETS, PayloadT, SecretOrConfigKind
+from swarmbus.dispatcher.core.volume_move_rules import plan_volume_move
 from swarmbus.dispatcher.shell.requests import RequestProcessor, describe_caller, empty_reply
 from swarmbus.dispatcher.shell.standalone_containers import StandaloneContainerApi
 from swarmbus.dispatcher.shell.watches import WatchStreams
@@ -282,6 +283,7 @@ class ControlApi:
         on.write(volumes.UPDATE_VOLUME, handle_update_volume, build_volume_reply)
         on.write(volumes.REMOVE_VOLUME, handle_remove_volume, empty_reply)
         on.read(volumes.LIST_LOCAL_VOLUMES, handle_list_local_volumes)
+        on.read(volumes.PLAN_VOLUME_MOVE, lambda request: plan_volume_move(on.leader.planner_state()[0], request))
         on.read(volumes.VOLUME_NOTICES, handle_volume_notices)
         on.read(
             volumes.VOLUME_PROBLEMS,
@@ -425,10 +427,18 @@ class ControlApi:
         groups = backups.objects_to_back_up(self._state, frozen)
         total = sum(len(group) for group in groups)
         for part in backups.split_into_batches(groups):
-            yield backup.BackupItem(version=frozen.version, cluster_id=cluster_id, at=now, total=total, objects=part)
+            yield backup.BackupItem(
+                version=frozen.version, cluster_id=cluster_id, at=now, total=total, objects=part, has_local_volumes=True
+            )
 
     async def _restore_backup(self, context: Context, request: backup.RestoreRequest) -> backup.RestoreReply:
-        rule = partial(backups.plan_backup_restore, self._state, request.objects)
+        rule = partial(
+            backups.plan_backup_restore,
+            self._state,
+            request.objects,
+            at=request.at or self._requests.now(),
+            has_local_volumes=request.has_local_volumes,
+        )
         return backup.RestoreReply(written=(await self._requests.change_with_result(context, rule))[1])
 
     # -- history and diagnosis

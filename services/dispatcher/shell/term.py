@@ -19,7 +19,7 @@ from swarmbus.dispatcher.config import DispatcherSettings
 from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
 from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
 from swarmbus.dispatcher.core.canary.loop import CanaryLoop
-from swarmbus.dispatcher.core.control_loops import create_control_loops
+from swarmbus.dispatcher.core.control_loops import apply_volume_report, create_control_loops
 from swarmbus.dispatcher.core.metrics.history import MetricsHistory
 from swarmbus.dispatcher.core.metrics.intake import ReportIntake
 from swarmbus.dispatcher.core.orchestrator.one_off_tasks import OneOffCleanupLoop
@@ -200,6 +200,9 @@ class LeaderTerm:
                     self.sessions.remove(NodeId(event.object.id))
             elif event.table is Table.CLUSTER and isinstance(event.new, Cluster):
                 self._apply_heartbeat_period(event.new)
+            elif event.table is Table.LOCAL_VOLUME:
+                for node, pin in self.planning.loop(VolumePinningLoop).list_changed_pins(self.state, event):
+                    self.agents.send_request(node, pin)
             self.routing.on_store_event(event)
             self.intake.on_store_event(event)
         self.agents.on_store_events(batch.events)
@@ -266,8 +269,7 @@ class LeaderTerm:
 
     async def handle_local_volume_report(self, context: Context, request: ReportVolumes) -> Empty:
         """Process a node's report of its local volumes. The report is stored asynchronously."""
-        node, pinning = self._validate_node_session(context, request.session_id), self.planning.loop(VolumePinningLoop)
-        self.planning.enqueue_keys(pinning, pinning.apply_volume_report(node, request))
+        apply_volume_report(self.planning, self._validate_node_session(context, request.session_id), request)
         self._wake.set()
         return Empty()
 
@@ -316,7 +318,8 @@ class LeaderTerm:
     # -- callbacks for agent streams
 
     def on_node_connected(self, node: NodeId) -> Sequence[NodeRequest]:
-        return self.logs.on_node_connected(node)
+        pins = self.planning.loop(VolumePinningLoop).list_pins_for_node(self.state, node)
+        return (*self.logs.on_node_connected(node), *pins)
 
     def record_clock_skew(self, node: NodeId, ahead_s: float) -> None:
         self.planning.loop(StackExpiryLoop).record_node_clock_offset(node, ahead_s)

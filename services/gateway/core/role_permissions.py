@@ -103,6 +103,7 @@ _ADMIN_METHODS = (
     volumes.UPDATE_VOLUME,
     volumes.REMOVE_VOLUME,
     volumes.KEEP_VOLUME,
+    volumes.PLAN_VOLUME_MOVE,
     volumes.REMOVE_LOCAL_VOLUME,
     extensions.CREATE_EXTENSION,
     extensions.REMOVE_EXTENSION,

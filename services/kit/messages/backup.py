@@ -41,12 +41,18 @@ class BackupItem(Value, frozen=True, kw_only=True):
     """The time of the backup, by the leader's clock."""
     total: int
     objects: tuple[StoredObject, ...] = ()
+    has_local_volumes: bool = False
+    """Whether the backup records where local volumes are. Backups from earlier releases don't."""
 
 
 class RestoreRequest(Value, frozen=True, kw_only=True):
     """Restore objects in one transaction. Existing objects are left unchanged, so a part can be sent again."""
 
     objects: tuple[StoredObject, ...]
+    at: float = 0.0
+    """The time of the backup, or 0 if the client doesn't send it."""
+    has_local_volumes: bool = False
+    """See ``BackupItem``."""
 
 
 class RestoreReply(Value, frozen=True, kw_only=True):

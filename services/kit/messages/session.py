@@ -20,7 +20,7 @@ from swarmbus.kit.messages.method import (
     declare_node_report,
 )
 from swarmbus.kit.messages.service_load import MetricCommand, MetricValue
-from swarmbus.kit.model.ids import SessionId, TaskId, VolumeId
+from swarmbus.kit.model.ids import NodeId, SessionId, TaskId, VolumeId
 from swarmbus.kit.model.objects import (
     Config,
     ManagerPeer,
@@ -32,7 +32,7 @@ from swarmbus.kit.model.objects import (
     Task,
     TaskStatus,
 )
-from swarmbus.kit.model.storage.local_volumes import HeldVolume
+from swarmbus.kit.model.storage.local_volumes import HeldVolume, VolumeKey
 from swarmbus.kit.model.storage.volumes import AccessMode, VolumeSecret
 from swarmbus.kit.model.value import Value
 
@@ -60,6 +60,17 @@ class RegistryAuth(Value, frozen=True, kw_only=True):
     """In the format of ``ContainerSpec.registry_auth``."""
 
 
+class VolumePin(Value, frozen=True, kw_only=True):
+    """Reports to a node whether its copy of a volume is the pinned one.
+
+    The node stores this fact, because a cluster that is restored from an older backup doesn't have it.
+    """
+
+    volume: VolumeKey
+    is_elsewhere: bool
+    """Whether another node has the pinned copy."""
+
+
 class SessionMessage(Value, frozen=True, kw_only=True):
     """An update for the agent. The first message has the full state, and later ones have only the changes."""
 
@@ -78,6 +89,7 @@ class SessionMessage(Value, frozen=True, kw_only=True):
     """Images to resolve. The agent responds to each once, with ``image.answer``."""
     doomed_volumes: tuple[HeldVolume, ...] = ()
     """Local volumes to delete with their data, unless a task uses them. The node reports when they are deleted."""
+    volume_pins: tuple[VolumePin, ...] = ()
 
 
 class DiskUsage(Value, frozen=True, kw_only=True):
@@ -235,6 +247,10 @@ class ReportVolumes(Value, frozen=True, kw_only=True):
 
     They are listed explicitly because a volume that is merely missing may be on an unmounted disk.
     """
+    superseded: tuple[VolumeKey, ...] = ()
+    """The volumes for which the last ``VolumePin``, from any cluster, named another node's copy."""
+    former_ids: tuple[NodeId, ...] = ()
+    """The IDs of the nodes that used this state directory before, newest first."""
 
 
 SESSION = declare_leader_stream("session.open", SessionRequest, SessionMessage, NODES)

@@ -7,9 +7,10 @@ from typing import Final
 from swarmbus.kit.messages.control import GetRequest, ListRequest
 from swarmbus.kit.messages.idempotency import Order
 from swarmbus.kit.messages.method import Empty, declare_user_list, declare_user_query, declare_user_write
-from swarmbus.kit.model.ids import VolumeId
+from swarmbus.kit.model.ids import NodeId, VolumeId
 from swarmbus.kit.model.objects import LocalVolume, Volume
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.storage.volumes import VolumeSpec
 from swarmbus.kit.model.value import Value
 
@@ -138,6 +139,27 @@ class RemoveLocalVolumeRequest(Order, frozen=True, kw_only=True):
     force: bool = False
 
 
+class VolumeMoveRequest(Value, frozen=True, kw_only=True):
+    """Check whether a volume can move, and find the volumes that must move with it. Nothing is changed."""
+
+    volume: VolumeKey
+    node_id: NodeId | None = None
+    """The destination. If None, the leader chooses one."""
+    excluded: tuple[NodeId, ...] = ()
+    """The nodes that the leader must not choose."""
+
+
+class VolumeMovePlan(Value, frozen=True, kw_only=True):
+    """A move that the scheduler accepts."""
+
+    volumes: tuple[LocalVolume, ...]
+    """The requested volume, followed by the other pinned volumes on its node that the same tasks need."""
+    node_id: NodeId
+    """The destination."""
+    services: tuple[str, ...] = ()
+    """The services that move with the volumes."""
+
+
 class VolumeNoticesRequest(Value, frozen=True, kw_only=True):
     """Request warnings about the volumes of services that are about to be created or updated with these specs."""
 
@@ -185,6 +207,7 @@ class VolumeProblems(Value, frozen=True, kw_only=True):
 
 VOLUME_PROBLEMS = declare_user_list("control.volume_troubles", VolumeProblemsRequest, VolumeProblems)
 VOLUME_NOTICES = declare_user_query("control.volume_notices", VolumeNoticesRequest, VolumeNotices)
+PLAN_VOLUME_MOVE = declare_user_query("control.plan_volume_move", VolumeMoveRequest, VolumeMovePlan)
 LIST_LOCAL_VOLUMES = declare_user_list("control.list_local_volumes", ListRequest, LocalVolumeList)
 KEEP_VOLUME = declare_user_write("control.keep_volume", KeepVolumeRequest, KeepVolumeReply)
 REMOVE_LOCAL_VOLUME = declare_user_write("control.remove_local_volume", RemoveLocalVolumeRequest, Empty)

@@ -157,6 +157,8 @@ class Node(Value, frozen=True, kw_only=True):
     """The node's observed role, as opposed to the desired role in its spec."""
     remote_addr: str = ""
     """Address of a manager's remote API, as ``host:port``."""
+    backed_up_at: float | None = None
+    """Set only for a former node, which a cluster backup of this time recorded and whose host hasn't rejoined."""
 
     @property
     def name(self) -> str:

@@ -17,9 +17,9 @@ from swarmbus.addons.volume_backups.snapshot_selection import (
     build_snapshot_selector,
 )
 from swarmbus.client.client import Client
-from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument, NotFound
+from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument, NotFound, Unimplemented
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.messages.volumes import BACKUP_LOST, BACKUPS_UNUSABLE, LocalVolumeEntry
+from swarmbus.kit.messages.volumes import BACKUP_LOST, BACKUPS_UNUSABLE, LocalVolumeEntry, VolumeMoveRequest
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.languages.time_format import format_time_ago, format_timestamp
 from swarmbus.kit.model.objects import JobStatus, LocalVolume, SavedVolume, Service
@@ -33,6 +33,7 @@ from swarmbus.kit.model.storage.local_volumes import (
     is_volume_name,
 )
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.system_tasks import REPLACED_NODE, RESTORE_APPLIED_LABEL
 from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, Workflow
 from swarmbus.operations.local_volumes import (
     Nodes,
@@ -97,7 +98,7 @@ async def restore_volume(
 
     ``at`` is a snapshot ID or a time. ``source`` and ``secrets`` locate backups that have no job. Replacing a lost volume
     raises InvalidArgument without ``force``, and replacing an available one always raises FailedPrecondition, as does a
-    failed restore. If you cancel the call, a restore job that has started continues in the cluster.
+    failed restore. If you cancel the call, the cluster finishes a restore that has started.
     """
     options = RestoreOptions(new_name, at, node, verify, source, tuple(map("=".join, secrets.items())), force)
     result = await run_restore(Context(client, CallbackReporter(progress)), volume, options)
@@ -106,7 +107,7 @@ async def restore_volume(
 
 
 async def run_restore(context: Context, volume: str, options: RestoreOptions) -> RestoreResult | None:
-    """Restore a backup and pin the new volume; returns None if the user declines."""
+    """Restore a backup, and wait until the leader has pinned the new volume; returns None if the user declines."""
     client = context.client
     original, request = await _find_backup(context, volume, options)
     key = VolumeKey(engine=original.engine, name=original.name if options.new_name is None else options.new_name)
@@ -126,14 +127,79 @@ async def run_restore(context: Context, volume: str, options: RestoreOptions) ->
         return None
     suffix = f"-old-{datetime.fromtimestamp(context.clock.wall(), UTC):%Y%m%d-%H%M%S}"
     old_copy_name = key.name[: NAME_MAX - len(suffix)] + suffix
-    env = {} if target.old_copy is None else {SET_ASIDE: old_copy_name}
+    pinned = next((each.volume.node_id for each in copies if each.volume.kept), "")
+    env = {REPLACED_NODE: pinned} | ({} if target.old_copy is None else {SET_ASIDE: old_copy_name})
     args = ["--verify"] if options.verify else []
     job = await start_restore(context, key, request, args, target.constraints, env)
-    node_id, snapshot = await finish_restore(context, key, request, job)
-    await client.volumes.pin(get_volume_reference_names(key)[1], node_id, force=True)
-    await client.services.remove(job.id)
+    node_id, snapshot = await _watch_restore(context, key, request, job, pinned)
     old_copy = "" if target.old_copy is None else old_copy_name
     return RestoreResult(volume=key, node=get_node_display_name(node_id, nodes), snapshot=snapshot, old_copy=old_copy)
+
+
+async def _watch_restore(
+    context: Context, key: VolumeKey, request: BackupSelection, job: Service, replaced: str
+) -> tuple[NodeId, SavedVolume]:
+    """Wait until the leader applies a restore job (``dispatcher/core/orchestrator/volume_restores.py``)."""
+    client, has_reported = context.client, False
+    note = "stopped waiting; the cluster finishes the restore. `swarmctl volume ls` shows the result"
+    try:
+        context.output.on_interrupt = note
+        node_id, snapshot = await finish_restore(context, key, request, job)
+        context.output.on_interrupt = note
+        overdue_at = context.clock.monotonic() + VOLUME_WAIT_S
+        while RESTORE_APPLIED_LABEL not in (await client.services.get(job.id)).spec.annotations.labels:
+            if await _is_leader_older(context, key):
+                await _pin_for_older_leader(context, key, node_id, replaced)
+                break
+            if not has_reported and (has_reported := context.clock.monotonic() > overdue_at):
+                context.output.print_to_stderr(f"{key.name} is restored, and is pinned as soon as its nodes respond")
+            await asyncio.sleep(CHECK_INTERVAL_S)
+    except (NotFound, FailedPrecondition) as error:
+        if any(each.id == job.id for each in await client.services.list()) or isinstance(error, _WrongSnapshot):
+            raise
+        raise await _explain_removed_job(context, key) from None
+    with suppress(NotFound):
+        await client.services.remove(job.id)
+    context.output.on_interrupt = ""
+    return node_id, snapshot
+
+
+async def _is_leader_older(context: Context, key: VolumeKey) -> bool:
+    """Return whether the leader's release leaves the pin to the client. Such a release can't plan moves either."""
+    try:
+        await context.client.volumes.plan_move(VolumeMoveRequest(volume=key))
+    except (Unimplemented, NotFound, FailedPrecondition) as error:
+        return isinstance(error, Unimplemented)
+    return False
+
+
+async def _pin_for_older_leader(context: Context, key: VolumeKey, node_id: NodeId, replaced: str) -> None:
+    """Pin the restored copy, unless the volume has become available or was pinned elsewhere during the restore."""
+    others = [each for each in await list_volume_copies(context, key) if each.volume.node_id != node_id]
+    check_volume_replaceable(
+        [each for each in others if each.volume.kept or replaced != node_id],
+        {node.id: node for node in await context.client.nodes.list(Filters(archived=True))},
+    )
+    await context.client.volumes.pin(get_volume_reference_names(key)[1], node_id, force=True)
+
+
+async def _explain_removed_job(context: Context, key: VolumeKey) -> FailedPrecondition:
+    context.output.on_interrupt = ""
+    nodes: Nodes = {node.id: node for node in await context.client.nodes.list(Filters(archived=True))}
+    pinned = next((each.volume for each in await list_volume_copies(context, key) if each.volume.kept), None)
+    error = FailedPrecondition(
+        f"the restore of {key.name} was canceled: the volume became available again or was pinned, or the job was removed"
+    )
+    if pinned is not None:
+        error.add_note(
+            f"{key.name} is pinned to {get_volume_node_name(pinned, nodes)}{format_unavailable_suffix(pinned, nodes)}"
+        )
+    error.add_note(f"to restore the backup to a new volume, use `--as {key.name}-2`")
+    return error
+
+
+class _WrongSnapshot(FailedPrecondition):
+    """A node restored another snapshot than the requested one."""
 
 
 def describe_snapshot(snapshot: SavedVolume) -> str:
@@ -211,7 +277,7 @@ async def finish_restore(
         context, lambda: context.client.volumes.remove_local(get_volume_reference_names(key)[1], node_id)
     )
     await context.client.services.remove(job.id)
-    raise FailedPrecondition(f"cannot restore {request.selection}: the repository has no such backup")
+    raise _WrongSnapshot(f"cannot restore {request.selection}: the repository has no such backup")
 
 
 async def list_reported_volume_copies(context: Context, key: VolumeKey) -> list[LocalVolume]:

@@ -14,9 +14,10 @@ from swarmbus.kit.messages.volumes import LocalVolumeEntry
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume, Node
 from swarmbus.kit.model.states import Availability, NodeState
+from swarmbus.kit.model.status.volume_availability import find_available_copy
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
-from swarmbus.operations.local_volumes import Nodes, format_unavailable_suffix, get_volume_node_name
+from swarmbus.operations.local_volumes import Nodes, get_volume_node_name
 
 
 class RestoreTarget(NamedTuple):
@@ -29,9 +30,7 @@ class RestoreTarget(NamedTuple):
 
 def check_volume_replaceable(copies: Sequence[LocalVolumeEntry], nodes: Nodes) -> None:
     """Raise FailedPrecondition if an available copy of the volume contains, or may contain, its current data."""
-    pinned = [each.volume for each in copies if each.volume.kept]
-    current = pinned or [each.volume for each in copies if each.volume.moved_to is None]
-    available = next((each for each in current if not format_unavailable_suffix(each, nodes)), None)
+    available = find_available_copy([each.volume for each in copies], nodes)
     if available is not None:
         name, location = available.name, get_volume_node_name(available, nodes)
         error = FailedPrecondition(f"{name} exists on {location}: a restore never overwrites available data")

@@ -2,31 +2,30 @@
 
 from __future__ import annotations
 
-import re
-from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AsyncExitStack
+from itertools import product
 from typing import Final
 
 from msgspec.structs import replace
 
 from swarmbus.client.client import Client
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError, Unavailable
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError, Unavailable, Unimplemented
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.messages.volumes import LocalVolumeEntry
-from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.messages.volumes import VolumeMovePlan, VolumeMoveRequest
 from swarmbus.kit.model.languages.time_format import size
-from swarmbus.kit.model.objects import LocalVolume, Node, Service
+from swarmbus.kit.model.objects import Node, Task
 from swarmbus.kit.model.states import Availability, NodeState
 from swarmbus.kit.model.status.node_status_messages import format_node_state
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, get_volume_reference_names
+from swarmbus.kit.model.storage.local_volumes import VOLUMES_MAX, VolumeKey, get_volume_key, get_volume_reference_names
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, Workflow
 from swarmbus.operations.local_volumes import format_removal_prompt, get_pinned_volume_key, list_volume_copies
-from swarmbus.operations.volume_backups.jobs import find_volume_consumers
+from swarmbus.operations.volume_migration.replacements import list_serving_tasks, wait_until_replaced
 from swarmbus.operations.volume_migration.services import READY_TIMEOUT_S, VolumeMover
 
-_SLOT: Final = re.compile(r".+\.\d+")
+MOVES_MAX: Final = 2 * VOLUMES_MAX
+"""The maximum number of moves for each node that is being emptied."""
 
 
 class MoveResult(Value, frozen=True, kw_only=True):
@@ -39,9 +38,11 @@ class MoveResult(Value, frozen=True, kw_only=True):
     services: tuple[str, ...] = ()
     """The services that mount the volume."""
     pending_services: tuple[str, ...] = ()
-    """The services in ``services`` that aren't running on the new node yet."""
+    """The services in ``services`` that weren't running before the move, and aren't running on the new node yet."""
     downtime_s: float = 0.0
     """Seconds from the start of the final copy until the services ran again, or until the wait for them expired."""
+    other_volumes: tuple[VolumeKey, ...] = ()
+    """The volumes that moved too, because the same tasks need them."""
 
 
 @Workflow
@@ -56,9 +57,10 @@ async def move_volume(
 ) -> MoveResult:
     """Move a volume and its tasks to another node and verify the copy, as ``swarmctl volume mv`` does.
 
-    ``before`` is a shell command to run in the task before it stops. Replacing an unrelated volume of the same name raises
-    InvalidArgument without ``force``. Raises NotFound, or FailedPrecondition if the move is unsafe or fails. After an error
-    or a cancellation, the volume is complete on one of the two nodes, and its tasks run there.
+    The tasks' other volumes move too. ``before`` is a shell command to run in the task before it stops. Replacing an
+    unrelated volume of the same name raises InvalidArgument without ``force``. Raises NotFound, or FailedPrecondition if
+    the move is unsafe or fails, or if a service that was running doesn't run afterward. After an error or a cancellation,
+    all of the volumes are complete on one of the two nodes.
     """
     context = Context(client, CallbackReporter(progress))
     result = await run_move(context, volume, await client.nodes.get(node), before=before, force=force)
@@ -71,58 +73,129 @@ async def run_move(
 ) -> MoveResult | None:
     """Move a volume while its tasks run; returns None if the user declines. An error reports where the volume is."""
     key = await get_pinned_volume_key(context, name)
-    nodes = {node.id: node for node in await context.client.nodes.list(Filters(archived=True))}
-    copies = await list_volume_copies(context, key)
-    entry = next(each for each in copies if each.volume.kept)
-    source, users = nodes.get(entry.volume.node_id), find_volume_consumers(await context.client.services.list(), key)
-    if source is not None and source.id == target.id:
+    entry = next(each for each in await list_volume_copies(context, key) if each.volume.kept)
+    if entry.volume.node_id == target.id:
         return MoveResult(volume=key, node=target.name)
-    _validate_move(entry, source, target, [user.service for user in users])
-    assert source is not None, "_check rejects a missing source"
+    request = VolumeMoveRequest(volume=key, node_id=target.id)
+    plan = await _request_plan(context, request)
+    source = await context.client.nodes.get(plan.volumes[0].node_id)
     is_drained = source.spec.availability is Availability.DRAIN
     if before and is_drained:
         raise InvalidArgument.at("--before", f"requires a running task, but {source.name} is drained", before)
-    old = next((each for each in copies if each.volume.node_id == target.id), None)
-    if old is not None:
-        if old.used_by:
-            raise FailedPrecondition(
-                f"{', '.join(old.used_by)} uses a different volume named {key.name} on {target.name}"
-            )
-        question = format_removal_prompt(old, nodes, context.clock.wall())
-        is_known = force or old.volume.moved_to is not None
-        if not is_known and not context.confirm(
-            question, "volume mv", f"{target.name} already has a volume with that name"
-        ):
-            return None
-    names = tuple(sorted({user.service.name for user in users}))
-    service_names = ", ".join(names)
-    size_prefix = f"{size(entry.volume.held.size_bytes)} " if entry.volume.held.size_bytes else ""
-    task_note = (
-        ""
-        if not names
-        else f", together with {service_names}"
-        if is_drained
-        else f", while {service_names} {_conjugate_verb(names, 'keep')} running"
-    )
-    context.output.print_to_stderr(f"{key.name}: {size_prefix}from {source.name} to {target.name}{task_note}")
+    movers = await _prepare_movers(context, plan, source, target, force=force)
+    if movers is None:
+        return None
+    _announce_move(context, plan, source, target)
     context.output.on_interrupt = f"the move was interrupted: run `swarmctl volume ls` to see which node has {key.name}"
-    mover = VolumeMover(context, key, source, target, replaces=old is not None)
     try:
-        async with mover.run_receiver():
-            for line in dict.fromkeys(("", before)):
-                context.output.print_to_stderr(f"{key.name}: {await mover.copy_while_running(line)}")
-            if names and not is_drained:
-                context.output.print_to_stderr(
-                    f"{key.name}: {service_names} {_conjugate_verb(names, 'stop')} for the final copy"
-                )
-            started_at = context.clock.monotonic()
-            await mover.finish_move()
+        tasks, started_at = await _copy_and_switch(context, request, movers, source, before)
     except SwarmError as error:
-        raise await _with_location_notes(context, key, service_names, error) from error
-    pending = tuple([each for each in names if not await _wait_for_convergence(context, each)])
+        raise await _with_location_notes(context, key, ", ".join(plan.services), error) from error
+    context.output.on_interrupt = f"stopped waiting; {key.name} is on {target.name}, and its services start there"
+    result = MoveResult(
+        volume=key,
+        node=target.name,
+        old_node=source.name,
+        services=plan.services,
+        other_volumes=tuple(each.key for each in movers[1:]),
+    )
+    result = await _verify_move(context, result, tasks, source, target, started_at)
     context.output.on_interrupt = ""
-    result = MoveResult(volume=key, node=target.name, old_node=source.name, services=names, pending_services=pending)
-    return replace(result, downtime_s=context.clock.monotonic() - started_at)
+    return result
+
+
+async def _prepare_movers(
+    context: Context, plan: VolumeMovePlan, source: Node, target: Node, *, force: bool
+) -> list[VolumeMover] | None:
+    """Return a mover for each volume, or None if the user declines to replace a copy on the target."""
+    movers = []
+    for key in (get_volume_key(each.held) for each in plan.volumes):
+        old = next((each for each in await list_volume_copies(context, key) if each.volume.node_id == target.id), None)
+        if old is not None and not force and old.volume.moved_to is None:
+            question = format_removal_prompt(old, {target.id: target}, context.clock.wall())
+            if not context.confirm(question, "volume mv", f"{target.name} already has a volume with that name"):
+                return None
+        movers.append(VolumeMover(context, key, source, target, replaces=old is not None))
+    return movers
+
+
+async def _copy_and_switch(
+    context: Context, request: VolumeMoveRequest, movers: Sequence[VolumeMover], source: Node, before: str
+) -> tuple[list[Task], float]:
+    """Move the volumes. Return the tasks that were stopped, and the time at which the final copy started."""
+    name, keys = request.volume.name, {mover.key for mover in movers}
+
+    async def check_plan() -> VolumeMovePlan:
+        plan = await _request_plan(context, request)
+        if any(get_volume_key(each.held) not in keys for each in plan.volumes):
+            raise FailedPrecondition(f"the services of {name} mount another volume now: run the command again")
+        return plan
+
+    async with AsyncExitStack() as receivers:
+        for mover in movers:
+            await receivers.enter_async_context(mover.run_receiver())
+        for line, mover in product(dict.fromkeys(("", before)), movers):
+            summary = await mover.copy_while_running(line if mover is movers[0] else "")
+            context.output.print_to_stderr(f"{mover.key.name}: {summary}")
+        services = (await check_plan()).services
+        tasks = await list_serving_tasks(context, (source.id,), keys)
+        if services and source.spec.availability is not Availability.DRAIN:
+            stop = _conjugate_verb(services, "stop")
+            context.output.print_to_stderr(f"{name}: {', '.join(services)} {stop} for the final copy")
+        started_at = context.clock.monotonic()
+        for mover in movers:
+            await mover.start_final_copy()
+        for mover in movers:
+            await mover.finish_move(movers, check_plan)
+    return tasks, started_at
+
+
+async def _request_plan(context: Context, request: VolumeMoveRequest) -> VolumeMovePlan:
+    try:
+        return await context.client.volumes.plan_move(request)
+    except Unimplemented:
+        raise FailedPrecondition(
+            "the leader runs an older release that cannot check a move: upgrade the managers, or use their swarmctl"
+        ) from None
+
+
+def _announce_move(context: Context, plan: VolumeMovePlan, source: Node, target: Node) -> None:
+    names, note = ", ".join(plan.services), ""
+    if names and source.spec.availability is Availability.DRAIN:
+        note = f", together with {names}"
+    elif names:
+        note = f", while {names} {_conjugate_verb(plan.services, 'keep')} running"
+    for volume in plan.volumes:
+        size_prefix = f"{size(volume.held.size_bytes)} " if volume.held.size_bytes else ""
+        context.output.print_to_stderr(f"{volume.name}: {size_prefix}from {source.name} to {target.name}{note}")
+
+
+async def _verify_move(
+    context: Context, result: MoveResult, stopped: Sequence[Task], source: Node, target: Node, started_at: float
+) -> MoveResult:
+    """Wait for the services of a volume that has moved. Raises FailedPrecondition unless those that ran run again."""
+    name = result.volume.name
+    failed, running_since = await wait_until_replaced(context, stopped)
+    was_running = {
+        each.name
+        for each in await context.client.services.list()
+        if any(task.service_id == each.id for task in stopped)
+    }
+    pending = [
+        each for each in result.services if each not in was_running and not await _wait_for_convergence(context, each)
+    ]
+    pinned = next((each.volume for each in await list_volume_copies(context, result.volume) if each.volume.kept), None)
+    if pinned is None or pinned.node_id != target.id or pinned.move is not None:
+        raise FailedPrecondition(
+            f"another command moved or pinned {name} after it reached {target.name}: see `swarmctl volume ls`"
+        )
+    if failed:
+        error = FailedPrecondition(f"{name} moved to {target.name}, but {', '.join(failed)} did not start there")
+        error.add_note(f"run `swarmctl why {failed[0]}` to see the reason")
+        error.add_note(f"no data was lost: `swarmctl volume mv {name} {source.name}` moves it back")
+        raise error
+    end = running_since if stopped else context.clock.monotonic()
+    return replace(result, pending_services=tuple(pending), downtime_s=end - started_at)
 
 
 async def _wait_for_convergence(context: Context, service: str) -> bool:
@@ -162,71 +235,27 @@ def _conjugate_verb(names: Sequence[str], verb: str) -> str:
     return verb if len(names) > 1 else f"{verb}s"
 
 
-def _validate_move(entry: LocalVolumeEntry, source: Node | None, target: Node, users: Sequence[Service]) -> None:
-    """Reject a move that can't succeed."""
-    volume = entry.volume
-    if volume.move is not None:
-        raise FailedPrecondition(f"volume {volume.name} is already being moved")
-    for node, role in ((source, "source"), (target, "destination")):
-        if node is None or node.status.state is not NodeState.READY:
-            name = volume.node_id if node is None else node.name
-            raise FailedPrecondition(f"{role} node {name} is {'gone' if node is None else 'not ready'}")
-        if node is target and node.spec.availability is not Availability.ACTIVE:
-            raise FailedPrecondition(
-                f"{role} node {node.name} does not accept tasks: run `swarmctl node activate {node.name}`"
-            )
-    blocking_tasks = [each for each in entry.used_by if not _SLOT.fullmatch(each)]
-    if blocking_tasks:
-        raise FailedPrecondition(
-            f"{', '.join(blocking_tasks)} also mounts {volume.name} and would not move with it: remove or scale it down first"
-        )
-    for service in users:
-        if unmet := _describe_unmet_constraints(service, target):
-            raise FailedPrecondition(f"{service.name} cannot run on {target.name}, which does not satisfy {unmet}")
-
-
-def _describe_unmet_constraints(service: Service, node: Node) -> str:
-    """Return the constraints of a service that a node doesn't satisfy."""
-    constraints = service.spec.task.placement.constraints
-    return ", ".join(each for each in constraints if not satisfies_all_constraints(node, parse_constraints((each,))))
-
-
-async def choose_target_node(context: Context, volume: LocalVolume, excluded: Collection[NodeId]) -> Node:
-    """Return the destination for a volume: of the nodes that can run its tasks, the one with the least data."""
-    entries = await context.client.volumes.list_local()
-    users = [
-        user.service
-        for user in find_volume_consumers(await context.client.services.list(), get_volume_key(volume.held))
-    ]
-    held: Counter[NodeId] = Counter()
-    for entry in entries:
-        if entry.volume.kept:
-            held[entry.volume.node_id] += entry.volume.held.size_bytes + 1
-    eligible = [
-        node
-        for node in await context.client.nodes.list()
-        if node.id not in excluded
-        and node.status.state is NodeState.READY
-        and node.spec.availability is Availability.ACTIVE
-        and all(service.spec.task.driver in node.description.drivers for service in users)
-        and not any(_describe_unmet_constraints(service, node) for service in users)
-    ]
-    if not eligible:
-        raise FailedPrecondition(f"no other node can accept volume {volume.name} and its tasks")
-    return min(eligible, key=lambda node: (held[node.id], node.name))
-
-
 async def move_volumes_off(context: Context, refs: Iterable[str], on_moved: Callable[[MoveResult], None]) -> None:
-    """Move the pinned volumes off these nodes, one at a time."""
-    leaving = [(await context.client.nodes.get(ref)).id for ref in refs]
-    for entry in await context.client.volumes.list_local(Filters(node_ids=tuple(leaving))):
-        if entry.volume.kept:
-            try:
-                target = await choose_target_node(context, entry.volume, leaving)
-                if result := await run_move(
-                    context, get_volume_reference_names(get_volume_key(entry.volume.held))[1], target
-                ):
-                    on_moved(result)
-            except SwarmError as error:
-                error.add_note("no node was drained; run the same command again to resume")
-                raise
+    """Move the pinned volumes off these nodes, including any that are pinned there in the meantime."""
+    leaving = tuple([(await context.client.nodes.get(ref)).id for ref in refs])
+    try:
+        for number in range(MOVES_MAX * len(leaving)):
+            entries = await context.client.volumes.list_local(Filters(node_ids=leaving))
+            requests = [
+                VolumeMoveRequest(volume=get_volume_key(each.volume.held), excluded=leaving)
+                for each in entries
+                if each.volume.kept
+            ]
+            if not requests:
+                return
+            # Before the first move, check every volume, so that a drain that can't finish stops no service.
+            plans = [await _request_plan(context, each) for each in (requests[:1] if number else requests)]
+            target = await context.client.nodes.get(plans[0].node_id)
+            result = await run_move(context, get_volume_reference_names(requests[0].volume)[1], target)
+            if result is None:
+                raise FailedPrecondition(f"volume {requests[0].volume.name} was not moved")
+            on_moved(result)
+        raise FailedPrecondition("volumes keep being pinned to the node: pause it with `swarmctl node pause`")
+    except SwarmError as error:
+        error.add_note("no node was drained; run the same command again to resume")
+        raise

@@ -19,7 +19,9 @@ from pathlib import Path
 
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.lifecycle.exit_codes import ExitCode, exit_code_from_error
+from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.runtime.files import FileLock, make_directory
+from swarmbus.kit.runtime.host.former_node_ids import FORMER_IDS, VOLUME_RECORDS, record_former_node_id
 from swarmbus.kit.runtime.host.ownership import find_ownership_problem
 from swarmbus.kit.runtime.log import Log
 
@@ -132,13 +134,17 @@ class Layout:
         """Release the lock for the next supervisor. Idempotent."""
         self._lock.release()
 
-    def remove_node_state(self) -> None:
+    def remove_node_state(self, former_id: NodeId | None = None) -> None:
         """Remove the node's state except for the data of named volumes.
 
-        Raises FailedPrecondition if the node is running.
+        With ``former_id``, also leave the files by which a restored cluster recognizes this host. Raises
+        FailedPrecondition if the node is running.
         """
         with self._lock:
-            worker = self.state_dir / "worker"
+            worker, retained = self.state_dir / "worker", {VOLUMES}
+            if former_id is not None:
+                record_former_node_id(worker, former_id)
+                retained |= {FORMER_IDS, VOLUME_RECORDS}
             for path in (
                 *worker.glob("*"),
                 self._raft,
@@ -147,7 +153,7 @@ class Layout:
                 self.state_file,
                 self.certificates,
             ):
-                if path.exists() and path != worker / VOLUMES:
+                if path.exists() and not (path.parent == worker and path.name in retained):
                     _remove_path(path)
             _remove_directory_if_empty(worker)
 

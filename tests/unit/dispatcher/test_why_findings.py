@@ -443,7 +443,5 @@ def test_volume_with_copies_on_several_nodes_is_reported_as_ambiguous() -> None:
     swarm.create_service(with_volume())
     swarm.advance_time(5)
     [problem] = find_volume_problems(swarm.state)
-    assert problem.what.startswith(
-        "data is on n1 (created 1970-01-01) and n2 (created 1970-01-01), so db may start with"
-    )
+    assert problem.what.startswith("data is on n1 (created 1970-01-01) and n2 (created 1970-01-01), so db waits unless")
     assert "swarmctl volume pin data n1" in problem.mend

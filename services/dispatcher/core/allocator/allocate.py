@@ -260,7 +260,7 @@ def _may_unblock_volume_wait(old: Object | None, new: Object | None) -> bool:
     if isinstance(old, Node) and isinstance(new, Node):
         return can_node_keep_tasks(old) is not can_node_keep_tasks(new)
     if isinstance(old, LocalVolume) and isinstance(new, LocalVolume):
-        return (old.kept, old.missing, old.move) != (new.kept, new.missing, new.move)
+        return replace(old, held=new.held, meta=new.meta) != new
     return True
 
 

@@ -2,8 +2,8 @@
 
 Nodes report their local volumes, and this loop writes those reports to the store. When a service mounts a volume that
 needs pinning, the loop pins the volume to the only node that has a copy or runs a task that mounts it. If several nodes
-have a copy, the correct one is unknown, so the volume stays unpinned until a user chooses. A pin lasts until the volume
-is removed or its node leaves the cluster.
+have a copy, the correct one is unknown, so the volume stays unpinned until a user chooses. Until then, a task starts only
+on the copy that is already in use. A pin lasts until the volume is removed or its node leaves the cluster.
 
 The loop's work queue has two kinds of keys: node IDs, and (engine, name) pairs that identify volumes.
 
@@ -12,35 +12,49 @@ Invariants:
 - Nothing is pinned until every ready node has reported its volumes, because a node may have a copy that isn't in the
   store yet.
 - A pinned volume that is missing on its node stays in the store, because its disk may be only temporarily unavailable.
+- A copy that a restore job is creating is neither pinned nor counted as found (``orchestrator/volume_restores.py``).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.autoscaling.volume_hooks import find_service_to_await
 from swarmbus.dispatcher.core.orchestrator.task_replacement import build_replacement_task, is_node_lost
-from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan, is_node_up
+from swarmbus.dispatcher.core.planning.control_loop import (
+    AtomicWriteStep,
+    Key,
+    PlannerView,
+    ReconcilePlan,
+    can_node_keep_tasks,
+    is_node_up,
+)
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.tasks import NewId, is_global, is_task_active, with_desired_state
 from swarmbus.dispatcher.core.volume_affinity import (
+    describe_copy_choice,
+    describe_restore_wait,
     describe_stale_copy,
     describe_volume_wait_reason,
+    find_restore_job,
     find_slot_pinned_volumes,
     find_stale_volume_copy,
+    get_or_build_copy,
+    get_owning_slot,
     get_volume_pin_setting,
     is_pinning_setting_changed,
     is_volume_unpinned,
+    list_volumes_to_pin,
     mark_copies_stale,
     may_use_local_volume,
 )
-from swarmbus.kit.messages.session import ReportVolumes
+from swarmbus.kit.messages.session import ReportVolumes, VolumePin
 from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Cluster, LocalVolume, Node, Object, Service, SpecVersion, Task
-from swarmbus.kit.model.specs import Replicated, ServiceSpec, VolumeCopy
+from swarmbus.kit.model.specs import ServiceSpec, VolumeCopy
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.storage.local_volumes import (
     NAME_MAX,
@@ -53,8 +67,10 @@ from swarmbus.kit.model.storage.local_volumes import (
     get_volume_key,
 )
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.system_tasks import find_unapplied_restore
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
+from swarmbus.kit.state.view import StoreView
 
 WRITES_MAX = 256
 """The maximum number of one node's volumes to write to the store at a time. The rest are written later."""
@@ -91,7 +107,7 @@ class VolumePinningLoop:
 
     def __init__(self, new_id: NewId) -> None:
         self._new_id = new_id
-        self._reports: dict[NodeId, ReportVolumes] = {}
+        self.reports: dict[NodeId, ReportVolumes] = {}
         """Each node's latest report, which is written again if the store rejects it."""
         self._unreported: dict[NodeId, None] = {}
         """The ready nodes that haven't reported their volumes in the current leadership term."""
@@ -111,14 +127,16 @@ class VolumePinningLoop:
         That task creates the volume, and the other tasks that mount it are then placed on the same node.
         """
         self._volumes: dict[NodeId, dict[VolumeKey, None]] = {}
+        self._restores: dict[ServiceId, None] = {}
+        """The restore jobs that aren't applied."""
         self._mounts: dict[tuple[ServiceId, int, int], dict[VolumeKey, DataMount]] = {}
         """The volume mounts for each (service ID, spec version, slot), cached for one call to ``plan``."""
 
     # -- inputs
 
     def load(self, view: PlannerView) -> Slices[list[Key]]:
-        self._reports, self._unreported, self._reported, self._templates = {}, {}, set(), {}
-        self._users, self._nodes, self._volumes, self._first = {}, {}, {}, {}
+        self.reports, self._unreported, self._reported, self._templates = {}, {}, set(), {}
+        self._users, self._nodes, self._volumes, self._first, self._restores = {}, {}, {}, {}, {}
         for nodes in iter_batches(view.nodes.values()):
             yield
             self._unreported.update({node.id: None for node in nodes if _is_node_ready(node)})
@@ -129,6 +147,7 @@ class VolumePinningLoop:
         for services in iter_batches(view.services.values()):
             yield
             for service in services:
+                self._index_restore(view, service)
                 for spec in view.get_spec_versions(service.id).values():
                     self._index_template(spec)
         for tasks in iter_batches(view.tasks.values()) if self._templates else ():
@@ -142,8 +161,11 @@ class VolumePinningLoop:
 
     def apply_volume_report(self, node_id: NodeId, report: ReportVolumes) -> Iterable[Key]:
         """Record a node's volume report, truncated to the size limits. Return the node and volumes to process next."""
-        self._reports[node_id] = replace(
-            report, volumes=_filter_valid_volumes(report.volumes), removed=_filter_valid_volumes(report.removed)
+        self.reports[node_id] = replace(
+            report,
+            volumes=_filter_valid_volumes(report.volumes),
+            removed=_filter_valid_volumes(report.removed),
+            superseded=report.superseded[:VOLUMES_MAX],
         )
         self._reported.add(node_id)
         return (node_id, *self._stop_waiting_for_report(node_id))
@@ -166,6 +188,8 @@ class VolumePinningLoop:
                 self._templates.pop((obj.service_id, obj.version), None)
             case Cluster() if is_pinning_setting_changed(old, new):
                 return map(_to_work_queue_key, list(self._users))
+            case Service() if obj.spec.task.copies is not None:
+                return self._index_restore(view, obj)
             case Service() if isinstance(old, Service) and old.spec.update.order is not obj.spec.update.order:
                 return _mounted_volume_keys(view, obj.id, obj.spec)
             case _:
@@ -180,7 +204,7 @@ class VolumePinningLoop:
     def _on_node_change(self, node: Node, *, is_gone: bool) -> Iterable[Key]:
         if is_gone:
             self._reported.discard(node.id)
-            self._reports.pop(node.id, None)
+            self.reports.pop(node.id, None)
             return (*((node.id,) if node.id in self._volumes else ()), *self._stop_waiting_for_report(node.id))
         if not _is_node_ready(node):
             self._reported.discard(node.id)  # The node sends a new report when it reconnects.
@@ -198,6 +222,16 @@ class VolumePinningLoop:
             return ()
         del self._unreported[node_id]
         return () if self._unreported else map(_to_work_queue_key, list(self._users))
+
+    def _index_restore(self, view: PlannerView, job: Service) -> Iterable[Key]:
+        """Track a restore job. If it was applied or removed, return its volume and the nodes that have a copy."""
+        if job.id in view.services and find_unapplied_restore(job.spec):
+            self._restores[job.id] = None
+        elif job.id in self._restores and (copied := job.spec.task.copies) is not None:
+            del self._restores[job.id]
+            key = VolumeKey(engine=copied.engine, name=copied.name)
+            return (*self._nodes.get(key, ()), _to_work_queue_key(key))
+        return ()
 
     def _index_template(self, spec: SpecVersion) -> None:
         if any(True for _ in find_local_volume_mounts(spec.task)):
@@ -251,18 +285,19 @@ class VolumePinningLoop:
             return VolumePlacement(waits_for=f"service {awaited.name} to wake", is_brief=True, awaited=awaited)
         if template.task.copies is not None and template.task.copies.moves_to:
             return _move_task_placement(view, service, template.task.copies, volumes)
+        keys = list_volumes_to_pin(view, service, task.slot, template)
+        unpinned = self._place_with_unpinned_volumes(view, task, keys, now) if keys else UNPINNED
+        if unpinned.waits_for:
+            return unpinned
         if volumes:
-            return VolumePlacement(node_id=volumes[0].node_id, waits_for=describe_volume_wait_reason(view, volumes))
+            waits_for = describe_volume_wait_reason(view, volumes)
+            if not waits_for and unpinned.node_id not in {None, volumes[0].node_id}:
+                waits_for = describe_copy_choice(keys[0])
+            return VolumePlacement(node_id=volumes[0].node_id, waits_for=waits_for)
         copied = template.task.copies
         if copied is not None and not copied.is_new:
             return VolumePlacement(waits_for=f"volume {copied.name}, which is not pinned to any node")
-        mounts = list_slot_volume_mounts(template, service.id, task.slot)
-        keys = [mounted.key for mounted in mounts if not is_volume_unpinned(view, service.spec, mounted)]
-        if keys and self._is_report_expected(view, now):
-            return VolumePlacement(waits_for="nodes to report their volumes", is_brief=True)
         for key in keys:
-            if old := find_stale_volume_copy(view, key, self._nodes.get(key, ())):
-                return VolumePlacement(waits_for=describe_stale_copy(view, old))
             first = self._find_task_creating_volume(view, key, task)
             if first is not None:
                 other = view.services.get(first.service_id)
@@ -271,9 +306,60 @@ class VolumePinningLoop:
                     waits_for=f"volume {key.name} to be created by task {name}.{first.slot}", is_brief=True
                 )
         self._first.update({key: task.id for key in keys if key not in self._nodes})
-        return UNPINNED
+        return unpinned
 
-    def _is_report_expected(self, view: PlannerView, now: float) -> bool:
+    def _place_with_unpinned_volumes(
+        self, view: PlannerView, task: Task, keys: Sequence[VolumeKey], now: float
+    ) -> VolumePlacement:
+        """Return the placement that keeps a task from starting on an empty or outdated copy of volumes without a pin."""
+        if self.is_report_expected(view, now):
+            return VolumePlacement(waits_for="nodes to report their volumes", is_brief=True)
+        node_id = None
+        for key in keys:
+            if job := self.find_restore_job(view, key):
+                return VolumePlacement(waits_for=describe_restore_wait(key, job), is_brief=True)
+            if old := find_stale_volume_copy(view, key, self._nodes.get(key, ())):
+                return VolumePlacement(waits_for=describe_stale_copy(view, old))
+            if len(self._nodes.get(key, ())) > 1:
+                used = self._find_copy_in_use(view, task, key)
+                if used is None or node_id not in {None, used} or not can_node_keep_tasks(view.nodes.get(used)):
+                    return VolumePlacement(waits_for=describe_copy_choice(key))
+                node_id = used
+        return VolumePlacement(node_id=node_id)
+
+    def _find_copy_in_use(self, view: PlannerView, task: Task, key: VolumeKey) -> NodeId | None:
+        """Return the node whose copy a task's predecessor used, or else the only node where tasks use the volume."""
+        earlier = (each for each in view.get_slot_tasks(task.service_id, task.slot) if each.id != task.id)
+        nodes = [each.node_id for each in earlier if each.node_id and self._find_task_mount(view, each, key)][-1:]
+        users = (view.tasks.get(each) for each in self._users.get(key, ()))
+        nodes = nodes or list({each.node_id for each in users if each and each.node_id and _may_be_writing(each)})
+        return nodes[0] if len(nodes) == 1 and nodes[0] in self._nodes[key] else None
+
+    def find_restore_job(self, view: PlannerView, key: VolumeKey) -> Service | None:
+        return find_restore_job((view.services[each] for each in self._restores), key)
+
+    def list_copies(self, view: StoreView, key: VolumeKey) -> list[LocalVolume]:
+        found = (view.local_volumes.get(build_local_volume_id(each, key)) for each in self._nodes.get(key, ()))
+        return [each for each in found if each is not None]
+
+    def list_node_volumes(self, view: StoreView, node_id: NodeId) -> list[LocalVolume]:
+        found = (view.local_volumes.get(build_local_volume_id(node_id, key)) for key in self._volumes.get(node_id, ()))
+        return [each for each in found if each is not None]
+
+    def list_pins_for_node(self, stored: StoreView, node_id: NodeId) -> list[VolumePin]:
+        """Return the pins of a node's volumes, for a node that has connected."""
+        return [pin for each in self.list_node_volumes(stored, node_id) if (pin := _build_volume_pin(stored, each))]
+
+    def list_changed_pins(self, stored: StoreView, event: ObjectChangeEvent) -> list[tuple[NodeId, VolumePin]]:
+        """Return the pins to send to nodes after a stored change to a volume."""
+        old, new = event.old, event.new
+        if not isinstance(new, LocalVolume):
+            return []
+        is_newly_pinned = new.kept and not (isinstance(old, LocalVolume) and old.kept)
+        copies = self.list_copies(stored, get_volume_key(new.held)) if is_newly_pinned else [new]
+        return [(each.node_id, pin) for each in copies if (pin := _build_volume_pin(stored, each))]
+
+    def is_report_expected(self, view: PlannerView, now: float) -> bool:
         """Return whether a newly ready node may still report its volumes.
 
         Nodes that run older releases never report.
@@ -295,10 +381,7 @@ class VolumePinningLoop:
 
     def has_last_copy(self, view: PlannerView, node_id: NodeId) -> bool:
         """Return whether a node has a pinned volume."""
-        volumes = (
-            view.local_volumes.get(build_local_volume_id(node_id, key)) for key in self._volumes.get(node_id, ())
-        )
-        return any(volume is not None and volume.kept for volume in volumes)
+        return any(volume.kept for volume in self.list_node_volumes(view, node_id))
 
     # -- planning
 
@@ -328,20 +411,26 @@ class VolumePinningLoop:
             for volume in known.values():
                 yield from () if volume is None else self._plan_volume_removal(view, volume)
             return
-        report = self._reports.get(node_id)
-        if report is None:
-            return
+        if (report := self.reports.get(node_id)) is not None:
+            yield from self._compare_with_report(view, node_id, known, report)
+
+    def _compare_with_report(
+        self, view: PlannerView, node_id: NodeId, known: Mapping[VolumeKey, LocalVolume | None], report: ReportVolumes
+    ) -> Iterator[tuple[LocalVolume, bool]]:
         held = {get_volume_key(each): each for each in report.volumes}
         removed = {get_volume_key(each) for each in report.removed}
         for key, each in held.items():
             volume = known.get(key) or LocalVolume(id=build_local_volume_id(node_id, key), node_id=node_id, held=each)
+            if volume.missing and each.made_at != volume.held.made_at and self.find_restore_job(view, key):
+                continue
             fresh = replace(volume, held=each, missing=False)
             if fresh != known.get(key):
                 yield fresh, True
         for key, known_volume in known.items():
             if known_volume is None or key in held or key.engine not in report.engines:
                 continue
-            if key in removed or (known_volume.held.made_at and not known_volume.kept):
+            # The node can't have seen the removal of a missing volume, but only that of a failed restore's empty one.
+            if (key in removed and not known_volume.missing) or (known_volume.held.made_at and not known_volume.kept):
                 yield from self._plan_volume_removal(view, known_volume)
             elif known_volume.held.made_at and not known_volume.missing:
                 yield replace(known_volume, missing=True), True
@@ -356,8 +445,7 @@ class VolumePinningLoop:
         if volume.kept:
             users = (view.tasks.get(task_id) for task_id in self._users.get(key, ()))
             in_use = {task.node_id for task in users if task is not None and task.node_id is not None}
-            found = (view.local_volumes.get(build_local_volume_id(each, key)) for each in self._nodes.get(key, ()))
-            yield from ((old, True) for old in mark_copies_stale(volume, filter(None, found), in_use))
+            yield from ((old, True) for old in mark_copies_stale(volume, self.list_copies(view, key), in_use))
         yield volume, False
 
     def _pin_volume_if_needed(
@@ -391,7 +479,7 @@ class VolumePinningLoop:
             if (mounted := self._find_task_mount(view, task, key)) is not None
             and not is_volume_unpinned(view, service.spec, mounted)
         ]
-        if not bound or self._unreported:
+        if not bound or self._unreported or self.find_restore_job(view, key):
             return None
         # Ignore tasks on lost nodes, because a user may have abandoned the copy of the volume on such a node.
         active_users = (task for task in users if _may_be_writing(task) and not is_node_lost(view, task.node_id))
@@ -405,12 +493,8 @@ class VolumePinningLoop:
             return None
         node_id = next(iter(nodes))
         task, service, mounted = next((each for each in bound if each[0].node_id == node_id), bound[0])
-        is_slots = not mounted.is_slots_own and not is_explicitly_pinned and isinstance(service.spec.mode, Replicated)
-        volume_id = build_local_volume_id(node_id, key)
-        known = view.local_volumes.get(volume_id) or LocalVolume(
-            id=volume_id, node_id=node_id, held=HeldVolume(name=key.name, engine=key.engine)
-        )
-        return replace(known, kept=True, slot=task.slot if is_slots else 0, moved_to=None)
+        slot = 0 if is_explicitly_pinned else get_owning_slot(service.spec, mounted, task.slot)
+        return replace(get_or_build_copy(view, node_id, key), kept=True, slot=slot, moved_to=None)
 
     def _find_task_mount(self, view: PlannerView, task: Task, key: VolumeKey) -> DataMount | None:
         """Return a task's mount of a volume."""
@@ -431,6 +515,15 @@ class VolumePinningLoop:
         key, tasks = get_volume_key(volume.held), view.tasks_of_node(volume.node_id).values()
         users = [task for task in tasks if self._find_task_mount(view, task, key) is not None]
         return bool(users) and all(task.status.state is TaskState.REJECTED for task in users)
+
+
+def _build_volume_pin(stored: StoreView, copy: LocalVolume) -> VolumePin | None:
+    """Return the pin to report to a copy's node. A pin on a former node isn't reported, because it may be outdated."""
+    pinned = stored.find_pinned_volume(get_volume_key(copy.held))
+    node = None if pinned is None else stored.nodes.get(pinned.node_id)
+    if node is None or node.backed_up_at is not None:
+        return None
+    return VolumePin(volume=get_volume_key(copy.held), is_elsewhere=node.id != copy.node_id)
 
 
 def _filter_valid_volumes(reported: Sequence[HeldVolume]) -> tuple[HeldVolume, ...]:

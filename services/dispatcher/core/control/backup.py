@@ -1,7 +1,14 @@
 """Selects the objects for a cluster backup, and restores them into another cluster.
 
 A backup includes objects that users created (services, all versions of secrets and configs, networks, settings, and
-node labels). It also includes the completed tasks of jobs, so that a restore doesn't run a job again.
+node labels), and the records of local volumes with their pins. It also includes the finished tasks of jobs, so that a
+restore doesn't run a job again.
+
+Invariants:
+
+- A restored service runs the version that was serving when the backup was taken.
+- A service that needs a pinned volume is never restored without that pin. The pin refers to a former node until the
+  volume's host rejoins (``orchestrator/rejoined_nodes.py``).
 
 A backup excludes:
 
@@ -9,6 +16,7 @@ A backup excludes:
 - The cluster's identity, because the new cluster has its own.
 - Remote API users, because a restore would reinstate removed users.
 - Standalone containers, which their engine manages.
+- The services of commands that are running, such as a volume move.
 """
 
 from __future__ import annotations
@@ -21,24 +29,51 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.control.object_lookup import find_cluster
 from swarmbus.dispatcher.core.control.results import RequestResult
 from swarmbus.dispatcher.core.specs import build_spec_version, iter_secret_and_config_ids, roll_back_service
-from swarmbus.dispatcher.core.tasks import get_job_iteration
+from swarmbus.dispatcher.core.tasks import exited_on_its_own, get_job_iteration, is_task_active
+from swarmbus.dispatcher.core.volume_affinity import (
+    UNKNOWN_NODE,
+    build_former_node,
+    get_or_build_copy,
+    get_owning_slot,
+    is_volume_unpinned,
+)
 from swarmbus.kit.errors import InvalidArgument, reject
 from swarmbus.kit.messages.backup import GROUP_BYTES_MAX, ITEM_BYTES_MAX, ITEM_OBJECTS_MAX, StoredObject
-from swarmbus.kit.model.objects import Cluster, Config, Meta, Network, Node, Object, Secret, Service, Task, Volume
+from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
+from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.objects import (
+    Cluster,
+    Config,
+    LocalVolume,
+    Meta,
+    Network,
+    Node,
+    NodeDescription,
+    Object,
+    Secret,
+    Service,
+    SpecVersion,
+    Task,
+    Volume,
+)
 from swarmbus.kit.model.security.users import is_user_resource
-from swarmbus.kit.model.specs import ReplicatedJob
-from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.specs import NodeSpec, Replicated, ReplicatedJob
+from swarmbus.kit.model.states import TaskState, UpdateState
+from swarmbus.kit.model.storage.local_volumes import get_volume_key
 from swarmbus.kit.model.validation.validate import find_service_errors
-from swarmbus.kit.model.workloads.scaling import get_canary_status
+from swarmbus.kit.model.workloads.restored_services import belongs_to_command, restores_previous_spec
+from swarmbus.kit.model.workloads.scaling import get_canary_status, get_desired_replicas
+from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
 from swarmbus.kit.model.workloads.standalone_containers import is_standalone
 from swarmbus.kit.state.state import StateSnapshot, StoreState
 from swarmbus.kit.state.tables import TABLE_OF, Table, decode_object, encode_object, with_meta
-from swarmbus.kit.state.transaction import Op, build_update_op, create
+from swarmbus.kit.state.transaction import build_update_op, create
+from swarmbus.kit.state.transaction_checks import is_being_updated
 
 _WITH_SERVICE = frozenset({Table.SPEC, Table.SERVICE, Table.TASK})
 _RESTORED_LAST = frozenset({Table.NODE, Table.CLUSTER})
-_EXCLUDED_TABLES = frozenset({Table.LOCAL_VOLUME})
-"""The tables that aren't backed up. Nodes report their local volumes again after a restore."""
+SLOTS_MAX = 500
+"""The maximum number of a service's slots that wait for their own volumes, if the backup doesn't have the pins."""
 
 
 def objects_to_back_up(state: StoreState, frozen: StateSnapshot) -> list[tuple[Object, ...]]:
@@ -49,25 +84,25 @@ def objects_to_back_up(state: StoreState, frozen: StateSnapshot) -> list[tuple[O
     """
     tables = dict(frozen.tables)
     first = [
-        obj
-        for table in tables
-        if table not in _WITH_SERVICE | _RESTORED_LAST | _EXCLUDED_TABLES
-        for obj in _sort_by_id(tables[table])
+        obj for table in tables if table not in _WITH_SERVICE | _RESTORED_LAST for obj in _sort_by_id(tables[table])
     ]
     old: dict[str, Object] = {
         obj.id: obj for obj in first if isinstance(obj, Secret | Config) and obj.superseded_by is not None
     }
     groups: list[tuple[Object, ...]] = [
-        (obj,) for obj in first if obj.id not in old and not _is_ingress_network(obj) and not is_user_resource(obj)
+        (obj,)
+        for obj in first
+        if obj.id not in old and not (_is_ingress_network(obj) or is_user_resource(obj) or belongs_to_command(obj))
     ]
-    for service in _sort_by_id(tables[Table.SERVICE]):
-        assert isinstance(service, Service)
-        if is_standalone(service.spec.task):
+    for stored in _sort_by_id(tables[Table.SERVICE]):
+        assert isinstance(stored, Service)
+        if is_standalone(stored.spec.task) or belongs_to_command(stored):
             continue
+        service = _with_serving_version(state, stored)
         specs = (spec for spec in (service.spec, service.previous_spec) if spec is not None)
         references = (object_id for spec in specs for object_id in iter_secret_and_config_ids(spec.task.container))
         used = [old.pop(object_id) for object_id in references if object_id in old]
-        groups.append((*used, *_completed_job_tasks(state, service), service))
+        groups.append((*used, *_finished_job_tasks(state, service), service))
     groups += [(obj,) for obj in _sort_by_id(tables[Table.NODE])]
     return groups + [(_strip_cluster_credentials(obj),) for obj in tables[Table.CLUSTER] if isinstance(obj, Cluster)]
 
@@ -89,46 +124,167 @@ def split_into_batches(groups: Iterable[tuple[Object, ...]]) -> Iterator[tuple[S
         yield tuple(part)
 
 
-def plan_backup_restore(state: StoreState, stored: Sequence[StoredObject]) -> tuple[RequestResult, int]:
+def _with_serving_version(state: StoreState, service: Service) -> Service:
+    """Return a service whose update status makes a restore choose the version that its tasks are running."""
+    status = service.update_status
+    if status is None or not is_being_updated(service) or get_canary_status(service) is not None:
+        return service
+    tasks = state.tasks_of_service(service.id).values()
+    versions = {task.spec_version for task in tasks if is_task_active(task) and task.status.state is TaskState.RUNNING}
+    templates = [each for version in sorted(versions) if (each := state.spec(service.id, version)) is not None]
+    outdated = [each for each in templates if not is_same_work(each, service.spec)]
+    if not outdated:
+        return replace(service, update_status=None) if templates else service
+    if status.state is UpdateState.ROLLBACK_STARTED or (
+        status.state is UpdateState.ROLLBACK_PAUSED and outdated != templates
+    ):
+        return service
+    if status.state is UpdateState.ROLLBACK_PAUSED:
+        service = replace(service, update_status=replace(status, state=UpdateState.PAUSED))
+    if service.previous_spec is not None and is_same_work(outdated[0], service.previous_spec):
+        return service
+    serving = replace(service.spec, task=outdated[0].task, endpoint=outdated[0].endpoint)
+    return (
+        service
+        if find_service_errors(serving)
+        else replace(service, previous_spec=serving, previous_spec_version=outdated[0].version)
+    )
+
+
+def plan_backup_restore(
+    state: StoreState, stored: Sequence[StoredObject], *, at: float = 0.0, has_local_volumes: bool = False
+) -> tuple[RequestResult, int]:
     """Return the writes that add the objects to this cluster, and the number of objects that those writes change.
 
-    Raises InvalidArgument if an item is not a valid store object.
+    ``at`` and ``has_local_volumes`` describe the backup. Raises InvalidArgument if an item is not a valid store object.
     """
-    cluster = find_cluster(state, "")
-    ops: dict[str, Op] = {}
-    missing = 0
-    for each in stored:
-        fresh = {
-            op.id: op
-            for op in _build_restore_operations(state, cluster, _decode_stored_object(each))
-            if op.id not in ops
+    restore = _PartRestore(state, at, has_local_volumes=has_local_volumes)
+    written = sum(restore.add(_decode_stored_object(each)) for each in stored)
+    ops = (
+        create(obj) if (old := state.get(*key)) is None else build_update_op(obj, base=old.meta.version)
+        for key, obj in restore.objects.items()
+    )
+    return RequestResult(ops=tuple(ops), obj=restore.cluster), written
+
+
+class _PartRestore:
+    """Collects the objects to write for one part of a backup."""
+
+    def __init__(self, state: StoreState, at: float, *, has_local_volumes: bool) -> None:
+        self.cluster = find_cluster(state, "")
+        self.objects: dict[tuple[Table, str], Object] = {}
+        self._state = state
+        self._at = at
+        self._has_local_volumes = has_local_volumes
+        self._pinned = {get_volume_key(each.held) for each in state.local_volumes.values() if each.kept}
+        self._known = {get_volume_key(each.held) for each in state.local_volumes.values()}
+        self._removed_nodes = {each.node_id for each in self.cluster.revoked}
+
+    def add(self, obj: Object) -> bool:
+        """Restore an object of the backup, and return whether that changes the cluster."""
+        writes: dict[tuple[Table, str], Object] = {
+            (TABLE_OF[type(each)], each.id): each for each in self._build_objects(obj)
         }
-        missing += bool(fresh)
-        ops |= fresh
-    return RequestResult(ops=tuple(ops.values()), obj=cluster), missing
+        if isinstance(obj, Service) and belongs_to_command(obj):
+            # Earlier releases back up such a job, with its finished tasks in front of it.
+            own = (
+                key
+                for key, each in self.objects.items()
+                if isinstance(each, Task | SpecVersion) and each.service_id == obj.id
+            )
+            for key in list(own):
+                del self.objects[key]
+        self.objects |= writes
+        return bool(writes)
+
+    def _get(self, table: Table, object_id: str) -> Object | None:
+        return self.objects.get((table, object_id)) or self._state.get(table, object_id)
+
+    def _build_objects(self, obj: Object) -> Iterator[Object]:
+        match obj:
+            case Cluster():
+                yield from _restore_cluster_settings(self.cluster, obj)
+            case Node():
+                yield from self._restore_node(obj)
+            case _ if is_user_resource(obj) or belongs_to_command(obj):
+                return
+            case _ if _is_ingress_network(obj) and any(map(_is_ingress_network, self._state.networks.values())):
+                return
+            case _ if self._get(TABLE_OF[type(obj)], obj.id) is not None:
+                return
+            case Service():
+                service = _recreate_service(obj)
+                yield from (*self._pin_unlocated_volumes(service), build_spec_version(service), service)
+            case LocalVolume():
+                yield from self._restore_local_volume(obj)
+            case Volume():
+                # Drop the volume's publications, because they refer to the nodes of the original cluster.
+                yield replace(with_meta(obj, Meta()), publications=(), message="")
+            case Task():
+                yield replace(with_meta(obj, Meta()), node_id=None, networks=())
+            case _:
+                yield with_meta(obj, Meta())
+
+    def _get_former_node(self, node_id: NodeId) -> Node | None:
+        """Return the former node with an ID, or None if that ID is or was a member of this cluster."""
+        node = self._get(Table.NODE, node_id) or build_former_node(node_id, self._at)
+        assert isinstance(node, Node)
+        return None if node.backed_up_at is None or node_id in self._removed_nodes else node
+
+    def _restore_local_volume(self, volume: LocalVolume) -> Iterator[Object]:
+        """Yield a volume's record and its former node. A pin that this cluster already has takes precedence.
+
+        The node is written even if it exists, so that the transaction conflicts with the node's removal.
+        """
+        key, node = get_volume_key(volume.held), self._get_former_node(volume.node_id)
+        self._known.add(key)
+        if node is not None:
+            is_pinned = volume.kept and key not in self._pinned
+            self._pinned.update((key,) if is_pinned else ())
+            yield from (node, replace(volume, meta=Meta(), kept=is_pinned, move=None))
+
+    def _pin_unlocated_volumes(self, service: Service) -> Iterator[Object]:
+        """Make a service wait for each volume that may have data, but that has no pin in the backup."""
+        for slot in _list_slots(service):
+            for mounted in list_slot_volume_mounts(service.spec, service.id, slot):
+                key = mounted.key
+                may_have_data = key in self._known or not self._has_local_volumes
+                if (
+                    may_have_data
+                    and key not in self._pinned
+                    and not is_volume_unpinned(self._state, service.spec, mounted)
+                ):
+                    volume = get_or_build_copy(self._state, UNKNOWN_NODE, key)
+                    held = replace(volume.held, made_at=self._at)
+                    yield from self._restore_local_volume(
+                        replace(volume, held=held, kept=True, slot=get_owning_slot(service.spec, mounted, slot))
+                    )
+
+    def _restore_node(self, backed_up: Node) -> Iterator[Object]:
+        """Yield a saved node as a former node. If a node with its hostname has joined, that node gets its labels now."""
+        hostname, annotations = backed_up.description.hostname, backed_up.spec.annotations
+        former = self._get_former_node(backed_up.id)
+        if former is not None and hostname and not former.description.hostname:
+            spec = NodeSpec(annotations=annotations, availability=backed_up.spec.availability)
+            yield replace(former, spec=spec, description=NodeDescription(hostname=hostname))
+        joined = (node for node in self._state.nodes.values() if node.backed_up_at is None)
+        same = [node for node in joined if node.description.hostname == hostname]
+        if (
+            len(same) == 1
+            and (labels := {**annotations.labels, **same[0].spec.annotations.labels}) != same[0].spec.annotations.labels
+        ):
+            yield replace(
+                same[0], spec=replace(same[0].spec, annotations=replace(same[0].spec.annotations, labels=labels))
+            )
 
 
-def _build_restore_operations(state: StoreState, cluster: Cluster, obj: Object) -> Iterator[Op]:
-    match obj:
-        case Cluster():
-            yield from _restore_cluster_settings(cluster, obj)
-        case Node():
-            yield from _restore_node_labels(state, obj)
-        case _ if is_user_resource(obj):
-            return
-        case _ if _is_ingress_network(obj) and any(map(_is_ingress_network, state.networks.values())):
-            return
-        case _ if state.get(TABLE_OF[type(obj)], obj.id) is not None:
-            return
-        case Service():
-            yield from _recreate_service(obj)
-        case Volume():
-            # Drop the volume's publications, because they refer to the nodes of the original cluster.
-            yield create(replace(with_meta(obj, Meta()), publications=(), message=""))
-        case Task():
-            yield create(replace(with_meta(obj, Meta()), node_id=None, networks=()))
-        case _:
-            yield create(with_meta(obj, Meta()))
+def _list_slots(service: Service) -> range:
+    """Return the slots in which a service may have had its own volumes."""
+    spec = service.spec
+    if isinstance(spec.mode, ReplicatedJob):
+        return range(1, min(spec.mode.total_completions, SLOTS_MAX) + 1)
+    count = get_desired_replicas(service) if isinstance(spec.mode, Replicated) else 0
+    return range(1, min(max(count, 1), SLOTS_MAX) + 1)
 
 
 def _sort_by_id(objects: Iterable[Object]) -> list[Object]:
@@ -144,15 +300,16 @@ def _is_ingress_network(obj: Object) -> bool:
     return isinstance(obj, Network) and obj.spec.ingress
 
 
-def _completed_job_tasks(state: StoreState, service: Service) -> Iterator[Object]:
-    """Yield the completed tasks of a job's current run, preceded by the templates that they refer to."""
+def _finished_job_tasks(state: StoreState, service: Service) -> Iterator[Object]:
+    """Yield the completed and failed tasks of a job's current run, preceded by the templates that they refer to."""
     if not isinstance(service.spec.mode, ReplicatedJob):
         return
     iteration = get_job_iteration(service)
     done = [
         task
         for task in _sort_by_id(state.tasks_of_service(service.id).values())
-        if isinstance(task, Task) and task.status.state is TaskState.COMPLETE and task.job_iteration == iteration
+        if isinstance(task, Task) and task.job_iteration == iteration
+        if task.status.state is TaskState.COMPLETE or (exited_on_its_own(task) and not is_task_active(task))
     ]
     for version in sorted({task.spec_version for task in done}):
         template = state.spec(service.id, version)
@@ -174,36 +331,19 @@ def _strip_cluster_credentials(cluster: Cluster) -> Cluster:
     return Cluster(id=cluster.id, meta=cluster.meta, spec=spec, quotas=cluster.quotas)
 
 
-def _restore_cluster_settings(cluster: Cluster, backed_up: Cluster) -> Iterator[Op]:
+def _restore_cluster_settings(cluster: Cluster, backed_up: Cluster) -> Iterator[Cluster]:
     """Restore the cluster settings and quotas, but keep this cluster's CA, autolock, and Raft settings."""
     own = cluster.spec
     spec = replace(backed_up.spec, ca=own.ca, auto_lock_managers=own.auto_lock_managers, raft=own.raft)
     by_stack = {each.stack: each for each in (*backed_up.quotas, *cluster.quotas)}
     quotas = tuple(by_stack[stack] for stack in sorted(by_stack))
     if (spec, quotas) != (own, cluster.quotas):
-        yield build_update_op(replace(cluster, spec=spec, quotas=quotas))
+        yield replace(cluster, spec=spec, quotas=quotas)
 
 
-def _restore_node_labels(state: StoreState, backed_up: Node) -> Iterator[Op]:
-    """Copy a saved node's labels to the node with the same hostname. Existing labels take precedence."""
-    same = [node for node in state.nodes.values() if node.description.hostname == backed_up.description.hostname]
-    if len(same) != 1 or not backed_up.spec.annotations.labels:
-        return
-    node = same[0]
-    labels = {**backed_up.spec.annotations.labels, **node.spec.annotations.labels}
-    if labels != node.spec.annotations.labels:
-        annotations = replace(node.spec.annotations, labels=labels)
-        yield build_update_op(replace(node, spec=replace(node.spec, annotations=annotations)))
-
-
-def _recreate_service(backed_up: Service) -> Iterator[Op]:
-    """Recreate a service with its published ports. All tasks are new, so any update in progress is dropped.
-
-    A canary release that wasn't promoted is rolled back, because its version isn't approved for all requests.
-    """
-    if get_canary_status(backed_up) is not None and backed_up.previous_spec is not None:
+def _recreate_service(backed_up: Service) -> Service:
+    """Return a service with its published ports. All tasks are new, so an unfinished update or canary is rolled back."""
+    if restores_previous_spec(backed_up):
         backed_up = roll_back_service(backed_up, keep_previous=True)
     reject(find_service_errors(backed_up.spec))
-    fresh = replace(with_meta(backed_up, Meta()), update_status=None)
-    yield create(build_spec_version(fresh))
-    yield create(fresh)
+    return replace(with_meta(backed_up, Meta()), update_status=None)

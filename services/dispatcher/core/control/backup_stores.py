@@ -90,6 +90,11 @@ def find_store_node_outage(view: StoreView, service: Service, store: BackupStore
         return Outage(cause="its node was removed from the cluster", remedy=abandon, is_permanent=True)
     name, is_drained = format_node_reference(view, node.id), node.spec.availability is Availability.DRAIN
     activate = f"run `swarmctl node activate {name}`"
+    if node.backed_up_at is not None:
+        remedy = (
+            f"join {node.name or name} to this cluster with its state directory. If it is permanently lost, {abandon}"
+        )
+        return Outage(cause=f"node {node.name or name} has not joined the restored cluster", remedy=remedy)
     if node.status.state is NodeState.DOWN:
         start = f"start {name} again" + (f", then {activate}" if is_drained else "")
         remedy = f"{start}. If it is permanently lost, {abandon}"

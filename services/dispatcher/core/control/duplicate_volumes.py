@@ -24,9 +24,12 @@ def list_volume_copies(view: StoreView, key: VolumeKey) -> list[LocalVolume]:
     return sorted(found, key=lambda each: (-each.held.written_at, get_node_name(view, each.node_id)))
 
 
+def describe_copies(view: StoreView, copies: Sequence[LocalVolume]) -> str:
+    return " and ".join(f"{get_node_name(view, each.node_id)} ({describe_size_and_age(each)})" for each in copies)
+
+
 def describe_duplicates(view: StoreView, user: str, copies: Sequence[LocalVolume]) -> str:
-    locations = " and ".join(f"{get_node_name(view, each.node_id)} ({describe_size_and_age(each)})" for each in copies)
-    return f"{copies[0].name} is on {locations}, so {user} may start with either"
+    return f"{copies[0].name} is on {describe_copies(view, copies)}, so {user} waits unless it already uses one of them"
 
 
 def format_volume_pin_command(view: StoreView, copies: Sequence[LocalVolume]) -> str:

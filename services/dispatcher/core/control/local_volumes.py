@@ -14,8 +14,14 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.object_lookup import find_node, format_name_list
 from swarmbus.dispatcher.core.control.results import RequestResult
-from swarmbus.dispatcher.core.tasks import is_global, is_stopped_for_sleep, is_task_active, with_task_state
-from swarmbus.dispatcher.core.volume_affinity import iter_local_volume_mounts, mark_copies_stale, volume_pins_slot
+from swarmbus.dispatcher.core.planning.control_loop import is_node_up
+from swarmbus.dispatcher.core.tasks import is_task_active, with_task_state
+from swarmbus.dispatcher.core.volume_affinity import (
+    iter_local_volume_mounts,
+    iter_pinned_volume_slots,
+    mark_copies_stale,
+    volume_pins_slot,
+)
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.volumes import (
@@ -28,9 +34,9 @@ from swarmbus.kit.messages.volumes import (
 from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
 from swarmbus.kit.model.ids import LocalVolumeId, NodeId
 from swarmbus.kit.model.languages.value_parsing import size
-from swarmbus.kit.model.languages.wildcards import extract_slot_number
 from swarmbus.kit.model.objects import LocalVolume, Node, Service, Task
 from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.status.volume_availability import describe_unavailability
 from swarmbus.kit.model.storage.local_volumes import (
     HeldVolume,
     VolumeKey,
@@ -39,13 +45,11 @@ from swarmbus.kit.model.storage.local_volumes import (
     get_volume_reference_names,
 )
 from swarmbus.kit.model.workloads.scaling import is_asleep
-from swarmbus.kit.model.workloads.system_tasks import find_system_volume
+from swarmbus.kit.model.workloads.system_tasks import MoveReceive, MoveSend, classify_system_task, find_system_volume
 from swarmbus.kit.state.transaction import OPS_MAX, Op, build_remove_op, build_update_op, create
 from swarmbus.kit.state.view import StoreView, get_node_name
 
 VOLUME_ABANDONED_ERROR = "the task's volume was abandoned"
-_ANY_SLOT = NodeId("\0")
-"""A placeholder for the slot number in a volume name, used to extract the number from actual names."""
 
 
 class _TaskVolumeMount(Struct, frozen=True):
@@ -115,6 +119,8 @@ def pin_volume(view: StoreView, request: KeepVolumeRequest) -> tuple[RequestResu
     ops: list[Op] = []
     if old is not None and old.id != pinned.id:
         ops.append(build_update_op(replace(old, kept=False, slot=0)))
+        # Cancel a move that is still copying, because it may replace a copy that tasks write to from now on.
+        ops += map(build_remove_op, _list_move_services(view, key))
     if pinned != view.local_volumes.get(pinned.id):
         ops.append(build_update_op(pinned) if pinned.id in view.local_volumes else create(pinned))
     others = [
@@ -132,6 +138,12 @@ def pin_volume(view: StoreView, request: KeepVolumeRequest) -> tuple[RequestResu
     return RequestResult(ops=tuple(ops), obj=pinned), reply
 
 
+def _list_move_services(view: StoreView, key: VolumeKey) -> Iterator[Service]:
+    for service in view.services.values():
+        if isinstance(kind := classify_system_task(service.spec), MoveSend | MoveReceive) and kind.volume == key:
+            yield service
+
+
 def _find_owning_slot(old: LocalVolume | None, node: Node, uses: Iterable[_TaskVolumeMount]) -> int:
     """Return the slot that owns a volume that is being pinned.
 
@@ -145,6 +157,9 @@ def _find_owning_slot(old: LocalVolume | None, node: Node, uses: Iterable[_TaskV
 def volume_to_remove(view: StoreView, request: RemoveLocalVolumeRequest) -> LocalVolume:
     """Return the volume to remove. Raises FailedPrecondition if it can't be removed."""
     node = find_node(view, request.node)
+    # After a cluster restore, a new host can have the name of the former node that had the volume.
+    former = (each for each in view.nodes.values() if each.backed_up_at is not None and each.name == request.node)
+    node = next((each for each in (node, *former) if _find_on_node(view, request.name, each)), node)
     volume = _find_on_node(view, request.name, node)
     if volume is None:
         raise NotFound(_not_found_message(view, request.name, node))
@@ -162,7 +177,7 @@ def volume_to_remove(view: StoreView, request: RemoveLocalVolumeRequest) -> Loca
             f"first scale {sleeping.name} to 0 or remove it"
         )
     if volume.held.made_at and not is_removable(view, volume) and not request.force:
-        reason = "cannot find it" if is_ready else f"is {node.status.state.name.lower()}"
+        reason = "cannot find it" if is_ready else f"is {describe_unavailability(volume, view.nodes)}"
         raise FailedPrecondition(
             f"node {get_node_name(view, node.id)} cannot remove volume {volume.name} because it {reason}: use "
             "--force to abandon the volume, so that its tasks start on another node with an empty one"
@@ -268,27 +283,18 @@ def _find_mounts_of_volume(view: StoreView, volume: LocalVolume) -> Iterator[_Ta
 
 
 def _iter_pinned_volume_slots(view: StoreView) -> Iterator[tuple[LocalVolume, str]]:
-    """Yield each pinned volume with the slots that must run on its node, including slots that have no task."""
-    pinned = {get_volume_key(volume.held): volume for volume in view.local_volumes.values() if volume.kept}
-    for service in view.services.values() if pinned else ():
-        if is_global(service.spec) or not service.spec.task.container.mounts:
+    return ((volume, f"{service.name}.{slot}") for volume, service, slot in iter_pinned_volume_slots(view))
+
+
+def iter_tasks_on_other_copies(view: StoreView) -> Iterator[tuple[Service, Task, LocalVolume]]:
+    """Yield each running task that must use a pinned volume, but uses the copy on its own node instead."""
+    for use in _iter_volume_mounts(view):
+        pinned, task = view.find_pinned_volume(use.mounted.key), use.task
+        is_running = is_task_active(task) and task.status.state is TaskState.RUNNING and is_node_up(use.node)
+        if pinned is None or pinned.node_id == use.node.id or not task.slot or not is_running:
             continue
-        tasks = view.tasks_of_service(service.id).values()
-        slots = {task.slot for task in tasks if is_task_active(task) or is_stopped_for_sleep(task)} or {1}
-        for mounted in list_slot_volume_mounts(service.spec, service.id, _ANY_SLOT):
-            if not mounted.is_slots_own:
-                found = [(pinned[mounted.key], slot) for slot in slots if mounted.key in pinned]
-            else:
-                matches = (
-                    (volume, extract_slot_number(mounted.key.name, _ANY_SLOT, key.name))
-                    for key, volume in pinned.items()
-                )
-                found = [(volume, slot) for volume, slot in matches if slot is not None]
-            for volume, slot in found:
-                if volume.held.engine == mounted.key.engine and volume_pins_slot(
-                    view, service.spec, mounted, volume, slot
-                ):
-                    yield volume, f"{service.name}.{slot}"
+        if volume_pins_slot(view, use.service.spec, use.mounted, pinned, task.slot):
+            yield use.service, task, pinned
 
 
 # -- resolving volume references

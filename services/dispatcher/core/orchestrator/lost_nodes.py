@@ -84,7 +84,7 @@ class LostNodeLoop:
             if node is None:
                 steps += _mark_tasks_orphaned(view, key, now, NODE_REMOVED_ERROR)
                 continue
-            if node.status.state not in UNREACHABLE:
+            if node.status.state not in UNREACHABLE or node.backed_up_at is not None:
                 continue
             archive_at, remove_at = _archive_and_removal_times(cluster, node)
             if self._pinning.has_last_copy(view, node.id):

@@ -10,6 +10,10 @@ follows:
 
 If the job doesn't complete, the volume stays pinned to the original copy, and its tasks resume there.
 
+Volumes that a task needs together move together (``core/volume_move_rules.py``). Each has its own job. Step 1 waits
+until all of those jobs exist, and step 3 until all have completed. Both steps first ask the scheduler whether the tasks
+can start on the target node.
+
 The command that started the move removes the move's other services. If that command dies, this loop removes them some
 time after they finish. The loop's work queue is keyed by the service IDs of move jobs.
 
@@ -21,6 +25,7 @@ node also removes the job, unless the job has failed.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from math import inf
 
 from msgspec.structs import replace
 
@@ -35,12 +40,17 @@ from swarmbus.dispatcher.core.planning.control_loop import (
 )
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.tasks import NewId, get_task_finish_time, is_job, is_task_active, with_desired_state
-from swarmbus.dispatcher.core.volume_affinity import iter_local_volume_mounts, volume_pins_slot
-from swarmbus.kit.model.ids import LocalVolumeId, NodeId, ServiceId
-from swarmbus.kit.model.objects import LocalVolume, Node, Object, Secret, Service, Task, VolumeMove
+from swarmbus.dispatcher.core.volume_affinity import find_tasks_using_volume, mark_copy_old, relocate_volume
+from swarmbus.dispatcher.core.volume_move_rules import (
+    describe_destination_problem,
+    describe_source_problem,
+    find_move_group,
+)
+from swarmbus.kit.model.ids import LocalVolumeId, NodeId, ServiceId, TaskId
+from swarmbus.kit.model.objects import LocalVolume, Object, Secret, Service, Task, VolumeMove
 from swarmbus.kit.model.security.volume_move_secrets import get_volume_move_secret_ids
-from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.storage.local_volumes import build_local_volume_id, get_volume_key
+from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.storage.local_volumes import get_volume_key
 from swarmbus.kit.model.workloads.system_tasks import MoveReceive, MoveSend, classify_system_task
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
@@ -59,6 +69,8 @@ class VolumeMoveLoop:
         self._jobs: dict[ServiceId, None] = {}
         self._volumes: dict[ServiceId, LocalVolumeId] = {}
         """Maps the service ID of each move job to the volume that it is moving."""
+        self._stopped: set[TaskId] = set()
+        """The tasks that the current plan stops. A task with several moving volumes gets only one replacement."""
 
     def load(self, view: PlannerView) -> Slices[list[Key]]:
         self._jobs, self._volumes = {}, {}
@@ -101,43 +113,72 @@ class VolumeMoveLoop:
     def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[ReconcilePlan]:
         steps: list[AtomicWriteStep] = []
         wakes: dict[Key, float] = {}
+        self._stopped = set()
         for key in keys:
             yield
             service_id = ServiceId(str(key))
             service = view.services.get(service_id)
             volume_id = self._volumes.get(service_id)
             volume = None if volume_id is None else view.local_volumes.get(volume_id)
-            if volume is None or volume.move is None:
-                finished_at = None if service is None else _last_task_finish_time(view, service)
-                if service is not None and finished_at is not None and now >= finished_at + FINISHED_RETENTION_S:
-                    steps.append(AtomicWriteStep(key=key, removes=(service,)))
-                elif finished_at is not None:
-                    wakes[key] = finished_at + FINISHED_RETENTION_S
-                elif service is not None:
-                    steps += _start_move(view, service)
-            elif service is None:
-                steps.append(AtomicWriteStep(key=key, puts=(replace(volume, move=None),)))
-            else:
+            if volume is not None and volume.move is not None:
                 steps += self._advance_move(view, service, volume, volume.move, now)
+            elif service is not None:
+                remove_at = _get_idle_since(view, service) + FINISHED_RETENTION_S
+                if now >= remove_at:
+                    steps.append(AtomicWriteStep(key=key, removes=_move_job_and_receiver(view, service)))
+                    continue
+                steps += self._start_move(view, service)
+                if remove_at < inf:
+                    wakes[key] = remove_at
         return ReconcilePlan(steps=list(_add_move_secret_removal(view, steps)), wakes=wakes)
 
+    def _start_move(self, view: PlannerView, service: Service) -> Iterator[AtomicWriteStep]:
+        """Mark a volume and those that go with it as moving, if each has a new job and the move can succeed."""
+        job = _get_unstarted_final_copy(view, service)
+        volume = None if job is None else view.find_pinned_volume(job.volume)
+        if job is None or volume is None or volume.node_id == job.target:
+            return
+        others = ((each, _get_unstarted_final_copy(view, view.services[each])) for each in self._jobs)
+        jobs = {other.volume: each for each, other in others if other is not None and other.target == job.target}
+        group = find_move_group(view, volume)
+        ids = [each for volume in group.volumes if (each := jobs.get(get_volume_key(volume.held)))]
+        # One job's key plans the step for the whole group.
+        if len(ids) < len(group.volumes) or service.id != min(ids):
+            return
+        if not describe_source_problem(view, group) and not describe_destination_problem(view, group, job.target):
+            moves = (VolumeMove(service=each, target=job.target) for each in ids)
+            puts = tuple(replace(each, move=move) for each, move in zip(group.volumes, moves, strict=True))
+            yield AtomicWriteStep(key=service.id, puts=puts)
+
     def _advance_move(
-        self, view: PlannerView, service: Service, volume: LocalVolume, move: VolumeMove, now: float
+        self, view: PlannerView, service: Service | None, volume: LocalVolume, move: VolumeMove, now: float
     ) -> Iterator[AtomicWriteStep]:
-        states = {task.status.state for task in view.tasks_of_service(service.id).values()}
-        if not _can_move_volume(view, volume, move.target) or not volume.kept:
-            yield AtomicWriteStep(
-                key=service.id, puts=(replace(volume, move=None),), removes=_move_job_and_receiver(view, service)
-            )
-        elif TaskState.COMPLETE in states:
-            yield AtomicWriteStep(
-                key=service.id,
-                puts=_copies_after_move(view, volume, move.target),
-                removes=_move_job_and_receiver(view, service),
-            )
-        elif any(state.terminal for state in states):
-            # Keep the failed job, so that users can see why it failed.
-            yield AtomicWriteStep(key=service.id, puts=(replace(volume, move=None),))
+        resumed = replace(volume, move=None)
+        if service is None or _get_job_state(view, service.id) > TaskState.COMPLETE:
+            # Keep a failed job, so that users can see why it failed.
+            yield AtomicWriteStep(key=move.service, puts=(resumed,))
+            return
+        group, is_copied = find_move_group(view, volume), _get_job_state(view, service.id) is TaskState.COMPLETE
+        moves = [each.move for each in group.volumes if each.move is not None and each.move.target == move.target]
+        is_possible = volume.kept and len(moves) == len(group.volumes) and _can_move_volume(view, volume, move.target)
+        jobs = [view.services[each.service] for each in moves if each.service in view.services]
+        if (
+            is_possible
+            and len(jobs) == len(moves)
+            and all(_get_job_state(view, each.id) is TaskState.COMPLETE for each in jobs)
+        ):
+            if view.nodes[move.target].status.state is NodeState.UNKNOWN:
+                return  # The node hasn't registered with a new leader yet.
+            is_possible = not describe_destination_problem(view, group, move.target)
+            if is_possible and service.id == min(each.id for each in jobs):
+                yield AtomicWriteStep(
+                    key=service.id,
+                    puts=tuple(copy for each in group.volumes for copy in _copies_after_move(view, each, move.target)),
+                    removes=tuple(each for job in jobs for each in _move_job_and_receiver(view, job)),
+                )
+        if not is_possible:
+            old = mark_copy_old(view, volume, move.target) if is_copied else ()
+            yield AtomicWriteStep(key=service.id, puts=(resumed, *old), removes=_move_job_and_receiver(view, service))
         elif not move.is_still:
             yield from self._quiesce_volume(view, service, volume, move, now)
 
@@ -147,14 +188,15 @@ class VolumeMoveLoop:
         """Stop the tasks that use the volume, and mark it as quiesced when none remain."""
         reason = f"volume {volume.name} is being moved to node {get_node_name(view, move.target)}"
         is_still = True
-        for task, user in _find_tasks_using_volume(view, volume):
+        for task, user in find_tasks_using_volume(view, volume.node_id, get_volume_key(volume.held)):
             if not is_task_active(task):
                 is_still = is_still and task.status.state < TaskState.ASSIGNED
                 continue
             is_still = False
-            if user is None or is_job(user.spec):
-                # Don't stop a job's task. It exits on its own, and stopping it would restart its work from scratch.
+            # Don't stop a job's task. It exits on its own, and stopping it would restart its work from scratch.
+            if user is None or is_job(user.spec) or task.id in self._stopped:
                 continue
+            self._stopped.add(task.id)
             fresh = build_replacement_task(view, user, task, self._new_id, now, desired=TaskState.READY)
             yield AtomicWriteStep(key=service.id, puts=(with_desired_state(task, TaskState.SHUTDOWN, reason), fresh))
         if is_still:
@@ -166,14 +208,26 @@ def _is_move_service(service: Service) -> bool:
     return isinstance(classify_system_task(service.spec), MoveSend | MoveReceive)
 
 
-def _last_task_finish_time(view: PlannerView, service: Service) -> float | None:
-    """Return when a service's last task finished, or None if the service may still run."""
+def _get_idle_since(view: PlannerView, service: Service) -> float:
+    """Return since when a service has had nothing to do, or infinity if it may be working."""
     tasks = view.tasks_of_service(service.id).values()
     if any(view.find_service_by_name(each.service) is None for each in service.spec.depends_on):
         return 0.0  # A service that this one depends on was removed, so it can never run.
-    return (
-        max(map(get_task_finish_time, tasks)) if tasks and all(task.status.state.terminal for task in tasks) else None
-    )
+    if _get_unstarted_final_copy(view, service) is not None:
+        return service.meta.created_at
+    return max(map(get_task_finish_time, tasks)) if tasks and all(task.status.state.terminal for task in tasks) else inf
+
+
+def _get_job_state(view: PlannerView, job: ServiceId) -> TaskState:
+    """Return COMPLETE if a job's task has completed, and otherwise the latest state of its tasks."""
+    states = {task.status.state for task in view.tasks_of_service(job).values()}
+    return TaskState.COMPLETE if TaskState.COMPLETE in states else max(states, default=TaskState.NEW)
+
+
+def _get_unstarted_final_copy(view: PlannerView, service: Service) -> MoveSend | None:
+    job = classify_system_task(service.spec)
+    is_final = isinstance(job, MoveSend) and job.is_final and _get_job_state(view, service.id) is TaskState.NEW
+    return job if isinstance(job, MoveSend) and is_final else None
 
 
 def _can_move_volume(view: PlannerView, volume: LocalVolume, target: NodeId) -> bool:
@@ -181,62 +235,12 @@ def _can_move_volume(view: PlannerView, volume: LocalVolume, target: NodeId) -> 
     return is_node_up(view.nodes.get(volume.node_id)) and can_node_keep_tasks(view.nodes.get(target))
 
 
-def _start_move(view: PlannerView, service: Service) -> Iterator[AtomicWriteStep]:
-    """Mark a volume as moving, unless its job has already run or the move can't succeed."""
-    job = classify_system_task(service.spec)
-    if not isinstance(job, MoveSend) or not job.is_final:
-        return
-    volume, target = view.find_pinned_volume(job.volume), job.target
-    if any(task.status.state > TaskState.NEW for task in view.tasks_of_service(service.id).values()):
-        return
-    if volume is None or volume.move is not None or volume.missing or volume.node_id == target:
-        return
-    if not _can_move_volume(view, volume, target):
-        return
-    if all(
-        user is None or _is_task_pinned_to_volume(view, user, task, volume)
-        for task, user in _find_tasks_using_volume(view, volume)
-    ):
-        yield AtomicWriteStep(
-            key=service.id, puts=(replace(volume, move=VolumeMove(service=service.id, target=target)),)
-        )
-
-
-def _find_tasks_using_volume(view: PlannerView, volume: LocalVolume) -> Iterator[tuple[Task, Service | None]]:
-    """Yield the tasks that have a volume mounted, or are about to."""
-    node, key = view.nodes.get(volume.node_id), get_volume_key(volume.held)
-    for task in () if node is None else view.tasks_of_node(node.id).values():
-        template = view.spec(task.service_id, task.spec_version)
-        if task.status.state.terminal or template is None or not template.task.container.mounts:
-            continue
-        assert isinstance(node, Node)
-        if any(mounted.key == key for mounted in iter_local_volume_mounts(task, template, node)):
-            yield task, view.services.get(task.service_id)
-
-
-def _is_task_pinned_to_volume(view: PlannerView, user: Service, task: Task, volume: LocalVolume) -> bool:
-    """Return whether a task is pinned to the volume, and therefore moves with it.
-
-    An unpinned task would stay on the source node and write to the stale copy.
-    """
-    template, node = view.spec(task.service_id, task.spec_version), view.nodes.get(volume.node_id)
-    if not task.slot or template is None or node is None:
-        return False
-    mounts = (
-        each for each in iter_local_volume_mounts(task, template, node) if each.key == get_volume_key(volume.held)
-    )
-    return all(volume_pins_slot(view, user.spec, each, volume, task.slot) for each in mounts)
-
-
 def _copies_after_move(view: PlannerView, volume: LocalVolume, target: NodeId) -> tuple[LocalVolume, LocalVolume]:
     """Return the source and target copies of a volume as they are after the move.
 
     They must be written in this order, because only one copy can be pinned at a time.
     """
-    volume_id = build_local_volume_id(target, get_volume_key(volume.held))
-    target_copy = view.local_volumes.get(volume_id) or LocalVolume(id=volume_id, node_id=target, held=volume.held)
-    fresh = replace(target_copy, kept=True, slot=volume.slot, missing=False, move=None, moved_to=None)
-    return replace(volume, kept=False, slot=0, move=None, moved_to=target), fresh
+    return replace(volume, kept=False, slot=0, move=None, moved_to=target), relocate_volume(view, volume, target)
 
 
 def _move_job_and_receiver(view: PlannerView, service: Service) -> tuple[Service, ...]:

@@ -69,10 +69,11 @@ class Scheduler:
 
     # -- inputs
 
-    def load(self, view: PlannerView) -> Slices[list[Key]]:
+    def load(self, view: PlannerView, only: Node | None = None) -> Slices[list[Key]]:
+        """Index all nodes and tasks, or ``only`` one node and its tasks."""
         self._settings = SchedulingConfig()
         present: list[Node] = []
-        for batch in iter_batches(view.nodes.values()):
+        for batch in iter_batches(view.nodes.values() if only is None else (only,)):
             yield
             present += [node for node in batch if not node.status.archived]
         self.state = SchedulerState((yield from build(self._seed, present)))
@@ -80,17 +81,17 @@ class Scheduler:
         for volume in view.volumes.values():
             yield
             self.state.fleet.storage.put(volume)
-        yield from self._load_tasks(view)
+        yield from self._load_tasks(view, (view.tasks if only is None else view.tasks_of_node(only.id)).values())
         return [ALL]
 
-    def _load_tasks(self, view: PlannerView) -> Slices[None]:
-        """Index all tasks.
+    def _load_tasks(self, view: PlannerView, all_tasks: Iterable[Task]) -> Slices[None]:
+        """Index tasks.
 
         For speed, two kinds are added in bulk: pending tasks without a preassigned node, and assigned tasks without
         generic resources or volumes.
         """
         evicted: list[Task] = []
-        for batch in iter_batches(view.tasks.values()):
+        for batch in iter_batches(all_tasks):
             yield
             waiting: dict[GroupKey, list[Task]] = {}
             placed: dict[GroupKey, dict[NodeId, list[TaskId]]] = {}
@@ -306,8 +307,8 @@ class Scheduler:
                 self.state.waiting.retry_tasks_on_node(node)
 
 
-def build_scheduler_state(view: PlannerView) -> SchedulerState:
-    """Build scheduler state from a view, for queries when the leader's scheduler isn't available."""
+def build_scheduler_state(view: PlannerView, only: Node | None = None) -> SchedulerState:
+    """Build scheduler state from a view, for queries that can't use the leader's. ``only`` limits it to one node."""
     scheduler = Scheduler()
-    run_to_completion(scheduler.load(view))
+    run_to_completion(scheduler.load(view, only))
     return scheduler.state

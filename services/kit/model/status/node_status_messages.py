@@ -46,6 +46,8 @@ def has_duplicate_identity(node: Node) -> bool:
 
 def format_node_state(node: Node) -> str:
     """Return a node's state for display."""
+    if node.backed_up_at is not None:
+        return "Not rejoined"
     if node.status.archived:
         return "Archived"
     if has_duplicate_identity(node):

@@ -24,6 +24,10 @@ from swarmbus.kit.model.workloads.confinement import is_confined
 
 TESTED_VOLUME: Final = "SWARMBUS_RESTORE_TEST"
 """Environment variable of a restore test's job: the name of the volume whose backup is tested."""
+REPLACED_NODE: Final = "SWARMBUS_RESTORE_REPLACES"
+"""Environment variable of a restore job: the ID of the node whose pinned copy it replaces, which can be empty."""
+RESTORE_APPLIED_LABEL: Final = "swarmbus.restore-applied"
+"""The label that the leader adds to a restore job in the transaction that pins the restored volume."""
 RESTORE_TEST_JOB_LABEL: Final = "swarmbus.restore-test"
 """The label that marks a restore test's service and network. Its value is the ID of the test's restore job.
 
@@ -53,6 +57,11 @@ class Restore(Value, frozen=True, kw_only=True):
     """The volume that the job creates."""
     tested: str = ""
     """For a restore test, the name of the volume whose backup is tested."""
+    replaces: str | None = None
+    """The node that had the pinned copy when the user confirmed the restore, or empty if no copy was pinned.
+
+    None if the leader doesn't pin the result, as in a restore test or the job of an older client.
+    """
 
 
 class MoveSend(Value, frozen=True, kw_only=True):
@@ -98,6 +107,19 @@ def classify_system_task(spec: ServiceSpec | TaskSpec) -> SystemTask | None:
 def is_system_service(spec: ServiceSpec) -> bool:
     """Return whether to list a service as internal. This includes the copy of a user's service in a restore test."""
     return classify_system_task(spec) is not None or RESTORE_TEST_JOB_LABEL in spec.annotations.labels
+
+
+def is_temporary_service(spec: ServiceSpec) -> bool:
+    """Return whether a service exists only for one move, restore, or restore test."""
+    is_copy = isinstance(classify_system_task(spec), Restore | MoveSend | MoveReceive)
+    return is_copy or RESTORE_TEST_JOB_LABEL in spec.annotations.labels
+
+
+def find_unapplied_restore(spec: ServiceSpec) -> Restore | None:
+    """Return the restore that a service performs, if the leader still has to pin its result. It may have failed."""
+    is_open = spec.task.copies is not None and RESTORE_APPLIED_LABEL not in spec.annotations.labels
+    job = classify_system_task(spec) if is_open else None
+    return job if isinstance(job, Restore) and job.replaces is not None else None
 
 
 def find_system_volume(spec: ServiceSpec) -> VolumeKey | None:
@@ -146,7 +168,8 @@ def _classify_volume_task(copy: VolumeCopy, command: Sequence[str], env: Sequenc
     if copy.is_new and command[: len(RECEIVE)] == RECEIVE:
         return MoveReceive(volume=volume)
     if copy.is_new:
-        return Restore(volume=volume, tested=dict(each.partition("=")[::2] for each in env).get(TESTED_VOLUME, ""))
+        variables = dict(each.partition("=")[::2] for each in env)
+        return Restore(volume=volume, tested=variables.get(TESTED_VOLUME, ""), replaces=variables.get(REPLACED_NODE))
     arguments = command[len(SAVE) :]
     repository, *destination = [each for each in arguments if not each.startswith("-")] or [""]
     keep = tuple(each for each in arguments if each.startswith("--keep-"))

@@ -16,22 +16,31 @@ from swarmbus.dispatcher.core.control.backup_status import (
 )
 from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyzer
 from swarmbus.dispatcher.core.control.duplicate_volumes import (
+    describe_copies,
     describe_duplicates,
     format_volume_pin_command,
     list_volume_copies,
     stale_copy_remedy,
 )
+from swarmbus.dispatcher.core.control.local_volumes import iter_tasks_on_other_copies
 from swarmbus.dispatcher.core.control.object_lookup import format_name_list, format_node_reference
 from swarmbus.dispatcher.core.orchestrator.global_mode import is_node_eligible
-from swarmbus.dispatcher.core.planning.control_loop import PlannerView, can_node_keep_tasks
+from swarmbus.dispatcher.core.planning.control_loop import PlannerView, can_node_keep_tasks, is_node_up
 from swarmbus.dispatcher.core.tasks import is_global, is_task_active
 from swarmbus.dispatcher.core.volume_affinity import (
+    UNKNOWN_NODE,
+    describe_copy_choice,
+    describe_restore_wait,
     describe_stale_copy,
     describe_volume_wait_reason,
     find_first_slot,
+    find_restore_job,
     find_slot_pinned_volumes,
     find_stale_volume_copy,
+    get_or_build_copy,
+    has_job_failed,
     is_volume_unpinned,
+    list_volumes_to_pin,
 )
 from swarmbus.kit.messages.volumes import BACKUP_LOST, BACKUP_UNREACHABLE, VolumeProblem
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
@@ -62,15 +71,9 @@ def diagnose_volume_wait(
 ) -> VolumeWaitReason | None:
     """Return the volume problem that blocks a task, or None if there is none."""
     volumes = _get_task_pinned_volumes(view, service, task)
-    if not volumes:
-        old = _find_stale_volume_copy(view, service, task)
-        return (
-            None
-            if old is None
-            else VolumeWaitReason(
-                describe_stale_copy(view, old), stale_copy_remedy(view, old), old.name, needs_user=True
-            )
-        )
+    unpinned = _diagnose_unpinned_volumes(view, service, task)
+    if unpinned is not None or not volumes:
+        return unpinned
     pinned, name = volumes[0], get_node_name(view, volumes[0].node_id)
     problem = describe_volume_wait_reason(view, volumes)
     if problem:
@@ -102,7 +105,12 @@ def find_volume_problems(view: StoreView) -> tuple[VolumeProblem, ...]:
     waiting = [*_blocked_task_problems(view), *_blocked_wake_problems(view)]
     named = {volume for each in waiting for volume in each.volume.split(", ")}
     idle = (each for each in view.local_volumes.values() if each.kept and each.held.made_at and each.name not in named)
-    return (*waiting, *_unreachable_volume_problems(view, idle), *_ambiguous_volume_problems(view))[:PROBLEMS_MAX]
+    return (
+        *waiting,
+        *iter_wrong_copy_problems(view),
+        *_unreachable_volume_problems(view, idle),
+        *_ambiguous_volume_problems(view),
+    )[:PROBLEMS_MAX]
 
 
 def _blocked_task_problems(view: StoreView) -> Iterator[VolumeProblem]:
@@ -128,11 +136,11 @@ def _blocked_task_problems(view: StoreView) -> Iterator[VolumeProblem]:
 
 
 def iter_blocked_wakes(view: StoreView) -> Iterator[tuple[Service, LocalVolume, VolumeWaitReason]]:
-    """Yield each sleeping service whose pinned volume is on a node that can't run tasks."""
+    """Yield each sleeping service that couldn't use its pinned volumes."""
     for service in view.services.values():
         if service.spec.task.container.mounts and is_asleep(service):
             volumes = find_slot_pinned_volumes(view, service, find_first_slot(view, service), service.spec)
-            if volumes and volumes[0].move is None and not can_node_keep_tasks(view.nodes.get(volumes[0].node_id)):
+            if volumes and volumes[0].move is None and describe_volume_wait_reason(view, volumes):
                 reason = VolumeWaitReason(
                     describe_volume_wait_reason(view, volumes),
                     _suggest_volume_fix(view, service.name, volumes),
@@ -161,6 +169,8 @@ def _unreachable_volume_problems(view: StoreView, volumes: Iterable[LocalVolume]
             continue
         name = get_node_name(view, volume.node_id)
         problem = f"on {name}, which is down" if not volume.missing else f"not found on {name}"
+        if node is not None and node.backed_up_at is not None:
+            problem = "not found since the cluster was restored"
         yield VolumeProblem(
             volume=volume.name,
             node=name,
@@ -214,7 +224,8 @@ def _tasks_with_mounts(view: StoreView) -> Iterator[tuple[Service, Task]]:
 def _node_down_since(view: StoreView, volume: LocalVolume) -> float:
     """Return the time when a volume's node went down, or 0 if the node is not down."""
     node = view.nodes.get(volume.node_id)
-    return node.status.since if node is not None and node.status.state is NodeState.DOWN else 0.0
+    is_down = node is not None and node.status.state is NodeState.DOWN
+    return node.status.since if is_down and node is not None and node.backed_up_at is None else 0.0
 
 
 def _get_task_pinned_volumes(view: StoreView, service: Service, task: Task) -> list[LocalVolume]:
@@ -222,26 +233,88 @@ def _get_task_pinned_volumes(view: StoreView, service: Service, task: Task) -> l
     return [] if template is None or not task.slot else find_slot_pinned_volumes(view, service, task.slot, template)
 
 
-def _find_stale_volume_copy(view: StoreView, service: Service, task: Task) -> LocalVolume | None:
-    """Return the stale copy of a volume that blocks a new task, if the volume's current data was abandoned."""
+def _diagnose_unpinned_volumes(view: StoreView, service: Service, task: Task) -> VolumeWaitReason | None:
+    """Return why a new task waits for a volume that has no pin: a restore, a stale copy, or several copies."""
     template = view.spec(task.service_id, task.spec_version)
     if template is None or not task.slot or task.status.state is not TaskState.NEW or is_global(service.spec):
         return None
-    mounts = list_slot_volume_mounts(template, service.id, task.slot)
-    keys = (
-        each.key
-        for each in mounts
-        if not is_volume_unpinned(view, service.spec, each) and not view.find_pinned_volume(each.key)
+    for key in list_volumes_to_pin(view, service, task.slot, template):
+        if job := find_restore_job(view.services.values(), key):
+            remedy = _suggest_restore_fix(view, job)
+            return VolumeWaitReason(
+                describe_restore_wait(key, job), remedy, key.name, needs_user=has_job_failed(view, job)
+            )
+        if old := find_stale_volume_copy(view, key, view.nodes):
+            return VolumeWaitReason(
+                describe_stale_copy(view, old), stale_copy_remedy(view, old), old.name, needs_user=True
+            )
+        if len(copies := list_volume_copies(view, key)) > 1:
+            remedy = f"choose one of the copies on {describe_copies(view, copies)}, such as with {format_volume_pin_command(view, copies)}"
+            return VolumeWaitReason(describe_copy_choice(key), remedy, key.name, needs_user=True)
+    return None
+
+
+def _suggest_restore_fix(view: StoreView, job: Service) -> str:
+    if not has_job_failed(view, job):
+        return f"wait for the restore, which `swarmctl logs {job.name}` follows"
+    return (
+        f"the restore failed, and `swarmctl logs {job.name}` shows why. Restore the volume again, or run "
+        f"`swarmctl service rm {job.name}` to continue without the backup"
     )
-    return next((old for key in keys if (old := find_stale_volume_copy(view, key, view.nodes))), None)
+
+
+def iter_wrong_copy_problems(view: StoreView) -> Iterator[VolumeProblem]:
+    """Yield a problem for each running task that uses another copy of a volume than the pinned one."""
+    for service, task, pinned in iter_tasks_on_other_copies(view):
+        assert task.node_id is not None, "a running task has a node"
+        node, force = format_node_reference(view, task.node_id), ""
+        if get_or_build_copy(view, task.node_id, get_volume_key(pinned.held)).moved_to is not None:
+            force = "--force "
+        yield VolumeProblem(
+            volume=pinned.name,
+            node=get_node_name(view, task.node_id),
+            what=f"{service.name}.{task.slot} uses the copy of {pinned.name} on {node}, but switches to the pinned copy on "
+            f"{get_node_name(view, pinned.node_id)} when it restarts",
+            mend=f"run `swarmctl volume pin {force}{pinned.name} {node}` to keep what the task writes, or run "
+            f"`swarmctl service update --force {service.name}` to switch now",
+            service=service.name,
+        )
+
+
+def _suggest_former_node_fix(view: StoreView, pinned: LocalVolume, subject: str) -> str:
+    """Return the options for a volume that hasn't been found since a cluster restore."""
+    key, name = get_volume_key(pinned.held), format_node_reference(view, pinned.node_id)
+    joined = (
+        each
+        for each in list_volume_copies(view, key)
+        if (node := view.nodes.get(each.node_id)) and node.backed_up_at is None
+    )
+    options = [
+        f"join {'its host' if pinned.node_id == UNKNOWN_NODE else get_node_name(view, pinned.node_id)} to this cluster with its state directory"
+    ]
+    if copies := [each for each in joined if each.moved_to is None]:
+        options = [
+            f"check the data on {describe_copies(view, copies)}, and run {format_volume_pin_command(view, copies)} if that copy is current. Otherwise, {options[0]}"
+        ]
+    if key in backup_jobs_by_volume(view):
+        options.append(f"run `swarmctl volume restore {pinned.name}` to resume {subject} from the backup")
+    options.append(f"run `swarmctl volume rm --force --node {name} {pinned.name}` to start with an empty volume")
+    return f"{options[0]}. If the data is permanently lost, {', or '.join(options[1:])}"
 
 
 def _suggest_volume_fix(view: StoreView, service: str, volumes: Sequence[LocalVolume]) -> str:
     """Return the remedy for a volume problem."""
-    pinned = volumes[0]
-    node, name = view.nodes.get(pinned.node_id), format_node_reference(view, pinned.node_id)
+    pinned, name = volumes[0], format_node_reference(view, volumes[0].node_id)
+    for volume in volumes:
+        if job := find_restore_job(view.services.values(), get_volume_key(volume.held)):
+            return _suggest_restore_fix(view, job)
+        if volume.node_id in view.nodes and view.nodes[volume.node_id].backed_up_at is not None:
+            return _suggest_former_node_fix(view, volume, service or "its tasks")
     other = next((volume for volume in volumes if volume.node_id != pinned.node_id), None)
     if other is not None:
+        # After one volume of a lost node is restored, the others can't be moved from that node.
+        if lost := next((each for each in volumes if not is_node_up(view.nodes.get(each.node_id))), None):
+            return _suggest_volume_node_fix(view, service, lost)
         return f"run `swarmctl volume mv {other.name} {name}`; if a volume is a cache, set volume-pin=no on its mount"
     missing = next((volume for volume in volumes if volume.missing), None)
     if missing is not None:
@@ -249,6 +322,12 @@ def _suggest_volume_fix(view: StoreView, service: str, volumes: Sequence[LocalVo
             f"restore the disk, or run `swarmctl volume pin --force {missing.name} {name}` to start with an empty "
             "volume"
         )
+    return _suggest_volume_node_fix(view, service, pinned)
+
+
+def _suggest_volume_node_fix(view: StoreView, service: str, pinned: LocalVolume) -> str:
+    """Return the remedy for a volume that is being moved, or whose node is drained or down."""
+    node, name = view.nodes.get(pinned.node_id), format_node_reference(view, pinned.node_id)
     activate = f"`swarmctl node activate {name}`"
     is_drained = node is not None and node.spec.availability is Availability.DRAIN
     if pinned.move is not None:

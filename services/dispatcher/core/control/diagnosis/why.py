@@ -35,7 +35,12 @@ from swarmbus.dispatcher.core.control.diagnosis.rejected_writes import why_write
 from swarmbus.dispatcher.core.control.diagnosis.remedies import format_logs_command, format_restart_command
 from swarmbus.dispatcher.core.control.diagnosis.responses import diagnose_responses
 from swarmbus.dispatcher.core.control.diagnosis.tasks import diagnose_task
-from swarmbus.dispatcher.core.control.diagnosis.volumes import iter_blocked_wakes, tasks_waiting_for_node
+from swarmbus.dispatcher.core.control.diagnosis.volumes import (
+    VolumeWaitReason,
+    iter_blocked_wakes,
+    iter_wrong_copy_problems,
+    tasks_waiting_for_node,
+)
 from swarmbus.dispatcher.core.control.object_lookup import (
     find_node,
     find_service,
@@ -123,6 +128,7 @@ def why(
             found = [
                 *why_write_rejected(view, obj, rejections),
                 *diagnose_service(view, obj, placements, now),
+                *_diagnose_service_volumes(view, obj),
                 *(finding for _, finding in find_canary_problems(view, obj, canaries, now)),
                 *diagnose_certificates(view, obj, now),
                 *diagnose_port_policies(view, obj),
@@ -162,7 +168,12 @@ def diagnose_node(view: PlannerView, node: Node, placements: PlacementAnalyzer, 
     state = f"{format_node_state(node).lower()}, {node.spec.availability.value}"
     live = (t for t in view.tasks_of_node(node.id).values() if not t.status.state.terminal)
     tasks = [task for task in live if not is_standalone_container_task(view, task)]
-    if node.status.state is not NodeState.READY:
+    if node.backed_up_at is not None:
+        remedy = (
+            f"join the host with its state directory, or run `swarmctl node rm {node.id}` if it is permanently lost"
+        )
+        yield Finding(about=name, state=state, waits_for="its host to join the restored cluster", mend=remedy)
+    elif node.status.state is not NodeState.READY:
         message = f" ({node.status.message})" if node.status.message else ""
         yield Finding(
             about=name,
@@ -210,8 +221,25 @@ def _diagnose_pinned_volumes(
             yield finding
     for service, volume, wait in iter_blocked_wakes(view):
         if volume.node_id == node.id:
-            about = f"service {service.name}"
-            yield Finding(about=about, state="asleep", waits_for=wait.waits_for, mend=wait.remedy, volume=wait.volume)
+            yield _build_blocked_wake_finding(service, wait)
+
+
+def _diagnose_service_volumes(view: PlannerView, service: Service) -> Iterator[Finding]:
+    """Yield the volume problems of a service whose tasks are in their desired state."""
+    if not service.spec.task.container.mounts:
+        return
+    yield from (
+        _build_blocked_wake_finding(each, wait) for each, _, wait in iter_blocked_wakes(view) if each.id == service.id
+    )
+    for problem in iter_wrong_copy_problems(view):
+        if problem.service == service.name:
+            waits_for = f"user action: {problem.what}"
+            yield Finding(about=f"service {service.name}", state="running", waits_for=waits_for, mend=problem.mend)
+
+
+def _build_blocked_wake_finding(service: Service, wait: VolumeWaitReason) -> Finding:
+    about = f"service {service.name}"
+    return Finding(about=about, state="asleep", waits_for=wait.waits_for, mend=wait.remedy, volume=wait.volume)
 
 
 def diagnose_update(service: Service, name: str, placements: PlacementAnalyzer) -> Iterator[Finding]:

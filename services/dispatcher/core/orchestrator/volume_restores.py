@@ -1,0 +1,157 @@
+"""The control loop that finishes volume restores. Its work queue is keyed by the service IDs of restore jobs.
+
+A client asks the user to confirm that a backup replaces an unavailable volume, and creates a job that restores the
+backup on another node. The job records which node had the pinned copy (``Restore.replaces``). The client only watches
+from then on, so the outcome doesn't depend on it:
+
+- If the volume becomes available again or is pinned elsewhere, this loop removes the job, and the pin is unchanged.
+- Otherwise, when the job completes, one transaction pins the restored copy and labels the job as applied.
+- A failed job remains, so that users can read its logs.
+
+Invariants:
+
+- A restore never replaces a copy that a task could have used since the user confirmed the restore.
+- While a job isn't applied, no task starts on the unfinished copy or an empty one (``allocator/volume_pinning.py``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+
+import msgspec
+from msgspec.structs import replace
+
+from swarmbus.addons.volume_backups.snapshot_selection import SELECTION, SnapshotSelector
+from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
+from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan, is_node_up
+from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
+from swarmbus.dispatcher.core.tasks import get_job_iteration, is_task_active
+from swarmbus.dispatcher.core.volume_affinity import (
+    find_tasks_using_volume,
+    get_or_build_copy,
+    has_job_failed,
+    mark_copy_old,
+)
+from swarmbus.kit.model.ids import ServiceId
+from swarmbus.kit.model.objects import LocalVolume, Service, Task
+from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.status.volume_availability import find_available_copy
+from swarmbus.kit.model.workloads.system_tasks import (
+    RESTORE_APPLIED_LABEL,
+    Restore,
+    classify_system_task,
+    find_unapplied_restore,
+)
+from swarmbus.kit.state.state import ObjectChangeEvent
+from swarmbus.kit.state.tables import Table
+
+APPLIED_RETENTION_S = 30.0
+"""How long an applied job is retained, so that its client can read the result."""
+
+
+class VolumeRestoreLoop:
+    name = "volume restores"
+    tables = frozenset({Table.NODE, Table.SERVICE, Table.TASK, Table.LOCAL_VOLUME})
+
+    def __init__(self, pinning: VolumePinningLoop) -> None:
+        self._pinning = pinning
+        self._jobs: dict[ServiceId, None] = {}
+
+    def load(self, view: PlannerView) -> Slices[list[Key]]:
+        self._jobs = {}
+        for services in iter_batches(view.services.values()):
+            yield
+            self._jobs.update({service.id: None for service in services if _is_finished_by_leader(service)})
+        return list(self._jobs)
+
+    def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
+        """Return all restores, because any event may make a volume available."""
+        if isinstance(service := event.object, Service):
+            self._jobs.pop(service.id, None)
+            if event.new is not None and _is_finished_by_leader(service):
+                self._jobs[service.id] = None
+        return list(self._jobs)
+
+    def on_task_change(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
+        return (task.service_id,) if task.service_id in self._jobs else ()
+
+    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[ReconcilePlan]:
+        steps: list[AtomicWriteStep] = []
+        wakes: dict[Key, float] = {}
+        for key in keys:
+            yield
+            job = view.services.get(ServiceId(str(key)))
+            if job is None:
+                continue
+            if (restore := find_unapplied_restore(job.spec)) is not None:
+                steps += self._advance_restore(view, job, restore, now)
+            elif now >= (remove_at := job.meta.updated_at + APPLIED_RETENTION_S):
+                steps.append(AtomicWriteStep(key=key, removes=(job,)))
+            else:
+                wakes[key] = remove_at
+        return ReconcilePlan(steps=steps, wakes=wakes)
+
+    def _advance_restore(
+        self, view: PlannerView, job: Service, restore: Restore, now: float
+    ) -> Iterator[AtomicWriteStep]:
+        tasks = [
+            task for task in view.tasks_of_service(job.id).values() if task.job_iteration == get_job_iteration(job)
+        ]
+        done = next((task for task in tasks if task.status.state is TaskState.COMPLETE), None)
+        targets = {task.node_id for task in tasks}
+        pinned = view.find_pinned_volume(restore.volume)
+        # The copy that the job is creating doesn't count as available, unless it is the pinned one.
+        copies = [
+            each for each in self._pinning.list_copies(view, restore.volume) if each.kept or each.node_id not in targets
+        ]
+        is_in_use = any(
+            is_task_active(task)
+            for node in targets
+            if node
+            for task, _ in find_tasks_using_volume(view, node, restore.volume)
+        )
+        if pinned is None:  # An admin who abandons the volume after a failed restore wants an empty one.
+            is_outdated = bool(restore.replaces) and has_job_failed(view, job)
+        else:
+            is_outdated = pinned.node_id != restore.replaces
+        is_replaced = self._pinning.find_restore_job(view, restore.volume) != job
+        if is_outdated or is_replaced or is_in_use or find_available_copy(copies, view.nodes) is not None:
+            old = (
+                ()
+                if done is None or done.node_id is None or pinned is None
+                else mark_copy_old(view, pinned, done.node_id)
+            )
+            yield AtomicWriteStep(key=job.id, puts=old, removes=(job,))
+        elif done is not None and done.node_id is not None and _can_apply(view, job, done, pinned):
+            restored = get_or_build_copy(view, done.node_id, restore.volume)
+            restored = replace(restored, kept=True, slot=pinned.slot if pinned else 0, missing=False, moved_to=None)
+            lost = () if pinned is None or pinned.id == restored.id else (replace(pinned, kept=False, slot=0),)
+            yield AtomicWriteStep(key=job.id, puts=(*lost, restored, _mark_applied(job, now)))
+
+
+def _is_finished_by_leader(service: Service) -> bool:
+    job = None if service.spec.task.copies is None else classify_system_task(service.spec)
+    return isinstance(job, Restore) and job.replaces is not None
+
+
+def _can_apply(view: PlannerView, job: Service, done: Task, pinned: LocalVolume | None) -> bool:
+    """Return whether a completed job has the requested snapshot on a running node, and the old copy is known to be lost.
+
+    A node that runs an older release can restore the wrong snapshot. The state of a node is unknown after a leader
+    change, until the node registers or is marked as down.
+    """
+    source = None if pinned is None else view.nodes.get(pinned.node_id)
+    if (source is not None and source.status.state is NodeState.UNKNOWN) or (pinned and pinned.move is not None):
+        return False
+    variables = dict(each.partition("=")[::2] for each in job.spec.task.container.env)
+    try:
+        selection = msgspec.json.decode(variables.get(SELECTION, ""), type=SnapshotSelector)
+    except msgspec.DecodeError:
+        return False
+    is_requested = any(selection.matches_snapshot(each.id, each.at) for each in done.status.saved)
+    return is_requested and done.node_id is not None and is_node_up(view.nodes.get(done.node_id))
+
+
+def _mark_applied(job: Service, now: float) -> Service:
+    annotations = replace(job.spec.annotations, labels={**job.spec.annotations.labels, RESTORE_APPLIED_LABEL: "yes"})
+    return replace(job, spec=replace(job.spec, annotations=annotations), meta=replace(job.meta, updated_at=now))

@@ -1,0 +1,29 @@
+"""Determines whether a restore may replace a local volume. The client checks before it starts, and the leader decides."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.objects import LocalVolume, Node
+from swarmbus.kit.model.states import Availability, NodeState
+
+
+def describe_unavailability(volume: LocalVolume, nodes: Mapping[NodeId, Node]) -> str:
+    """Return why tasks can't use a copy now, in a word or two, or an empty string if they can."""
+    node = nodes.get(volume.node_id)
+    if node is None:
+        return "gone"
+    if node.backed_up_at is not None:
+        return "not rejoined"
+    if node.status.state is not NodeState.READY:
+        return node.status.state.name.lower()
+    if volume.missing:
+        return "not found"
+    return "drained" if node.spec.availability is Availability.DRAIN else ""
+
+
+def find_available_copy(copies: Sequence[LocalVolume], nodes: Mapping[NodeId, Node]) -> LocalVolume | None:
+    """Return a copy that tasks can use and that contains, or may contain, the volume's current data."""
+    current = [each for each in copies if each.kept] or [each for each in copies if each.moved_to is None]
+    return next((each for each in current if not describe_unavailability(each, nodes)), None)
