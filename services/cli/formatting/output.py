@@ -56,7 +56,7 @@ class CommandOutput:
         self.out = out or sys.stdout
         self.err = err or sys.stderr
         self.on_interrupt = ""
-        """The message to print if the user interrupts the command now."""
+        """The message to print if the command is interrupted, loses its connection, or times out now."""
 
     def print_line(self, text: str = "") -> None:
         self.out.write(text + "\n")

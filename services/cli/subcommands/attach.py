@@ -25,10 +25,10 @@ async def _attach_to_task(context: Context, flags: argparse.Namespace) -> int:
     terminal = container is not None and container.tty
     if with_input and terminal:
         context.output.print_to_stderr("attached; press Ctrl-P Ctrl-Q to detach and leave the task running")
-    context.output.on_interrupt = "detached; the task is still running"
+    context.output.on_interrupt = "detached without stopping the task"
     async with context.client.exec.open(reply.task.id, Attach(input=with_input)) as session:
         if not await relay_session(session, with_input=with_input, terminal=terminal, detachable=True):
-            context.output.print_to_stderr(f"\n{context.output.on_interrupt}")
+            context.output.print_to_stderr("\ndetached; the task is still running")
             return CommandExitCode.OK
     return session.exit_code or CommandExitCode.OK
 
