@@ -16,6 +16,7 @@ from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.local_volumes import get_volume_reference_names
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.system_tasks import is_same_repository
 from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, Workflow
 from swarmbus.operations.local_volumes import get_pinned_volume_key
 from swarmbus.operations.volume_backups.jobs import create_or_update_backup_job, find_backup_job, list_backup_jobs
@@ -123,8 +124,12 @@ async def run_backup(context: Context, volume: str, options: BackupOptions, *, d
                 reported.add(slot.reason)
                 context.output.print_to_stderr(f"{job.name}: {slot.reason}")
 
-    status = (await wait_for_run(context, job, report_failure_reason)).status
-    return BackupResult(job=job, snapshot=status.saved[-1], warning=status.error)
+    task = await wait_for_run(context, job, report_failure_reason)
+    # A later run also started after this request, so its snapshot counts, unless it is in another repository.
+    is_later_run = task.job_iteration != (job.job_status or JobStatus()).iteration
+    if is_later_run and not is_same_repository(job.spec.task, (await context.client.services.get(job.id)).spec.task):
+        raise FailedPrecondition(f"another command changed the destination of {job.name} before the backup finished")
+    return BackupResult(job=job, snapshot=task.status.saved[-1], warning=task.status.error)
 
 
 def _with_force_update(spec: ServiceSpec) -> ServiceSpec:
@@ -134,7 +139,10 @@ def _with_force_update(spec: ServiceSpec) -> ServiceSpec:
 async def wait_for_run(
     context: Context, service: Service, on_progress: Callable[[Progress], None] | None = None
 ) -> Task:
-    """Wait for a job's current run and return its task. Raises FailedPrecondition with the task's error."""
+    """Wait for a job's current run, or for a later run that replaces it, and return its task.
+
+    Raises FailedPrecondition with the task's error.
+    """
     client, name = context.client, service.name
     context.output.on_interrupt = (
         f"stopped waiting; the job continues in the cluster. Run `swarmctl logs {name}` to follow its progress."
@@ -142,7 +150,8 @@ async def wait_for_run(
     await client.services.wait(service.id, timeout_s=None, on_progress=on_progress)
     context.output.on_interrupt = ""
     iteration = (service.job_status or JobStatus()).iteration
-    tasks = [task for task in await client.services.tasks(service.id) if task.job_iteration == iteration]
+    tasks = [task for task in await client.services.tasks(service.id) if task.job_iteration >= iteration]
+    tasks.sort(key=lambda task: task.job_iteration)
     done = next((task for task in tasks if task.status.state is TaskState.COMPLETE), None)
     if done is not None:
         return done

@@ -26,7 +26,7 @@ from swarmbus.dispatcher.core.control.port_policies import (
 from swarmbus.dispatcher.core.control.results import ENVELOPE_BYTES, RequestResult, check_version, derive_object_id
 from swarmbus.dispatcher.core.control.scaling_requests import find_canary_volume_conflicts, normalize_replicas
 from swarmbus.dispatcher.core.control.secrets_configs import use_latest_secrets_and_configs
-from swarmbus.dispatcher.core.orchestrator.backups import clear_backup_history, is_same_repository
+from swarmbus.dispatcher.core.orchestrator.backups import clear_backup_history
 from swarmbus.dispatcher.core.orchestrator.dependencies import find_dependency_cycle
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
 from swarmbus.dispatcher.core.specs import (
@@ -68,6 +68,7 @@ from swarmbus.kit.model.workloads.canary import find_canary_versions
 from swarmbus.kit.model.workloads.isolation import with_default_isolation
 from swarmbus.kit.model.workloads.scaling import get_desired_replicas
 from swarmbus.kit.model.workloads.spec_features import FEATURES, PORT_POLICIES, list_removed_features
+from swarmbus.kit.model.workloads.system_tasks import is_same_repository
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import BYTES_MAX, Op, build_remove_op, build_update_op, create
 from swarmbus.kit.state.transaction_checks import is_being_updated

@@ -23,11 +23,10 @@ from swarmbus.dispatcher.core.tasks import NewId, is_job, is_task_active, with_d
 from swarmbus.dispatcher.core.volume_affinity import iter_local_volume_mounts
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import JobStatus, SavedVolume, Service, Task
-from swarmbus.kit.model.specs import TaskSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.storage.volume_backups import RESTORE_TEST_LABEL
-from swarmbus.kit.model.workloads.system_tasks import Backup, classify_system_task
+from swarmbus.kit.model.workloads.system_tasks import Backup, classify_system_task, is_same_repository
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.view import StoreView
@@ -83,15 +82,6 @@ class VolumeBackupLoop:
                 continue
             fresh = build_replacement_task(view, service, task, self._new_id, now, desired=TaskState.READY)
             yield AtomicWriteStep(key=copier.id, puts=(with_desired_state(task, TaskState.SHUTDOWN, reason), fresh))
-
-
-def is_same_repository(one: TaskSpec, other: TaskSpec) -> bool:
-    """Return False if both templates are backups, and they write to different repositories."""
-    match classify_system_task(one), classify_system_task(other):
-        case Backup() as first, Backup() as second:
-            return (first.repository, first.destination) == (second.repository, second.destination)
-        case _:
-            return True
 
 
 def is_for_current_repository(view: StoreView, job: Service, task: Task) -> bool:

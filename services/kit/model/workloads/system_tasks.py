@@ -104,6 +104,15 @@ def classify_system_task(spec: ServiceSpec | TaskSpec) -> SystemTask | None:
     return None if task.driver != "process" or is_confined(task) else _classify_native_process(task)
 
 
+def is_same_repository(one: TaskSpec, other: TaskSpec) -> bool:
+    """Return False if both templates are backups, and they write to different repositories."""
+    match classify_system_task(one), classify_system_task(other):
+        case Backup() as first, Backup() as second:
+            return (first.repository, first.destination) == (second.repository, second.destination)
+        case _:
+            return True
+
+
 def is_system_service(spec: ServiceSpec) -> bool:
     """Return whether to list a service as internal. This includes the copy of a user's service in a restore test."""
     return classify_system_task(spec) is not None or RESTORE_TEST_JOB_LABEL in spec.annotations.labels
