@@ -13,6 +13,7 @@ from swarmbus.kit.model.networking.engine_names import GLIBC_LABEL, normalize_ar
 from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
 from swarmbus.kit.model.objects import EngineDescription, NodeDescription
 from swarmbus.kit.model.specs import GenericResource, Platform, Resources
+from swarmbus.kit.model.storage.restore_tests import RESTORE_TEST_PLUGIN
 from swarmbus.kit.model.storage.volumes import VolumeDriverNode
 from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN
 
@@ -70,7 +71,7 @@ def describe_node(
             memory_bytes=host.memory_bytes,
             generic=_merge_resources((generic, *(facts.generic for _, facts in ordered))),
         ),
-        engine=replace(engine, plugins=(*engine.plugins, *plugins)),
+        engine=replace(engine, plugins=(*engine.plugins, *plugins, RESTORE_TEST_PLUGIN)),
         drivers=tuple(name for name, facts in ordered if facts.is_available),
         unenforced=tuple(f"{name}.{limit}" for name, facts in ordered for limit in sorted(facts.unenforced)),
         volume_drivers=volume_drivers,

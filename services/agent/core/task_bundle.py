@@ -32,7 +32,8 @@ from swarmbus.kit.model.networking.network_rules import OVERLAY
 from swarmbus.kit.model.objects import Config, Network, Secret, SpecVersion, Task
 from swarmbus.kit.model.specs import ConfigSpec, ContainerSpec, FileTarget, Mount, Platform, SecretSpec
 from swarmbus.kit.model.states import MountType
-from swarmbus.kit.model.storage.local_volumes import get_volume_base_name
+from swarmbus.kit.model.storage.local_volumes import get_volume_base_name, is_volume_name
+from swarmbus.kit.model.storage.restore_tests import ORIGINAL_LABEL, OriginalTask, parse_original_task
 from swarmbus.kit.model.validation.secret_variables import find_secret_env_templates
 from swarmbus.kit.model.validation.template_limits import (
     PATH_LENGTH_MAX,
@@ -121,6 +122,13 @@ class TaskBundle:
     """Devices that belong to the task's allocated generic resources, in the format of ``container.devices``."""
     volumes: Mapping[str, str] = field(default_factory=dict)
     """The path at which the task sees each volume, keyed by the task's name for the volume."""
+    is_restore_test: bool = False
+    """Whether the task is a restore test's copy of a service, which must not reach that service's volumes."""
+    original_volume_paths: Mapping[int, str] = field(default_factory=dict)
+    """For such a copy, the host paths of the original's volumes by mount index.
+
+    A sandbox mounts the copy's volumes at these paths too, because commands and stored data can contain them.
+    """
     overlay: JoinNetworksReply | None = None
     """How the task connects to its overlay networks, or None if it has none."""
 
@@ -159,38 +167,58 @@ def format_task_name(task: Task, spec: SpecVersion) -> str:
 
 
 def build_template_scope(task: Task, spec: SpecVersion, node: NodeFacts) -> SpecTemplateScope:
-    """Return the values that a task's templates can reference."""
-    scope = SpecTemplateScope(
-        task_id=task.id,
-        task_name=format_task_name(task, spec),
-        task_slot=str(task.slot or node.id),
+    """Return the values that a task's templates can reference. A restore test's copy gets those of its original."""
+    original = parse_original_task(spec.annotations.labels) or OriginalTask(
         service_id=task.service_id,
         service_name=spec.annotations.name,
         service_labels=spec.annotations.labels,
+        slot=str(task.slot or node.id),
+    )
+    scope = SpecTemplateScope(
+        task_id=task.id,
+        task_name=f"{original.service_name}.{original.slot}.{task.id}",
+        task_slot=original.slot,
+        service_id=original.service_id,
+        service_name=original.service_name,
+        service_labels=original.service_labels,
         node_id=node.id,
         node_hostname=node.hostname,
         node_platform=node.platform,
         port_names=frozenset(port.name for port in spec.endpoint.ports if port.name),
     )
-    return replace(scope, volumes=_resolve_volume_paths(spec, scope, node)) if spec.task.container.mounts else scope
+    if not spec.task.container.mounts:
+        return scope
+    return replace(scope, volumes=_resolve_volume_paths(spec, scope, node, original))
 
 
-def _resolve_volume_paths(spec: SpecVersion, scope: SpecTemplateScope, node: NodeFacts) -> dict[str, str]:
+def _resolve_volume_paths(
+    spec: SpecVersion, scope: SpecTemplateScope, node: NodeFacts, original: OriginalTask
+) -> dict[str, str]:
     """Return the path of each of a task's volumes: the host path for a native process, and otherwise the mount target."""
     found: dict[str, str] = {}
     sources, targets = mount_source_template_limits(), spec_template_limits()
     for mount in spec.task.container.mounts:
-        name = get_volume_base_name(mount.source, scope.service_labels)
+        name = get_volume_base_name(original.sources.get(mount.target, mount.source), scope.service_labels)
         if not name or mount.type not in {MountType.VOLUME, MountType.CLUSTER}:
             continue
         with suppress(TemplateError):
             is_native = spec.task.driver == "process" and mount.type is MountType.VOLUME and node.volumes_dir
-            if is_native:
+            if is_native and mount.source:
                 path = f"{node.volumes_dir}/{render_mount_source(mount, scope, sources)}"
             else:
                 path = render(mount.target, scope, budget=targets, length_max=PATH_LENGTH_MAX)
             found.setdefault(name, path)
     return found
+
+
+def _resolve_original_volume_paths(spec: SpecVersion, scope: SpecTemplateScope, node: NodeFacts) -> dict[int, str]:
+    original, budget = parse_original_task(spec.annotations.labels), mount_source_template_limits()
+    names = {
+        index: render(original.sources[mount.target], scope, "a mount's source", budget)
+        for index, mount in enumerate(spec.task.container.mounts)
+        if original is not None and mount.type is MountType.VOLUME and mount.target in original.sources
+    }
+    return {index: f"{node.volumes_dir}/{name}" for index, name in names.items() if is_volume_name(name)}
 
 
 def build_bundle(
@@ -220,12 +248,14 @@ def build_bundle(
         task=task,
         spec=spec,
         container=container,
-        name=scope.task_name,
+        name=format_task_name(task, spec),
         node=node,
         ports=get_required_ports(spec),
         attachments=_build_network_attachments(task, spec, networks),
         devices=allocated_devices(task.generic, node.devices),
         volumes=scope.volumes,
+        is_restore_test=ORIGINAL_LABEL in spec.annotations.labels,
+        original_volume_paths=_resolve_original_volume_paths(spec, scope, node),
         payloads=payloads,
         secret_env=() if partial else _render_secret_env_vars(variables, scope, payloads, budget),
     )

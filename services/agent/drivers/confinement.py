@@ -156,6 +156,7 @@ def build_confined_sandbox_command(
         for index, mount in enumerate(container.mounts)
         if mount.type is not MountType.TMPFS
     ]
+    binds += [(volumes[i], Path(path), writable[volumes[i]]) for i, path in bundle.original_volume_paths.items()]
     for source, target, is_writable in binds:
         args += [*parent_directory_args(target), "--bind" if is_writable else "--ro-bind", str(source), str(target)]
     return (*args, "--remount-ro", "/", "--chdir", "/", "--")

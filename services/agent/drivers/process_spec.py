@@ -141,6 +141,8 @@ def check_task_supported(bundle: TaskBundle, no_sandbox: str) -> None:
     parse_log_limits(task.driver_options)
     if not (*container.command, *container.args):
         raise Rejected("the process driver needs a command")
+    if bundle.is_restore_test and no_sandbox:
+        raise Rejected(f"a restore test needs a sandbox to hide the live volume from a native process: {no_sandbox}")
     if is_confined(task):
         check_confined_task(bundle, no_sandbox)
     elif is_sandboxed(container):

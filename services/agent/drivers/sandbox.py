@@ -224,6 +224,9 @@ def build_sandbox_command(
         args += [*parent_directory_args(each), "--ro-bind", str(each), str(each)]
     for index, mount in sorted(enumerate(container.mounts), key=lambda each: _resolve_mount_target(each[1])):
         args += _build_mount_args(mount, volumes.get(index))
+    for index, path in bundle.original_volume_paths.items():
+        bind = "--ro-bind" if container.mounts[index].read_only else "--bind"
+        args += [*parent_directory_args(Path(path)), bind, str(volumes[index]), path]
     for device in (*container.devices, *bundle.devices):
         mapping = parse_device(device)
         args += ["--dev-bind", str(mapping["PathOnHost"]), str(mapping["PathInContainer"])]

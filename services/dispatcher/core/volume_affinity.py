@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.planning.control_loop import SlotKey, can_node_keep_tasks
 from swarmbus.dispatcher.core.tasks import get_job_iteration, is_global, is_job, is_stopped_for_sleep, is_task_active
-from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
+from swarmbus.kit.model.data_mounts import DataMount, get_node_template_fields, list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.languages.wildcards import extract_slot_number
 from swarmbus.kit.model.objects import Cluster, LocalVolume, Meta, Node, NodeStatus, Object, Service, SpecVersion, Task
@@ -49,10 +49,7 @@ def iter_local_volume_mounts(task: Task, template: SpecVersion, node: Node) -> I
     more = {
         ".Task.ID": task.id,
         ".Task.Name": f"{template.annotations.name}.{slot}.{task.id}",
-        ".Node.ID": node.id,
-        ".Node.Hostname": node.description.hostname,
-        ".Node.Platform.Architecture": node.description.platform.architecture,
-        ".Node.Platform.OS": node.description.platform.os,
+        **get_node_template_fields(node),
     }
     return list_slot_volume_mounts(template, task.service_id, slot, more)
 

@@ -36,6 +36,7 @@ from swarmbus.kit.model.specs import Annotations, ConfigSpec, ServiceSpec
 from swarmbus.kit.model.stacks import SHARED_LABEL, STACK_LABEL
 from swarmbus.kit.model.status.alerts import ADDRESS_OF
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL
+from swarmbus.kit.model.storage.restore_tests import ORIGINAL_LABEL
 from swarmbus.kit.model.storage.volume_backups import RESTORE_TEST_LABEL
 from swarmbus.kit.model.workloads.app_variables import ADMIN_RECORD_LABEL, GENERATED_LABEL, VARIABLES_LABEL
 from swarmbus.kit.model.workloads.confinement import is_confined
@@ -149,6 +150,7 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
     GLIBC_LABEL: _ADMINS,
     "swarmbus.backups": _ADMINS,
     "swarmbus.restore-test": _ADMINS,
+    ORIGINAL_LABEL: _ADMINS,
     # Drivers find their containers and networks by these labels.
     STANDALONE_LABEL: _ADMINS,
     ATTACHMENTS_LABEL: _ADMINS,

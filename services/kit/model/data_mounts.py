@@ -8,7 +8,7 @@ from types import MappingProxyType
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.languages.template_language import Names, expand_template
 from swarmbus.kit.model.languages.template_parser import BadTemplate, Budget
-from swarmbus.kit.model.objects import SpecVersion
+from swarmbus.kit.model.objects import Node, SpecVersion
 from swarmbus.kit.model.specs import Mount, ServiceSpec
 from swarmbus.kit.model.storage.local_volumes import (
     NAME_MAX,
@@ -67,6 +67,16 @@ def _expand_name(text: str, names: Names, budget: Budget) -> str | None:
         return expand_template(text, names, budget, NAME_MAX)
     except BadTemplate:
         return None
+
+
+def get_node_template_fields(node: Node) -> dict[str, str]:
+    """Return the values of the ``.Node`` template fields."""
+    return {
+        ".Node.ID": node.id,
+        ".Node.Hostname": node.description.hostname,
+        ".Node.Platform.Architecture": node.description.platform.architecture,
+        ".Node.Platform.OS": node.description.platform.os,
+    }
 
 
 def list_slot_volume_mounts(

@@ -6,26 +6,39 @@ network, and removes them afterward.
 A test never removes a user's objects. Its volume has a random name that the job records, and its service and network
 have a label with the job's ID, which only admins can set. The job is removed last, so that ``--force`` can use it to
 find the objects left by a test that was killed.
+
+A test records "good" only if the copy could find the restored data wherever the service finds its own, and "bad" only
+if a task that used the backup failed. Any other error leaves the recorded result unchanged.
 """
 
 from __future__ import annotations
 
+import re
 import secrets
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from itertools import product
+from pathlib import PurePosixPath
+from typing import Final, NamedTuple
 
+import msgspec
 from msgspec.structs import replace
 
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmError
+from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument, NotFound, Outdated
+from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.messages.volumes import LocalVolumeEntry
+from swarmbus.kit.model.data_mounts import get_node_template_fields, list_slot_volume_mounts
 from swarmbus.kit.model.ids import NetworkId, NodeId
 from swarmbus.kit.model.languages.time_format import format_age, format_timestamp
-from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.networking.engine_names import normalize_architecture
+from swarmbus.kit.model.objects import Node, Service
 from swarmbus.kit.model.specs import (
     Annotations,
     DriverConfig,
     EndpointSpec,
+    Global,
+    GlobalJob,
     IngressConfig,
     Mount,
     NetworkAttachmentConfig,
@@ -33,30 +46,32 @@ from swarmbus.kit.model.specs import (
     Placement,
     PortConfig,
     Replicated,
+    ReplicatedJob,
     RestartPolicy,
     ServiceSpec,
+    TaskSpec,
     UpdateConfig,
 )
 from swarmbus.kit.model.states import MountType, RestartCondition, TaskState
-from swarmbus.kit.model.storage.local_volumes import PIN_LABEL, VolumeKey, get_volume_reference_names
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, can_mount_volume, get_volume_reference_names
+from swarmbus.kit.model.storage.restore_tests import ORIGINAL_LABEL, RESTORE_TEST_PLUGIN, OriginalTask
 from swarmbus.kit.model.storage.volume_backups import RESTORE_TEST_LABEL, build_shell_command
+from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN, is_confined
+from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
+from swarmbus.kit.model.workloads.driver_fields import NONE, SANDBOX
+from swarmbus.kit.model.workloads.isolation import has_unset_isolation
 from swarmbus.kit.model.workloads.system_tasks import (
     RESTORE_TEST_JOB_LABEL,
     TESTED_VOLUME,
     Restore,
     classify_system_task,
+    is_same_repository,
 )
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 from swarmbus.operations.context import Context
+from swarmbus.operations.local_volumes import list_volume_copies
 from swarmbus.operations.volume_backups.backup import get_backup_job
-from swarmbus.operations.volume_backups.jobs import (
-    SERVICE,
-    SLOT,
-    VolumeConsumer,
-    build_service_name,
-    find_volume_consumers,
-    list_backup_jobs,
-)
+from swarmbus.operations.volume_backups.jobs import build_service_name, list_backup_jobs
 from swarmbus.operations.volume_backups.restore import (
     BackupSelection,
     describe_snapshot,
@@ -74,6 +89,16 @@ STABLE_S = 3.0
 """How long a service without a health check must keep running."""
 NAME_PREFIX_MAX = 36
 MESSAGE_CHARACTERS_MAX = 500
+_STARTED: Final = frozenset({TaskState.STARTING, TaskState.RUNNING, TaskState.COMPLETE, TaskState.FAILED})
+
+
+class VolumeUser(NamedTuple):
+    """A slot of a service that mounts the tested volume."""
+
+    service: Service
+    slot: int | NodeId
+    sources: frozenset[str]
+    """The mount sources that expand to the volume's name."""
 
 
 async def run_restore_test(
@@ -92,9 +117,46 @@ async def run_restore_test(
     [(_, backup)] = list_backup_jobs((job,))
     key, request = backup.volume, await select_backup(context, job, ref, at)
     services = await context.client.services.list()
-    user = _select_service(find_volume_consumers(services, key), key.name, service_ref)
+    nodes = await context.client.nodes.list(Filters(archived=True))
+    users = _find_volume_users(services, nodes, key, await list_volume_copies(context, key))
+    user = _select_service(list(users), key.name, service_ref)
     if user is None and check:
         raise InvalidArgument.at("--check", f"requires a task to run in, but no service mounts {key.name}")
+    if user is not None:
+        _check_bind_mounts(user, key.name)
+    constraints = () if user is None else _build_test_constraints(user.service, nodes)
+    await _remove_earlier_tests(context, services, key, force=force)
+    name = f"{build_service_name('drill', key.name)[:NAME_PREFIX_MAX]}-{secrets.token_hex(4)}"
+    volume = VolumeKey(engine=key.engine, name=name)
+    context.output.print_to_stderr(f"restoring {request} as {name}")
+    started_at, summary = context.clock.monotonic(), key.name
+    args = ["--verify", *(["--read-all"] if read_all else [])]
+    restore_job = await start_restore(context, volume, request, args, constraints, {TESTED_VOLUME: key.name})
+    restore_test = _RestoreTest(context, volume, restore_job)
+    try:
+        summary += await restore_test.restore_backup(request)
+        if user is None:
+            summary += ", but no service mounts the volume, so only its files were verified"
+        else:
+            summary += await restore_test.start_service(user, timeout_s)
+            summary += await restore_test.run_check_command(check) if check else ""
+    except (FailedPrecondition, DeadlineExceeded) as error:
+        if restore_test.has_backup_failed:
+            await _record_result(context, job, f"bad: {error}")
+        else:
+            error.add_note("the backup could not be tested, so no result was recorded")
+        raise
+    finally:
+        context.output.on_interrupt = f"interrupted: run `swarmctl volume test-restore --force {ref}` to clean up"
+        await restore_test.clean_up()
+        context.output.on_interrupt = ""
+    await _record_result(context, job, "good" if user else "good (files only, because no service mounts the volume)")
+    return (
+        f"{summary}. All test objects were removed; the test took {format_age(context.clock.monotonic() - started_at)}"
+    )
+
+
+async def _remove_earlier_tests(context: Context, services: Sequence[Service], key: VolumeKey, *, force: bool) -> None:
     for service in services:
         kind = classify_system_task(service.spec)
         if isinstance(kind, Restore) and (kind.volume.engine, kind.tested) == (key.engine, key.name):
@@ -103,31 +165,67 @@ async def run_restore_test(
                     f"a restore test of {key.name} is in progress or was killed: use --force to remove its leftovers"
                 )
             await _RestoreTest(context, kind.volume, service).clean_up()
-    name = f"{build_service_name('drill', key.name)[:NAME_PREFIX_MAX]}-{secrets.token_hex(4)}"
-    volume = VolumeKey(engine=key.engine, name=name)
-    context.output.print_to_stderr(f"restoring {request} as {name}")
-    started_at, summary = context.clock.monotonic(), key.name
-    args = ["--verify", *(["--read-all"] if read_all else [])]
-    constraints = () if user is None else tuple(user.service.spec.task.placement.constraints)
-    restore_job = await start_restore(context, volume, request, args, constraints, {TESTED_VOLUME: key.name})
-    restore_test = _RestoreTest(context, volume, restore_job)
-    try:
-        summary += await restore_test.restore_backup(request)
-        if user is not None:
-            summary += await restore_test.start_service(user, timeout_s)
-            summary += await restore_test.run_check_command(check) if check else ""
-    except SwarmError as error:
-        await _record_result(context, job, f"bad: {error}")
-        raise
-    finally:
-        await restore_test.clean_up()
-    await _record_result(context, job, "good")
-    return (
-        f"{summary}. All test objects were removed; the test took {format_age(context.clock.monotonic() - started_at)}"
-    )
 
 
-def _select_service(users: Sequence[VolumeConsumer], volume: str, name: str | None) -> VolumeConsumer | None:
+def _find_volume_users(
+    services: Sequence[Service], nodes: Sequence[Node], key: VolumeKey, copies: Sequence[LocalVolumeEntry]
+) -> Iterator[VolumeUser]:
+    """Yield one slot of each service that mounts a volume, by expanding mount sources as the scheduler does."""
+    pinned = next((each.volume for each in copies if each.volume.kept), None)
+    # A template can put the slot next to other digits, so try every number that appears in the name.
+    numbers = [int(each) for width in range(1, 7) for each in re.findall(rf"(?=([1-9]\d{{{width - 1}}}))", key.name)]
+    slots = dict.fromkeys(((pinned and pinned.slot) or 1, *numbers))
+    ordered = sorted(nodes, key=lambda node: pinned is None or node.id != pinned.node_id)
+    for service in (each for each in services if can_mount_volume(each.spec.task, key)):
+        is_global = isinstance(service.spec.mode, Global | GlobalJob)
+        for node, number in product(ordered, slots):
+            slot = node.id if is_global else number
+            mounts = list_slot_volume_mounts(service.spec, service.id, slot, get_node_template_fields(node))
+            if sources := frozenset(each.mount.source for each in mounts if each.key == key):
+                yield VolumeUser(service, slot, sources)
+                break
+
+
+def _check_bind_mounts(user: VolumeUser, volume: str) -> None:
+    """Raise FailedPrecondition if the copy would read the live data through a bind mount."""
+    mounts = user.service.spec.task.container.mounts
+    devices = [each.volume_driver_options.get("device", "") for each in mounts if each.source in user.sources]
+    for source in (PurePosixPath(each.source) for each in mounts if each.type is MountType.BIND):
+        if f"/volumes/{volume}/" in f"{source}/" or any(map(source.is_relative_to, filter(None, devices))):
+            error = FailedPrecondition(f"cannot test {volume}: {user.service.name} bind-mounts its live data, {source}")
+            error.add_note("replace the bind mount with a mount of the volume")
+            raise error
+
+
+def _build_test_constraints(service: Service, nodes: Sequence[Node]) -> tuple[str, ...]:
+    """Return constraints that restore the backup on a node that can run the copy. Raises FailedPrecondition."""
+    task = service.spec.task
+    rules = parse_constraints(task.placement.constraints)
+    allowed = (node for node in nodes if not node.status.archived and satisfies_all_constraints(node, rules))
+    reasons = [(node, _find_node_problem(task, node)) for node in allowed]
+    if reasons and all(reason for _, reason in reasons):
+        node, reason = reasons[0]
+        raise FailedPrecondition(f"no node can run a copy of {service.name}: node {node.name} {reason}")
+    return (*task.placement.constraints, *(f"node.id!={node.id}" for node, reason in reasons if reason))
+
+
+def _find_node_problem(task: TaskSpec, node: Node) -> str:
+    description, container = node.description, task.container
+    architectures = {normalize_architecture(each.architecture) for each in task.placement.platforms} or {""}
+    if task.driver not in description.drivers:
+        return f"has no {task.driver} driver"
+    if architectures.isdisjoint(("", description.platform.architecture)):
+        return "has another architecture"
+    if is_confined(task) and CONFINEMENT_PLUGIN not in description.engine.plugins:
+        return "cannot confine native processes"
+    # An earlier release can run only a container whose settings and files cannot contain templates.
+    may_have_templates = container.secrets or container.configs or b"{{" in msgspec.json.encode(container)
+    if RESTORE_TEST_PLUGIN not in description.engine.plugins and (task.driver not in CONTAINED or may_have_templates):
+        return "runs an earlier release, which cannot give the copy the service's volume names; upgrade the node"
+    return ""
+
+
+def _select_service(users: Sequence[VolumeUser], volume: str, name: str | None) -> VolumeUser | None:
     """Return the service to start, or None if no service mounts the volume."""
     names = sorted({user.service.name for user in users})
     if name is not None and name not in names:
@@ -141,15 +239,19 @@ def _select_service(users: Sequence[VolumeConsumer], volume: str, name: str | No
 
 
 async def _record_result(context: Context, job: Service, result: str) -> None:
-    """Record the test result in a label of the backup job."""
+    """Record the test result in a label of the backup job, unless the job has a new repository."""
     label = f"{format_timestamp(context.clock.wall())}: {result}"[:MESSAGE_CHARACTERS_MAX]
 
     def with_result(spec: ServiceSpec) -> ServiceSpec:
+        if not is_same_repository(job.spec.task, spec.task):
+            raise Outdated(f"the result was not recorded, because the destination of {job.name} changed")
         labels = {**spec.annotations.labels, RESTORE_TEST_LABEL: label}
         return replace(spec, annotations=replace(spec.annotations, labels=labels))
 
-    with suppress(NotFound):
+    try:
         await context.client.services.update(job.id, with_result)
+    except (NotFound, Outdated) as error:
+        context.output.print_to_stderr(f"warning: {error}")
 
 
 class _RestoreTest:
@@ -163,17 +265,23 @@ class _RestoreTest:
         self._job = job
         self._annotations = Annotations(name=key.name, labels={RESTORE_TEST_JOB_LABEL: job.id})
         self._node: NodeId | None = None
+        self.has_backup_failed = False
+        """Whether a step failed on the backup's data, as opposed to a step that could not run."""
 
     async def restore_backup(self, request: BackupSelection) -> str:
         started_at = self._clock.monotonic()
-        self._node, snapshot = await finish_restore(self._context, self._key, request, self._job)
+        try:
+            self._node, snapshot = await finish_restore(self._context, self._key, request, self._job)
+        except FailedPrecondition:
+            self.has_backup_failed = TaskState.FAILED in await self._list_task_states(self._job)
+            raise
         await wait_for_volume(self._context, self._key, self._node)
         node, restored = await self._client.nodes.get(self._node), describe_snapshot(snapshot)
         return (
             f": {restored} was restored on {node.name or node.id} in {format_age(self._clock.monotonic() - started_at)}"
         )
 
-    async def start_service(self, user: VolumeConsumer, timeout_s: float) -> str:
+    async def start_service(self, user: VolumeUser, timeout_s: float) -> str:
         self._context.output.print_to_stderr(f"starting {user.service.name} on the restored volume as {self._key.name}")
         started_at, network = self._clock.monotonic(), None
         assert self._node is not None, "restore() runs first"
@@ -181,16 +289,36 @@ class _RestoreTest:
             made = NetworkSpec(annotations=self._annotations, driver=DriverConfig(name="overlay"), internal=True)
             network = (await self._client.networks.create(made)).id
         spec = restore_test_spec(user, name=self._key.name, volume=self._key.name, node=self._node, network=network)
-        service = await self._client.services.create(replace(spec, annotations=self._annotations))
-        await self._client.services.wait(service.id, timeout_s=timeout_s, stable_s=STABLE_S)
+        labels = {**spec.annotations.labels, **self._annotations.labels}
+        service = await self._client.services.create(
+            replace(spec, annotations=replace(spec.annotations, labels=labels))
+        )
+        is_job = isinstance(user.service.spec.mode, ReplicatedJob | GlobalJob)
+        try:
+            await self._client.services.wait(service.id, timeout_s=timeout_s, stable_s=STABLE_S)
+        except (FailedPrecondition, DeadlineExceeded) as error:
+            if _is_unisolated(user.service.spec):
+                error.add_note(f"unlike {user.service.name}, the copy runs in a sandbox, which can be the cause")
+            else:
+                self.has_backup_failed = not _STARTED.isdisjoint(await self._list_task_states(service))
+            raise
+        if not is_job and TaskState.COMPLETE in await self._list_task_states(service):
+            self.has_backup_failed = True
+            raise FailedPrecondition(f"{user.service.name} exited with code 0 on the restored volume")
         outcome = "became healthy" if spec.task.container.health_check is not None else "ran"
         return f", {user.service.name} {outcome} in {format_age(self._clock.monotonic() - started_at)}"
 
+    async def _list_task_states(self, service: Service) -> set[TaskState]:
+        return {task.status.state for task in await self._client.tasks.list(Filters(service_ids=(service.id,)))}
+
     async def run_check_command(self, line: str) -> str:
         tasks = await self._client.services.tasks(self._key.name)
-        task = next(task for task in tasks if task.status.state is TaskState.RUNNING)
+        task = next((task for task in tasks if task.status.state is TaskState.RUNNING), None)
+        if task is None:
+            raise FailedPrecondition("cannot run the restore test's check command: the task has exited")
         code, out, err = await self._client.exec.run(task.id, build_shell_command(line))
         if code != 0:
+            self.has_backup_failed = True
             output = (err or out).decode(errors="replace").strip()[-MESSAGE_CHARACTERS_MAX:]
             raise FailedPrecondition(
                 f"the restore test's check command exited with code {code}" + (f": {output}" if output else "")
@@ -215,7 +343,7 @@ class _RestoreTest:
 
 
 def restore_test_spec(
-    user: VolumeConsumer, *, name: str, volume: str, node: NodeId, network: NetworkId | None
+    user: VolumeUser, *, name: str, volume: str, node: NodeId, network: NetworkId | None
 ) -> ServiceSpec:
     """Return the spec of a one-task copy of a service that mounts the restored volume instead of its own.
 
@@ -227,27 +355,24 @@ def restore_test_spec(
     is_contained = task.driver in CONTAINED
     options = {**task.driver_options, "network": "none"} if is_contained else task.driver_options
     networks = () if is_contained or network is None else (NetworkAttachmentConfig(target=network),)
-
-    def expand_templates(texts: tuple[str, ...]) -> tuple[str, ...]:
-        """Expand the service name and slot templates to the values of the task that uses the original volume."""
-        return tuple(SERVICE.sub(lambda _: user.service.name, SLOT.sub(str(user.slot), text)) for text in texts)
-
+    # Only a sandbox hides the live volume. An unset mode would become the default, which runs the copy as another user.
+    isolation = SANDBOX if _is_unisolated(spec) or has_unset_isolation(spec) else container.isolation
+    mounts = tuple(_adapt_mount_for_test(mount, user.sources, volume) for mount in container.mounts)
+    original = OriginalTask(
+        service_id=user.service.id,
+        service_name=user.service.name,
+        service_labels=spec.annotations.labels,
+        slot=str(user.slot),
+        sources={each.target: each.source for each in container.mounts if each.type is not MountType.BIND},
+    )
     return replace(
         spec,
-        annotations=Annotations(name=name),
+        annotations=Annotations(name=name, labels={ORIGINAL_LABEL: msgspec.json.encode(original).decode()}),
         mode=Replicated(replicas=1),
         task=replace(
             task,
             driver_options=options,
-            container=replace(
-                container,
-                command=expand_templates(container.command),
-                args=expand_templates(container.args),
-                env=expand_templates(container.env),
-                hostname=expand_templates((container.hostname,))[0],
-                mounts=tuple(_adapt_mount_for_test(mount, user.source, volume) for mount in container.mounts),
-                labels={},
-            ),
+            container=replace(container, mounts=mounts, labels={}, isolation=isolation),
             restart=RestartPolicy(condition=RestartCondition.NONE),
             placement=Placement(constraints=(f"node.id=={node}",)),
             networks=networks,
@@ -262,15 +387,19 @@ def restore_test_spec(
     )
 
 
-def _adapt_mount_for_test(mount: Mount, source: str, volume: str) -> Mount:
+def _is_unisolated(spec: ServiceSpec) -> bool:
+    return spec.task.driver == "process" and spec.task.container.isolation == NONE
+
+
+def _adapt_mount_for_test(mount: Mount, sources: frozenset[str], volume: str) -> Mount:
     match mount.type:
-        case MountType.VOLUME if mount.source == source:
-            labels = {key: value for key, value in mount.labels.items() if key != PIN_LABEL}
-            return replace(mount, source=volume, labels=labels)
+        case MountType.VOLUME if mount.source in sources:
+            # Drop the driver options, because `device` would create the test's volume on the live data.
+            return replace(mount, source=volume, labels={}, volume_driver="", volume_driver_options={})
         case MountType.VOLUME | MountType.CLUSTER:
             return Mount(type=MountType.VOLUME, target=mount.target)
         case MountType.BIND:
-            return replace(mount, read_only=True, create_mountpoint=False)
+            return replace(mount, read_only=True, read_only_non_recursive=False, create_mountpoint=False)
         case _:
             return mount
 

@@ -31,7 +31,7 @@ from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.scaling import build_no_task_error
 from swarmbus.operations.stack.directory_deploy import _get_current_scaling
 from swarmbus.operations.stack.plan import DeploymentPlan, format_plan, plan_services
-from swarmbus.operations.volume_backups.restore_tests import VolumeConsumer, restore_test_spec
+from swarmbus.operations.volume_backups.restore_tests import VolumeUser, restore_test_spec
 from swarmbus.spec.flags.service import apply_update_flags, build_spec_from_create_flags
 from swarmbus.spec.scaling_warnings import find_scaling_warnings
 from swarmbus.spec.stack.file import StackFile, parse_stack_files
@@ -285,7 +285,7 @@ def test_service_list_shows_scaling_notes_except_in_templates() -> None:
 
 def test_one_off_task_and_restore_test_have_no_scaling_settings() -> None:
     source = Service(id=WEB, spec=create(f"{AUTOSCALED} --metric n=true --update-canary 5%"))
-    consumer = VolumeConsumer(source, 1, "data")
+    consumer = VolumeUser(source, 1, frozenset({"data"}))
     for spec in (
         build_one_off_spec(source, "once", (), ()),
         restore_test_spec(consumer, name="test", volume="copy", node=NodeId("n1"), network=None),

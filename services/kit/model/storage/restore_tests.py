@@ -1,0 +1,39 @@
+"""The label that lets a restore test's copy of a service find its data as the original service does.
+
+The copy has its own name and volumes, but templates and variables derive paths from the original's name, labels, slot,
+and volume names. The client stores these values in a label of the copy, and the agent reads them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+
+from swarmbus.kit.model.value import Value
+
+ORIGINAL_LABEL: Final = "swarmbus.restore-test.original"
+"""The service label that holds an ``OriginalTask`` as JSON. Only admins can set it."""
+RESTORE_TEST_PLUGIN: Final = "RestoreTest/original"
+"""The engine plugin that a node reports if it reads ``ORIGINAL_LABEL``. Earlier releases ignore the label."""
+
+
+class OriginalTask(Value, frozen=True, kw_only=True):
+    """The task that uses a tested volume."""
+
+    service_id: str
+    service_name: str
+    service_labels: dict[str, str] = {}
+    slot: str
+    """The slot number, or the node ID for a global service."""
+    sources: dict[str, str] = {}
+    """The sources of the task's volumes by mount target, both before template expansion."""
+
+
+def parse_original_task(labels: Mapping[str, str]) -> OriginalTask | None:
+    """Return the task that a service with these labels is a copy of, or None if the label is missing or invalid."""
+    try:
+        return msgspec.json.decode(labels[ORIGINAL_LABEL], type=OriginalTask)
+    except (KeyError, msgspec.DecodeError):
+        return None
