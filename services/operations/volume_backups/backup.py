@@ -144,7 +144,7 @@ async def wait_for_run(
     Raises FailedPrecondition with the task's error.
     """
     client, name = context.client, service.name
-    context.output.on_interrupt = (
+    context.output.on_interrupt = context.output.on_interrupt or (
         f"stopped waiting; the job continues in the cluster. Run `swarmctl logs {name}` to follow its progress."
     )
     await client.services.wait(service.id, timeout_s=None, on_progress=on_progress)
