@@ -159,7 +159,8 @@ def build_argument_parser() -> argparse.ArgumentParser:
     add_boolean_flag(
         leave_parser,
         "--force",
-        help="stop the tasks immediately instead of moving them, even on a manager or a stopped node",
+        help="stop the tasks immediately instead of moving them, even on a manager or a stopped node, "
+        "and abandon the volumes that are pinned to the node",
     )
     _add_setting_flag(leave_parser, "unlock_key")
     _add_setting_flag(leave_parser, "unlock_key_file")

@@ -117,10 +117,11 @@ class Volumes:
         """
         return await self._connection.call(volumes.PLAN_VOLUME_MOVE, request)
 
-    async def remove_local(self, name: str, node: str, *, force: bool = False) -> None:
+    async def remove_local(self, name: str, node: str, *, force: bool = False, unless_pinned: bool = False) -> None:
         """Remove a local volume and its data from a node. The request is rejected while a task uses it.
 
-        With ``force``, the cluster also removes its record of a volume that is missing or whose node is down.
+        With ``force``, the cluster also removes its record of a volume that is missing or whose node is down. With
+        ``unless_pinned``, the request is rejected if the node has the pinned copy.
         """
-        request = volumes.RemoveLocalVolumeRequest(name=name, node=node, force=force)
+        request = volumes.RemoveLocalVolumeRequest(name=name, node=node, force=force, unless_pinned=unless_pinned)
         await self._connection.order(volumes.REMOVE_LOCAL_VOLUME, request)

@@ -66,7 +66,7 @@ async def leave_cluster(settings: NodeSettings, *, force: bool, report: Reporter
                 await stop_node(bus, settings.supervisor_socket, supervise.StopRequest(ends_tasks=True))
             await clean_up_node(settings, identity, report)
             if managers:
-                await _deregister_node(link, identity, report)
+                await _deregister_node(link, identity, report, force=force)
         finally:
             await link.close()
     has_data = force or (settings.state_dir / "worker" / VOLUMES).exists()
@@ -93,7 +93,8 @@ def _check_can_leave(identity: Identity, *, is_last: bool, is_running: bool) -> 
         )
     if not is_running:
         raise FailedPrecondition(
-            "the node is not running, so its tasks cannot be moved first: start it, or use --force"
+            "the node is not running, so its tasks cannot be moved first: start it, or use --force, which also "
+            "abandons its volumes"
         )
 
 
@@ -142,11 +143,16 @@ async def _call_leader(link: ManagerLink, request: control.DepartRequest) -> con
             return reply
 
 
-async def _deregister_node(link: ManagerLink, identity: Identity, report: Reporter) -> None:
+async def _deregister_node(link: ManagerLink, identity: Identity, report: Reporter, *, force: bool) -> None:
     """Remove this node from the cluster. On failure, print the command that removes it manually."""
     try:
         async with asyncio.timeout(DEREGISTER_TIMEOUT_S):
-            await _call_leader(link, control.DepartRequest(is_stopped=True))
+            reply = await _call_leader(link, control.DepartRequest(is_stopped=True, keeps_volumes=not force))
+        if reply.abandoned:
+            report(
+                f"warning: the cluster abandoned {reply.abandoned}, and its tasks start with an empty volume. The data "
+                "remains on this host: to use it, join again and run `swarmctl volume pin`"
+            )
     except PermissionDenied:
         return  # The node was already removed from the cluster.
     except Unauthenticated:

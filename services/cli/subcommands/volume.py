@@ -178,8 +178,12 @@ async def _remove_volumes(context: Context, flags: argparse.Namespace) -> Comman
     outcome = CommandExitCode.OK
     for name in flags.refs:
         try:
-            if flags.force or await _confirm_removal(context, name, flags.node):
-                await context.client.volumes.remove_local(name, flags.node, force=flags.force)
+            confirmed = None if flags.force else await _confirm_removal(context, name, flags.node)
+            if flags.force or confirmed is not None:
+                is_unpinned = confirmed is not None and not confirmed.volume.kept
+                await context.client.volumes.remove_local(
+                    name, flags.node, force=flags.force, unless_pinned=is_unpinned
+                )
                 context.output.print_line(name)
         except SwarmError as error:
             print_error_with_hints(context.output, error)
@@ -198,15 +202,15 @@ async def _remove_cluster_volume(context: Context, ref: str, *, force: bool) -> 
         raise
 
 
-async def _confirm_removal(context: Context, name: str, node: str) -> bool:
-    """Prompt the user to confirm the removal."""
+async def _confirm_removal(context: Context, name: str, node: str) -> LocalVolumeEntry | None:
+    """Prompt the user to confirm the removal. Return the copy that the prompt described, or None if the user declines."""
     [entry, *others] = await _find_local_volumes(context, name, node)
     if others:
         raise FailedPrecondition(
             f"both a Docker volume and a node volume are named {name!r}: specify docker/{name} or node/{name}"
         )
     question = format_removal_prompt(entry, await _fetch_nodes_by_id(context), context.clock.wall())
-    return context.confirm(question, "volume rm", "permanently deletes data")
+    return entry if context.confirm(question, "volume rm", "permanently deletes data") else None
 
 
 def _add_pin_arguments(parser: CommandParser) -> None:

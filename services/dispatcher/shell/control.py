@@ -352,11 +352,11 @@ class ControlApi:
         await requests.readable(stale=False)
         node_id = NodeId(context.caller.node_id)
         if request.is_stopped:
-            removal = control.RemoveNodeRequest(node_id=node_id, force=True)
-            await requests.change(
-                context, lambda: nodes.remove_node(state, removal, requests.leader.raft, requests.now())
+            _, abandoned = await requests.change_with_result(
+                context,
+                lambda: nodes.remove_stopped_node(state, node_id, request, requests.leader.raft, requests.now()),
             )
-            return control.DepartReply()
+            return control.DepartReply(abandoned=abandoned)
         await requests.change(context, lambda: nodes.drain_and_demote_node(state, node_id, requests.leader.raft))
         node = state.nodes.get(node_id)
         is_manager = node is not None and node.role is Role.MANAGER

@@ -152,6 +152,8 @@ class DepartRequest(Value, frozen=True, kw_only=True):
 
     is_stopped: bool = False
     """Whether the node has stopped all of its tasks and can be removed now."""
+    keeps_volumes: bool = False
+    """Whether to reject the removal if a volume was pinned to the node after it was drained."""
 
 
 class DepartReply(Value, frozen=True, kw_only=True):
@@ -161,6 +163,8 @@ class DepartReply(Value, frozen=True, kw_only=True):
     """The number of the node's tasks that haven't stopped yet."""
     is_manager: bool = False
     """Whether the node is, or may still be, a voting member."""
+    abandoned: str = ""
+    """A description of the pinned volumes that the cluster lost with the removed node."""
 
 
 class CreateServiceRequest(Order, frozen=True, kw_only=True):

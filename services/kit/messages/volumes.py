@@ -137,6 +137,8 @@ class RemoveLocalVolumeRequest(Order, frozen=True, kw_only=True):
     """The volume name. Use ``docker/NAME`` or ``node/NAME`` if both Docker and the node have a volume with that name."""
     node: str
     force: bool = False
+    unless_pinned: bool = False
+    """Whether to reject the request if the copy is pinned, because the user confirmed the removal of an unpinned one."""
 
 
 class VolumeMoveRequest(Value, frozen=True, kw_only=True):

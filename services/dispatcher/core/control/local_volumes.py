@@ -164,6 +164,10 @@ def volume_to_remove(view: StoreView, request: RemoveLocalVolumeRequest) -> Loca
     if volume is None:
         raise NotFound(_not_found_message(view, request.name, node))
     _check_not_moving(view, volume)
+    if request.unless_pinned and volume.kept:
+        raise FailedPrecondition(
+            f"volume {volume.name} is now pinned to {node.name}, so that copy has the current data"
+        )
     is_ready = node.status.state is NodeState.READY
     uses = list(_find_mounts_of_volume(view, volume)) if is_ready else []
     if uses:

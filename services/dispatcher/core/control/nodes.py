@@ -14,7 +14,7 @@ from swarmbus.dispatcher.core.control.results import ENVELOPE_BYTES, RequestResu
 from swarmbus.dispatcher.core.orchestrator.lost_nodes import NODE_REMOVED_ERROR, with_node_revoked
 from swarmbus.dispatcher.core.tasks import is_standalone_container_task, with_task_state
 from swarmbus.kit.errors import FailedPrecondition, Unavailable, reject
-from swarmbus.kit.messages.control import RemoveNodeRequest, UpdateNodeRequest
+from swarmbus.kit.messages.control import DepartRequest, RemoveNodeRequest, UpdateNodeRequest
 from swarmbus.kit.messages.store import Member, RaftStatus
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import ManagerStatus, Node
@@ -71,6 +71,16 @@ def drain_and_demote_node(view: StoreView, node_id: NodeId, raft: RaftStatus | N
         return RequestResult(ops=(), obj=node)
     fresh = replace(node, spec=spec)
     return RequestResult(ops=(build_update_op(fresh),), obj=fresh)
+
+
+def remove_stopped_node(
+    view: StoreView, node_id: NodeId, request: DepartRequest, raft: RaftStatus | None, now: float
+) -> tuple[RequestResult, str]:
+    """Return the writes that remove a node that has left, and a description of the volumes that this abandons."""
+    lost = describe_volumes_lost_with_node(view, node_id)
+    if lost and request.keeps_volumes:
+        raise FailedPrecondition(f"it has the last copy of {lost}")
+    return remove_node(view, RemoveNodeRequest(node_id=node_id, force=True), raft, now), lost
 
 
 def _describe_data_lost_with_node(view: StoreView, node: Node, volume_hint: str) -> Iterator[str]:

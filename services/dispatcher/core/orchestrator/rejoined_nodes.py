@@ -29,7 +29,12 @@ from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key,
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.specs import build_spec_version, next_spec_version
 from swarmbus.dispatcher.core.tasks import is_task_active, with_desired_state
-from swarmbus.dispatcher.core.volume_affinity import UNKNOWN_NODE, build_former_node, relocate_volume
+from swarmbus.dispatcher.core.volume_affinity import (
+    UNKNOWN_NODE,
+    build_former_node,
+    find_tasks_using_volume,
+    relocate_volume,
+)
 from swarmbus.kit.messages.session import ReportVolumes
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume, Node, Object, Service
@@ -151,9 +156,11 @@ class RejoinLoop:
                 )
 
     def _list_joined_copies(self, view: PlannerView, key: VolumeKey) -> list[LocalVolume]:
-        """Return the copies on nodes of this cluster, except those that are marked as old."""
-        copies = self._pinning.list_copies(view, key)
-        return [each for each in copies if each.node_id not in self._former and each.moved_to is None]
+        """Return the copies on nodes of this cluster, except old ones and those of replicas that aren't pinned."""
+        copies = (each for each in self._pinning.list_copies(view, key) if each.node_id not in self._former)
+        return [
+            each for each in copies if not each.moved_to and not any(find_tasks_using_volume(view, each.node_id, key))
+        ]
 
     def _list_candidates(self, view: PlannerView, key: VolumeKey) -> list[LocalVolume]:
         """Return the copies that may have a volume's current data."""

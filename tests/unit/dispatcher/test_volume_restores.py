@@ -1,0 +1,230 @@
+"""Tests that the leader finishes a volume restore, and that a restore never replaces data that is in use."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from swarmbus.addons.volume_backups.snapshot_selection import SELECTION, SnapshotSelector
+from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
+from swarmbus.dispatcher.core.control.diagnosis.volumes import find_volume_problems
+from swarmbus.dispatcher.core.control.local_volumes import abandon_volume, volume_to_remove
+from swarmbus.dispatcher.core.control.nodes import remove_stopped_node
+from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.messages.control import DepartRequest
+from swarmbus.kit.messages.session import VolumePin
+from swarmbus.kit.messages.volumes import RemoveLocalVolumeRequest
+from swarmbus.kit.model.objects import SavedVolume
+from swarmbus.kit.model.specs import Mount
+from swarmbus.kit.model.states import MountType, NodeState, TaskState
+from swarmbus.kit.model.storage.local_volumes import HeldVolume, VolumeKey
+from swarmbus.kit.model.workloads.system_tasks import REPLACED_NODE, RESTORE_APPLIED_LABEL
+from swarmbus.kit.state.transaction import build_remove_op
+from swarmbus.operations.volume_backups.jobs import BackupRepository, build_restore_job_spec
+from tests.support.convergence import Swarm
+from tests.unit.dispatcher.test_local_volumes import add_copies, pin
+from tests.unit.dispatcher.test_volume_pinning import (
+    DATA,
+    a_database,
+    active_tasks,
+    drain,
+    pinned_volume,
+    reconnect,
+    with_volume,
+)
+from tests.unit.dispatcher.test_why_findings import only_finding
+
+
+def other_nodes(node):
+    return [each for each in ("n1", "n2", "n3") if each != node]
+
+
+def start_restore(swarm, replaced, target):
+    env = {REPLACED_NODE: replaced, SELECTION: msgspec.json.encode(SnapshotSelector(id="abcd", until=0.0)).decode()}
+    repository = BackupRepository("data", ("s3://host/bucket",), ())
+    swarm.create_service(build_restore_job_spec("restore", DATA, repository, (), (f"node.id=={target}",), env))
+    swarm.advance_time(1)
+    [task] = swarm.tasks("restore")
+    assert task.status.state is TaskState.RUNNING
+    return task
+
+
+def complete(swarm, task, snapshot="abcd"):
+    swarm.held.setdefault(task.node_id, {})[DATA] = HeldVolume(name="data", made_at=2.0)
+    swarm.report_volumes(task.node_id)
+    if task.id in swarm.state.tasks:
+        swarm.end_task(task, TaskState.COMPLETE, saved=(SavedVolume(id=snapshot, at=5.0),))
+    swarm.advance_time(5)
+
+
+def lost_database():
+    swarm, node = a_database()
+    swarm.lose_node(node)
+    swarm.advance_time(30)
+    return swarm, node, other_nodes(node)[0]
+
+
+def serving_nodes(swarm):
+    return [task.node_id for task in swarm.running("db")]
+
+
+@pytest.mark.parametrize("changes_leader", [False, True])
+def test_leader_pins_restored_volume_and_removes_job_without_client(changes_leader):
+    swarm, node, target = lost_database()
+    task = start_restore(swarm, node, target)
+    if changes_leader:
+        swarm.become_leader()
+    complete(swarm, task)
+    assert RESTORE_APPLIED_LABEL in swarm.service("restore").spec.annotations.labels
+    assert serving_nodes(swarm) == [target]
+    reconnect(swarm, node)
+    assert serving_nodes(swarm) == [target]
+    assert swarm.state.find_service_by_name("restore") is None
+    pins = swarm.planning.loop(VolumePinningLoop).list_pins_for_node(swarm.state, node)
+    assert pins == [VolumePin(volume=DATA, is_elsewhere=True)]
+
+
+@pytest.mark.parametrize("is_lost_again", [False, True])
+def test_restore_is_canceled_when_volume_node_returns(is_lost_again):
+    swarm, node, target = lost_database()
+    task = start_restore(swarm, node, target)
+    reconnect(swarm, node)
+    if is_lost_again:
+        swarm.lose_node(node)
+    complete(swarm, task)
+    assert swarm.state.find_service_by_name("restore") is None
+    assert pinned_volume(swarm).node_id == node
+
+
+def test_restore_is_canceled_when_volume_node_is_activated():
+    swarm, node = a_database()
+    drain(swarm, node)
+    task = start_restore(swarm, node, other_nodes(node)[0])
+    drain(swarm, node, activate=True)
+    complete(swarm, task)
+    assert serving_nodes(swarm) == [node]
+
+
+def test_restore_is_canceled_when_admin_pins_another_copy():
+    swarm, node, target = lost_database()
+    task, third = start_restore(swarm, node, target), other_nodes(node)[1]
+    pin(swarm, third, force=True)
+    complete(swarm, task)
+    assert serving_nodes(swarm) == [third]
+
+
+def test_restore_waits_while_state_of_volume_node_is_unknown():
+    swarm, node, target = lost_database()
+    task = start_restore(swarm, node, target)
+    swarm.set_node_state(node, NodeState.UNKNOWN)
+    complete(swarm, task)
+    assert pinned_volume(swarm).node_id == node
+    reconnect(swarm, node)
+    assert swarm.state.local_volumes[f"{target}//data"].moved_to == node, "the unused result must be an old copy"
+
+
+def test_wrong_snapshot_is_not_pinned():
+    swarm, node, target = lost_database()
+    complete(swarm, start_restore(swarm, node, target), snapshot="ffff")
+    assert pinned_volume(swarm).node_id == node
+
+
+def test_service_waits_for_restore_when_lost_node_is_removed_meanwhile():
+    swarm, node, target = lost_database()
+    task = start_restore(swarm, node, target)
+    swarm.write(build_remove_op(swarm.state.nodes[node]))
+    add_copies(swarm, target)  # Docker creates the volume before the data arrives.
+    swarm.advance_time(60)
+    assert "to be restored" in only_finding(swarm, "db.1").waits_for
+    complete(swarm, task)
+    assert serving_nodes(swarm) == [target]
+
+
+def test_service_does_not_start_on_empty_volume_of_failed_restore():
+    swarm, node = a_database()
+    drain(swarm, node)
+    swarm.held[node] = {}
+    swarm.report_volumes(node)
+    drain(swarm, node, activate=True)
+    task = start_restore(swarm, node, node)
+    add_copies(swarm, node)
+    swarm.end_task(task, TaskState.FAILED)
+    swarm.advance_time(30)
+    swarm.report_volumes(node, swarm.held[node].pop(DATA))
+    swarm.advance_time(30)
+    assert serving_nodes(swarm) == []
+    assert "the restore failed" in only_finding(swarm, "db").mend
+    request = RemoveLocalVolumeRequest(name="data", node=node, force=True)
+    swarm.write(*abandon_volume(swarm.state, request, swarm.now).ops)
+    swarm.advance_time(30)
+    assert serving_nodes(swarm), "an admin asked for an empty volume"
+
+
+def test_task_that_uses_unpinned_copy_is_reported():
+    swarm, node = a_database()
+    other = other_nodes(node)[0]
+    add_copies(swarm, other)
+    pin(swarm, other)
+    swarm.advance_time(5)
+    [problem] = find_volume_problems(swarm.state)
+    assert only_finding(swarm, "db").mend == problem.mend
+    assert f"swarmctl volume pin data {node}" in problem.mend
+    pin(swarm, node)
+    assert find_volume_problems(swarm.state) == ()
+
+
+def test_new_service_waits_when_several_nodes_have_its_volume():
+    swarm = Swarm(3)
+    add_copies(swarm, "n1", "n2")
+    swarm.create_service(with_volume())
+    swarm.advance_time(30)
+    assert "several nodes have a copy" in only_finding(swarm, "db").waits_for
+    pin(swarm, "n2")
+    swarm.advance_time(5)
+    assert serving_nodes(swarm) == ["n2"]
+
+
+def test_service_stays_on_its_copy_when_several_nodes_have_its_volume():
+    swarm = Swarm(3)
+    swarm.create_service(with_volume(replicas=2))
+    swarm.advance_time(5)
+    swarm.scale("db", 1)
+    swarm.advance_time(30)
+    [node] = serving_nodes(swarm)
+    drain(swarm, node)
+    assert serving_nodes(swarm) == []
+    drain(swarm, node, activate=True)
+    assert serving_nodes(swarm) == [node]
+
+
+def test_task_with_pinned_volume_does_not_use_old_copy_of_its_other_volume():
+    swarm, node = a_database()
+    wal, other = VolumeKey(engine="", name="wal"), other_nodes(node)[0]
+    add_copies(swarm, node, other, key=wal)
+    pin(swarm, other, "wal")
+    swarm.lose_node(other)
+    request = RemoveLocalVolumeRequest(name="wal", node=other, force=True)
+    swarm.write(*abandon_volume(swarm.state, request, swarm.now).ops)
+    spec = with_volume()
+    mounts = (*spec.task.container.mounts, Mount(type=MountType.VOLUME, source="wal", target="/wal"))
+    swarm.update_service(
+        "db", replace(spec, task=replace(spec.task, container=replace(spec.task.container, mounts=mounts)))
+    )
+    swarm.advance_time(60)
+    assert any("has an old copy" in task.status.message for task in active_tasks(swarm))
+
+
+def test_removal_of_copy_is_rejected_when_it_was_pinned_after_confirmation():
+    swarm, node = a_database()
+    swarm.remove_service("db")
+    swarm.advance_time(60)
+    with pytest.raises(FailedPrecondition, match="now pinned"):
+        volume_to_remove(swarm.state, RemoveLocalVolumeRequest(name="data", node=node, unless_pinned=True))
+
+
+def test_leaving_node_abandons_volume_only_with_force():
+    swarm, node = a_database()
+    with pytest.raises(FailedPrecondition, match="last copy of data"):
+        remove_stopped_node(swarm.state, node, DepartRequest(is_stopped=True, keeps_volumes=True), None, swarm.now)
+    assert remove_stopped_node(swarm.state, node, DepartRequest(is_stopped=True), None, swarm.now)[1] == "data (db.1)"
