@@ -18,7 +18,9 @@ def test_offline_backup_reads_volume_in_place_when_parent_directory_is_read_only
         volume.mkdir(parents=True)
         volume.parent.chmod(0o555)
         inner, bundle = AsyncMock(**{"inspect.side_effect": TaskGone("not started")}), Mock(id="task")
-        copies = Mock(volume_path=AsyncMock(return_value=volume))
+        copies = Mock(
+            volume_path=AsyncMock(return_value=volume), **{"foreign_writers.find": AsyncMock(return_value=None)}
+        )
         try:
             asyncio.run(VolumeCopyController(inner, bundle, VolumeCopy(name="data", stop=True), copies).start())
         finally:

@@ -157,6 +157,7 @@ class ScriptedDispatcher:
     metric_commands: tuple[MetricCommand, ...] = ()
     metric_values: tuple[MetricValue, ...] = ()
     retained_images: tuple[str, ...] = ()
+    pinned_volumes: tuple[str, ...] = ()
 
     def __init__(self, peer: ManagerPeer) -> None:
         self.peer = peer
@@ -243,7 +244,7 @@ class ScriptedDispatcher:
             full=False,
             applies_to=self._sequence - 1,
             results_in=self._sequence,
-            tasks=tuple(AssignedTask(task=task) for task in tasks),
+            tasks=tuple(AssignedTask(task=task, pinned_volumes=self.pinned_volumes) for task in tasks),
             removed_tasks=removed,
             specs=specs,
             secrets=secrets,
@@ -375,7 +376,9 @@ class ScriptedDispatcher:
                 full=True,
                 applies_to=0,
                 results_in=self._sequence,
-                tasks=tuple(AssignedTask(task=task) for task in self._tasks.values()),
+                tasks=tuple(
+                    AssignedTask(task=task, pinned_volumes=self.pinned_volumes) for task in self._tasks.values()
+                ),
                 specs=tuple(self._specs.values()),
                 secrets=tuple(self._secrets.values()),
                 configs=tuple(self._configs.values()),

@@ -146,6 +146,8 @@ class OperationFailed(Struct, frozen=True):
     """Whether it is certain that none of the task's processes are running."""
     is_disk_full: bool = False
     """Whether this node lacks the disk space for the task's files."""
+    is_polling: bool = False
+    """Whether the retry checks a condition again, so that its delay doesn't grow."""
 
 
 class Progress(Struct, frozen=True):
@@ -377,7 +379,7 @@ class TaskStateMachine:
 
     def _on_operation_failed(self, now: EventTime, event: OperationFailed) -> list[Action]:
         operation, self._operation = self._operation, None
-        self._attempts += 1
+        self._attempts = 1 if event.is_polling else self._attempts + 1
         if operation is DriverOperation.REMOVE:
             if self._attempts >= REMOVE_ATTEMPTS_MAX:
                 return [StopTrackingTask(left_behind=event.message)]

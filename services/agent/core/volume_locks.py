@@ -1,4 +1,4 @@
-"""Determines which task on this node must exit before another task may start writing to the same volume.
+"""Determines which tasks and other containers must exit before a task may start writing to a volume.
 
 A stopping task can take a long time to exit, and can write until it does. Its replacement uses the same volume, and a
 database in one container can't detect an instance in another container. The replacement therefore waits for the old
@@ -10,13 +10,17 @@ A backup can require that nothing writes to the volume while it runs (``VolumeCo
 for all of the volume's writers to exit. The next writer in turn waits until the backup has read the whole volume or has
 a clone of it to read.
 
+A pinned volume has one writer, counting everything on the host. Its task therefore also waits for *foreign* containers
+and processes, which are those that aren't this node's tasks. ``shell.foreign_writers`` finds them.
+
 Invariant: a task that may still be running counts as a writer, regardless of what happened to its node, agent, or
 container engine.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -26,8 +30,12 @@ from swarmbus.agent.core.templates import TemplateError, render_mount_source
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import SpecVersion, Task
 from swarmbus.kit.model.states import MountType, TaskState
+from swarmbus.kit.model.status.volume_waits import VolumeWait
 from swarmbus.kit.model.storage.local_volumes import get_volume_engine
 from swarmbus.kit.model.validation.template_limits import mount_source_template_limits
+
+SWARM_RESTART_S = 10.0
+"""How long an exited container of a Docker Swarm service counts as a writer, because Swarm may be replacing it."""
 
 
 class WritableLocation(NamedTuple):
@@ -90,6 +98,7 @@ def reason_to_wait(
     *,
     unknown_tasks: Iterable[TaskId] = (),
     unrecovered_driver: str = "",
+    has_assignment: bool = True,
 ) -> str:
     """Return a message that explains what a new task must wait for, or an empty string if it may start.
 
@@ -97,7 +106,8 @@ def reason_to_wait(
     slot or is being removed permanently. The second case occurs, for example, when a service is removed and recreated.
 
     ``unknown_tasks`` are running tasks whose write targets are unknown. ``unrecovered_driver`` is the name of the new
-    task's driver if that driver hasn't reported its running tasks yet.
+    task's driver if that driver hasn't reported its running tasks yet. ``has_assignment`` is False after an agent
+    restart, until the leader has sent the task again with the names of its pinned volumes.
     """
     for other in sorted(others, key=lambda writer: writer.task_id):
         if new.needs_quiescence or other.needs_quiescence:
@@ -115,4 +125,97 @@ def reason_to_wait(
             f"blocked until task {unknown_task} has exited, because it ran on this node before and may write to the same "
             "location"
         )
-    return f"blocked until the {unrecovered_driver} driver has reported its running tasks" if unrecovered_driver else ""
+    if unrecovered_driver:
+        return f"blocked until the {unrecovered_driver} driver has reported its running tasks"
+    return "" if has_assignment else "blocked until the leader has sent the task's assignment"
+
+
+# -- foreign writers
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ContainerMount:
+    path: str
+    """The host path of a bind mount's source, or of a volume's data."""
+    is_writable: bool = True
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ForeignContainer:
+    """A container that isn't one of this node's tasks."""
+
+    id: str
+    name: str
+    state: str
+    """The state as Docker names it, such as ``running``."""
+    mounts: tuple[ContainerMount, ...]
+    service: str = ""
+    """The container's service in Docker Swarm or in another swarmbus cluster, if any."""
+    is_global: bool = False
+    swarmbus_node: str = ""
+    """The ID of the swarmbus node whose task this is, which may be an earlier identity of this host."""
+    exited_s_ago: float | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EngineMounts:
+    """An engine's foreign containers, and the host path of each volume's data by name."""
+
+    volumes: Mapping[str, str]
+    containers: tuple[ForeignContainer, ...]
+
+
+def find_foreign_container(
+    volume: str, directory: str, containers: Iterable[ForeignContainer], host: str, *, counts_readers: bool = False
+) -> VolumeWait | None:
+    """Return the wait for a container that may write to the volume in ``directory``, or None if there is none.
+
+    A mount of an ancestor doesn't count, because monitoring agents mount ``/`` or the engine's whole directory. Docker's
+    ``NAME`` above ``NAME/_data`` is the exception. Set ``counts_readers`` if the directory is about to be replaced.
+    """
+    root = directory.removesuffix("/_data").rstrip("/") + "/"
+    users = (
+        each
+        for each in containers
+        if _may_run(each)
+        and any((mount.is_writable or counts_readers) and f"{mount.path}/".startswith(root) for mount in each.mounts)
+    )
+    user = min(users, key=lambda each: (each.state != "running", each.name), default=None)
+    return None if user is None else _describe_foreign_container(volume, user, host)
+
+
+def _may_run(container: ForeignContainer) -> bool:
+    """Return whether a container is running, or will run without user action.
+
+    Docker Swarm creates a task's replacement before the restart delay. A created container of another swarmbus node
+    doesn't count, because two nodes would then wait for each other.
+    """
+    if container.state in {"running", "paused", "restarting"}:
+        return True
+    has_just_exited = container.exited_s_ago is not None and abs(container.exited_s_ago) < SWARM_RESTART_S
+    return bool(container.service) and not container.swarmbus_node and (container.state == "created" or has_just_exited)
+
+
+def _describe_foreign_container(volume: str, user: ForeignContainer, host: str) -> VolumeWait:
+    short_id, owner = user.id[:12], ""
+    remedy = f"run `docker stop {short_id}` on {host}"
+    if user.swarmbus_node:
+        owner = f" of another swarmbus node ({user.swarmbus_node})"
+        remedy = f"stop service {user.service} in that node's cluster; if that node no longer runs, {remedy}"
+    elif user.service:
+        owner = f" of Docker Swarm service {user.service}"
+        command = f"rm {user.service}" if user.is_global else f"scale {user.service}=0"
+        remedy = f"run `docker service {command}` on a Docker Swarm manager"
+        # Swarm retains a container that never started as part of the service's task history.
+        remedy += f"; if the container remains, run `docker rm {short_id}` on {host}" if user.state == "created" else ""
+    return VolumeWait(volume=volume, cause=f"container {user.name} ({short_id}){owner} uses it", remedy=remedy)
+
+
+def describe_foreign_process(volume: str, pid: int, name: str, host: str) -> VolumeWait:
+    remedy = f"stop that program on {host}, for example with `kill {pid}`"
+    return VolumeWait(volume=volume, cause=f"process {pid} ({name!r}) has files in it open for writing", remedy=remedy)
+
+
+def describe_engine_outage(volume: str, reason: str, host: str) -> VolumeWait:
+    cause = f"cannot check whether another container uses it, because {reason}"
+    return VolumeWait(volume=volume, cause=cause, remedy=f"start or restart the container engine on {host}")

@@ -68,6 +68,7 @@ class AssignmentTracker:
         for task, spec in stored:
             self._tasks[task.id] = task
             self._specs[spec.id] = spec
+        self._pinned_volumes: dict[TaskId, tuple[str, ...]] = {}
         self._secrets: dict[str, Secret] = {}
         self._configs: dict[str, Config] = {}
         self._networks: dict[str, Network] = {}
@@ -122,6 +123,10 @@ class AssignmentTracker:
         if task is None:
             return TaskState.REMOVE
         return max(task.desired_state, TaskState.SHUTDOWN) if task_id in (self._unlisted or ()) else task.desired_state
+
+    def get_pinned_volumes(self, task_id: TaskId) -> tuple[str, ...] | None:
+        """Return the names of a task's pinned volumes, or None if the task hasn't arrived since the agent started."""
+        return self._pinned_volumes.get(task_id)
 
     def secret_values_by_id(self) -> Mapping[str, bytes]:
         return {secret_id: secret.spec.data for secret_id, secret in self._secrets.items()}
@@ -203,11 +208,13 @@ class AssignmentTracker:
         gone = sorted(removed & self._tasks.keys())
         for task_id in gone:
             del self._tasks[task_id]
+            self._pinned_volumes.pop(task_id, None)
         actions: list[WorkerAction] = [RemoveAssignedTask(task_id) for task_id in gone]
         for assigned in message.tasks:
             task = _with_effective_desired_state(assigned.task)
             before = self._tasks.get(task.id)
             self._tasks[task.id] = task
+            self._pinned_volumes[task.id] = assigned.pinned_volumes
             if before is None:
                 actions.append(AddTask(task, self._specs[_get_spec_version_id(task)]))
             elif before.desired_state != task.desired_state:

@@ -29,6 +29,7 @@ from typing import ClassVar, Protocol, runtime_checkable
 from swarmbus.agent.core.credentials import Credentials
 from swarmbus.agent.core.driver_results import Exit, Handle, Observed
 from swarmbus.agent.core.task_bundle import NodeFacts, TaskBundle
+from swarmbus.agent.core.volume_locks import EngineMounts
 from swarmbus.agent.drivers.task_ports import PortRange
 from swarmbus.kit.errors import Code, SwarmError
 from swarmbus.kit.messages.logs import LogOptions
@@ -69,6 +70,7 @@ __all__ = [
     "Stats",
     "SupportsAttach",
     "SupportsExec",
+    "SupportsForeignMounts",
     "SupportsHealth",
     "SupportsHealthWatch",
     "SupportsLogs",
@@ -329,6 +331,17 @@ class SupportsVolumes(Protocol):
 
         Succeeds if it doesn't exist. Raises Temporary, or Failed if the volume is in use.
         """
+
+
+@runtime_checkable
+class SupportsForeignMounts(Protocol):
+    """A driver with ``SupportsVolumes`` whose engine also runs containers that aren't this node's tasks."""
+
+    def has_responded(self) -> bool:
+        """Return whether the engine has responded at any time since the driver was loaded."""
+
+    async def list_foreign_mounts(self) -> EngineMounts:
+        """Return those containers in any state, with their mounts. Raises Temporary."""
 
 
 @runtime_checkable

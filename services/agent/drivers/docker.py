@@ -180,8 +180,12 @@ class DockerEngineClient:
         )
 
     async def _list_containers_by_label(self, label: str) -> tuple[ContainerSummary, ...]:
-        labels = [f"{NODE_LABEL}={self._node_id}", label]
-        found = await self._call_in_thread_pool(lambda client: client.containers(all=True, filters={"label": labels}))
+        return await self.list_containers(f"{NODE_LABEL}={self._node_id}", label)
+
+    async def list_containers(self, *labels: str) -> tuple[ContainerSummary, ...]:
+        """Return the containers in any state that have all of these labels."""
+        filters = {"label": list(labels)} if labels else None
+        found = await self._call_in_thread_pool(lambda client: client.containers(all=True, filters=filters))
         return msgspec.convert(found, tuple[ContainerSummary, ...])
 
     async def find_standalone_container(self, task_id: str) -> InspectedContainer | None:

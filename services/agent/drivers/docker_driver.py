@@ -15,6 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
 
+from swarmbus.agent.core.volume_locks import EngineMounts
 from swarmbus.agent.drivers.api import (
     API_VERSION,
     Capabilities,
@@ -38,6 +39,7 @@ from swarmbus.agent.drivers.docker_spec import OPTIONS, TASK_LABEL, standalone_t
 from swarmbus.agent.drivers.docker_standalone import StandaloneContainerController
 from swarmbus.agent.drivers.docker_state import LocalVolume, parse_engine_timestamp
 from swarmbus.agent.drivers.docker_task import DockerController
+from swarmbus.agent.drivers.docker_volume_users import list_foreign_mounts
 from swarmbus.agent.drivers.task_files import TaskFileStore
 from swarmbus.kit.errors import AlreadyExists, NotFound
 from swarmbus.kit.messages.images import RegistryImage
@@ -146,6 +148,13 @@ class DockerDriver:
                 if each.is_persistent
             ),
         )
+
+    def has_responded(self) -> bool:
+        return self._engine is not None and self._engine.run > 0
+
+    async def list_foreign_mounts(self) -> EngineMounts:
+        assert self._context is not None, "the driver must be loaded first"
+        return await list_foreign_mounts(self._require_engine(), self._context)
 
     async def make_volume(self, name: str) -> str:
         return (await self._require_engine().make_volume(name)).path

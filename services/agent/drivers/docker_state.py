@@ -125,6 +125,14 @@ class ImageDistributionInfo(msgspec.Struct, frozen=True):
         )
 
 
+class MountPoint(msgspec.Struct, frozen=True):
+    """A container's mount, including one from ``--volumes-from``. Only a volume has a name."""
+
+    name: str = msgspec.field(default="", name="Name")
+    source: str = msgspec.field(default="", name="Source")
+    is_writable: bool = msgspec.field(default=True, name="RW")
+
+
 class ContainerSummary(msgspec.Struct, frozen=True):
     id: str = msgspec.field(name="Id")
     state: str = msgspec.field(default="", name="State")
@@ -132,6 +140,7 @@ class ContainerSummary(msgspec.Struct, frozen=True):
     names: list[str] = msgspec.field(default_factory=list, name="Names")
     status: str = msgspec.field(default="", name="Status")
     """Human-readable status: the time in the current state, and the health in parentheses."""
+    mounts: list[MountPoint] | None = msgspec.field(default=None, name="Mounts")
 
     @property
     def name(self) -> str:

@@ -21,6 +21,7 @@ from swarmbus.agent.shell.backup_tasks import VolumeCopyContext
 from swarmbus.agent.shell.database import TaskDatabase
 from swarmbus.agent.shell.disk_usage import DiskUsageMonitor
 from swarmbus.agent.shell.drivers import TaskDriverRegistry
+from swarmbus.agent.shell.foreign_writers import ForeignWriterDetector
 from swarmbus.agent.shell.health import HealthCheckRunner
 from swarmbus.agent.shell.image_retention import ListedImageRetainer, retain_images
 from swarmbus.agent.shell.local_volumes import LocalVolumeTracker
@@ -112,6 +113,11 @@ class AgentApp(DeferredReadinessMixin):
                 self._local_volumes,
                 lambda volume: self.tasks.find_volume_user(volume),  # noqa: PLW0108 - self.tasks is created later
                 lambda: self.tasks.retry_volume_blocked_tasks(),  # noqa: PLW0108 - self.tasks is created later
+                ForeignWriterDetector(
+                    self._drivers.get_volume_capable_drivers,
+                    lambda: self.tasks.entries.values(),  # noqa: PLW0108 - self.tasks is created later
+                    self._build_node_facts(),
+                ),
             ),
         )
         self._disks = DiskUsageMonitor(

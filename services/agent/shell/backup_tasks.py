@@ -10,6 +10,9 @@ restarts. A marker file in ``worker/copies`` records that the ``after`` hook is 
 A backup with the ``stop`` option requires that the volume's writers are stopped, and the dispatcher stops them when the
 backup task reaches STARTING. The backup repository is therefore tested earlier, in ``prepare``, so that an unreachable
 destination rejects the task before anything is stopped.
+
+A restore, a move, and a backup with ``stop`` need exclusive access to the volume. If a foreign container or process uses
+it, they fail instead of waiting, because a service may be stopped until they finish.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ import msgspec
 
 from swarmbus.agent.core.driver_results import Exit, Handle, Observed
 from swarmbus.agent.core.task_bundle import TaskBundle
+from swarmbus.agent.core.volume_locks import WritableLocation
 from swarmbus.agent.drivers.api import (
     AlreadyPrepared,
     Command,
@@ -41,6 +45,7 @@ from swarmbus.agent.drivers.api import (
     TaskGone,
 )
 from swarmbus.agent.drivers.process_task import ProcessController
+from swarmbus.agent.shell.foreign_writers import POLL_INTERVAL_S, ForeignWriterDetector
 from swarmbus.agent.shell.local_volumes import LocalVolumeTracker
 from swarmbus.kit.bus.reconnect import BackOff
 from swarmbus.kit.errors import SwarmError
@@ -93,18 +98,24 @@ class VolumeCopyContext:
     """State that a node's volume copy tasks share."""
 
     def __init__(
-        self, worker_dir: Path, volumes: LocalVolumeTracker, find_user: FindUser, on_read: Callable[[], None]
+        self,
+        worker_dir: Path,
+        volumes: LocalVolumeTracker,
+        find_user: FindUser,
+        on_read: Callable[[], None],
+        foreign_writers: ForeignWriterDetector,
     ) -> None:
         """``on_read`` is called when a backup has finished with its volume, so that other tasks may write to it again."""
         self._directory = worker_dir / "copies"
         self.volumes = volumes
         self.find_user = find_user
         self.on_read = on_read
+        self.foreign_writers = foreign_writers
         self.log = Log("copies")
 
     async def volume_path(self, copied: VolumeCopy) -> Path:
         """Return the path of a volume, or the path where a new one will be created. Raises Rejected."""
-        while_unused = copied.stop or copied.is_new or bool(copied.moves_to)
+        while_unused = _needs_exclusive_access(copied)
         return await self.volumes.find(_build_volume_key(copied), create=copied.is_new, while_unused=while_unused)
 
     def with_copy_environment(self, bundle: TaskBundle, source_dir: Path) -> TaskBundle:
@@ -138,11 +149,14 @@ class VolumeCopyController:
         self._clone = copies.get_task_file_path(self._id, _CLONE)
         """A symbolic link to the reflink clone of the volume, which exists only if the backup reads from a clone."""
         self._on_progress: Callable[[str], None] = lambda _: None
+        self._conflict = ""
+        """The error about a foreign container that started to use the volume during the copy."""
 
     async def update(self, bundle: TaskBundle) -> None:
         self._bundle = bundle
 
     async def prepare(self) -> None:
+        await self._require_exclusive_access()
         source_dir = await self._copies.volume_path(self._copy)
         make_directory(self._after_marker.parent)
         # Ignore AlreadyPrepared, which occurs if an earlier agent process prepared the task and then restarted during
@@ -151,6 +165,30 @@ class VolumeCopyController:
             await self._inner.prepare()
         if self._copy.stop and isinstance(classify_system_task(self._bundle.spec.task), Backup):
             await self._check_repository_usable(source_dir)
+
+    async def _find_conflict(self, *, is_quick: bool = False) -> str:
+        """Return an error about a foreign user of the volume, or an empty string."""
+        volume = WritableLocation(self._copy.engine, self._copy.name)
+        found = await self._copies.foreign_writers.find(
+            volume, self._id, counts_readers=self._copy.is_new, is_quick=is_quick
+        )
+        return "" if found is None else found.copy_error
+
+    async def _require_exclusive_access(self) -> None:
+        if _needs_exclusive_access(self._copy) and (conflict := await self._find_conflict()):
+            raise Failed(conflict)
+
+    async def _stop_on_conflict(self) -> None:
+        """Stop the copy if a foreign container starts to use the volume before the copy has finished with it."""
+        while True:
+            await asyncio.sleep(POLL_INTERVAL_S)
+            conflict = await self._find_conflict(is_quick=True)
+            if self._copies.has_finished_reading_volume(self._id):
+                return
+            if conflict:
+                self._conflict = conflict
+                await self._inner.shutdown(POLL_INTERVAL_S)
+                return
 
     async def _check_repository_usable(self, source_dir: Path) -> None:
         """Verify that the repository is usable; raises Failed."""
@@ -173,6 +211,7 @@ class VolumeCopyController:
         try:
             await self._inner.inspect()
         except TaskGone:
+            await self._require_exclusive_access()
             source_dir = await self._copies.volume_path(self._copy)
             if (
                 self._copy.before
@@ -238,11 +277,16 @@ class VolumeCopyController:
             async with TaskOwner("copy") as owner:
                 if self._copy.stop:
                     owner.spawn("read", self._signal_when_read())
+                if self._copy.stop or self._copy.is_new:
+                    owner.spawn("foreign users", self._stop_on_conflict())
                 end = await self._inner.wait()
         except DriverError:
             await self._run_after_hook()
             raise
-        problem = await self._run_after_hook()
+        if end.ok and self._copy.stop and self._copy.moves_to:
+            # Check once more, because the leader pins the new copy when this task completes.
+            self._conflict = self._conflict or await self._find_conflict(is_quick=True)
+        problem = await self._run_after_hook() or self._conflict
         await self._remove_volume_clone()
         if self._copy.is_new and not end.ok:
             await self._remove_empty_volume()
@@ -391,6 +435,11 @@ async def _run_to_exit(opening: Awaitable[ExecSession], timeout_s: float) -> tup
 
 def _collapse_to_one_line(output: str) -> str:
     return " / ".join(filter(None, map(str.strip, output.splitlines())))[-ERROR_CHARACTERS_MAX:]
+
+
+def _needs_exclusive_access(copied: VolumeCopy) -> bool:
+    """Return whether a copy fails if the volume has a foreign user. A move does so before it stops any task."""
+    return copied.stop or not copied.is_backup
 
 
 def _build_volume_key(copied: VolumeCopy) -> VolumeKey:

@@ -34,6 +34,10 @@ from swarmbus.kit.model.specs import TaskSpec
 DISK_RETRY_S = 1.0
 
 
+class Blocked(Temporary):
+    """The task waits for a condition that produces no event, so the operation is retried at a fixed interval."""
+
+
 async def run_driver_operation(
     operation: DriverOperation,
     controller: Controller,
@@ -85,7 +89,7 @@ def error_to_event(error: Exception, operation: DriverOperation) -> Event | None
         case AlreadyPrepared():
             return Prepared()
         case Temporary():
-            return OperationFailed(str(error), retry_after_s=error.retry_after_s)
+            return OperationFailed(str(error), retry_after_s=error.retry_after_s, is_polling=isinstance(error, Blocked))
         case MissingDependency():
             return OperationFailed(str(error), retry_after_s=0.0)
         case TimeoutError():

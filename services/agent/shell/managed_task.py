@@ -36,6 +36,10 @@ class ManagedTask(Struct, eq=False):
     """The locations where the task writes persistent data."""
     was_running: bool = False
     """Whether the driver found the task already running before its start operation completed."""
+    is_held_back: bool = False
+    """Whether the task is starting but isn't allowed to use its volumes yet."""
+    was_released: bool = False
+    """Whether the task was allowed to start before, so that it may be running even though that attempt failed."""
     waits_for_driver: bool = False
     grace_s: float = 0.0
     """A stop grace period from the dispatcher, which overrides the one in the task's spec if it is longer."""

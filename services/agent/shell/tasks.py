@@ -6,7 +6,7 @@ This module contains no decision logic. Invariants:
 - A status is on disk before it is reported to the dispatcher (``task_persistence``).
 - A canceled driver operation has returned before the same task's next operation starts.
 - After an agent restart, all tasks in the database are restored before a new assignment is accepted.
-- No task starts while a stopping task may still write to the same volume or directory (``core.volume_locks``).
+- No task starts while a stopping task or a foreign writer may still write to its data (``volume_gate``).
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from swarmbus.agent.core.task import (
 from swarmbus.agent.core.task_bundle import NodeFacts, format_task_name, overlay_join_request
 from swarmbus.agent.core.templates import TemplateError
 from swarmbus.agent.core.volume_inventory import mounted_volumes
-from swarmbus.agent.core.volume_locks import VolumeWriterTask, WritableLocation, get_writable_locations, reason_to_wait
+from swarmbus.agent.core.volume_locks import WritableLocation, get_writable_locations
 from swarmbus.agent.core.worker import (
     AddTask,
     AssignmentTracker,
@@ -63,6 +63,7 @@ from swarmbus.agent.shell.overlay import OverlayClient
 from swarmbus.agent.shell.secrets import SecretDriverClient
 from swarmbus.agent.shell.start_confirmation import TaskStartGate
 from swarmbus.agent.shell.task_persistence import TaskPersistence
+from swarmbus.agent.shell.volume_gate import VolumeGate
 from swarmbus.kit.messages.overlay import JoinNetworks
 from swarmbus.kit.messages.session import Assignments
 from swarmbus.kit.model.ids import TaskId, VolumeId
@@ -122,8 +123,7 @@ class TaskRunner:
         self._entries: dict[TaskId, ManagedTask] = {}
         self._persistence = TaskPersistence(database, self._report_stored_statuses)
         self._orphans = OrphanTaskTracker(drivers, owner, self._entries, self.retry_volume_blocked_tasks)
-        self._blocked: set[TaskId] = set()
-        """Tasks that are waiting for other writers of the same location to exit."""
+        self._volume_gate = VolumeGate(self._entries, lambda: self._worker, drivers, self._orphans, copies)
 
     # -- called by the app --
 
@@ -465,6 +465,7 @@ class TaskRunner:
             if operation is DriverOperation.START:
                 if not entry.was_running:
                     await self.start_confirmation.wait()
+                await self._volume_gate.check(entry, controller)
                 self._check_resources_released(entry)
             elif operation is DriverOperation.REMOVE:
                 await entry.retain_log(controller, self.log_archive)
@@ -505,7 +506,7 @@ class TaskRunner:
         return OperationFailed(f"{error}; the task may still be running", retry_after_s=0.0)
 
     def _check_resources_released(self, entry: ManagedTask) -> None:
-        """Verify that no other task still holds the task's resources or volumes. Raises Temporary."""
+        """Verify that no other task still holds the task's generic resources. Raises Temporary."""
         started = (
             (other.task.id, other.task.generic)
             for other in self._entries.values()
@@ -513,60 +514,11 @@ class TaskRunner:
         )
         if (held := find_resource_holder(entry.task.generic, started)) is not None:
             raise Temporary(f"cannot start the task yet: generic resource {held[0]} is still held by task {held[1]}")
-        if reason := self._describe_conflicting_writer(entry):
-            self._blocked.add(entry.task.id)
-            raise Temporary(reason)
-
-    def _describe_conflicting_writer(self, entry: ManagedTask) -> str:
-        """Return a message about another task that may still write to this task's data, or an empty string if it may
-        start.
-        """
-        if not entry.write_targets or entry.was_running:
-            return ""
-        others = (
-            each for each in self._entries.values() if each.write_targets and not each.machine.status.state.terminal
-        )
-        copied = entry.spec.task.copies
-        driver = entry.spec.task.driver if copied is None else copied.engine
-        return reason_to_wait(
-            self._build_volume_writer_info(entry),
-            map(self._build_volume_writer_info, others),
-            unknown_tasks=self._orphans.running(),
-            unrecovered_driver=driver
-            if any(each.driver.name == driver for each in self._drivers.get_drivers_pending_recovery())
-            else "",
-        )
-
-    def _build_volume_writer_info(self, entry: ManagedTask) -> VolumeWriterTask:
-        copied = entry.spec.task.copies
-        return VolumeWriterTask(
-            task_id=entry.task.id,
-            slot=(entry.task.service_id, entry.task.slot),
-            targets=entry.write_targets,
-            desired=self._worker.desired_state(entry.task.id),
-            has_started=self._may_use_volumes(entry),
-            needs_quiescence=copied is not None and copied.stop,
-        )
-
-    def _may_use_volumes(self, entry: ManagedTask) -> bool:
-        """Return whether a task may be using its volumes.
-
-        A backup task uses its volume from the time that its start is requested until it has read all the data.
-        """
-        if not TaskState.STARTING <= entry.machine.status.state <= TaskState.RUNNING:
-            return False
-        if entry.spec.task.copies is not None:
-            return not self._copies.has_finished_reading_volume(entry.task.id)
-        return entry.was_running or entry.task.id not in self._blocked
 
     def retry_volume_blocked_tasks(self) -> None:
         """Retry the blocked tasks that have no conflicting writer anymore."""
-        for task_id in sorted(self._blocked):
-            entry = self._entries.get(task_id)
-            if entry is None or not self._describe_conflicting_writer(entry):
-                self._blocked.discard(task_id)
-                if entry is not None:
-                    self._dispatch_task_event(entry, RetryNow())
+        for entry in self._volume_gate.take_unblocked_tasks():
+            self._dispatch_task_event(entry, RetryNow())
 
     async def _get_or_create_controller(self, entry: ManagedTask, *, partial: bool) -> Controller:
         if entry.controller is None:

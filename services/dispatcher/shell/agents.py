@@ -6,7 +6,7 @@ The logic is in ``core/sessions``.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from contextlib import suppress
 from typing import Protocol
 
@@ -17,6 +17,7 @@ from swarmbus.dispatcher.core.sessions.metric_commands import choose_metric_comm
 from swarmbus.dispatcher.core.sessions.node_status import NodeUpdate
 from swarmbus.dispatcher.core.sessions.retained_images import list_retained_images
 from swarmbus.dispatcher.core.sessions.sessions import AgentSessions, invalid_session_error
+from swarmbus.dispatcher.core.volume_affinity import is_pinning_setting_changed
 from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
 from swarmbus.dispatcher.shell.stream_signals import StreamSignal, StreamSignalGroup
 from swarmbus.kit.bus.api import Context
@@ -38,7 +39,7 @@ from swarmbus.kit.messages.session import (
 from swarmbus.kit.model.ids import NodeId, SessionId
 from swarmbus.kit.model.objects import ManagerPeer, Node, Service, Task
 from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.kit.model.states import NodeState
+from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.status.node_status_messages import DUPLICATE_NODE_HINT, TWO_MACHINES, has_duplicate_identity
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
 from swarmbus.kit.model.validation.validate_ingress import is_ip_address
@@ -265,6 +266,8 @@ class AgentStreams:
                 if stream is not None:
                     stream.wake_up.notify()
             elif event.table is Table.CLUSTER:
+                if is_pinning_setting_changed(event.old, event.new):
+                    self._resend_pinned_volumes(self._state.tasks.values())
                 self.notify()
 
     def on_task_drained(self, task: Task) -> None:
@@ -319,15 +322,26 @@ class AgentStreams:
                     wake_up.notify()
 
     def _on_service_change(self, event: ObjectChangeEvent) -> None:
-        """Notify a service's nodes if it moved to another stack, which doesn't replace its tasks."""
+        """Notify a service's nodes of changes that don't replace its tasks: its stack, and which volumes are pinned."""
         old, new = event.old, event.new
         if not (isinstance(old, Service) and isinstance(new, Service)):
             return
+        if new.spec.task.container.mounts and old.spec != new.spec:
+            self._resend_pinned_volumes(self._state.tasks_of_service(new.id).values())
         if old.spec.annotations.labels.get(STACK_LABEL) != new.spec.annotations.labels.get(STACK_LABEL):
             for task in self._state.tasks_of_service(new.id).values():
-                for wake_up, builder in self._builders.get(NodeId(task.node_id or ""), {}).items():
-                    builder.resend_task(task)
-                    wake_up.notify()
+                self._resend_task(task)
+
+    def _resend_pinned_volumes(self, tasks: Iterable[Task]) -> None:
+        for task in tasks:
+            spec = self._state.spec(task.service_id, task.spec_version)
+            if task.status.state < TaskState.RUNNING and spec is not None and spec.task.container.mounts:
+                self._resend_task(task)
+
+    def _resend_task(self, task: Task) -> None:
+        for wake_up, builder in self._builders.get(NodeId(task.node_id or ""), {}).items():
+            builder.resend_task(task)
+            wake_up.notify()
 
     def _on_volume_change(self, event: ObjectChangeEvent) -> None:
         for builders in self._builders.values():

@@ -157,6 +157,11 @@ class AssignedTask(Value, frozen=True, kw_only=True):
     """
     has_changed_stack: bool = False
     """Whether the service is in another stack than the one in the task's spec. This affects who may read its log."""
+    pinned_volumes: tuple[str, ...] = ()
+    """The task's local volumes that allow only one writer, by name, even if their pins aren't stored yet.
+
+    The task doesn't start while a container or process that isn't one of the node's tasks writes to one of them.
+    """
 
 
 class AssignedVolume(Value, frozen=True, kw_only=True):

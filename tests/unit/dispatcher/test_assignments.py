@@ -18,13 +18,16 @@ from swarmbus.kit.model.specs import (
     ConfigSpec,
     ContainerSpec,
     FileTarget,
+    Mount,
     NetworkAttachmentConfig,
     Platform,
+    Replicated,
     SecretReference,
     SecretSpec,
+    ServiceSpec,
     TaskSpec,
 )
-from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.states import MountType, TaskState
 from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.transaction import Op, Transaction, build_remove_op, build_update_op, create
 from swarmbus.kit.wire.codec import encode
@@ -330,3 +333,16 @@ def test_stopping_task_uses_current_stop_grace_period() -> None:
     scene.change("t", desired_state=TaskState.SHUTDOWN)
     (stopping,) = scene.take().tasks
     assert stopping.stop_grace_period_s == 15.0
+
+
+@pytest.mark.parametrize(("replicas", "pinned"), [(1, ("data", "own-2")), (2, ("own-2",))])
+def test_assignment_lists_pinned_volumes_before_pin_is_stored(replicas: int, pinned: tuple[str, ...]) -> None:
+    scene = Scene()
+    sources: dict[str, dict[str, str]] = {"data": {}, "own-{{.Task.Slot}}": {}, "cache": {"swarmbus.keep": "no"}}
+    mounts = tuple(Mount(type=MountType.VOLUME, source=name, target="/x", labels=sources[name]) for name in sources)
+    template = _replace(scene.template(3), task=TaskSpec(container=ContainerSpec(mounts=mounts)))
+    spec = ServiceSpec(annotations=template.annotations, task=template.task, mode=Replicated(replicas=replicas))
+    scene.write(create(Service(id=S, spec=spec)), create(template))
+    scene.add("a", version=3)
+    scene.change("a", slot=2)
+    assert scene.open().tasks[0].pinned_volumes == pinned

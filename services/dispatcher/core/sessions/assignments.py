@@ -23,9 +23,11 @@ from collections.abc import Callable, Iterable, Iterator
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.planning.transactions import estimate_write_bytes
+from swarmbus.dispatcher.core.volume_affinity import is_volume_unpinned
 from swarmbus.kit.messages.session import AssignedTask, AssignedVolume, Assignments
+from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId, VolumeId
-from swarmbus.kit.model.objects import Config, Network, Secret, SpecVersion, Task, Volume
+from swarmbus.kit.model.objects import Config, Network, Secret, Service, SpecVersion, Task, Volume
 from swarmbus.kit.model.specs import GenericResource
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import TaskState
@@ -334,7 +336,13 @@ def _build_assigned_task(view: StoreView, task: Task, spec: SpecVersion | None) 
         has_changed_stack=service is not None
         and spec is not None
         and service.spec.annotations.labels.get(STACK_LABEL) != spec.annotations.labels.get(STACK_LABEL),
+        pinned_volumes=() if service is None or spec is None else _list_pinned_volumes(view, service, task, spec),
     )
+
+
+def _list_pinned_volumes(view: StoreView, service: Service, task: Task, spec: SpecVersion) -> tuple[str, ...]:
+    mounts = list_slot_volume_mounts(spec, service.id, task.slot) if spec.task.container.mounts else ()
+    return tuple(each.key.name for each in mounts if not is_volume_unpinned(view, service.spec, each))
 
 
 def _get_stop_grace_period_s(view: StoreView, task: Task) -> float:

@@ -40,6 +40,7 @@ from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.specs import Dependency
 from swarmbus.kit.model.states import Availability, DependencyCondition, NodeState, RestartCondition, TaskState
 from swarmbus.kit.model.status.node_status_messages import format_node_state
+from swarmbus.kit.model.status.volume_waits import get_volume_wait
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 
 EXITED_WITH_ZERO = "exited with code 0"
@@ -188,6 +189,9 @@ def _diagnose_assigned_task(view: PlannerView, service: Service, task: Task, now
         return _build_task_finding(view, task, message, since=since, failed=ended[-1] if ended else None)
     if state is TaskState.STARTING and is_standalone_container_task(view, task):
         return None  # There is nothing to report, because the user hasn't started the container yet.
+    if (wait := get_volume_wait(task.status)) is not None:
+        found = _build_task_finding(view, task, wait.waits_for, since=since, remedy=wait.remedy)
+        return replace(found, volume=wait.volume, is_idle=True)
     error = f" ({task.status.error})" if task.status.error else ""
     return _build_task_finding(
         view, task, _AGENT_STEPS[state] + error, since=since, failed=last_failed_predecessor(view, task)

@@ -49,6 +49,7 @@ from swarmbus.kit.model.objects import Service, Task, get_stack_name
 from swarmbus.kit.model.states import TaskState, UpdateState
 from swarmbus.kit.model.status import health_summary
 from swarmbus.kit.model.status.health_summary import BAD, GOOD, WAIT, WARN, Stand
+from swarmbus.kit.model.status.volume_waits import get_volume_wait
 from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 from swarmbus.kit.model.workloads.system_tasks import BackupStore, classify_system_task
 
@@ -213,7 +214,7 @@ def _find_task_issues(context: IssueContext, service: Service) -> Iterator[Need]
         yield from _find_slow_crash_loop_issues(context, service, seen)
         return
     finding = None if task is None else diagnose_task(context.view, task, context.placements, now)
-    if task is not None and finding is not None and not why:
+    if task is not None and finding is not None and (not why or get_volume_wait(task.status)):
         why = f"{format_full_task_name(context.view, task)} waits for {finding.waits_for}"
     unsteady = sum(health.standing == BAD and task.status.state is TaskState.RUNNING for task, health in judged)
     running = max(0, seen.status.running - unsteady)

@@ -1,0 +1,174 @@
+"""Finds the users of a local volume that aren't this node's tasks: other containers, and processes on the host.
+
+``core.volume_locks`` decides which containers count. A process counts if it has a file in the volume open for writing
+and the agent may inspect it, which requires root or the same user. The result is a snapshot: nothing here prevents
+another user from starting later.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import stat
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from itertools import islice
+from pathlib import Path, PurePath
+
+from swarmbus.agent.core.task_bundle import NodeFacts
+from swarmbus.agent.core.volume_locks import (
+    ForeignContainer,
+    WritableLocation,
+    describe_engine_outage,
+    describe_foreign_process,
+    find_foreign_container,
+)
+from swarmbus.agent.drivers.api import SupportsForeignMounts
+from swarmbus.agent.shell.managed_task import ManagedTask
+from swarmbus.agent.taskd.processes import all_pids, read_proc_stat
+from swarmbus.kit.errors import SwarmError
+from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.status.volume_waits import VolumeWait
+from swarmbus.kit.runtime.log import Log
+
+POLL_INTERVAL_S = 2.0
+"""How often the check is repeated while a task waits, or while a copy needs exclusive access."""
+TIMEOUT_S = 10.0
+"""The time limit for an engine's response, and separately for inspecting the host's paths and processes."""
+DESCRIPTORS_MAX = 10_000
+"""The number of file descriptors that are inspected per process. The rest are ignored."""
+ANCESTORS_MAX = 100
+
+
+class ForeignWriterDetector:
+    def __init__(
+        self,
+        engines: Callable[[], Mapping[str, object]],
+        tasks: Callable[[], Iterable[ManagedTask]],
+        node: NodeFacts,
+    ) -> None:
+        """``engines`` returns the drivers that manage volumes, by name. ``tasks`` returns this node's tasks."""
+        self._engines = engines
+        self._tasks = tasks
+        self._volumes_dir = node.volumes_dir
+        self._hostname = node.hostname
+        self._log = Log("volumes")
+
+    async def find(
+        self, volume: WritableLocation, task_id: str, *, counts_readers: bool = False, is_quick: bool = False
+    ) -> VolumeWait | None:
+        """Return the obstacle to a task's exclusive access to a volume, or None if there is none.
+
+        With ``is_quick``, only the containers that an engine reports count, and symbolic links aren't resolved.
+        """
+        directory = "" if volume.engine else f"{self._volumes_dir}/{volume.name}"
+        containers: list[ForeignContainer] = []
+        for name, engine in sorted(self._engines().items()):
+            # An engine that has never responded may be uninstalled, or inaccessible to a rootless node. Such an engine
+            # must not block the node's own volumes forever.
+            if not isinstance(engine, SupportsForeignMounts) or not (name == volume.engine or engine.has_responded()):
+                continue
+            try:
+                async with asyncio.timeout(TIMEOUT_S):
+                    listing = await engine.list_foreign_mounts()
+            except (SwarmError, TimeoutError) as error:
+                reason = str(error) or f"the {name} engine did not respond within {TIMEOUT_S:g} s"
+                return None if is_quick else describe_engine_outage(volume.name, reason, self._hostname)
+            containers += listing.containers
+            directory = listing.volumes.get(volume.name, "") if name == volume.engine else directory
+        if not directory:
+            return None
+
+        def find_container(path: str, among: Iterable[ForeignContainer]) -> VolumeWait | None:
+            return find_foreign_container(volume.name, path, among, self._hostname, counts_readers=counts_readers)
+
+        found = find_container(directory, containers)
+        if found is not None or is_quick:
+            return found
+        own_pids = self._get_own_pids(volume, task_id)
+
+        def inspect_host() -> VolumeWait | None:
+            found = find_container(os.path.realpath(directory), map(_resolve_mount_paths, containers))
+            writer = None if found or own_pids is None else _find_writing_process(Path(directory), own_pids)
+            return found if writer is None else describe_foreign_process(volume.name, *writer, self._hostname)
+
+        try:
+            async with asyncio.timeout(TIMEOUT_S):
+                return await asyncio.to_thread(inspect_host)
+        except TimeoutError:
+            # Continue, because an unresponsive network mount of an unrelated container must not block every database.
+            self._log.warning("timed out checking host processes for volume writers", volume=volume.name)
+            return None
+
+    def _get_own_pids(self, volume: WritableLocation, task_id: str) -> set[int] | None:
+        """Return the main processes of this node's tasks, or None if a task on the volume hasn't reported its PID."""
+        pids = set()
+        for each in self._tasks():
+            status = each.machine.status
+            if each.task.id != task_id and TaskState.STARTING <= status.state <= TaskState.RUNNING:
+                if not status.pid and not each.is_held_back and volume in each.write_targets:
+                    return None
+                pids.add(status.pid)
+        return pids - {0}
+
+
+def _resolve_mount_paths(container: ForeignContainer) -> ForeignContainer:
+    mounts = (replace(each, path=os.path.realpath(each.path)) for each in container.mounts if each.path)
+    return replace(container, mounts=tuple(mounts))
+
+
+def _find_writing_process(directory: Path, own_pids: Collection[int]) -> tuple[int, str] | None:
+    """Return the PID and name of a foreign process that has a file in a directory open for writing. Blocks.
+
+    For a server with worker processes, the result is the main process, because stopping a worker achieves nothing.
+    """
+    try:
+        names = frozenset(os.listdir(directory))
+    except OSError:
+        return None
+    # A task's daemons and exec sessions descend from the parent of its main process (taskd or the container's shim),
+    # or from the agent.
+    parents = {found.parent for found in map(read_proc_stat, own_pids) if found is not None}
+    own = {*own_pids, *parents, *([os.getpid()] if own_pids else ())} - {1}
+    for pid in all_pids() if names else ():
+        with suppress(OSError):  # The process has exited, or belongs to another user.
+            if _has_file_open_for_writing(pid, directory, names) and own.isdisjoint(lineage := [*_iter_lineage(pid)]):
+                name = _read_process_name(pid)
+                return next(each for each in reversed(lineage) if _read_process_name(each) == name), name
+    return None
+
+
+def _has_file_open_for_writing(pid: int, directory: Path, names: Collection[str]) -> bool:
+    """Return whether a process writes to a file in a directory, whose entries are ``names``.
+
+    The process may see the directory at another path, so each suffix of a file's path is tried, and the inodes are
+    compared. The open file is accessed only after a match by name, because its file system may be unresponsive.
+    """
+    with os.scandir(f"/proc/{pid}/fd") as descriptors:
+        for each in islice(descriptors, DESCRIPTORS_MAX):
+            with suppress(OSError):
+                parts = os.readlink(each.path).split("/")
+                for start in range(1, len(parts)):
+                    if parts[start] in names and each.stat(follow_symlinks=False).st_mode & stat.S_IWUSR:
+                        candidate = PurePath(directory, *parts[start:])
+                        if os.path.isfile(candidate) and os.path.samefile(candidate, each.path):
+                            return True
+    return False
+
+
+def _iter_lineage(pid: int) -> Iterator[int]:
+    """Yield a process and its ancestors, except for the init process."""
+    for _ in range(ANCESTORS_MAX):
+        yield pid
+        found = read_proc_stat(pid)
+        if found is None or found.parent <= 1:
+            return
+        pid = found.parent
+
+
+def _read_process_name(pid: int) -> str:
+    try:
+        return Path(f"/proc/{pid}/comm").read_text(errors="replace").strip()
+    except OSError:
+        return ""

@@ -1,0 +1,114 @@
+"""Holds back the start of a task while anything else may write to its data. ``core.volume_locks`` has the rules."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+
+from swarmbus.agent.core.volume_locks import VolumeWriterTask, reason_to_wait
+from swarmbus.agent.core.worker import AssignmentTracker
+from swarmbus.agent.drivers.api import Controller, Temporary
+from swarmbus.agent.shell.backup_tasks import VolumeCopyContext
+from swarmbus.agent.shell.driver_calls import Blocked
+from swarmbus.agent.shell.drivers import TaskDriverRegistry
+from swarmbus.agent.shell.foreign_writers import POLL_INTERVAL_S
+from swarmbus.agent.shell.managed_task import ManagedTask
+from swarmbus.agent.shell.orphans import OrphanTaskTracker
+from swarmbus.kit.errors import SwarmError
+from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.states import TaskState
+
+
+class VolumeGate:
+    def __init__(
+        self,
+        entries: Mapping[TaskId, ManagedTask],
+        assignments: Callable[[], AssignmentTracker],
+        drivers: TaskDriverRegistry,
+        orphans: OrphanTaskTracker,
+        copies: VolumeCopyContext,
+    ) -> None:
+        self._entries = entries
+        self._assignments = assignments
+        self._drivers = drivers
+        self._orphans = orphans
+        self._copies = copies
+        self._blocked: set[TaskId] = set()
+        """Tasks that are waiting for other tasks of this node to exit."""
+
+    async def check(self, entry: ManagedTask, controller: Controller) -> None:
+        """Verify that a task may start now. Raises Temporary."""
+        if not entry.write_targets or entry.was_running:
+            return
+        entry.is_held_back = entry.is_held_back or not entry.was_released
+        self._check_own_tasks(entry)
+        pinned = self._assignments().get_pinned_volumes(entry.task.id) or ()
+        for volume in sorted(each for each in entry.write_targets if each.name in pinned):
+            wait = await self._copies.foreign_writers.find(volume, entry.task.id)
+            if wait is not None and not await _has_started(controller):
+                entry.is_held_back = True
+                raise Blocked(wait.task_error, retry_after_s=POLL_INTERVAL_S)
+        self._check_own_tasks(entry)  # A backup may have started while the host was inspected.
+        entry.is_held_back, entry.was_released = False, True
+
+    def take_unblocked_tasks(self) -> Iterator[ManagedTask]:
+        """Yield the tasks that no longer wait for another task of this node."""
+        for task_id in sorted(self._blocked):
+            entry = self._entries.get(task_id)
+            if entry is None or not self._describe_conflicting_writer(entry):
+                self._blocked.discard(task_id)
+                if entry is not None:
+                    yield entry
+
+    def _check_own_tasks(self, entry: ManagedTask) -> None:
+        if reason := self._describe_conflicting_writer(entry):
+            self._blocked.add(entry.task.id)
+            entry.is_held_back = True
+            raise Temporary(reason)
+
+    def _describe_conflicting_writer(self, entry: ManagedTask) -> str:
+        """Return a message about another task that may still write to this task's data, or an empty string."""
+        others = (
+            each for each in self._entries.values() if each.write_targets and not each.machine.status.state.terminal
+        )
+        copied = entry.spec.task.copies
+        driver = entry.spec.task.driver if copied is None else copied.engine
+        return reason_to_wait(
+            self._build_volume_writer_info(entry),
+            map(self._build_volume_writer_info, others),
+            unknown_tasks=self._orphans.running(),
+            unrecovered_driver=driver
+            if any(each.driver.name == driver for each in self._drivers.get_drivers_pending_recovery())
+            else "",
+            has_assignment=self._assignments().get_pinned_volumes(entry.task.id) is not None,
+        )
+
+    def _build_volume_writer_info(self, entry: ManagedTask) -> VolumeWriterTask:
+        copied = entry.spec.task.copies
+        return VolumeWriterTask(
+            task_id=entry.task.id,
+            slot=(entry.task.service_id, entry.task.slot),
+            targets=entry.write_targets,
+            desired=self._assignments().desired_state(entry.task.id),
+            has_started=self._may_use_volumes(entry),
+            needs_quiescence=copied is not None and copied.stop,
+        )
+
+    def _may_use_volumes(self, entry: ManagedTask) -> bool:
+        """Return whether a task may be using its volumes.
+
+        A backup task uses its volume from the time that its start is requested until it has read all the data.
+        """
+        if not TaskState.STARTING <= entry.machine.status.state <= TaskState.RUNNING:
+            return False
+        if entry.spec.task.copies is not None:
+            return not self._copies.has_finished_reading_volume(entry.task.id)
+        return not entry.is_held_back
+
+
+async def _has_started(controller: Controller) -> bool:
+    """Return whether an earlier attempt started the task, whose own processes then look like foreign writers."""
+    try:
+        await controller.inspect()
+    except SwarmError:
+        return False
+    return True
