@@ -11,6 +11,9 @@ import pytest
 
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.swarmctl import main
+from swarmbus.kit.model.objects import LocalVolume
+from swarmbus.kit.model.storage.local_volumes import HeldVolume, VolumeKey, build_local_volume_id
+from swarmbus.kit.state.transaction import create
 from tests.support.control_server import ControlServer, ServedSocket
 from tests.support.scripted_engine import ScriptedEngine, scripted_engine
 
@@ -62,6 +65,7 @@ DOCKER_OBJECTS: dict[str, Any] = {
         service("db", Secrets=[reference("Secret", "password")]),
         JOB,
     ],
+    "tasks": [],
 }
 
 
@@ -98,7 +102,8 @@ def test_import_shows_plan_first_and_creates_only_missing_objects(
         "nothing was changed: use --apply to import",
     ]
     assert not served.state.services
-    assert main(["import", "docker", "--apply"]) == 0
+    assert main(["import", "docker", "--apply"]) == CommandExitCode.FAILED
+    assert "not imported: db" in capsys.readouterr().err
     (web,) = served.state.services.values()
     (network,), (config,) = served.state.networks.values(), served.state.configs.values()
     assert (network.spec.annotations.name, config.spec.data) == ("back", b"hello")
@@ -130,3 +135,47 @@ def test_import_rejects_unusable_docker_host(served: ControlServer, tmp_path: Pa
     assert main(["import", "docker", "-H", f"unix://{tmp_path}/none.sock"]) == CommandExitCode.FAILED
     assert "is not responding" in capsys.readouterr().err
     assert main(["import", "docker", "-H", "tcp://127.0.0.1:1"]) == CommandExitCode.USAGE
+
+
+@pytest.mark.parametrize(
+    ("host", "copies", "order", "is_created", "text"),
+    [
+        ("beta", {"beta"}, "stop-first", True, "waits until you run `docker service scale pg=0`"),
+        ("beta", {"beta"}, "start-first", False, "`docker service update --update-order stop-first pg`"),
+        ("beta", {"alpha", "beta"}, "stop-first", False, "`swarmctl volume pin docker/data beta`"),
+        ("beta", {"alpha"}, "stop-first", False, "that node does not report it"),
+        ("elsewhere", {"alpha"}, "stop-first", False, "on host elsewhere, which has not joined this cluster"),
+    ],
+)
+def test_import_fails_when_docker_swarm_uses_volume(
+    served: ControlServer,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: Text,
+    *,
+    host: str,
+    copies: set[str],
+    order: str,
+    is_created: bool,
+    text: str,
+) -> None:
+    database = service("pg", Mounts=[{"Type": "volume", "Source": "data", "Target": "/data"}])
+    database["Spec"] |= {"Mode": {"Replicated": {"Replicas": 1}}, "UpdateConfig": {"Order": order}}
+    status = {"State": "running", "ContainerStatus": {"ContainerID": "c"}}
+    task = {
+        "ServiceID": "id-pg",
+        "Slot": 1,
+        "NodeID": "x",
+        "DesiredState": "running",
+        "CreatedAt": "",
+        "Status": status,
+    }
+    monkeypatch.setitem(DOCKER_OBJECTS, "services", [database])
+    monkeypatch.setitem(DOCKER_OBJECTS, "tasks", [task])
+    monkeypatch.setitem(DOCKER_OBJECTS, "nodes", [{"ID": "x", "Spec": {}, "Description": {"Hostname": host}}])
+    for node in [each for each in served.state.nodes.values() if each.description.hostname in copies]:
+        volume_id = build_local_volume_id(node.id, VolumeKey(engine="docker", name="data"))
+        served.commit(create(LocalVolume(id=volume_id, node_id=node.id, held=HeldVolume(name="data", engine="docker"))))
+    assert main(["import", "docker"]) == 0
+    assert text in capsys.readouterr().out
+    assert main(["import", "docker", "--apply"]) == CommandExitCode.FAILED
+    assert bool(served.state.services) is is_created

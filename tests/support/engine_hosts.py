@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import socket
 import subprocess
 import tempfile
 from contextlib import ExitStack
@@ -11,7 +12,7 @@ from types import TracebackType
 from typing import Self
 
 from swarmbus.agent.drivers.task_files import TaskFileStore
-from tests.support.docker_engine import DockerEngine
+from tests.support.docker_engine import DockerEngine, SwarmEngine
 from tests.support.netns import BridgedHosts
 from tests.support.own_network import in_network
 from tests.support.swarm import Swarm, SwarmNode
@@ -20,12 +21,17 @@ from tests.support.swarm import Swarm, SwarmNode
 class EngineHosts:
     """Hosts on one network segment. The first is a manager, and the others have the given role."""
 
-    def __init__(self, directory: Path, count: int, *, role: str = "worker") -> None:
+    def __init__(self, directory: Path, count: int, *, role: str = "worker", with_docker_swarm: bool = False) -> None:
+        """With ``with_docker_swarm``, the engines support swarm mode, and the first node has its engine's hostname."""
         self.cables = BridgedHosts(count)
         self.swarm = Swarm(directory)
-        self.engines = [DockerEngine(Path(tempfile.mkdtemp(prefix="sbe-"))) for _ in range(count)]
+        self.engines = [
+            (SwarmEngine if with_docker_swarm else DockerEngine)(Path(tempfile.mkdtemp(prefix="sbe-")))
+            for _ in range(count)
+        ]
         self.nodes: list[SwarmNode] = []
         self._role = role
+        self._first_name = socket.gethostname() if with_docker_swarm else "n1"
 
     def __enter__(self) -> Self:
         self.cables.__enter__()
@@ -95,7 +101,7 @@ class EngineHosts:
             first = self.nodes[0]
             token = first.swarmctl("cluster", "join-token", "-q", self._role).strip()
             options += ["--join-addr", first.remote_api, "--join-token", token]
-        node = self.swarm.node(f"n{number + 1}", *options)
+        node = self.swarm.node(f"n{number + 1}" if number else self._first_name, *options)
         node.remote_api = addr
         node.wrapper = ("nsenter", f"--net=/run/netns/{self.cables.namespace(number)}")
         return node.start()

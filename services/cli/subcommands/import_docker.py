@@ -15,6 +15,7 @@ from urllib.parse import quote
 from msgspec.structs import replace
 
 from swarmbus.cli.formatting.output import replace_control_chars
+from swarmbus.cli.formatting.waiting import WaitOptions, wait_and_report_convergence
 from swarmbus.cli.framework.command_context import Context, print_error_with_hints
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.error_mapping import exit_code_for_error
@@ -28,7 +29,10 @@ from swarmbus.cli.subcommands.import_plan import (
     service_spec,
 )
 from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError
+from swarmbus.kit.model.objects import Object
 from swarmbus.kit.model.specs import ConfigSpec, NetworkSpec, NodeSpec
+from swarmbus.kit.state.state import StoreState
+from swarmbus.kit.state.transaction import Transaction, create
 from swarmbus.operations.stack.apply import list_secrets_and_configs, select_current_versions
 
 UNIX = "unix://"
@@ -51,6 +55,8 @@ def _add_arguments(parser: CommandParser) -> None:
         help=f"socket of a Docker Swarm manager (default $DOCKER_HOST, then {DOCKER_SOCKET})",
     )
     add_boolean_flag(parser, "--apply", help="perform the import, instead of only showing the plan")
+    add_boolean_flag(parser, "-d", "--detach", help="exit immediately instead of waiting for the services to start")
+    parser.declare_requirement("--detach", requires="--apply")
 
 
 async def _import_docker_swarm(context: Context, flags: argparse.Namespace) -> CommandExitCode:
@@ -58,9 +64,8 @@ async def _import_docker_swarm(context: Context, flags: argparse.Namespace) -> C
     unknown = set(flags.services) - {each["Spec"]["Name"] for each in docker.services}
     if unknown:
         raise NotFound(f"the Docker Swarm cluster has no service {', '.join(sorted(unknown))}")
-    steps = plan_import(
-        docker, await _fetch_existing_object_ids(context), await context.client.nodes.list(), flags.services
-    )
+    existing = await _fetch_existing_object_ids(context)
+    steps = plan_import(docker, existing, await _fetch_volume_placement_state(context), flags.services)
     for connection in format_import_plan(steps):
         context.output.print_line(replace_control_chars(connection))
     to_do = [step for step in steps if step.verb in {"create", "label"}]
@@ -68,16 +73,51 @@ async def _import_docker_swarm(context: Context, flags: argparse.Namespace) -> C
         context.output.print_line("nothing to do")
     elif not flags.apply:
         context.output.print_line("nothing was changed: use --apply to import")
+    if not flags.apply:
+        return CommandExitCode.OK
     outcome = CommandExitCode.OK
     networks = {each["Id"]: each["Name"] for each in docker.networks}
-    for step in to_do if flags.apply else ():
+    created = []
+    for step in to_do:
         try:
             await _apply_import_step(context, step, networks)
         except SwarmError as error:
             context.output.print_to_stderr(f"{step.noun} {step.name} was skipped:")
             print_error_with_hints(context.output, error)
             outcome = outcome or exit_code_for_error(error)
+        else:
+            created += [step] if step.noun == "service" else []
+    if missed := [step.name for step in steps if (step.verb, step.noun) == ("miss", "service")]:
+        context.output.print_error(f"not imported: {', '.join(missed)}", ["fix the problems above, and import again"])
+        outcome = outcome or CommandExitCode.FAILED
+    started = await _wait_for_services(context, created, detach=flags.detach)
+    return outcome or started
+
+
+async def _wait_for_services(context: Context, steps: list[ImportStep], *, detach: bool) -> CommandExitCode:
+    """Wait for the imported services. If one is blocked, fail immediately, because the others may depend on it."""
+    blocked = [step.name for step in steps if step.is_blocked]
+    for name in blocked:
+        context.output.print_error(
+            f"service {name} was imported, but cannot start while Docker Swarm uses its volume",
+            [f"run `docker service scale {name}=0`; the task then starts automatically: see `swarmctl why {name}`"],
+        )
+    outcome = CommandExitCode.FAILED if blocked else CommandExitCode.OK
+    options = WaitOptions(argparse.Namespace(detach=False, quiet=False, json=False, timeout=None, stable="1s"))
+    for step in () if blocked or detach else steps:
+        result = await wait_and_report_convergence(context, await context.client.services.get(step.name), options)
+        outcome = outcome or result
     return outcome
+
+
+async def _fetch_volume_placement_state(context: Context) -> StoreState:
+    """Return the objects that determine where a service with a local volume runs."""
+    client, state = context.client, StoreState()
+    volumes = (each.volume for each in await client.volumes.list_local())
+    objects: tuple[Object, ...] = (await client.clusters.get(), *await client.nodes.list(), *volumes)
+    result, _ = state.apply(Transaction(client="import", sequence=1, at=0.0, ops=tuple(map(create, objects))))
+    assert result.conflict is None, "objects from one store don't conflict"
+    return state
 
 
 async def _apply_import_step(context: Context, step: ImportStep, networks: dict[str, str]) -> None:
@@ -125,6 +165,7 @@ def read_docker_swarm_state(address: str) -> DockerSwarmState:
             configs=connection.fetch_object_list("/configs"),
             secrets=connection.fetch_object_list("/secrets"),
             services=connection.fetch_object_list("/services"),
+            tasks=connection.fetch_object_list("/tasks"),
         )
     except (OSError, HTTPException, ValueError) as error:
         raise FailedPrecondition(f"the Docker engine at {address} is not responding: {error}") from None

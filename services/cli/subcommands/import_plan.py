@@ -4,6 +4,7 @@ Invariants:
 
 - Existing objects are unchanged, except that missing node labels are added.
 - A service is created only if all its dependencies exist.
+- A service isn't created if it could start without its data (``import_volumes``).
 - Repeating an import changes nothing.
 """
 
@@ -13,10 +14,13 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
+from swarmbus.cli.subcommands.import_volumes import check_volumes
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, NetworkSpec, ServiceSpec
+from swarmbus.kit.state.view import StoreView
 from swarmbus.spec.docker.from_docker import parse_service_spec
 from swarmbus.spec.json import Json, read_object_strictly
 from swarmbus.web.core.networks import parse_network_spec
@@ -40,6 +44,7 @@ class DockerSwarmState(Struct, frozen=True, kw_only=True):
     configs: list[Json]
     secrets: list[Json]
     services: list[Json]
+    tasks: list[Json]
 
 
 class ImportStep(Struct, frozen=True, kw_only=True):
@@ -55,12 +60,19 @@ class ImportStep(Struct, frozen=True, kw_only=True):
     It is converted only after the objects that it refers to exist in this cluster.
     """
     labels: dict[str, str] = field(default_factory=dict)
+    warnings: tuple[str, ...] = ()
+    is_blocked: bool = False
+    """Whether the service can't start while the Docker Swarm service runs."""
 
 
 def plan_import(
-    docker: DockerSwarmState, existing: Ids, nodes: Collection[Node], names: Collection[str]
+    docker: DockerSwarmState, existing: Ids, view: StoreView, names: Collection[str]
 ) -> tuple[ImportStep, ...]:
-    """Return the import steps in order. ``names`` are the services to import; empty means all."""
+    """Return the import steps in order. ``names`` are the services to import; empty means all.
+
+    ``view`` has this cluster's settings, nodes, and local volumes.
+    """
+    nodes = view.nodes.values()
     services = [each["Spec"] for each in docker.services if not names or each["Spec"]["Name"] in names]
     networks = {each["Id"]: each["Name"] for each in docker.networks}
     used = {dependency for service in services for dependency in _find_service_dependencies(service, networks)}
@@ -82,7 +94,11 @@ def plan_import(
     jobs = [] if names else [each["Name"] for each in services if _JOBS & each["Mode"].keys()]
     return (
         *steps,
-        *(_plan_service_import(each, existing, networks, missing) for each in services if each["Name"] not in jobs),
+        *(
+            _check_service_volumes(_plan_service_import(each, existing, networks, missing), docker, existing, view)
+            for each in services
+            if each["Name"] not in jobs
+        ),
         *(ImportStep(verb="leave", noun="service", name=name, why=_SKIPPED_JOB_REASON) for name in jobs),
     )
 
@@ -107,6 +123,7 @@ def service_spec(service: Json, existing: Ids, networks: Mapping[str, str]) -> S
 def format_import_plan(steps: Iterable[ImportStep]) -> Iterator[str]:
     for step in steps:
         yield f"{SIGNS[step.verb]} {step.verb} {step.noun} {step.name}" + (f": {step.why}" if step.why else "")
+        yield from (f"  warning: {each}" for each in step.warnings)
 
 
 def _get_network_attachments(service: Json) -> list[dict[str, Any]]:
@@ -195,6 +212,19 @@ def _plan_service_import(
     except SwarmError as error:
         return ImportStep(verb="miss", noun="service", name=name, why=str(error))
     return ImportStep(verb="create", noun="service", name=name, service=found)
+
+
+def _check_service_volumes(step: ImportStep, docker: DockerSwarmState, existing: Ids, view: StoreView) -> ImportStep:
+    if step.verb != "create":
+        return step
+    spec = service_spec(step.service, existing, {each["Id"]: each["Name"] for each in docker.networks})
+    service_id = next(each["ID"] for each in docker.services if each["Spec"]["Name"] == step.name)
+    tasks = (each for each in docker.tasks if each.get("ServiceID") == service_id)
+    hosts = {each.get("ID", ""): each["Description"]["Hostname"] for each in docker.nodes}
+    checks = dict.fromkeys(check_volumes(view, spec, tasks, hosts))
+    if rejection := next((each.text for each in checks if each.rejects), ""):
+        return ImportStep(verb="miss", noun="service", name=step.name, why=rejection)
+    return replace(step, warnings=tuple(each.text for each in checks), is_blocked=any(each.blocks for each in checks))
 
 
 def _format_labels(labels: Mapping[str, str]) -> str:

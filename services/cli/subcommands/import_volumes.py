@@ -1,0 +1,86 @@
+"""Checks, without I/O, that a service imported from Docker Swarm will run on its data and be its only writer.
+
+Docker Swarm doesn't record where a volume's data is, so the check uses the host of each slot's latest task.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from msgspec import Struct
+
+from swarmbus.dispatcher.core.tasks import is_global
+from swarmbus.dispatcher.core.volume_affinity import get_volume_pin_setting, is_volume_unpinned, max_concurrent_tasks
+from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.states import UpdateOrder
+from swarmbus.kit.model.storage.local_volumes import get_volume_key
+from swarmbus.kit.state.view import StoreView, get_node_name
+from swarmbus.spec.json import Json
+
+
+class VolumeCheck(Struct, frozen=True, kw_only=True):
+    """One result of the check."""
+
+    text: str
+    rejects: bool = False
+    """Whether the service must not be imported."""
+    blocks: bool = False
+    """Whether the imported service waits until the Docker Swarm service has stopped."""
+
+
+def check_volumes(
+    view: StoreView, spec: ServiceSpec, tasks: Iterable[Json], hosts: dict[str, str]
+) -> Iterator[VolumeCheck]:
+    """Check a service's local volumes. ``tasks`` are its tasks in Docker Swarm, and ``hosts`` maps node IDs to names."""
+    latest: dict[int, Json] = {}
+    live_slots = set()
+    for task in sorted(tasks, key=lambda each: (each["Status"]["State"] == "running", each["CreatedAt"])):
+        if task["Status"].get("ContainerStatus", {}).get("ContainerID") and task["Status"]["State"] != "ready":
+            latest[task.get("Slot", 0)] = task
+        if task["DesiredState"] in {"ready", "running"} or task["Status"]["State"] == "running":
+            live_slots.add(task.get("Slot", 0))
+    for slot, task in sorted(latest.items()):
+        if live_slots and slot not in live_slots:
+            continue  # The service was scaled down, and this slot is only history.
+        host = hosts.get(task["NodeID"]) or str(task["NodeID"])
+        for mounted in list_slot_volume_mounts(spec, "", slot):
+            is_pinned = not is_volume_unpinned(view, spec, mounted)
+            if is_pinned:
+                yield from _check_location(view, mounted, host)
+            if live_slots and not mounted.mount.read_only:
+                yield _check_writer(spec, mounted, host, is_pinned=is_pinned)
+
+
+def _check_location(view: StoreView, mounted: DataMount, host: str) -> Iterator[VolumeCheck]:
+    """Verify that the cluster will choose the copy of a volume that Docker Swarm used."""
+    volume, pinned = mounted.key.name, view.find_pinned_volume(mounted.key)
+    nodes = {node.id for node in view.nodes.values() if node.description.hostname == host}
+    copies = {each.node_id for each in view.local_volumes.values() if get_volume_key(each.held) == mounted.key}
+    where = f"the data of volume {volume} is on host {host}"
+    if not nodes and pinned is not None:
+        yield VolumeCheck(text=f"{where}, but this cluster uses its copy on {get_node_name(view, pinned.node_id)}")
+    elif not nodes:
+        yield VolumeCheck(text=f"{where}, which has not joined this cluster", rejects=True)
+    elif not nodes & copies:
+        text = f"{where}, but that node does not report it; check that the node uses the same Docker engine"
+        yield VolumeCheck(text=text, rejects=True)
+    elif not (copies if pinned is None else {pinned.node_id}) <= nodes:
+        command = f"swarmctl volume pin docker/{volume} {get_node_name(view, min(nodes & copies))}"
+        yield VolumeCheck(text=f"{where}, but another node has a copy too; run `{command}`", rejects=True)
+
+
+def _check_writer(spec: ServiceSpec, mounted: DataMount, host: str, *, is_pinned: bool) -> VolumeCheck:
+    name, used = spec.annotations.name, f"Docker Swarm is using volume {mounted.key.name} on host {host}"
+    if is_pinned:
+        text = f"{used}, so the imported service waits until you run `docker service scale {name}=0`"
+        return VolumeCheck(text=text, blocks=True)
+    has_one_writer = not is_global(spec) and (mounted.is_slots_own or max_concurrent_tasks(spec) == 1)
+    if (
+        has_one_writer
+        and spec.update.order is UpdateOrder.START_FIRST
+        and get_volume_pin_setting(spec, mounted) is None
+    ):
+        command = f"docker service update --update-order stop-first {name}"
+        return VolumeCheck(text=f"{used}, and a start-first task would write to it too; run `{command}`", rejects=True)
+    return VolumeCheck(text=f"{used}; it is not pinned, so imported tasks share it or start with an empty one")
