@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from swarmbus.client.connection import ControlConnection, RetryBudget
-from swarmbus.kit.errors import Unavailable
+from swarmbus.client.volumes import Volumes
+from swarmbus.kit.errors import FailedPrecondition, Unavailable
 from swarmbus.kit.messages.backup import (
     BACKUP,
     RESTORE,
@@ -13,6 +14,7 @@ from swarmbus.kit.messages.backup import (
     BackupRequest,
     RestoreRequest,
 )
+from swarmbus.kit.state.tables import Table
 
 
 class Backups:
@@ -44,9 +46,14 @@ class Backups:
         """Restore the parts that ``read`` returned, and return the number of objects created or changed.
 
         Existing objects are left unchanged, so it is safe to retry after a failure. Raises InvalidArgument for an
-        invalid object.
+        invalid object, or FailedPrecondition if the leader runs a release that would lose the backup's volume pins.
         """
-        written = 0
+        written, parts = 0, tuple(parts)
+        has_pins = any(each.table == Table.LOCAL_VOLUME for part in parts for each in part.objects)
+        if has_pins and await Volumes(self._connection).is_leader_older():
+            raise FailedPrecondition(
+                "the backup has volume pins, which the leader's release cannot restore: upgrade the managers"
+            )
         for part in parts:
             request = RestoreRequest(objects=part.objects, at=part.at, has_local_volumes=part.has_local_volumes)
             written += (await self._connection.call(RESTORE, request)).written

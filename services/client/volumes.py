@@ -10,12 +10,12 @@ from collections.abc import Callable
 
 from swarmbus.client.connection import ControlConnection
 from swarmbus.client.crud import Kind
-from swarmbus.kit.errors import Unimplemented
+from swarmbus.kit.errors import NotFound, Unimplemented
 from swarmbus.kit.messages import control, volumes
 from swarmbus.kit.messages.idempotency import OutcomeReply
 from swarmbus.kit.model.objects import Volume
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.storage.local_volumes import find_local_volume_mounts
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, find_local_volume_mounts
 from swarmbus.kit.model.storage.volumes import VolumeSpec
 
 
@@ -116,6 +116,14 @@ class Volumes:
         Raises FailedPrecondition if the services couldn't start at the destination.
         """
         return await self._connection.call(volumes.PLAN_VOLUME_MOVE, request)
+
+    async def is_leader_older(self) -> bool:
+        """Return whether the leader runs a release that neither plans moves, finishes restores, nor restores pins."""
+        try:
+            await self.plan_move(volumes.VolumeMoveRequest(volume=VolumeKey(engine="", name="")))
+        except (NotFound, Unimplemented) as error:
+            return isinstance(error, Unimplemented)
+        return False
 
     async def remove_local(self, name: str, node: str, *, force: bool = False, unless_pinned: bool = False) -> None:
         """Remove a local volume and its data from a node. The request is rejected while a task uses it.

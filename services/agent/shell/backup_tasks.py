@@ -65,7 +65,7 @@ from swarmbus.kit.model.storage.volume_backups import (
     VOLUME_PATH_VARIABLE,
     build_shell_command,
 )
-from swarmbus.kit.model.workloads.system_tasks import Backup, classify_system_task
+from swarmbus.kit.model.workloads.system_tasks import Backup, Restore, classify_system_task
 from swarmbus.kit.runtime.files import make_directory, write_atomic
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -308,6 +308,8 @@ class VolumeCopyController:
     async def shutdown(self, grace_s: float) -> None:
         await self._inner.shutdown(grace_s)
         await self._run_after_hook()
+        if isinstance(classify_system_task(self._bundle.spec.task), Restore) and not self._read_backup_results():
+            await self._remove_empty_volume()
 
     async def terminate(self) -> None:
         await self._inner.terminate()
@@ -337,7 +339,7 @@ class VolumeCopyController:
         self._on_progress = callback
 
     async def _remove_empty_volume(self) -> None:
-        """Remove the empty volume after a failed restore, because it could be mistaken for the real data."""
+        """Remove the empty volume after a failed or canceled restore, because it could be mistaken for the real data."""
         try:
             source_dir = await self._copies.volume_path(self._copy)
             await _remove_directory(source_dir.with_name(f"{RESTORING_PREFIX}{source_dir.name}"))

@@ -20,7 +20,18 @@ from swarmbus.dispatcher.core.tasks import get_job_iteration, is_global, is_job,
 from swarmbus.kit.model.data_mounts import DataMount, get_node_template_fields, list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.languages.wildcards import extract_slot_number
-from swarmbus.kit.model.objects import Cluster, LocalVolume, Meta, Node, NodeStatus, Object, Service, SpecVersion, Task
+from swarmbus.kit.model.objects import (
+    Cluster,
+    LocalVolume,
+    Meta,
+    Node,
+    NodeDescription,
+    NodeStatus,
+    Object,
+    Service,
+    SpecVersion,
+    Task,
+)
 from swarmbus.kit.model.specs import Replicated, ReplicatedJob, ServiceSpec, TaskSpec
 from swarmbus.kit.model.states import Availability, MountType, NodeState, TaskState, UpdateOrder
 from swarmbus.kit.model.storage.local_volumes import (
@@ -114,16 +125,22 @@ def find_slot_pinned_volumes(
     return found
 
 
-def iter_pinned_volume_slots(view: StoreView) -> Iterator[tuple[LocalVolume, Service, int]]:
-    """Yield each pinned volume with the slots that must run on its node, including slots that have no task."""
-    pinned = {get_volume_key(volume.held): volume for volume in view.local_volumes.values() if volume.kept}
+def iter_pinned_volume_slots(
+    view: StoreView, node_id: NodeId | None = None
+) -> Iterator[tuple[LocalVolume, Service, int]]:
+    """Yield the pinned volumes of all nodes or of one, with the slots that must run there, even if they have no task."""
+    pinned = {
+        get_volume_key(each.held): each
+        for each in view.local_volumes.values()
+        if each.kept and node_id in {None, each.node_id}
+    }
     for service in view.services.values() if pinned else ():
         if is_global(service.spec) or not service.spec.task.container.mounts:
             continue
-        tasks = view.tasks_of_service(service.id).values()
-        slots = {task.slot for task in tasks if is_task_active(task) or is_stopped_for_sleep(task)} or {1}
         for mounted in list_slot_volume_mounts(service.spec, service.id, _ANY_SLOT):
             if not mounted.is_slots_own:
+                tasks = view.tasks_of_service(service.id).values() if mounted.key in pinned else ()
+                slots = {task.slot for task in tasks if is_task_active(task) or is_stopped_for_sleep(task)} or {1}
                 found = [(pinned[mounted.key], slot) for slot in sorted(slots) if mounted.key in pinned]
             else:
                 matches = (
@@ -297,6 +314,15 @@ def build_former_node(node_id: NodeId, backed_up_at: float) -> Node:
     """Return the record of a node from a cluster backup (see ``orchestrator/rejoined_nodes.py``)."""
     status = NodeStatus(state=NodeState.DOWN, since=backed_up_at, archived=True)
     return Node(id=node_id, status=status, backed_up_at=backed_up_at)
+
+
+def build_unknown_node(backed_up_at: float) -> Node:
+    return replace(build_former_node(UNKNOWN_NODE, backed_up_at), description=NodeDescription(hostname=UNKNOWN_NODE))
+
+
+def is_on_former_node(view: StoreView, volume: LocalVolume) -> bool:
+    node = view.nodes.get(volume.node_id)
+    return node is not None and node.backed_up_at is not None
 
 
 def find_restore_job(services: Iterable[Service], key: VolumeKey) -> Service | None:

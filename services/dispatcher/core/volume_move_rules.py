@@ -48,7 +48,10 @@ class MoveGroup(NamedTuple):
 def find_move_group(view: PlannerView, volume: LocalVolume) -> MoveGroup:
     """Return a pinned volume, followed by all volumes on its node that are linked to it through shared slots."""
     needs: dict[tuple[ServiceId, int], dict[LocalVolumeId, LocalVolume]] = {}
-    for each, service, slot in (*iter_pinned_volume_slots(view), *_iter_mounted_volumes(view, volume.node_id)):
+    for each, service, slot in (
+        *iter_pinned_volume_slots(view, volume.node_id),
+        *_iter_mounted_volumes(view, volume.node_id),
+    ):
         if each.node_id == volume.node_id:
             needs.setdefault((service.id, slot), {})[each.id] = each
     volumes, slots = {volume.id: volume}, list[tuple[Service, int]]()

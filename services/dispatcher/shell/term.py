@@ -33,6 +33,7 @@ from swarmbus.dispatcher.core.sessions.leadership import DispatcherLeadership
 from swarmbus.dispatcher.core.sessions.node_status import LEADER_CHANGED, NodeStatusLoop, NodeUpdate
 from swarmbus.dispatcher.core.sessions.sessions import HEARTBEAT_FAILURE, AgentSessions
 from swarmbus.dispatcher.core.sessions.task_status import TaskStatusLoop
+from swarmbus.dispatcher.core.sessions.volume_pins import list_changed_pins, list_pins_for_node
 from swarmbus.dispatcher.shell.agents import AgentStreams, NodeRequest
 from swarmbus.dispatcher.shell.exec_streams import ExecStreams
 from swarmbus.dispatcher.shell.history_streams import HistoryStreams
@@ -201,7 +202,7 @@ class LeaderTerm:
             elif event.table is Table.CLUSTER and isinstance(event.new, Cluster):
                 self._apply_heartbeat_period(event.new)
             elif event.table is Table.LOCAL_VOLUME:
-                for node, pin in self.planning.loop(VolumePinningLoop).list_changed_pins(self.state, event):
+                for node, pin in list_changed_pins(self.state, self.planning.loop(VolumePinningLoop), event):
                     self.agents.send_request(node, pin)
             self.routing.on_store_event(event)
             self.intake.on_store_event(event)
@@ -318,7 +319,7 @@ class LeaderTerm:
     # -- callbacks for agent streams
 
     def on_node_connected(self, node: NodeId) -> Sequence[NodeRequest]:
-        pins = self.planning.loop(VolumePinningLoop).list_pins_for_node(self.state, node)
+        pins = list_pins_for_node(self.state, self.planning.loop(VolumePinningLoop), node)
         return (*self.logs.on_node_connected(node), *pins)
 
     def record_clock_skew(self, node: NodeId, ahead_s: float) -> None:

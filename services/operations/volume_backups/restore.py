@@ -17,9 +17,9 @@ from swarmbus.addons.volume_backups.snapshot_selection import (
     build_snapshot_selector,
 )
 from swarmbus.client.client import Client
-from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument, NotFound, Unimplemented
+from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument, NotFound
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.messages.volumes import BACKUP_LOST, BACKUPS_UNUSABLE, LocalVolumeEntry, VolumeMoveRequest
+from swarmbus.kit.messages.volumes import BACKUP_LOST, BACKUPS_UNUSABLE, LocalVolumeEntry
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.languages.time_format import format_time_ago, format_timestamp
 from swarmbus.kit.model.objects import JobStatus, LocalVolume, SavedVolume, Service
@@ -148,7 +148,7 @@ async def _watch_restore(
         context.output.on_interrupt = note
         overdue_at = context.clock.monotonic() + VOLUME_WAIT_S
         while RESTORE_APPLIED_LABEL not in (await client.services.get(job.id)).spec.annotations.labels:
-            if await _is_leader_older(context, key):
+            if await client.volumes.is_leader_older():
                 await _pin_for_older_leader(context, key, node_id, replaced)
                 break
             if not has_reported and (has_reported := context.clock.monotonic() > overdue_at):
@@ -162,15 +162,6 @@ async def _watch_restore(
         await client.services.remove(job.id)
     context.output.on_interrupt = ""
     return node_id, snapshot
-
-
-async def _is_leader_older(context: Context, key: VolumeKey) -> bool:
-    """Return whether the leader's release leaves the pin to the client. Such a release can't plan moves either."""
-    try:
-        await context.client.volumes.plan_move(VolumeMoveRequest(volume=key))
-    except (Unimplemented, NotFound, FailedPrecondition) as error:
-        return isinstance(error, Unimplemented)
-    return False
 
 
 async def _pin_for_older_leader(context: Context, key: VolumeKey, node_id: NodeId, replaced: str) -> None:

@@ -30,16 +30,19 @@ from swarmbus.kit.model.specs import (
     ReplicatedJob,
     RestartPolicy,
     TaskSpec,
+    UpdateConfig,
     VolumeCopy,
 )
-from swarmbus.kit.model.states import Availability, RestartCondition, TaskState, UpdateState
+from swarmbus.kit.model.states import Availability, RestartCondition, TaskState, UpdateOrder, UpdateState
 from swarmbus.kit.model.storage.local_volumes import DOCKER
 from swarmbus.kit.model.storage.volume_backups import SAVE, STORE
+from swarmbus.kit.model.workloads.restored_services import restores_previous_spec
 from swarmbus.kit.state.transaction import build_update_op
 from tests.support.convergence import Swarm, a_node, a_service_spec
 from tests.unit.dispatcher.test_local_volumes import add_copies, pin
 from tests.unit.dispatcher.test_volume_moves import start_migration
-from tests.unit.dispatcher.test_volume_pinning import DATA, a_database, pinned_volume, with_volume
+from tests.unit.dispatcher.test_volume_pinning import DATA, a_database, drain, pinned_volume, with_volume
+from tests.unit.dispatcher.test_volume_restores import complete, start_restore
 from tests.unit.dispatcher.test_why_findings import only_finding
 
 SAMPLES = sorted((Path(__file__).parents[2] / "samples").iterdir())
@@ -204,6 +207,9 @@ def test_backup_without_pins_accepts_only_copy_that_was_written_after_it(written
     fresh = restored(old, is_old=True)
     assert "not known" in only_finding(fresh, "db").waits_for
     joined = fresh.join(old, node, written_at=old.now + written_s)
+    assert fresh.nodes_of() == set(), "the volume may have moved to a host that hasn't joined"
+    for other in set(old.state.nodes) - {node}:
+        fresh.join(old, other)
     assert fresh.nodes_of() == ({joined} if runs else set())
     pin(fresh, joined)
     fresh.advance_time(30)
@@ -220,16 +226,56 @@ def test_backup_without_pins_makes_every_slot_wait_but_not_caches():
     assert (fresh.nodes_of(), fresh.nodes_of("web")) == (set(), {"manager"})
 
 
+@pytest.mark.parametrize("fields", [{"replicas": 2}, {"update": UpdateConfig(order=UpdateOrder.START_FIRST)}])
+def test_backup_without_pins_makes_service_wait_that_was_changed_after_it_was_pinned(fields):
+    old, _ = a_database()
+    old.update_service("db", with_volume(**fields))
+    assert 1 not in {task.slot for task in restored(old, is_old=True).running("db")}
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+def test_volume_restore_is_canceled_when_host_rejoins_restored_cluster(is_old):
+    old, node = a_database()
+    fresh = restored(old, is_old=is_old)
+    task = start_restore(fresh, pinned_volume(fresh).node_id, "manager")
+    add_copies(fresh, "manager")
+    joined = fresh.join(old, node)
+    complete(fresh, task)
+    assert fresh.nodes_of() == (set() if is_old else {joined})
+
+
+def test_remedy_names_other_copy_when_volume_was_moved_and_removed_after_backup():
+    old, node = a_database()
+    fresh = restored(old)
+    fresh.join(Swarm(0), node)
+    add_copies(fresh, "manager")
+    assert "swarmctl volume pin data manager" in only_finding(fresh, "db").mend
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+def test_restore_does_not_downgrade_database_whose_update_stayed_paused(is_old):
+    old, node = a_database()
+    old.set_image("db", "v2")
+    old.advance_time(1)
+    old.end_task(old.running("db")[0], TaskState.FAILED)
+    old.advance_time(60)
+    drain(old, node)
+    assert old.service("db").update_status.state is UpdateState.PAUSED
+    assert restored(old, is_old=is_old).service("db").spec.task.container.image == "v2"
+    assert not restores_previous_spec(old.service("db"), is_exact=False)
+
+
 def test_volume_that_never_existed_is_created_after_restore():
     old = Swarm(0)
     old.create_service(with_volume())
     assert restored(old).running("db")
 
 
-def test_restored_service_keeps_slot_that_owns_data():
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_restored_service_keeps_slot_that_owns_data(replicas):
     old, node = a_database()
     old.write(build_update_op(replace(pinned_volume(old), slot=5)))
-    old.scale("db", 2)
+    old.scale("db", replicas)
     fresh = restored(old)
     joined = fresh.join(old, node)
     assert (5, joined) in {(task.slot, task.node_id) for task in fresh.running("db")}

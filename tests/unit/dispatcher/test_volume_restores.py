@@ -11,6 +11,7 @@ from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
 from swarmbus.dispatcher.core.control.diagnosis.volumes import find_volume_problems
 from swarmbus.dispatcher.core.control.local_volumes import abandon_volume, volume_to_remove
 from swarmbus.dispatcher.core.control.nodes import remove_stopped_node
+from swarmbus.dispatcher.core.sessions.volume_pins import list_pins_for_node
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import DepartRequest
 from swarmbus.kit.messages.session import VolumePin
@@ -81,7 +82,7 @@ def test_leader_pins_restored_volume_and_removes_job_without_client(changes_lead
     reconnect(swarm, node)
     assert serving_nodes(swarm) == [target]
     assert swarm.state.find_service_by_name("restore") is None
-    pins = swarm.planning.loop(VolumePinningLoop).list_pins_for_node(swarm.state, node)
+    pins = list_pins_for_node(swarm.state, swarm.planning.loop(VolumePinningLoop), node)
     assert pins == [VolumePin(volume=DATA, is_elsewhere=True)]
 
 
@@ -159,6 +160,35 @@ def test_service_does_not_start_on_empty_volume_of_failed_restore():
     swarm.write(*abandon_volume(swarm.state, request, swarm.now).ops)
     swarm.advance_time(30)
     assert serving_nodes(swarm), "an admin asked for an empty volume"
+
+
+def test_service_waits_after_failed_restore_of_removed_node_and_during_retry():
+    swarm, node, target = lost_database()
+    task = start_restore(swarm, node, target)
+    swarm.write(build_remove_op(swarm.state.nodes[node]))
+    swarm.end_task(task, TaskState.FAILED)
+    swarm.advance_time(120)
+    swarm.remove_service("restore")
+    swarm.advance_time(2)
+    assert serving_nodes(swarm) == []
+    complete(swarm, start_restore(swarm, "", target))
+    swarm.advance_time(30)
+    assert serving_nodes(swarm) == [target]
+
+
+def test_canceled_restore_does_not_count_its_empty_volume_as_found():
+    swarm, node = a_database()
+    drain(swarm, node)
+    swarm.held[node] = {}
+    swarm.report_volumes(node)
+    drain(swarm, node, activate=True)
+    start_restore(swarm, node, node)
+    add_copies(swarm, node)
+    swarm.remove_service("restore")
+    swarm.advance_time(5)
+    swarm.report_volumes(node, swarm.held[node].pop(DATA))
+    swarm.advance_time(60)
+    assert (serving_nodes(swarm), pinned_volume(swarm).missing) == ([], True)
 
 
 def test_task_that_uses_unpinned_copy_is_reported():

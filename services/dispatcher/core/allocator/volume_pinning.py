@@ -17,7 +17,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
@@ -50,7 +50,7 @@ from swarmbus.dispatcher.core.volume_affinity import (
     mark_copies_stale,
     may_use_local_volume,
 )
-from swarmbus.kit.messages.session import ReportVolumes, VolumePin
+from swarmbus.kit.messages.session import ReportVolumes
 from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Cluster, LocalVolume, Node, Object, Service, SpecVersion, Task
@@ -76,6 +76,11 @@ WRITES_MAX = 256
 """The maximum number of one node's volumes to write to the store at a time. The rest are written later."""
 VOLUME_REPORT_S = 15.0
 """How long to wait for a newly ready node to report its volumes. After that, no report is expected."""
+CANCELED_RESTORE_S = 15.0
+"""How long tasks still wait after a restore job is removed.
+
+A client removes a job just before it retries, and the job's node needs time to delete the unfinished copy.
+"""
 
 
 class VolumePlacement(Value, frozen=True, kw_only=True):
@@ -129,6 +134,8 @@ class VolumePinningLoop:
         self._volumes: dict[NodeId, dict[VolumeKey, None]] = {}
         self._restores: dict[ServiceId, None] = {}
         """The restore jobs that aren't applied."""
+        self._canceled: dict[VolumeKey, float | None] = {}
+        """The volumes whose restore job was just removed, with the end of the wait once ``plan`` has set it."""
         self._mounts: dict[tuple[ServiceId, int, int], dict[VolumeKey, DataMount]] = {}
         """The volume mounts for each (service ID, spec version, slot), cached for one call to ``plan``."""
 
@@ -137,6 +144,7 @@ class VolumePinningLoop:
     def load(self, view: PlannerView) -> Slices[list[Key]]:
         self.reports, self._unreported, self._reported, self._templates = {}, {}, set(), {}
         self._users, self._nodes, self._volumes, self._first, self._restores = {}, {}, {}, {}, {}
+        self._canceled = {}
         for nodes in iter_batches(view.nodes.values()):
             yield
             self._unreported.update({node.id: None for node in nodes if _is_node_ready(node)})
@@ -166,6 +174,7 @@ class VolumePinningLoop:
             volumes=_filter_valid_volumes(report.volumes),
             removed=_filter_valid_volumes(report.removed),
             superseded=report.superseded[:VOLUMES_MAX],
+            former_ids=report.former_ids[:VOLUMES_MAX],
         )
         self._reported.add(node_id)
         return (node_id, *self._stop_waiting_for_report(node_id))
@@ -230,6 +239,8 @@ class VolumePinningLoop:
         elif job.id in self._restores and (copied := job.spec.task.copies) is not None:
             del self._restores[job.id]
             key = VolumeKey(engine=copied.engine, name=copied.name)
+            if job.id not in view.services:
+                self._canceled[key] = None
             return (*self._nodes.get(key, ()), _to_work_queue_key(key))
         return ()
 
@@ -318,6 +329,8 @@ class VolumePinningLoop:
         for key in keys:
             if job := self.find_restore_job(view, key):
                 return VolumePlacement(waits_for=describe_restore_wait(key, job), is_brief=True)
+            if key in self._canceled:
+                return VolumePlacement(waits_for=f"the restore of its volume {key.name} to stop", is_brief=True)
             if old := find_stale_volume_copy(view, key, self._nodes.get(key, ())):
                 return VolumePlacement(waits_for=describe_stale_copy(view, old))
             if len(self._nodes.get(key, ())) > 1:
@@ -345,19 +358,6 @@ class VolumePinningLoop:
     def list_node_volumes(self, view: StoreView, node_id: NodeId) -> list[LocalVolume]:
         found = (view.local_volumes.get(build_local_volume_id(node_id, key)) for key in self._volumes.get(node_id, ()))
         return [each for each in found if each is not None]
-
-    def list_pins_for_node(self, stored: StoreView, node_id: NodeId) -> list[VolumePin]:
-        """Return the pins of a node's volumes, for a node that has connected."""
-        return [pin for each in self.list_node_volumes(stored, node_id) if (pin := _build_volume_pin(stored, each))]
-
-    def list_changed_pins(self, stored: StoreView, event: ObjectChangeEvent) -> list[tuple[NodeId, VolumePin]]:
-        """Return the pins to send to nodes after a stored change to a volume."""
-        old, new = event.old, event.new
-        if not isinstance(new, LocalVolume):
-            return []
-        is_newly_pinned = new.kept and not (isinstance(old, LocalVolume) and old.kept)
-        copies = self.list_copies(stored, get_volume_key(new.held)) if is_newly_pinned else [new]
-        return [(each.node_id, pin) for each in copies if (pin := _build_volume_pin(stored, each))]
 
     def is_report_expected(self, view: PlannerView, now: float) -> bool:
         """Return whether a newly ready node may still report its volumes.
@@ -392,7 +392,9 @@ class VolumePinningLoop:
         for key in keys:
             yield
             if isinstance(key, tuple):
-                steps += self._pin_volume_if_needed(view, key, VolumeKey(engine=key[0], name=str(key[1])), now)
+                volume_key = VolumeKey(engine=key[0], name=str(key[1]))
+                wakes |= self._expire_canceled_restore(volume_key, now)
+                steps += self._pin_volume_if_needed(view, key, volume_key, now)
                 continue
             node_id = NodeId(key)
             writes = list(self._plan_volume_writes(view, node_id))
@@ -402,32 +404,43 @@ class VolumePinningLoop:
                 wakes[key] = now
         return ReconcilePlan(steps=steps, wakes=wakes)
 
+    def _expire_canceled_restore(self, key: VolumeKey, now: float) -> dict[Key, float]:
+        """End the wait after a canceled restore if it is due, and return the keys to process later."""
+        if key not in self._canceled:
+            return {}
+        until = self._canceled[key] = self._canceled[key] or now + CANCELED_RESTORE_S
+        if now < until:
+            return {_to_work_queue_key(key): until}
+        del self._canceled[key]
+        return dict.fromkeys(self._nodes.get(key, ()), now)
+
+    def _is_being_restored(self, view: PlannerView, key: VolumeKey) -> bool:
+        return key in self._canceled or self.find_restore_job(view, key) is not None
+
     def _plan_volume_writes(self, view: PlannerView, node_id: NodeId) -> Iterator[tuple[LocalVolume, bool]]:
         """Yield a node's changed volumes, each with True to store it or False to remove it."""
-        known = {
-            key: view.local_volumes.get(build_local_volume_id(node_id, key)) for key in self._volumes.get(node_id, ())
-        }
+        volumes = self.list_node_volumes(view, node_id)
         if node_id not in view.nodes:
-            for volume in known.values():
-                yield from () if volume is None else self._plan_volume_removal(view, volume)
-            return
-        if (report := self.reports.get(node_id)) is not None:
-            yield from self._compare_with_report(view, node_id, known, report)
+            for volume in volumes:
+                yield from self._plan_volume_removal(view, volume)
+        elif (report := self.reports.get(node_id)) is not None:
+            yield from self._compare_with_report(view, node_id, volumes, report)
 
     def _compare_with_report(
-        self, view: PlannerView, node_id: NodeId, known: Mapping[VolumeKey, LocalVolume | None], report: ReportVolumes
+        self, view: PlannerView, node_id: NodeId, volumes: Iterable[LocalVolume], report: ReportVolumes
     ) -> Iterator[tuple[LocalVolume, bool]]:
+        known = {get_volume_key(each.held): each for each in volumes}
         held = {get_volume_key(each): each for each in report.volumes}
         removed = {get_volume_key(each) for each in report.removed}
         for key, each in held.items():
             volume = known.get(key) or LocalVolume(id=build_local_volume_id(node_id, key), node_id=node_id, held=each)
-            if volume.missing and each.made_at != volume.held.made_at and self.find_restore_job(view, key):
+            if volume.missing and each.made_at != volume.held.made_at and self._is_being_restored(view, key):
                 continue
             fresh = replace(volume, held=each, missing=False)
             if fresh != known.get(key):
                 yield fresh, True
         for key, known_volume in known.items():
-            if known_volume is None or key in held or key.engine not in report.engines:
+            if key in held or key.engine not in report.engines:
                 continue
             # The node can't have seen the removal of a missing volume, but only that of a failed restore's empty one.
             if (key in removed and not known_volume.missing) or (known_volume.held.made_at and not known_volume.kept):
@@ -479,7 +492,7 @@ class VolumePinningLoop:
             if (mounted := self._find_task_mount(view, task, key)) is not None
             and not is_volume_unpinned(view, service.spec, mounted)
         ]
-        if not bound or self._unreported or self.find_restore_job(view, key):
+        if not bound or self._unreported or self._is_being_restored(view, key):
             return None
         # Ignore tasks on lost nodes, because a user may have abandoned the copy of the volume on such a node.
         active_users = (task for task in users if _may_be_writing(task) and not is_node_lost(view, task.node_id))
@@ -515,15 +528,6 @@ class VolumePinningLoop:
         key, tasks = get_volume_key(volume.held), view.tasks_of_node(volume.node_id).values()
         users = [task for task in tasks if self._find_task_mount(view, task, key) is not None]
         return bool(users) and all(task.status.state is TaskState.REJECTED for task in users)
-
-
-def _build_volume_pin(stored: StoreView, copy: LocalVolume) -> VolumePin | None:
-    """Return the pin to report to a copy's node. A pin on a former node isn't reported, because it may be outdated."""
-    pinned = stored.find_pinned_volume(get_volume_key(copy.held))
-    node = None if pinned is None else stored.nodes.get(pinned.node_id)
-    if node is None or node.backed_up_at is not None:
-        return None
-    return VolumePin(volume=get_volume_key(copy.held), is_elsewhere=node.id != copy.node_id)
 
 
 def _filter_valid_volumes(reported: Sequence[HeldVolume]) -> tuple[HeldVolume, ...]:

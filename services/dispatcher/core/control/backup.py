@@ -29,12 +29,14 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.control.object_lookup import find_cluster
 from swarmbus.dispatcher.core.control.results import RequestResult
 from swarmbus.dispatcher.core.specs import build_spec_version, iter_secret_and_config_ids, roll_back_service
-from swarmbus.dispatcher.core.tasks import exited_on_its_own, get_job_iteration, is_task_active
+from swarmbus.dispatcher.core.tasks import exited_on_its_own, get_job_iteration, is_global, is_task_active
 from swarmbus.dispatcher.core.volume_affinity import (
     UNKNOWN_NODE,
     build_former_node,
+    build_unknown_node,
     get_or_build_copy,
     get_owning_slot,
+    get_volume_pin_setting,
     is_volume_unpinned,
 )
 from swarmbus.kit.errors import InvalidArgument, reject
@@ -130,11 +132,14 @@ def _with_serving_version(state: StoreState, service: Service) -> Service:
     if status is None or not is_being_updated(service) or get_canary_status(service) is not None:
         return service
     tasks = state.tasks_of_service(service.id).values()
-    versions = {task.spec_version for task in tasks if is_task_active(task) and task.status.state is TaskState.RUNNING}
+    active = [task for task in tasks if is_task_active(task)]
+    versions = {
+        task.spec_version for task in [each for each in active if each.status.state is TaskState.RUNNING] or active
+    }
     templates = [each for version in sorted(versions) if (each := state.spec(service.id, version)) is not None]
     outdated = [each for each in templates if not is_same_work(each, service.spec)]
     if not outdated:
-        return replace(service, update_status=None) if templates else service
+        return replace(service, update_status=None)
     if status.state is UpdateState.ROLLBACK_STARTED or (
         status.state is UpdateState.ROLLBACK_PAUSED and outdated != templates
     ):
@@ -203,7 +208,7 @@ class _PartRestore:
     def _build_objects(self, obj: Object) -> Iterator[Object]:
         match obj:
             case Cluster():
-                yield from _restore_cluster_settings(self.cluster, obj)
+                yield from self._finish_restore(obj)
             case Node():
                 yield from self._restore_node(obj)
             case _ if is_user_resource(obj) or belongs_to_command(obj):
@@ -213,7 +218,7 @@ class _PartRestore:
             case _ if self._get(TABLE_OF[type(obj)], obj.id) is not None:
                 return
             case Service():
-                service = _recreate_service(obj)
+                service = _recreate_service(obj, is_exact=self._has_local_volumes)
                 yield from (*self._pin_unlocated_volumes(service), build_spec_version(service), service)
             case LocalVolume():
                 yield from self._restore_local_volume(obj)
@@ -224,6 +229,12 @@ class _PartRestore:
                 yield replace(with_meta(obj, Meta()), node_id=None, networks=())
             case _:
                 yield with_meta(obj, Meta())
+
+    def _finish_restore(self, backed_up: Cluster) -> Iterator[Object]:
+        """Yield the writes for the cluster, which is the last object of a backup."""
+        yield from _restore_cluster_settings(self.cluster, backed_up)
+        if self._get(Table.NODE, UNKNOWN_NODE) is not None:
+            yield from self._restore_node(build_unknown_node(self._at))
 
     def _get_former_node(self, node_id: NodeId) -> Node | None:
         """Return the former node with an ID, or None if that ID is or was a member of this cluster."""
@@ -248,12 +259,13 @@ class _PartRestore:
         for slot in _list_slots(service):
             for mounted in list_slot_volume_mounts(service.spec, service.id, slot):
                 key = mounted.key
-                may_have_data = key in self._known or not self._has_local_volumes
-                if (
-                    may_have_data
-                    and key not in self._pinned
-                    and not is_volume_unpinned(self._state, service.spec, mounted)
-                ):
+                if self._has_local_volumes:
+                    needs_pin = key in self._known and not is_volume_unpinned(self._state, service.spec, mounted)
+                else:  # A pin outlasts a change to start-first or to more replicas, so the spec doesn't rule one out.
+                    needs_pin = (
+                        not is_global(service.spec) and get_volume_pin_setting(service.spec, mounted) is not False
+                    )
+                if needs_pin and key not in self._pinned:
                     volume = get_or_build_copy(self._state, UNKNOWN_NODE, key)
                     held = replace(volume.held, made_at=self._at)
                     yield from self._restore_local_volume(
@@ -341,9 +353,9 @@ def _restore_cluster_settings(cluster: Cluster, backed_up: Cluster) -> Iterator[
         yield replace(cluster, spec=spec, quotas=quotas)
 
 
-def _recreate_service(backed_up: Service) -> Service:
+def _recreate_service(backed_up: Service, *, is_exact: bool) -> Service:
     """Return a service with its published ports. All tasks are new, so an unfinished update or canary is rolled back."""
-    if restores_previous_spec(backed_up):
+    if restores_previous_spec(backed_up, is_exact=is_exact):
         backed_up = roll_back_service(backed_up, keep_previous=True)
     reject(find_service_errors(backed_up.spec))
     return replace(with_meta(backed_up, Meta()), update_status=None)

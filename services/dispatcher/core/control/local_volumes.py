@@ -17,6 +17,8 @@ from swarmbus.dispatcher.core.control.results import RequestResult
 from swarmbus.dispatcher.core.planning.control_loop import is_node_up
 from swarmbus.dispatcher.core.tasks import is_task_active, with_task_state
 from swarmbus.dispatcher.core.volume_affinity import (
+    find_restore_job,
+    has_job_failed,
     iter_local_volume_mounts,
     iter_pinned_volume_slots,
     mark_copies_stale,
@@ -34,7 +36,7 @@ from swarmbus.kit.messages.volumes import (
 from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
 from swarmbus.kit.model.ids import LocalVolumeId, NodeId
 from swarmbus.kit.model.languages.value_parsing import size
-from swarmbus.kit.model.objects import LocalVolume, Node, Service, Task
+from swarmbus.kit.model.objects import LocalVolume, Node, Object, Service, Task
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.status.volume_availability import describe_unavailability
 from swarmbus.kit.model.storage.local_volumes import (
@@ -224,7 +226,10 @@ def abandon_volume(view: StoreView, request: RemoveLocalVolumeRequest, now: floa
     )
     in_use = {use.node.id for use in _iter_volume_mounts(view) if use.mounted.key == get_volume_key(volume.held)}
     others = mark_copies_stale(volume, view.local_volumes.values(), in_use) if volume.kept else ()
-    ops = (build_remove_op(volume), *map(build_update_op, others), *map(build_update_op, orphaned))
+    # A failed restore would keep the tasks waiting. One that is still running replaces the abandoned volume.
+    job = find_restore_job(view.services.values(), get_volume_key(volume.held)) if volume.kept else None
+    removed: tuple[Object, ...] = (volume, job) if job is not None and has_job_failed(view, job) else (volume,)
+    ops = (*map(build_remove_op, removed), *map(build_update_op, others), *map(build_update_op, orphaned))
     return RequestResult(ops=ops[:OPS_MAX], obj=volume)
 
 

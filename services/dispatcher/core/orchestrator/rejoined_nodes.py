@@ -31,7 +31,7 @@ from swarmbus.dispatcher.core.specs import build_spec_version, next_spec_version
 from swarmbus.dispatcher.core.tasks import is_task_active, with_desired_state
 from swarmbus.dispatcher.core.volume_affinity import (
     UNKNOWN_NODE,
-    build_former_node,
+    build_unknown_node,
     find_tasks_using_volume,
     relocate_volume,
 )
@@ -123,7 +123,7 @@ class RejoinLoop:
             elif not (host.has_former_id or is_unchanged):
                 continue
             elif key in host.report.superseded:
-                unknown = view.nodes.get(UNKNOWN_NODE) or build_former_node(UNKNOWN_NODE, former.backed_up_at or 0.0)
+                unknown = view.nodes.get(UNKNOWN_NODE) or build_unknown_node(former.backed_up_at or 0.0)
                 puts = (unknown, relocate_volume(view, record, UNKNOWN_NODE))
             elif any(each.node_id != host.node.id for each in self._list_candidates(view, key)):
                 continue
@@ -133,11 +133,16 @@ class RejoinLoop:
             yield AtomicWriteStep(key=ALL, puts=puts, removes=(record,))
 
     def _locate_unknown_volumes(self, view: PlannerView) -> Iterator[AtomicWriteStep]:
-        """Pin a volume of unknown location to its only candidate, if that copy was in use at the time of the backup."""
+        """Pin a volume of unknown location to its only candidate, if that copy was in use at the time of the backup.
+
+        That requires the whole backup to be restored, and all of its hosts to have rejoined or been removed. Otherwise,
+        the volume may have moved to one of them after the backup.
+        """
         unknown = view.nodes.get(UNKNOWN_NODE)
         if unknown is None or unknown.backed_up_at is None:
             return
         records = self._pinning.list_node_volumes(view, unknown.id)
+        is_last = len(self._former) == 1 and bool(unknown.description.hostname)
         if not records:
             yield AtomicWriteStep(key=ALL, removes=(unknown,))
         for record in records:
@@ -148,7 +153,8 @@ class RejoinLoop:
             elif stale := [each for each in self._list_joined_copies(view, key) if each not in candidates]:
                 yield AtomicWriteStep(key=ALL, puts=tuple(replace(each, moved_to=UNKNOWN_NODE) for each in stale))
             elif (
-                len(candidates) == 1
+                is_last
+                and len(candidates) == 1
                 and candidates[0].held.made_at <= unknown.backed_up_at < candidates[0].held.written_at
             ):
                 yield AtomicWriteStep(
@@ -180,14 +186,14 @@ def _find_hosts(
     by_hostname: dict[str, list[_Host]] = {}
     wanted = {node.id for node in former}
     for node_id, report in reports.items():
-        node, own = view.nodes[node_id], wanted.intersection(report.former_ids)
-        for former_id in own:
+        node, former_id = view.nodes[node_id], next((each for each in report.former_ids if each in wanted), None)
+        if former_id is not None:
             by_id.setdefault(former_id, []).append(_Host(node, report, has_former_id=True))
-        if not own:
+        else:
             by_hostname.setdefault(node.description.hostname, []).append(_Host(node, report, has_former_id=False))
     found: dict[NodeId, _Host] = {}
     # A former node gets its hostname in the last part of a restore, after all services that can refer to it.
-    for each in (node for node in former if node.description.hostname):
+    for each in (node for node in former if node.description.hostname and node.id != UNKNOWN_NODE):
         hosts = by_id.get(each.id) or by_hostname.pop(each.description.hostname, [])
         if len(hosts) == 1:
             found[each.id] = hosts[0]

@@ -19,7 +19,7 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import MountType, PublishMode
 from swarmbus.kit.model.workloads.canary import with_stable_spec
-from swarmbus.kit.model.workloads.scaling import get_active_autoscale, get_desired_replicas
+from swarmbus.kit.model.workloads.scaling import get_active_autoscale
 
 
 def iter_free_slots(view: PlannerView, service: Service, vacant: Mapping[SlotKey, bool]) -> Iterator[SlotKey]:
@@ -29,8 +29,7 @@ def iter_free_slots(view: PlannerView, service: Service, vacant: Mapping[SlotKey
     """
     slots, autoscale = view.get_tasks_by_slot(service.id), get_active_autoscale(service.spec)
     slept_in = sorted(slot for slot, has_slept in vacant.items() if has_slept)
-    is_slot_relevant = autoscale is not None or slept_in or get_desired_replicas(service) > 1
-    with_data = sorted(slots_with_data(view, service) or ()) if is_slot_relevant else []
+    with_data = sorted(slots_with_data(view, service) or ())
     preferred = dict.fromkeys((*with_data, *slept_in))
     numbers = chain(preferred, (number for number in count(1) if number not in preferred))
     free = (number for number in numbers if number not in slots or number in vacant)

@@ -40,7 +40,12 @@ from swarmbus.dispatcher.core.planning.control_loop import (
 )
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.tasks import NewId, get_task_finish_time, is_job, is_task_active, with_desired_state
-from swarmbus.dispatcher.core.volume_affinity import find_tasks_using_volume, mark_copy_old, relocate_volume
+from swarmbus.dispatcher.core.volume_affinity import (
+    find_tasks_using_volume,
+    mark_copy_old,
+    may_use_local_volume,
+    relocate_volume,
+)
 from swarmbus.dispatcher.core.volume_move_rules import (
     describe_destination_problem,
     describe_source_problem,
@@ -97,9 +102,11 @@ class VolumeMoveLoop:
     def on_task_change(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
         if not self._jobs and not self._volumes:
             return ()
-        is_new = old is None and not task.status.state.terminal
         # Ignore a newly created task, because it doesn't write to a volume yet.
-        return () if self._jobs and is_new else self._move_job_service_ids()
+        if old is None and not task.status.state.terminal:
+            return ()
+        template = view.spec(task.service_id, task.spec_version)
+        return self._move_job_service_ids() if template is None or may_use_local_volume(template.task) else ()
 
     def _track_move(self, old: Object | None, new: Object | None) -> None:
         if isinstance(old, LocalVolume) and old.move is not None:

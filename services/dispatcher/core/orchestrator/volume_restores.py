@@ -29,10 +29,10 @@ from swarmbus.dispatcher.core.tasks import get_job_iteration, is_task_active
 from swarmbus.dispatcher.core.volume_affinity import (
     find_tasks_using_volume,
     get_or_build_copy,
-    has_job_failed,
+    is_on_former_node,
     mark_copy_old,
 )
-from swarmbus.kit.model.ids import ServiceId
+from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import LocalVolume, Service, Task
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.status.volume_availability import find_available_copy
@@ -85,6 +85,8 @@ class VolumeRestoreLoop:
                 continue
             if (restore := find_unapplied_restore(job.spec)) is not None:
                 steps += self._advance_restore(view, job, restore, now)
+                if self._pinning.is_report_expected(view, now):
+                    wakes[key] = now + 1.0
             elif now >= (remove_at := job.meta.updated_at + APPLIED_RETENTION_S):
                 steps.append(AtomicWriteStep(key=key, removes=(job,)))
             else:
@@ -98,35 +100,40 @@ class VolumeRestoreLoop:
             task for task in view.tasks_of_service(job.id).values() if task.job_iteration == get_job_iteration(job)
         ]
         done = next((task for task in tasks if task.status.state is TaskState.COMPLETE), None)
-        targets = {task.node_id for task in tasks}
+        targets = [task.node_id for task in tasks if task.node_id is not None]
         pinned = view.find_pinned_volume(restore.volume)
-        # The copy that the job is creating doesn't count as available, unless it is the pinned one.
-        copies = [
-            each for each in self._pinning.list_copies(view, restore.volume) if each.kept or each.node_id not in targets
-        ]
-        is_in_use = any(
-            is_task_active(task)
-            for node in targets
-            if node
-            for task, _ in find_tasks_using_volume(view, node, restore.volume)
-        )
-        if pinned is None:  # An admin who abandons the volume after a failed restore wants an empty one.
-            is_outdated = bool(restore.replaces) and has_job_failed(view, job)
-        else:
-            is_outdated = pinned.node_id != restore.replaces
-        is_replaced = self._pinning.find_restore_job(view, restore.volume) != job
-        if is_outdated or is_replaced or is_in_use or find_available_copy(copies, view.nodes) is not None:
-            old = (
-                ()
-                if done is None or done.node_id is None or pinned is None
-                else mark_copy_old(view, pinned, done.node_id)
-            )
-            yield AtomicWriteStep(key=job.id, puts=old, removes=(job,))
+        if self._is_obsolete(view, job, restore, targets):
+            created = (get_or_build_copy(view, each, restore.volume) for each in targets[-1:])
+            unused = [each for each in created if done is not None or (each.held.made_at and _is_newer(each, job))]
+            old = (copy for each in unused if pinned is not None for copy in mark_copy_old(view, pinned, each.node_id))
+            yield AtomicWriteStep(key=job.id, puts=tuple(old), removes=(job,))
         elif done is not None and done.node_id is not None and _can_apply(view, job, done, pinned):
+            if pinned is not None and is_on_former_node(view, pinned) and self._pinning.is_report_expected(view, now):
+                return  # The node that has just joined may have the volume.
             restored = get_or_build_copy(view, done.node_id, restore.volume)
             restored = replace(restored, kept=True, slot=pinned.slot if pinned else 0, missing=False, moved_to=None)
             lost = () if pinned is None or pinned.id == restored.id else (replace(pinned, kept=False, slot=0),)
             yield AtomicWriteStep(key=job.id, puts=(*lost, restored, _mark_applied(job, now)))
+
+    def _is_obsolete(self, view: PlannerView, job: Service, restore: Restore, targets: Sequence[NodeId]) -> bool:
+        """Return whether the situation in which the user confirmed a restore has changed."""
+        key, pinned = restore.volume, view.find_pinned_volume(restore.volume)
+        if self._pinning.find_restore_job(view, key) != job or (pinned and pinned.node_id != restore.replaces):
+            return True
+        if any(is_task_active(task) for node in targets for task, _ in find_tasks_using_volume(view, node, key)):
+            return True
+        # The copy that the job is creating doesn't count as available, unless it is the pinned one.
+        copies = [each for each in self._pinning.list_copies(view, key) if each.kept or each.node_id not in targets]
+        if pinned is not None and is_on_former_node(view, pinned):
+            # A host that has rejoined since the confirmation may have the current data, even if that isn't verified.
+            new = (each for each in copies if not each.kept and _is_newer(each, job))
+            copies = [each for each in new if not any(find_tasks_using_volume(view, each.node_id, key))]
+        return find_available_copy(copies, view.nodes) is not None
+
+
+def _is_newer(copy: LocalVolume, job: Service) -> bool:
+    """Return whether a copy was first reported after a job was created. A pending write has no time yet."""
+    return not 0 < copy.meta.created_at < job.meta.created_at
 
 
 def _is_finished_by_leader(service: Service) -> bool:

@@ -6,10 +6,10 @@ from msgspec.structs import replace
 
 from swarmbus.kit.model.ids import SecretId
 from swarmbus.kit.model.objects import Network, Object, Service
-from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.states import UpdateState
+from swarmbus.kit.model.specs import Replicated, ServiceSpec
+from swarmbus.kit.model.states import UpdateOrder, UpdateState
 from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
-from swarmbus.kit.model.workloads.scaling import get_canary_status
+from swarmbus.kit.model.workloads.scaling import get_canary_status, get_desired_replicas
 from swarmbus.kit.model.workloads.system_tasks import RESTORE_TEST_JOB_LABEL, is_temporary_service
 
 
@@ -27,17 +27,25 @@ def belongs_to_command(obj: Object) -> bool:
             return False
 
 
-def restores_previous_spec(service: Service) -> bool:
-    """Return whether a service is restored with its previous spec, because its update wasn't known to work.
+def restores_previous_spec(service: Service, *, is_exact: bool) -> bool:
+    """Return whether a service is restored with its previous spec, because tasks of that spec were still serving.
+
+    With ``is_exact``, the backup has the status of an unfinished update only in that case. Earlier releases always
+    wrote the status, and a service that replaces its only task stop-first is then assumed to run the new spec.
 
     A secret rotation that is progressing is kept, because the old value may have been leaked.
     """
-    status, previous = service.update_status, service.previous_spec
+    status, previous, spec = service.update_status, service.previous_spec, service.spec
     if status is None or previous is None:
         return False
-    if get_canary_status(service) is not None or status.state is UpdateState.PAUSED:
+    if get_canary_status(service) is not None:
         return True
-    return status.state is UpdateState.UPDATING and _without_secret_ids(previous) != _without_secret_ids(service.spec)
+    is_single = isinstance(spec.mode, Replicated) and get_desired_replicas(service) <= 1
+    if not is_exact and is_single and spec.update.order is UpdateOrder.STOP_FIRST:
+        return False
+    if status.state is UpdateState.UPDATING:
+        return _without_secret_ids(previous) != _without_secret_ids(spec)
+    return status.state is UpdateState.PAUSED
 
 
 def _without_secret_ids(spec: ServiceSpec) -> ServiceSpec:

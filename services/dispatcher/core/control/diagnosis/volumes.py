@@ -39,6 +39,7 @@ from swarmbus.dispatcher.core.volume_affinity import (
     find_stale_volume_copy,
     get_or_build_copy,
     has_job_failed,
+    is_on_former_node,
     is_volume_unpinned,
     list_volumes_to_pin,
 )
@@ -169,7 +170,7 @@ def _unreachable_volume_problems(view: StoreView, volumes: Iterable[LocalVolume]
             continue
         name = get_node_name(view, volume.node_id)
         problem = f"on {name}, which is down" if not volume.missing else f"not found on {name}"
-        if node is not None and node.backed_up_at is not None:
+        if is_on_former_node(view, volume):
             problem = "not found since the cluster was restored"
         yield VolumeProblem(
             volume=volume.name,
@@ -224,8 +225,7 @@ def _tasks_with_mounts(view: StoreView) -> Iterator[tuple[Service, Task]]:
 def _node_down_since(view: StoreView, volume: LocalVolume) -> float:
     """Return the time when a volume's node went down, or 0 if the node is not down."""
     node = view.nodes.get(volume.node_id)
-    is_down = node is not None and node.status.state is NodeState.DOWN
-    return node.status.since if is_down and node is not None and node.backed_up_at is None else 0.0
+    return node.status.since if node and node.status.state is NodeState.DOWN and node.backed_up_at is None else 0.0
 
 
 def _get_task_pinned_volumes(view: StoreView, service: Service, task: Task) -> list[LocalVolume]:
@@ -281,25 +281,15 @@ def iter_wrong_copy_problems(view: StoreView) -> Iterator[VolumeProblem]:
         )
 
 
-def _suggest_former_node_fix(view: StoreView, pinned: LocalVolume, subject: str) -> str:
-    """Return the options for a volume that hasn't been found since a cluster restore."""
-    key, name = get_volume_key(pinned.held), format_node_reference(view, pinned.node_id)
-    joined = (
-        each
-        for each in list_volume_copies(view, key)
-        if (node := view.nodes.get(each.node_id)) and node.backed_up_at is None
-    )
-    options = [
-        f"join {'its host' if pinned.node_id == UNKNOWN_NODE else get_node_name(view, pinned.node_id)} to this cluster with its state directory"
-    ]
-    if copies := [each for each in joined if each.moved_to is None]:
-        options = [
-            f"check the data on {describe_copies(view, copies)}, and run {format_volume_pin_command(view, copies)} if that copy is current. Otherwise, {options[0]}"
-        ]
-    if key in backup_jobs_by_volume(view):
-        options.append(f"run `swarmctl volume restore {pinned.name}` to resume {subject} from the backup")
-    options.append(f"run `swarmctl volume rm --force --node {name} {pinned.name}` to start with an empty volume")
-    return f"{options[0]}. If the data is permanently lost, {', or '.join(options[1:])}"
+def _suggest_lost_volume_fix(view: StoreView, pinned: LocalVolume, subject: str, recover: str, discard: str) -> str:
+    """Return the options for a volume that can't be found: ``recover``, another copy, a backup, or the command ``discard``."""
+    key = get_volume_key(pinned.held)
+    others = (each for each in list_volume_copies(view, key) if not each.kept and not is_on_former_node(view, each))
+    if copies := [each for each in others if each.moved_to is None]:
+        pin = format_volume_pin_command(view, copies)
+        recover = f"check the data on {describe_copies(view, copies)}, and run {pin} if that copy is current. Otherwise, {recover}"
+    restore = f"run `swarmctl volume restore {pinned.name}` to resume {subject} from the backup, or "
+    return f"{recover}, or {restore if key in backup_jobs_by_volume(view) else ''}run `{discard}` to start with an empty volume"
 
 
 def _suggest_volume_fix(view: StoreView, service: str, volumes: Sequence[LocalVolume]) -> str:
@@ -308,8 +298,11 @@ def _suggest_volume_fix(view: StoreView, service: str, volumes: Sequence[LocalVo
     for volume in volumes:
         if job := find_restore_job(view.services.values(), get_volume_key(volume.held)):
             return _suggest_restore_fix(view, job)
-        if volume.node_id in view.nodes and view.nodes[volume.node_id].backed_up_at is not None:
-            return _suggest_former_node_fix(view, volume, service or "its tasks")
+        if is_on_former_node(view, volume):
+            host = "its host" if volume.node_id == UNKNOWN_NODE else get_node_name(view, volume.node_id)
+            discard = f"swarmctl volume rm --force --node {format_node_reference(view, volume.node_id)} {volume.name}"
+            join = f"join {host} to this cluster with its state directory"
+            return _suggest_lost_volume_fix(view, volume, service or "its tasks", join, discard)
     other = next((volume for volume in volumes if volume.node_id != pinned.node_id), None)
     if other is not None:
         # After one volume of a lost node is restored, the others can't be moved from that node.
@@ -318,10 +311,8 @@ def _suggest_volume_fix(view: StoreView, service: str, volumes: Sequence[LocalVo
         return f"run `swarmctl volume mv {other.name} {name}`; if a volume is a cache, set volume-pin=no on its mount"
     missing = next((volume for volume in volumes if volume.missing), None)
     if missing is not None:
-        return (
-            f"restore the disk, or run `swarmctl volume pin --force {missing.name} {name}` to start with an empty "
-            "volume"
-        )
+        discard = f"swarmctl volume pin --force {missing.name} {name}"
+        return _suggest_lost_volume_fix(view, missing, service or "its tasks", "restore the disk", discard)
     return _suggest_volume_node_fix(view, service, pinned)
 
 
