@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import random
 import shutil
@@ -128,3 +129,33 @@ def test_impossible_volume_move_is_rejected_before_tasks_stop(nodes: dict[str, S
     assert "does not satisfy node.role==worker" in move(nodes, "volume", "mv", "data", "n1", code=1)
     assert "no node has a volume 'dat'" in move(nodes, "volume", "mv", "dat", "n1", code=3)
     wait_until(lambda: len(numbers(nodes[pinned_node(nodes)])) > len(before), "db continues writing")
+
+
+def test_drain_moves_all_volumes_of_task_and_move_fails_if_task_does_not_start(nodes: dict[str, SwarmNode]) -> None:
+    manager = nodes["n1"]
+    manager.swarmctl("service", "rm", "db")
+    mounts = [word for name in ("two", "wal") for word in ("--mount", f"type=volume,source={name},target=/{name}")]
+    script = "test ! -e /two/broken && echo started | tee -a /two/log >> /wal/log && exec sleep 1000"
+    options = ("--isolation", "sandbox", "--restart-condition", "none", "--driver", "process")
+    manager.swarmctl("service", "create", "--name", "two", *options, *mounts, "--", "sh", "-c", script)
+
+    def locate(volume: str) -> str:
+        filters = ("--filter", "kept=yes", "--filter", f"name={volume}")
+        return manager.swarmctl("volume", "ls", "--local", *filters, "--format", "{{.On}}").strip()
+
+    source = locate("two")
+    move(nodes, "node", "drain", "--move-volumes", source)
+    volumes = nodes[locate("two")].state_dir / "worker/volumes"
+    assert [(volumes / name / "log").read_text() for name in ("two", "wal")] == ["started\nstarted\n"] * 2
+    records = nodes[source].state_dir / "worker/volumes.json"
+    wait_until(
+        lambda: (
+            {"two", "wal"}
+            <= {each["held"]["name"] for each in json.loads(records.read_text()) if each.get("is_superseded")}
+        ),
+        "the source node has recorded that its copies are outdated",
+    )
+    manager.swarmctl("node", "activate", source)
+    (volumes / "two/broken").touch()
+    assert f"wal moved to {source}, but two did not start there" in move(nodes, "volume", "mv", "wal", source, code=1)
+    assert (locate("two"), locate("wal")) == (source, source)

@@ -36,7 +36,7 @@ async def list_serving_tasks(
     return [
         task
         for task in found.tasks
-        if task.slot and task.desired_state is task.status.state is TaskState.RUNNING
+        if task.slot and _is_serving(task)
         if not is_standalone((spec := specs[task.service_id, task.spec_version]).task)
         and not classify_system_task(spec.task)
         if volumes is None
@@ -49,28 +49,43 @@ async def wait_until_replaced(context: Context, stopped: Sequence[Task]) -> tupl
     clock, seen = context.clock, dict[TaskId, float]()
     started_at = clock.monotonic()
     while True:
-        now, failed, since, is_starting = clock.monotonic(), dict[str, None](), started_at, True
-        for service_id in dict.fromkeys(task.service_id for task in stopped):
-            with suppress(NotFound):  # A service that was removed needs no replacement.
-                service, tasks = (
-                    await context.client.services.get(service_id),
-                    await context.client.services.tasks(service_id),
-                )
-                for old in () if is_asleep(service) else (task for task in stopped if task.service_id == service_id):
-                    slot = [task for task in tasks if task.slot == old.slot and task.desired_state < TaskState.REMOVE]
-                    later = [task for task in slot if task.id != old.id and task.meta.created_at >= old.meta.created_at]
-                    running = [
-                        task.id for task in later if task.desired_state is task.status.state is TaskState.RUNNING
-                    ]
-                    if running:
-                        since = max(since, seen.setdefault(running[0], now))
-                    elif slot:  # A slot without tasks was scaled in.
-                        failed[service.name] = None
-                        is_starting &= any(
-                            TaskState.ASSIGNED <= task.status.state < TaskState.RUNNING for task in later
-                        )
-                        is_starting &= not any(task.status.state.terminal for task in later)
-        is_overdue = now > started_at + (START_TIMEOUT_S if is_starting else TIMEOUT_S)
-        if not stopped or (is_overdue if failed else now >= since + STABLE_S):
-            return sorted(failed), since
+        slots, now = await _list_replacements(context, stopped), clock.monotonic()
+        running = [next((task for task in tasks if _is_serving(task)), None) for _, tasks in slots]
+        since = max((seen.setdefault(task.id, now) for task in running if task is not None), default=started_at)
+        lacking = [slot for slot, task in zip(slots, running, strict=True) if task is None]
+        if lacking and now > started_at + min(_get_timeout_s(tasks) for _, tasks in lacking):
+            return sorted({name for name, _ in lacking}), since
+        if not slots or (not lacking and now >= since + STABLE_S):
+            return [], since
         await asyncio.sleep(CHECK_INTERVAL_S)
+
+
+async def _list_replacements(context: Context, stopped: Sequence[Task]) -> list[tuple[str, list[Task]]]:
+    """Return the service name and the newer tasks of each slot that is still needed."""
+    found = []
+    for service_id in dict.fromkeys(task.service_id for task in stopped):
+        with suppress(NotFound):
+            service = await context.client.services.get(service_id)
+            tasks = [
+                each
+                for each in await context.client.services.tasks(service_id)
+                if each.desired_state < TaskState.REMOVE
+            ]
+            for old in () if is_asleep(service) else (task for task in stopped if task.service_id == service_id):
+                if slot := [task for task in tasks if task.slot == old.slot]:
+                    newer = (task for task in slot if task.id != old.id and task.meta.created_at >= old.meta.created_at)
+                    found.append((service.name, list(newer)))
+    return found
+
+
+def _is_serving(task: Task) -> bool:
+    return task.desired_state is task.status.state is TaskState.RUNNING
+
+
+def _get_timeout_s(replacements: Sequence[Task]) -> float:
+    """Return how long to wait for a slot in which none of these tasks is running."""
+    if all(task.desired_state > TaskState.RUNNING for task in replacements):
+        return STABLE_S  # The restart policy allows no other task.
+    is_assigned = any(task.status.state >= TaskState.ASSIGNED for task in replacements)
+    has_failed = any(task.status.state.terminal for task in replacements)
+    return START_TIMEOUT_S if is_assigned and not has_failed else TIMEOUT_S

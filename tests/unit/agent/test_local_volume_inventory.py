@@ -14,6 +14,7 @@ from swarmbus.agent.core.volume_inventory import (
     mounted_volumes,
     needs_report,
 )
+from swarmbus.kit.messages.session import VolumePin
 from swarmbus.kit.model.specs import ContainerSpec, Mount, Platform
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.local_volumes import VOLUMES_MAX, HeldVolume, VolumeKey
@@ -168,3 +169,16 @@ def test_list_of_mounted_volumes_has_only_local_volumes_with_name_templates_expa
     node = NodeFacts(id=NODE, hostname="h", platform=Platform())
     spec = make_spec("docker", container=ContainerSpec(mounts=mounts))
     assert list(mounted_volumes(make_task(3), spec, node)) == [VolumeKey(engine="docker", name="data-3")]
+
+
+def test_superseded_copy_is_reported_after_restart_until_it_is_replaced() -> None:
+    inventory = LocalVolumeInventory()
+    inventory.apply(listing("data", "cache"))
+    before = inventory.build_report(())
+    inventory.record_pin(VolumePin(volume=DATA, is_elsewhere=True))
+    assert needs_report(inventory.build_report(()), before)
+    restarted = LocalVolumeInventory(inventory.records_to_persist)
+    restarted.apply(listing("data", "cache"))
+    assert restarted.build_report(()).superseded == (DATA,)
+    restarted.apply(VolumeScanResult(location_id="disk", found=(found("data", mark="2"),)))
+    assert restarted.build_report(()).superseded == ()

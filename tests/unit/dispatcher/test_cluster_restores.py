@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
 
 from swarmbus.ca.core.rotation import find_nodes_pending_rotation
 from swarmbus.cli.backup.file import decrypt_backup
+from swarmbus.client.backups import Backups
 from swarmbus.dispatcher.core.control.backup import objects_to_back_up, plan_backup_restore, split_into_batches
 from swarmbus.dispatcher.core.control.backup_status import find_backup_problems, latest_backup_time
 from swarmbus.dispatcher.core.control.local_volumes import abandon_volume
 from swarmbus.dispatcher.core.control_loops import apply_volume_report
 from swarmbus.dispatcher.core.volume_affinity import UNKNOWN_NODE
+from swarmbus.kit.errors import FailedPrecondition, Unimplemented
 from swarmbus.kit.messages.backup import BackupItem
 from swarmbus.kit.messages.session import ReportVolumes
 from swarmbus.kit.messages.volumes import BACKUP_LOST, BACKUP_UNREACHABLE, RemoveLocalVolumeRequest
@@ -372,3 +376,10 @@ def test_restore_does_not_resume_volume_move():
     fresh = restored(old)
     assert {service.name for service in fresh.state.services.values()} == {"db"}
     assert {fresh.join(old, source)} == fresh.nodes_of()
+
+
+def test_client_does_not_send_pins_to_leader_of_earlier_release():
+    connection = AsyncMock(**{"call.side_effect": Unimplemented("unknown method")})
+    with pytest.raises(FailedPrecondition, match="upgrade the managers"):
+        asyncio.run(Backups(connection).restore(back_up(a_database()[0])))
+    assert connection.call.await_count == 1
