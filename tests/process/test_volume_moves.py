@@ -134,7 +134,7 @@ def test_impossible_volume_move_is_rejected_before_tasks_stop(nodes: dict[str, S
 def test_drain_moves_all_volumes_of_task_and_move_fails_if_task_does_not_start(nodes: dict[str, SwarmNode]) -> None:
     manager = nodes["n1"]
     manager.swarmctl("service", "rm", "db")
-    mounts = [word for name in ("two", "wal") for word in ("--mount", f"type=volume,source={name},target=/{name}")]
+    mounts = [arg for name in ("two", "wal") for arg in ("--mount", f"type=volume,source={name},target=/{name}")]
     script = "test ! -e /two/broken && echo started | tee -a /two/log >> /wal/log && exec sleep 1000"
     options = ("--isolation", "sandbox", "--restart-condition", "none", "--driver", "process")
     manager.swarmctl("service", "create", "--name", "two", *options, *mounts, "--", "sh", "-c", script)

@@ -1,6 +1,6 @@
 """Decides which local volumes move together, and whether their tasks can start at the destination.
 
-A client asks before it copies anything. The leader applies the same rules again before it stops a task, and before it
+A client requests a plan before it copies anything. The leader applies the same rules again before it stops a task, and before it
 changes the pins (``orchestrator/volume_moves.py``).
 
 Invariant: a move never leaves a task's volumes on different nodes if they were on the same one.
@@ -108,7 +108,7 @@ def _rank_destinations(view: PlannerView, group: MoveGroup, excluded: Collection
 
 
 def describe_source_problem(view: PlannerView, group: MoveGroup) -> str:
-    """Return why a group's tasks must not be stopped for a move, or an empty string."""
+    """Return the reason that a group's tasks must not be stopped for a move, or an empty string."""
     source = view.nodes.get(group.volumes[0].node_id)
     if source is None or source.status.state is not NodeState.READY:
         return f"source node {get_node_name(view, group.volumes[0].node_id)} is {'not ready' if source else 'gone'}"
@@ -148,7 +148,7 @@ def _is_task_pinned_to_volume(view: PlannerView, user: Service, task: Task, volu
 
 
 def describe_destination_problem(view: PlannerView, group: MoveGroup, node_id: NodeId) -> str:
-    """Return why a group can't move to a node, or an empty string."""
+    """Return the reason that a group can't move to a node, or an empty string."""
     node = view.nodes.get(node_id)
     if node is None or node.status.state is not NodeState.READY:
         return f"destination node {get_node_name(view, node_id)} is {'not ready' if node else 'gone'}"
@@ -162,11 +162,12 @@ def describe_destination_problem(view: PlannerView, group: MoveGroup, node_id: N
         needed = find_slot_pinned_volumes(view, service, slot, service.spec)
         other = next((each for each in needed if each.node_id not in {node_id, group.volumes[0].node_id}), None)
         if other is not None and _is_running(view, service, slot):
-            return f"{service.name} cannot run on {node.name}: its volume {other.name} is pinned to {get_node_name(view, other.node_id)}"
+            location = get_node_name(view, other.node_id)
+            return f"{service.name} cannot run on {node.name}: its volume {other.name} is pinned to {location}"
         constraints = service.spec.task.placement.constraints
         if unmet := [each for each in constraints if not satisfies_constraint(node, parse_constraint(each))]:
             return f"{service.name} cannot run on {node.name}, which does not satisfy {', '.join(unmet)}"
-    return _ask_scheduler(
+    return _simulate_scheduling(
         view, node, [task for service, slot in group.slots for task in _list_next_tasks(view, service, slot)]
     )
 
@@ -181,8 +182,8 @@ def _list_next_tasks(view: PlannerView, service: Service, slot: int) -> Iterator
         yield new_task(view, service, slot, task_id, 0.0)
 
 
-def _ask_scheduler(view: PlannerView, node: Node, tasks: list[Task]) -> str:
-    """Return why the scheduler couldn't place all of these tasks on a node, or an empty string."""
+def _simulate_scheduling(view: PlannerView, node: Node, tasks: list[Task]) -> str:
+    """Return the reason that the scheduler couldn't place all of these tasks on a node, or an empty string."""
     scheduler = build_scheduler_state(view, only=node)
 
     def reserve(task: Task) -> bool:

@@ -83,7 +83,7 @@ def _is_serving(task: Task) -> bool:
 
 
 def _get_timeout_s(replacements: Sequence[Task]) -> float:
-    """Return how long to wait for a slot in which none of these tasks is running."""
+    """Return the timeout for a slot in which none of these tasks is running."""
     if all(task.desired_state > TaskState.RUNNING for task in replacements):
         return STABLE_S  # The restart policy allows no other task.
     is_assigned = any(task.status.state >= TaskState.ASSIGNED for task in replacements)

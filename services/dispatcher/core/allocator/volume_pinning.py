@@ -297,7 +297,7 @@ class VolumePinningLoop:
         if template.task.copies is not None and template.task.copies.moves_to:
             return _move_task_placement(view, service, template.task.copies, volumes)
         keys = list_volumes_to_pin(view, service, task.slot, template)
-        unpinned = self._place_with_unpinned_volumes(view, task, keys, now) if keys else UNPINNED
+        unpinned = self._get_placement_without_pins(view, task, keys, now) if keys else UNPINNED
         if unpinned.waits_for:
             return unpinned
         if volumes:
@@ -319,7 +319,7 @@ class VolumePinningLoop:
         self._first.update({key: task.id for key in keys if key not in self._nodes})
         return unpinned
 
-    def _place_with_unpinned_volumes(
+    def _get_placement_without_pins(
         self, view: PlannerView, task: Task, keys: Sequence[VolumeKey], now: float
     ) -> VolumePlacement:
         """Return the placement that keeps a task from starting on an empty or outdated copy of volumes without a pin."""

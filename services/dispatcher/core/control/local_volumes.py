@@ -226,7 +226,7 @@ def abandon_volume(view: StoreView, request: RemoveLocalVolumeRequest, now: floa
     )
     in_use = {use.node.id for use in _iter_volume_mounts(view) if use.mounted.key == get_volume_key(volume.held)}
     others = mark_copies_stale(volume, view.local_volumes.values(), in_use) if volume.kept else ()
-    # A failed restore would keep the tasks waiting. One that is still running replaces the abandoned volume.
+    # A failed restore would keep the tasks waiting. A running restore replaces the abandoned volume.
     job = find_restore_job(view.services.values(), get_volume_key(volume.held)) if volume.kept else None
     removed: tuple[Object, ...] = (volume, job) if job is not None and has_job_failed(view, job) else (volume,)
     ops = (*map(build_remove_op, removed), *map(build_update_op, others), *map(build_update_op, orphaned))

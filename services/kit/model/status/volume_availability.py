@@ -10,7 +10,7 @@ from swarmbus.kit.model.states import Availability, NodeState
 
 
 def describe_unavailability(volume: LocalVolume, nodes: Mapping[NodeId, Node]) -> str:
-    """Return why tasks can't use a copy now, in a word or two, or an empty string if they can."""
+    """Return a short reason that tasks can't use a copy now, or an empty string if they can."""
     node = nodes.get(volume.node_id)
     if node is None:
         return "gone"

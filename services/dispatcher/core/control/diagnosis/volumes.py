@@ -234,7 +234,7 @@ def _get_task_pinned_volumes(view: StoreView, service: Service, task: Task) -> l
 
 
 def _diagnose_unpinned_volumes(view: StoreView, service: Service, task: Task) -> VolumeWaitReason | None:
-    """Return why a new task waits for a volume that has no pin: a restore, a stale copy, or several copies."""
+    """Return the reason that a new task waits for a volume that has no pin: a restore, a stale copy, or several copies."""
     template = view.spec(task.service_id, task.spec_version)
     if template is None or not task.slot or task.status.state is not TaskState.NEW or is_global(service.spec):
         return None
@@ -249,7 +249,8 @@ def _diagnose_unpinned_volumes(view: StoreView, service: Service, task: Task) ->
                 describe_stale_copy(view, old), stale_copy_remedy(view, old), old.name, needs_user=True
             )
         if len(copies := list_volume_copies(view, key)) > 1:
-            remedy = f"choose one of the copies on {describe_copies(view, copies)}, such as with {format_volume_pin_command(view, copies)}"
+            pin = format_volume_pin_command(view, copies)
+            remedy = f"choose one of the copies on {describe_copies(view, copies)}, such as with {pin}"
             return VolumeWaitReason(describe_copy_choice(key), remedy, key.name, needs_user=True)
     return None
 
@@ -282,14 +283,15 @@ def iter_wrong_copy_problems(view: StoreView) -> Iterator[VolumeProblem]:
 
 
 def _suggest_lost_volume_fix(view: StoreView, pinned: LocalVolume, subject: str, recover: str, discard: str) -> str:
-    """Return the options for a volume that can't be found: ``recover``, another copy, a backup, or the command ``discard``."""
+    """Return the options for a lost volume: another copy, ``recover``, a backup, or the command ``discard``."""
     key = get_volume_key(pinned.held)
     others = (each for each in list_volume_copies(view, key) if not each.kept and not is_on_former_node(view, each))
     if copies := [each for each in others if each.moved_to is None]:
-        pin = format_volume_pin_command(view, copies)
-        recover = f"check the data on {describe_copies(view, copies)}, and run {pin} if that copy is current. Otherwise, {recover}"
+        nodes, pin = describe_copies(view, copies), format_volume_pin_command(view, copies)
+        recover = f"check the data on {nodes}, and run {pin} if that copy is current. Otherwise, {recover}"
     restore = f"run `swarmctl volume restore {pinned.name}` to resume {subject} from the backup, or "
-    return f"{recover}, or {restore if key in backup_jobs_by_volume(view) else ''}run `{discard}` to start with an empty volume"
+    restore = restore if key in backup_jobs_by_volume(view) else ""
+    return f"{recover}, or {restore}run `{discard}` to start with an empty volume"
 
 
 def _suggest_volume_fix(view: StoreView, service: str, volumes: Sequence[LocalVolume]) -> str:
