@@ -12,7 +12,7 @@ import time
 
 from tests.sim.corpus import load_corpus
 from tests.sim.run import SECONDS, Result, play, shorten
-from tests.sim.seed_kinds import SCALING_SEEDS_START, mix_scenarios
+from tests.sim.seed_kinds import SCALING_SEEDS_START, VOLUME_SEEDS_START, mix_scenarios
 
 LINES = 60
 
@@ -28,7 +28,8 @@ def main() -> int:
     parser.add_argument(
         "--first",
         type=int,
-        help=f"first new seed; from {SCALING_SEEDS_START}, all runs test scaling (default: from the clock)",
+        help=f"first new seed; from {SCALING_SEEDS_START}, all runs test scaling, and from {VOLUME_SEEDS_START}, local"
+        " volumes (default: from the clock)",
     )
     parser.add_argument("--corpus", action="store_true", help="run the seeds in the regression corpus")
     parser.add_argument("--lines", type=int, default=LINES, help="number of trailing trace lines to show")

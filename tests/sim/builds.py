@@ -21,7 +21,7 @@ from swarmbus.kit.model.states import Role
 from swarmbus.raft.core.commands import decode_transactions
 from swarmbus.raft.core.entries import Entry
 from swarmbus.raft.core.schema_compatibility import Vocabulary, collect_supported_schema_names, required_schema_names
-from tests.sim.seed_kinds import is_scaling_seed
+from tests.sim.seed_kinds import is_scaling_seed, is_volume_seed
 
 if TYPE_CHECKING:
     from tests.sim.node import SimNode
@@ -49,7 +49,7 @@ class Builds:
 
     def __init__(self, seed: int) -> None:
         self._rng = random.Random(f"{seed}/builds")
-        mixed = self._rng.random() < MIXED
+        mixed = self._rng.random() < MIXED and not is_volume_seed(seed)
         names = UNUSED_BY_SCALING if is_scaling_seed(seed) else NEW_NAMES
         self.new_names = frozenset(self._rng.sample(names, self._rng.choice((1, 2)))) if mixed else frozenset()
         self.older: set[str] = set()

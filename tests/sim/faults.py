@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.raft.shell.app import RaftApp
-from tests.sim.seed_kinds import is_scaling_seed
+from tests.sim.seed_kinds import is_scaling_seed, is_volume_seed
 from tests.support.meetings import is_rollback_detectable
 
 if TYPE_CHECKING:
@@ -43,6 +43,8 @@ class Fault:
 
 RESTORE_KIND = "put back"
 LOST_REPORTS_KIND = "no reports"
+VOLUME_RUN_FACTOR = 3
+"""How many times longer than other runs a volume run has faults."""
 Act = Callable[["World", Fault], Awaitable[None]]
 
 
@@ -53,6 +55,9 @@ def draw(seed: int, seconds: float) -> tuple[Fault, ...]:
         "kill"
     ]
     pace_s = rng.choice((0.7, 1.5, 3.0, 6.0))
+    if is_volume_seed(seed):
+        # A move or restore takes many seconds, and rarely finishes if faults are frequent.
+        pace_s, seconds = 4 * pace_s, VOLUME_RUN_FACTOR * seconds
     faults = []
     at = rng.uniform(0.5, 4.0)
     while at < seconds:
@@ -67,6 +72,8 @@ def draw(seed: int, seconds: float) -> tuple[Fault, ...]:
             )
         )
         at += rng.expovariate(1 / pace_s)
+    if is_volume_seed(seed):
+        return tuple(faults)
     if is_scaling_seed(seed):
         faults += _draw_long_faults(seed, seconds)
     return tuple(sorted((*faults, *_restored(seed, seconds)), key=lambda fault: fault.at))

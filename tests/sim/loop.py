@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import selectors
+import shutil
 from collections import deque
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, Future
@@ -79,6 +80,19 @@ class InlineExecutor(Executor):
         return future
 
 
+class _ExitedProcess:
+    """The transport of a subprocess that has already exited."""
+
+    def __init__(self, code: int) -> None:
+        self._code = code
+
+    def get_pid(self) -> int:
+        return 0
+
+    async def _wait(self) -> int:
+        return self._code
+
+
 class _HaltAwareQueue(deque[asyncio.Handle]):
     """The loop's ready queue while a party is halted. It diverts that party's callbacks to the party's own queue."""
 
@@ -135,6 +149,13 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             self._ready = deque(self._ready)
         waiting, party.waiting = party.waiting, deque()
         self._ready.extend(waiting)
+
+    async def subprocess_exec(self, protocol_factory: Any, program: Any, *args: Any, **_: Any) -> Any:  # type: ignore[override]
+        """Run the agent's ``rm -rf`` inline. Its ``cp --reflink`` fails, as on a file system without clones."""
+        assert program in {"rm", "cp"}, f"the simulator cannot run {program}"
+        if program == "rm":
+            shutil.rmtree(args[-1], ignore_errors=True)
+        return _ExitedProcess(0 if program == "rm" else 1), protocol_factory()
 
     def time(self) -> float:
         """Return virtual seconds."""

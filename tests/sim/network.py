@@ -76,6 +76,15 @@ class SimNetwork(MemoryNetwork):
             self.resume(source, target)
         self._held.clear()
 
+    def is_healthy(self, host: str) -> bool:
+        """Return whether no fault affects a host's connections."""
+        is_held = any(count > 0 and host in pair for pair, count in self._held.items())
+        return not (is_held or self.loss or any(host in pair for pair in self._slow))
+
+    def is_blocked(self, host: str, other: str) -> bool:
+        """Return whether traffic between two hosts is blocked in either direction."""
+        return self._held.get((host, other), 0) > 0 or self._held.get((other, host), 0) > 0
+
     def _delay(self, source: str, target: str) -> float:
         max_delay_s = self._slow.get(frozenset((source, target)), DEFAULT_DELAY_MAX_S)
         return self._rng.uniform(DEFAULT_DELAY_MIN_S, max_delay_s)

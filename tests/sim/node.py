@@ -45,6 +45,7 @@ from tests.sim.storage import SimVolumeDrivers
 from tests.support.replay import SeededIds
 
 if TYPE_CHECKING:
+    from tests.sim.native_tasks import NativeTasks
     from tests.sim.world import World
 
 NANO = 1_000_000_000
@@ -69,6 +70,9 @@ class SimNode:
     def __init__(self, world: World, name: str, number: int, role: Role, directory: Path) -> None:
         self.world = world
         self.name = name
+        self.hostname = name
+        self.native: NativeTasks | None = None
+        """The host's native processes, in a run that has the ``process`` driver."""
         self.role = role
         self.directory = directory
         self.remote_addr = f"10.0.{number // 250}.{number % 250 + 1}:{1000 + 10 * number}"
@@ -202,6 +206,8 @@ class SimNode:
         self.world.trace.note(self.name, "loses power")
         for process in self._running_processes():
             process.kill(silently=True)
+        if self.native is not None:
+            self.native.kill_all()
         self.sends_to = frozenset()
         self.plane = PlaneState()
         self.disk.lose_power()
@@ -314,14 +320,17 @@ class SimNode:
             case "agent":
                 agent = AgentSettings(
                     state_dir=state_dir,
-                    hostname=self.name,
-                    drivers=("fake",),
+                    hostname=self.hostname,
+                    drivers=("fake",) if self.native is None else ("process",),
                     nano_cpus=CPUS * NANO,
                     memory_bytes=MEMORY_BYTES,
                     generic_resources=("gpu=G1", "gpu=G2", "gpu=G3"),
                 )
                 return AgentApp(
-                    agent, runtime, volume_drivers=SimVolumeDrivers(self), create_driver=lambda _: SimDriver()
+                    agent,
+                    runtime,
+                    volume_drivers=SimVolumeDrivers(self),
+                    create_driver=lambda _: self.native or SimDriver(),
                 )
             case other:
                 raise AssertionError(f"unknown process {other}")

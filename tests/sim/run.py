@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import os
 import random
+import secrets
 import tempfile
 import time
 from collections.abc import Callable, Coroutine, Iterator
@@ -24,14 +25,16 @@ from tests.sim.checkers.autoscaling import Autoscaling
 from tests.sim.checkers.canary import CanaryReleases
 from tests.sim.checkers.convergence import PROMISE, missing
 from tests.sim.checkers.history import check_history
-from tests.sim.faults import Fault, draw, heal, inject_faults
+from tests.sim.faults import VOLUME_RUN_FACTOR, Fault, draw, heal, inject_faults
 from tests.sim.loop import PARTY, Stalled, VirtualLoop
 from tests.sim.process import SimProcess
 from tests.sim.promise import Broken
 from tests.sim.scaling_workload import ScalingWorkload
-from tests.sim.seed_kinds import is_scaling_seed
+from tests.sim.seed_kinds import is_scaling_seed, is_volume_seed
 from tests.sim.trace import Trace
 from tests.sim.traffic import Traffic
+from tests.sim.volume_recovery import ClusterRecovery, VolumeRepair
+from tests.sim.volume_workload import VolumeWorkload
 from tests.sim.watcher import Watcher
 from tests.sim.workload import Workload
 from tests.sim.world import World
@@ -111,7 +114,9 @@ def play(
         world.trace.open()
         loop.set_exception_handler(world.on_loop_error)
         try:
-            random_story = _scaling_story if is_scaling_seed(seed) else _story
+            random_story = (
+                _volume_story if is_volume_seed(seed) else _scaling_story if is_scaling_seed(seed) else _story
+            )
             scenario = story(world) if story is not None else random_story(world, result, chosen, seconds)
             loop.run_until_complete(_play(world, result, scenario))
         except (Exception, Stalled) as error:  # noqa: BLE001 - any exception is the run's result
@@ -146,6 +151,10 @@ def shorten(result: Result, *, seconds: float = SECONDS, within_s: float = 60.0)
 
 def _world(loop: VirtualLoop, seed: int, directory: Path) -> World:
     rng = random.Random(f"{seed}/world")
+    if is_volume_seed(seed):
+        world = World(loop, seed, directory, (), managers=rng.choice((1, 1, 3)), workers=rng.choice((2, 3, 4)))
+        world.raft_pace = 3.0
+        return world
     managers = rng.choice((1, 3, 3) if is_scaling_seed(seed) else (1, 3, 3, 3, 5))
     world = World(loop, seed, directory, all_checkers(), managers=managers, workers=rng.choice((1, 2, 3)))
     if rng.random() < 0.5:
@@ -224,6 +233,22 @@ async def _scaling_story(world: World, result: Result, faults: tuple[Fault, ...]
     result.done = dict(sorted(workload.done.items()))
 
 
+async def _volume_story(world: World, result: Result, faults: tuple[Fault, ...], seconds: float) -> None:
+    workload = VolumeWorkload(world)
+    result.done = workload.done
+    await world.boot()
+    await workload.prepare()
+    world.trace.note("world", "faults")
+    world.faulty = True
+    workload.start_users()
+    recovery = world.spawn(ClusterRecovery(workload).run(VOLUME_RUN_FACTOR * seconds))
+    await inject_faults(world, faults, VOLUME_RUN_FACTOR * seconds)
+    heal(world)
+    await recovery
+    await workload.stop_users()
+    result.converged_s = await VolumeRepair(workload).run()
+
+
 async def _converge(world: World, list_unsettled: Callable[[], list[str]] = list) -> float:
     """Wait until the cluster converges and stays stable, and return the elapsed time."""
     started = world.loop.time()
@@ -276,7 +301,10 @@ def _tmpfs_directory() -> str | None:
 
 @contextlib.contextmanager
 def _library_in_virtual_time(loop: VirtualLoop, seed: int) -> Iterator[None]:
-    """Make the Raft library use the calling process's virtual clock and a seeded random generator."""
+    """Make the Raft library use the calling process's virtual clock and a seeded random generator.
+
+    The standard library's secret tokens are seeded too, because a volume move names its objects after one.
+    """
 
     def monotonic() -> float:
         party = PARTY.get()
@@ -285,8 +313,11 @@ def _library_in_virtual_time(loop: VirtualLoop, seed: int) -> Iterator[None]:
     known, random_state = pysyncobj.syncobj.monotonicTime, random.getstate()
     pysyncobj.syncobj.monotonicTime = monotonic
     random.seed(seed)
+    token_bytes, tokens = secrets.token_bytes, random.Random(f"{seed}/tokens")
+    secrets.token_bytes = lambda nbytes=None: tokens.randbytes(nbytes or 32)
     try:
         yield
     finally:
         pysyncobj.syncobj.monotonicTime = known
+        secrets.token_bytes = token_bytes
         random.setstate(random_state)

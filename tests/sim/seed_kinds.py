@@ -4,12 +4,20 @@ from __future__ import annotations
 
 SCALING_SEEDS_START = 1_000_000_000
 """Seeds from this number on run ``scaling_workload.py``, and lower ones run ``workload.py``."""
+VOLUME_SEEDS_START = 2_000_000_000
+"""Seeds from this number on run ``volume_workload.py`` instead."""
 
 
 def is_scaling_seed(seed: int) -> bool:
-    return seed >= SCALING_SEEDS_START
+    return SCALING_SEEDS_START <= seed < VOLUME_SEEDS_START
+
+
+def is_volume_seed(seed: int) -> bool:
+    return seed >= VOLUME_SEEDS_START
 
 
 def mix_scenarios(number: int) -> int:
-    """Return the seed for one of a series of consecutive numbers. Every third one is a scaling seed."""
-    return number + SCALING_SEEDS_START if number % 3 == 2 and not is_scaling_seed(number) else number
+    """Return the seed for one of a series of consecutive numbers. Of every four, one tests scaling and one volumes."""
+    if number >= SCALING_SEEDS_START:
+        return number
+    return number + (0, 0, SCALING_SEEDS_START, VOLUME_SEEDS_START)[number % 4]

@@ -51,8 +51,7 @@ class World:
         self.directory = directory
         self.network = SimNetwork(random.Random(f"{seed}/network"))
         self.trace = Trace(loop.time, _current_source, str(directory))
-        self.checkers = tuple(checkers)
-        self._of_turns = [each for each in self.checkers if type(each).turned is not Checker.turned]
+        self.set_checkers(checkers)
         self.reference = Reference(loop.time, self._committed)
         self.failure: asyncio.Future[BaseException] = loop.create_future()
         self.storage = Storage(self)
@@ -72,6 +71,11 @@ class World:
         self.quiet_since: float | None = None
         """The time at which the last fault was cleared."""
         self.exited_processes = 0
+
+    def set_checkers(self, checkers: Iterable[Checker]) -> None:
+        """Replace all checkers."""
+        self.checkers = tuple(checkers)
+        self._of_turns = [each for each in self.checkers if type(each).turned is not Checker.turned]
 
     def add_node(self, role: Role) -> SimNode:
         """Create a host that hasn't joined yet. Its name reflects its initial role."""
@@ -111,10 +115,7 @@ class World:
     async def boot(self) -> None:
         """Bootstrap the cluster and join all other hosts."""
         first, *others = self.nodes.values()
-        node_id = NodeId(first.ids.new("node"))
-        certificate, first.public_key = bootstrap_identity(first.directory / "certificates", node_id, first.public_key)
-        first.take_identity(node_id, certificate, ())
-        first.power_on()
+        self._bootstrap(first)
         self.spawn(self._tick())
         async with asyncio.timeout(BOOT_WITHIN_S):
             while self.reference.state.cluster is None:  # noqa: ASYNC110 - polling is free in virtual time
@@ -123,6 +124,22 @@ class World:
                 await self.join_node(node)
             for node in self.nodes.values():
                 await node.wait_ready("agent")
+
+    def replace_cluster(self, checkers: Iterable[Checker]) -> SimNode:
+        """Lose all managers, and return the only manager of a new, empty cluster. The workers keep running."""
+        for node in self.managers:
+            node.leave()
+        self.set_checkers(checkers)
+        self.reference = Reference(self.loop.time, self._committed)
+        first = self.add_node(Role.MANAGER)
+        self._bootstrap(first)
+        return first
+
+    def _bootstrap(self, first: SimNode) -> None:
+        node_id = NodeId(first.ids.new("node"))
+        certificate, first.public_key = bootstrap_identity(first.directory / "certificates", node_id, first.public_key)
+        first.take_identity(node_id, certificate, ())
+        first.power_on()
 
     async def join_node(self, node: SimNode) -> None:
         """Join a host: request a certificate with its role's token, and then start it."""
