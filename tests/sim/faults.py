@@ -113,7 +113,7 @@ async def inject_faults(world: World, faults: tuple[Fault, ...], seconds: float)
     started_at = world.loop.time()
     for fault in faults:
         await asyncio.sleep(max(0.0, started_at + fault.at - world.loop.time()))
-        world.spawn(_inject(world, fault))
+        world.spawn(inject_fault(world, fault))
     await asyncio.sleep(max(0.0, started_at + seconds - world.loop.time()))
 
 
@@ -129,7 +129,8 @@ def heal(world: World) -> None:
         node.power_on()
 
 
-async def _inject(world: World, fault: Fault) -> None:
+async def inject_fault(world: World, fault: Fault) -> None:
+    """Inject one fault now, unless the world has healed."""
     if world.faulty:
         world.faults_seen[fault.kind] = world.faults_seen.get(fault.kind, 0) + 1
         world.trace.note("fault", str(fault).strip())

@@ -33,6 +33,7 @@ from tests.sim.checkers.observed import Observed
 from tests.sim.checkers.volume_data import VolumeData
 from tests.sim.native_tasks import NativeTasks
 from tests.sim.promise import Checker
+from tests.sim.volume_faults import StepFaults
 from tests.sim.volume_programs import VolumePrograms
 from tests.support.memory_bus import MemoryBus
 from tests.support.replay import SeededIds
@@ -104,13 +105,14 @@ class VolumeWorkload:
         self._ids = SeededIds(self._rng.getrandbits(48))
         self._pause_s = self._rng.choice((2.0, 5.0, 10.0))
         self._users: list[asyncio.Task[None]] = []
+        self._step_faults = StepFaults(world)
         world.set_checkers(self.create_checkers())
         for node in world.nodes.values():
             node.native = NativeTasks(node, self.programs.run)
 
     def create_checkers(self) -> tuple[Checker, ...]:
         """Return the checkers for a new cluster."""
-        return Leaders(), Observed(), self.data
+        return Leaders(), Observed(), self.data, self._step_faults
 
     # -- lifecycle
 
@@ -155,13 +157,13 @@ class VolumeWorkload:
     async def _run_user(self, rng: random.Random) -> None:
         acts: dict[Callable[[random.Random], Awaitable[object]], float] = {
             self._move: 5,
-            self._lose_node: 4,
+            self._lose_node: 3,
             self._drain: 3,
             self._restore_unavailable: 2,
             self._restart: 2,
             self._back_up: 2,
             lambda rng: self.run("cluster backup", self._back_up_cluster): 1.5,
-            self._pin_any_copy: 0.5,
+            self._pin_any_copy: 1,
         }
         while True:
             await asyncio.sleep(rng.expovariate(1 / self._pause_s))
@@ -267,8 +269,9 @@ class VolumeWorkload:
         return [name for name in self.volumes if (pin := self.data.pins.get(name)) and pin.node_id == node.node_id]
 
     async def _move(self, rng: random.Random) -> None:
-        volume = rng.choice(self.volumes)
-        if targets := [node for node in self.list_nodes() if volume not in self._list_pinned(node)]:
+        nodes = [node for node in self.list_nodes() if node.up or rng.random() < 0.1]
+        volume = rng.choice([name for node in nodes for name in self._list_pinned(node)] or self.volumes)
+        if targets := [node for node in nodes if volume not in self._list_pinned(node)]:
             await self.move(volume, rng.choice(targets).node_id, may_interrupt=True)
 
     async def _back_up(self, rng: random.Random) -> None:
@@ -320,6 +323,10 @@ class VolumeWorkload:
         async def activate() -> None:
             await asyncio.sleep(rng.uniform(1.0, 15.0))
             await self.set_availability(node.node_id, Availability.ACTIVE)
+            if rng.random() < 0.2:
+                for availability in (Availability.DRAIN, Availability.ACTIVE):
+                    await self.set_availability(node.node_id, availability)
+                    await asyncio.sleep(rng.uniform(1.0, 10.0))
 
         async with asyncio.TaskGroup() as group:
             group.create_task(activate(), name="activate")
@@ -328,7 +335,7 @@ class VolumeWorkload:
     async def _lose_node(self, rng: random.Random) -> None:
         """Power off or isolate a node until it is down. It returns before, during, or after the restores."""
         world, node = self.world, self._choose_node_with_data(rng)
-        if node is None or world.managers == [node] or not world.faulty:
+        if node is None or not node.up or world.managers == [node] or not world.faulty:
             return
         outage = world.spawn(self._disconnect(node, rng.uniform(8.0, 30.0), has_power=rng.random() < 0.4))
         while not outage.done():

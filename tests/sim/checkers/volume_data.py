@@ -186,7 +186,7 @@ class VolumeData(Checker):
             is_reported = any(
                 (host := self.find_host(each.node_id)) and self.has_all_rows(host, volume) for each in copies
             )
-            if (target, volume) in self._uninformed and not (is_reported and not self.has_all_rows(target, volume)):
+            if (target, volume) in self._uninformed and not is_reported and not self.has_all_rows(target, volume):
                 self._choose_data(volume, target, "documented limit")
         if target is not None:
             self._uninformed.discard((target, volume))
