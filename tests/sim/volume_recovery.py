@@ -120,6 +120,8 @@ class VolumeRepair:
         self._world = workload.world
         self._data = workload.data
         self._rng = random.Random(f"{workload.world.seed}/repair")
+        self._unrestorable: set[str] = set()
+        """The volumes whose restore has failed, for example because their backup job has never succeeded."""
 
     async def run(self) -> float:
         """Wait until every service runs on its pinned volumes, and return the elapsed time."""
@@ -167,6 +169,7 @@ class VolumeRepair:
         workload, state = self._workload, self._world.reference.state
         for job in self._list_restores():
             if any(task.status.state > TaskState.COMPLETE for task in state.tasks_of_service(job.id).values()):
+                self._unrestorable.add(job.name.removeprefix("restore-"))
                 await workload.run("service rm", lambda context, job=job: context.client.services.remove(job.id))  # type: ignore[misc]
         if self._list_restores():
             return
@@ -192,7 +195,7 @@ class VolumeRepair:
         workload.done["remedy needed"] += 1
         if current := [host for host in hosts if data.has_all_rows(host, volume)]:
             await workload.pin(volume, current[0].node.node_id, force=True)
-        elif await workload.restore(volume) or self._list_restores():
+        elif volume not in self._unrestorable and (await workload.restore(volume) or self._list_restores()):
             return
         elif pin is None or pin.missing:
             await workload.pin(volume, (hosts[0].node if hosts else nodes[0]).node_id, force=True)
