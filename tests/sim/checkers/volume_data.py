@@ -40,6 +40,8 @@ WRONG_COPY_LISTED = "a task that writes to an unpinned copy is stopped or listed
 RESTORE_CANCELED = "a restore is canceled if its volume becomes available again"
 RESTORE_APPLIED = "a completed restore is applied"
 MOVED_TOGETHER = "a task's volumes move together"
+IN_FLIGHT_S = 1.0
+"""How long the leader may take to stop a task that an admin's decision has replaced."""
 SETTLED_S = 15.0
 """After this long without a fault, a ready node has a session and has acted on the leader's messages."""
 
@@ -88,6 +90,8 @@ class VolumeData(Checker):
         """The copies whose hosts may not have learned that they are outdated, when the managers were lost."""
         self._informed: set[tuple[NativeTasks, str]] = set()
         self._writers: list[Writer] = []
+        self._overtaken: dict[tuple[TaskId, str], float] = {}
+        """When an admin chose other data, for each task and volume that was already allowed to start on its node."""
         self._restores: dict[ServiceId, _Restore] = {}
         self._connected_since: dict[NativeTasks, float] = {}
 
@@ -104,6 +108,10 @@ class VolumeData(Checker):
         writer = Writer(host=host, task_id=bundle.id, slot=(bundle.task.service_id, bundle.task.slot), volume=volume)
         self._world.trace.note(str(host), f"task {bundle.id} starts writing to {volume}")
         self._done["writer started"] += 1
+        if self._is_late_start(writer):
+            writer.replaced_at = self._world.loop.time()
+            self._writers.append(writer)
+            return writer
         if lost := self.acknowledged[volume] - read_rows(host.volumes / volume):
             total = len(self.acknowledged[volume])
             raise Broken(HAS_ALL_ROWS, f"{writer} started on a copy of {volume} that lacks {len(lost)} of {total} rows")
@@ -116,6 +124,17 @@ class VolumeData(Checker):
                 restore.returned = f"{writer} started"
         self._writers.append(writer)
         return writer
+
+    def _is_late_start(self, writer: Writer) -> bool:
+        """Return whether an admin's decision replaced a task while the request to start it was in flight."""
+        decided_at, task = (
+            self._overtaken.get((writer.task_id, writer.volume)),
+            self._world.reference.state.tasks.get(writer.task_id),
+        )
+        if decided_at is None:
+            return False
+        is_stopped = task is None or task.desired_state > TaskState.RUNNING or task.status.state.terminal
+        return is_stopped or self._world.loop.time() < decided_at + IN_FLIGHT_S
 
     def acknowledge(self, writer: Writer, row: int) -> None:
         if writer.replaced_at is None:
@@ -216,6 +235,11 @@ class VolumeData(Checker):
         self._world.trace.note("checker", f"{reason} chooses the data of {volume} on {host}")
         self._done[f"{reason} applied"] += 1
         self.acknowledged[volume] = set() if host is None else set(read_rows(host.volumes / volume))
+        for task in self._world.reference.state.tasks.values():
+            if task.node_id is None or self.find_host(task.node_id) is host:
+                self._overtaken.pop((task.id, volume), None)
+            elif task.desired_state is TaskState.RUNNING:
+                self._overtaken[task.id, volume] = self._world.loop.time()
         for writer in self.list_writers(volume):
             writer.replaced_at = None if writer.host is host else self._world.loop.time()
 

@@ -21,6 +21,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.allocator.repinned_tasks import replace_repinned_task
 from swarmbus.dispatcher.core.autoscaling.volume_hooks import find_service_to_await
 from swarmbus.dispatcher.core.orchestrator.task_replacement import build_replacement_task, is_node_lost
 from swarmbus.dispatcher.core.planning.control_loop import (
@@ -464,7 +465,7 @@ class VolumePinningLoop:
     def _pin_volume_if_needed(
         self, view: PlannerView, key: Key, volume_key: VolumeKey, now: float
     ) -> Iterator[AtomicWriteStep]:
-        """Pin a volume if it needs pinning, and replace its pending tasks that aren't bound to the pinned node."""
+        """Pin a volume if it needs pinning, and replace its unstarted tasks that aren't bound to the pinned node."""
         users = [task for each in self._users.get(volume_key, ()) if (task := view.tasks.get(each)) is not None]
         pinned = view.find_pinned_volume(volume_key)
         if pinned is None:
@@ -475,6 +476,8 @@ class VolumePinningLoop:
             yield AtomicWriteStep(key=key, removes=(pinned,))
             return
         for task in users if pinned is not None else ():
+            if pinned is not None and (puts := replace_repinned_task(view, task, pinned, self._new_id, now)):
+                yield AtomicWriteStep(key=key, puts=puts)
             service = view.services.get(task.service_id)
             if service is None or not is_task_active(task) or task.status.state is not TaskState.PENDING:
                 continue
