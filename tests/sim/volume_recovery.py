@@ -113,7 +113,7 @@ def _strip_volume_records(parts: Sequence[BackupItem]) -> tuple[BackupItem, ...]
 
 
 class VolumeRepair:
-    """An admin who knows which copy has the current data, and who discards data only if that copy is lost."""
+    """Acts as an admin: pins the copy that has the current data, and discards data only if that copy is lost."""
 
     def __init__(self, workload: VolumeWorkload) -> None:
         self._workload = workload

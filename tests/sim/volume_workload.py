@@ -86,7 +86,7 @@ class _ConfirmingContext(Context):
 
 
 class VolumeWorkload:
-    """All admins of a run. Create it before the world boots, because it gives each host the ``process`` driver."""
+    """All admins of a run. Create it before the cluster boots, because it gives each host the ``process`` driver."""
 
     def __init__(self, world: World) -> None:
         self.world = world
