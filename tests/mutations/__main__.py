@@ -23,6 +23,7 @@ from pathlib import Path
 
 from tests.mutations.guards import GUARDS
 from tests.mutations.planted import PLANTED, Planted
+from tests.sim.seed_kinds import VOLUME_SEEDS_START
 
 ROOT = Path(__file__).parents[2]
 COPIED = (
@@ -41,6 +42,8 @@ TIMEOUT_S = 1500.0
 SEEDS = 6
 SCALING_SEEDS = (8, 10, 19)
 """The scaling runs that follow, as offsets from the first scaling seed."""
+VOLUME_SEED = VOLUME_SEEDS_START + 32
+"""A short volume run, which comes first."""
 SEEDS_CPU_S = 150.0
 """The simulator stops starting seeds after this much CPU time."""
 EXCLUDED = shutil.ignore_patterns("__pycache__", "*.pyc")
@@ -49,7 +52,7 @@ SIMULATE = [
     sys.executable,
     "-c",
     "import sys, time; from tests.sim.run import play; from tests.sim.seed_kinds import SCALING_SEEDS_START\n"
-    f"for seed in (*range(1, {SEEDS} + 1), *(SCALING_SEEDS_START + n for n in {SCALING_SEEDS})):\n"
+    f"for seed in ({VOLUME_SEED}, *range(1, {SEEDS} + 1), *(SCALING_SEEDS_START + n for n in {SCALING_SEEDS})):\n"
     f"    if time.process_time() > {SEEDS_CPU_S}: break\n"
     "    result = play(seed)\n"
     "    if result.failure is not None:\n"

@@ -93,6 +93,11 @@ def _scaling(file: str, description: str, before: str, after: str, test: str) ->
     return Planted(description=description, file=path, before=before, after=after, units=units)
 
 
+def _volumes(file: str, description: str, before: str, after: str) -> Planted:
+    path, units = f"services/dispatcher/core/{file}", ("tests/sim/test_saved_seeds.py",)
+    return Planted(description=description, file=path, before=before, after=after, units=units)
+
+
 def _agent(file: str, description: str, before: str, after: str) -> Planted:
     units = ("tests/unit/agent", "tests/shell/test_agent.py")
     return Planted(description=description, file=f"services/agent/core/{file}", before=before, after=after, units=units)
@@ -585,6 +590,50 @@ PLANTED = (
         "a connection on which a task sent unsolicited data is reused",
         "            and not task.reader.data\n",
         "",
+    ),
+    # -- local volumes
+    _volumes(
+        "control/backup.py",
+        "a cluster backup omits local volumes and their pins",
+        "        if obj.id not in old and not (",
+        "        if obj.id not in old and not isinstance(obj, LocalVolume) and not (",
+    ),
+    _volumes(
+        "control/backup.py",
+        "services from an earlier release's backup don't wait for their volumes",
+        "key in self._known or not self._has_local_volumes",
+        "key in self._known",
+    ),
+    _volumes(
+        "orchestrator/volume_restores.py",
+        "a restore continues when its volume becomes available again",
+        " or find_available_copy(copies, view.nodes) is not None:",
+        ":",
+    ),
+    _volumes(
+        "orchestrator/volume_restores.py",
+        "a completed restore is never applied",
+        "    return is_requested and done.node_id",
+        "    return not is_requested and done.node_id",
+    ),
+    _volumes(
+        "orchestrator/rejoined_nodes.py",
+        "a rejoined host gets its pin although it reports that its copy is superseded",
+        "elif key in host.report.superseded:",
+        "elif False:",
+    ),
+    _volumes(
+        "volume_move_rules.py",
+        "a move leaves a task's other volumes behind",
+        "    while linked := [slot for slot, needed in needs.items() if not needed.keys().isdisjoint(volumes)]:\n        for service_id, slot in linked:\n            volumes |= needs.pop((service_id, slot))\n",
+        "    while linked := [slot for slot, needed in needs.items() if volume.id in needed]:\n        for service_id, slot in linked:\n            needs.pop((service_id, slot))\n",
+    ),
+    Planted(
+        description="a task that waits for its restart starts on a copy that is no longer pinned",
+        file="services/dispatcher/core/allocator/repinned_tasks.py",
+        before="task.status.state < TaskState.RUNNING:",
+        after="task.status.state < TaskState.ASSIGNED:",
+        units=("tests/sim/test_volume_pin.py",),
     ),
     # -- bus
     _bus(
