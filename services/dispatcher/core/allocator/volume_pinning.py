@@ -22,6 +22,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.allocator.repinned_tasks import replace_repinned_task
+from swarmbus.dispatcher.core.allocator.volume_placement import UNPINNED, VolumePlacement, get_move_task_placement
 from swarmbus.dispatcher.core.autoscaling.volume_hooks import find_service_to_await
 from swarmbus.dispatcher.core.orchestrator.task_replacement import build_replacement_task, is_node_lost
 from swarmbus.dispatcher.core.planning.control_loop import (
@@ -30,7 +31,6 @@ from swarmbus.dispatcher.core.planning.control_loop import (
     PlannerView,
     ReconcilePlan,
     can_node_keep_tasks,
-    is_node_up,
 )
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.tasks import NewId, is_global, is_task_active, with_desired_state
@@ -55,7 +55,7 @@ from swarmbus.kit.messages.session import ReportVolumes
 from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Cluster, LocalVolume, Node, Object, Service, SpecVersion, Task
-from swarmbus.kit.model.specs import ServiceSpec, VolumeCopy
+from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.storage.local_volumes import (
     NAME_MAX,
@@ -67,7 +67,6 @@ from swarmbus.kit.model.storage.local_volumes import (
     get_requested_pinning,
     get_volume_key,
 )
-from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.system_tasks import find_unapplied_restore
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
@@ -82,27 +81,6 @@ CANCELED_RESTORE_S = 15.0
 
 A client removes a job just before it retries, and the job's node needs time to delete the unfinished copy.
 """
-
-
-class VolumePlacement(Value, frozen=True, kw_only=True):
-    """The node that a task's volumes require."""
-
-    node_id: NodeId | None = None
-    """None if the task isn't pinned."""
-    is_assigned: bool = False
-    """Whether the task is assigned directly, bypassing the scheduler, which would reject a drained node."""
-    waits_for: str = ""
-    """The reason that the task can't run on that node yet."""
-    is_brief: bool = False
-    """Whether the wait is expected to be short.
-
-    The allocator polls during a short wait, because the wait can finish without any change to a node or volume.
-    """
-    awaited: Service | None = None
-    """The service that must be awake first, because the task's hooks run in one of its tasks."""
-
-
-UNPINNED = VolumePlacement()
 
 
 class VolumePinningLoop:
@@ -296,7 +274,7 @@ class VolumePinningLoop:
         if is_copy_ready and (awaited := find_service_to_await(view, task, now)) is not None:
             return VolumePlacement(waits_for=f"service {awaited.name} to wake", is_brief=True, awaited=awaited)
         if template.task.copies is not None and template.task.copies.moves_to:
-            return _move_task_placement(view, service, template.task.copies, volumes)
+            return get_move_task_placement(view, service, template.task.copies, volumes)
         keys = list_volumes_to_pin(view, service, task.slot, template)
         unpinned = self._get_placement_without_pins(view, task, keys, now) if keys else UNPINNED
         if unpinned.waits_for:
@@ -563,27 +541,6 @@ def _to_work_queue_key(key: VolumeKey) -> Key:
 
 def _is_node_ready(node: Node) -> bool:
     return node.status.state is NodeState.READY
-
-
-def _move_task_placement(
-    view: PlannerView, service: Service, copied: VolumeCopy, volumes: list[LocalVolume]
-) -> VolumePlacement:
-    """Place a task that copies data for a volume move on the volume's current node, even if that node is drained.
-
-    The task for the final copy waits until the tasks that use the volume have stopped (see
-    ``orchestrator/volume_moves.py``).
-    """
-    for volume in volumes:
-        is_still = volume.move is not None and volume.move.service == service.id and volume.move.is_still
-        if copied.stop and not is_still:
-            return VolumePlacement(waits_for="the tasks that use the volume to stop")
-        is_available = is_node_up(view.nodes.get(volume.node_id)) and not volume.missing
-        return VolumePlacement(
-            node_id=volume.node_id,
-            is_assigned=True,
-            waits_for="" if is_available else describe_volume_wait_reason(view, volumes),
-        )
-    return VolumePlacement(waits_for=f"volume {copied.name}, which is not pinned to any node")
 
 
 def _may_be_writing(task: Task) -> bool:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.control.object_lookup import find_node, format_name_list
 from swarmbus.dispatcher.core.control.results import RequestResult
 from swarmbus.dispatcher.core.planning.control_loop import is_node_up
-from swarmbus.dispatcher.core.tasks import is_task_active, with_task_state
+from swarmbus.dispatcher.core.tasks import is_job, is_task_active, with_task_state
 from swarmbus.dispatcher.core.volume_affinity import (
     find_restore_job,
     has_job_failed,
@@ -134,7 +134,7 @@ def pin_volume(view: StoreView, request: KeepVolumeRequest) -> tuple[RequestResu
             and volume_pins_slot(view, use.service.spec, use.mounted, pinned, use.task.slot),
         )
         for use in uses
-        if use.node.id != node.id
+        if use.node.id != node.id and (use.task.status.state is TaskState.RUNNING or is_job(use.service.spec))
     ]
     reply = KeepVolumeReply(volume=pinned, others=tuple(sorted(others, key=lambda each: (each.service, each.slot))))
     return RequestResult(ops=tuple(ops), obj=pinned), reply
