@@ -20,6 +20,7 @@ INTERLEAVED = ("integration", "system")
 SPANS = {"container": 0.0, "chaos": 0.5, "conformance": 0.5, "sim": 0.7, "process": 0.85, "property": 0.9}
 """The fraction of an interleaved run in which a directory's files start. Directories with short files last to the end."""
 LONG_FILES = (
+    "process/test_disaster_recovery_guide.py",
     "process/test_shared_cluster_guide.py",
     "process/test_application_deploy_guide.py",
     "process/test_autoscaling_guide.py",
