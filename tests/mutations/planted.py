@@ -601,14 +601,14 @@ PLANTED = (
     _volumes(
         "control/backup.py",
         "services from an earlier release's backup don't wait for their volumes",
-        "key in self._known or not self._has_local_volumes",
-        "key in self._known",
+        "if needs_pin and key not in self._pinned:",
+        "if needs_pin and key not in self._pinned and self._has_local_volumes:",
     ),
     _volumes(
         "orchestrator/volume_restores.py",
         "a restore continues when its volume becomes available again",
-        " or find_available_copy(copies, view.nodes) is not None:",
-        ":",
+        "return find_available_copy(copies, view.nodes) is not None",
+        "return False",
     ),
     _volumes(
         "orchestrator/volume_restores.py",

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.specs import Annotations, SecretSpec
 from tests.support.file_trees import generate_tree, tree_differences
 from tests.support.swarm import Swarm, SwarmNode, run_swarmctl
@@ -159,3 +160,32 @@ def test_drain_moves_all_volumes_of_task_and_move_fails_if_task_does_not_start(n
     (volumes / "two/broken").touch()
     assert f"wal moved to {source}, but two did not start there" in move(nodes, "volume", "mv", "wal", source, code=1)
     assert (locate("two"), locate("wal")) == (source, source)
+
+
+def test_task_does_not_start_on_empty_volume_after_its_volume_was_deleted_by_hand(nodes: dict[str, SwarmNode]) -> None:
+    manager, directory = nodes["n1"], nodes["n2"].state_dir / "worker/volumes/pruned"
+    options = (
+        "--constraint",
+        "node.hostname==n2",
+        "--mount",
+        "type=volume,source=pruned,target=/d",
+        "--driver",
+        "process",
+    )
+    manager.swarmctl("node", "activate", "n2")
+    manager.swarmctl("service", "create", "--name", "pruned", *options, "--", "sleep", "1000")
+    with manager.client() as client:
+        wait_until(
+            lambda: any(each.volume.held.made_at for each in client.volumes.list_local(Filters(names=("pruned",)))),
+            "the node has reported the volume",
+        )
+    manager.swarmctl("service", "scale", "pruned=0")
+    shutil.rmtree(directory)
+    manager.swarmctl("service", "scale", "-d", "pruned=1")
+    wait_until(
+        lambda: "missing from node n2" in run_swarmctl("-s", manager.control_socket, "why", "pruned").stdout,
+        "the task waits for its volume",
+    )
+    assert not directory.exists()
+    manager.swarmctl("volume", "pin", "--force", "pruned", "n2")
+    wait_until(directory.exists, "the task starts with an empty volume")

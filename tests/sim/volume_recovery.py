@@ -61,9 +61,10 @@ class ClusterRecovery:
         workload.data.lose_cluster()
         first = world.replace_cluster(workload.create_checkers())
         first.native = NativeTasks(first, workload.programs.run)
-        for node in world.workers:
-            if node not in survivors:
+        for node in world.nodes.values():
+            if node is not first and node not in survivors and node.native is not None:
                 node.leave()
+                node.native.kill_all()  # The tasks of a node that was stopped gracefully are still running.
         await workload.stop_users()
         while world.reference.state.cluster is None:  # noqa: ASYNC110 - polling is free in virtual time
             await asyncio.sleep(CHECK_INTERVAL_S)

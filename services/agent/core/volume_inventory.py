@@ -82,6 +82,8 @@ class LocalVolumeInventory:
         self._scanned_engines: dict[str, None] = {}
         """Engines whose last scan succeeded."""
         self._removed: dict[VolumeKey, HeldVolume] = {}
+        self._unrequested: set[VolumeKey] = set()
+        """The volumes in ``_removed`` that disappeared without a request from the leader."""
 
     def apply(self, listing: VolumeScanResult) -> None:
         """Apply the result of a scan."""
@@ -110,9 +112,11 @@ class LocalVolumeInventory:
         for key in before if is_same else ():
             if key not in self._present and key.name not in unreadable:
                 self.remove(key)
+                self._unrequested.add(key)
 
     def remove(self, key: VolumeKey) -> None:
         """Record that a volume was removed."""
+        self._unrequested.discard(key)
         self._present.pop(key, None)
         note = self._notes.pop(key, None)
         held = HeldVolume(name=key.name, engine=key.engine) if note is None else note.held
@@ -121,6 +125,9 @@ class LocalVolumeInventory:
     def find(self, key: VolumeKey) -> HeldVolume | None:
         """Return a volume if it is present."""
         return self._notes[key].held if key in self._present else None
+
+    def is_absent(self, key: VolumeKey) -> bool:
+        return key.engine in self._scanned_engines and key not in self._present
 
     def find_removal_blocker(self, volume: HeldVolume, mounted: Collection[VolumeKey]) -> str:
         """Return the reason that a volume can't be deleted as the leader requested.
@@ -177,7 +184,12 @@ class LocalVolumeInventory:
         removed = tuple(held for _, held in sorted(self._removed.items())[:VOLUMES_MAX])
         superseded = tuple(key for key in map(get_volume_key, volumes) if self._notes[key].is_superseded)
         return ReportVolumes(
-            session_id=SessionId(""), engines=tuple(engines), volumes=volumes, removed=removed, superseded=superseded
+            session_id=SessionId(""),
+            engines=tuple(engines),
+            volumes=volumes,
+            removed=removed,
+            unrequested=tuple(key for key in map(get_volume_key, removed) if key in self._unrequested),
+            superseded=superseded,
         )
 
     def on_report_acknowledged(self, report: ReportVolumes) -> None:
@@ -185,13 +197,14 @@ class LocalVolumeInventory:
         for held in report.removed:
             if self._removed.get(get_volume_key(held)) == held:
                 del self._removed[get_volume_key(held)]
+                self._unrequested.discard(get_volume_key(held))
 
 
 def needs_report(report: ReportVolumes, reported: ReportVolumes | None) -> bool:
     """Return whether a report must be sent to a leader that last received ``reported``."""
     if reported is None or report.removed:
         return True
-    return replace(reported, removed=()) != report
+    return replace(reported, removed=(), unrequested=()) != report
 
 
 def mounted_volumes(task: Task, spec: SpecVersion, node: NodeFacts) -> Iterator[VolumeKey]:

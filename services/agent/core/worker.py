@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from swarmbus.agent.core.task_bundle import NodeFacts, TaskBundle, build_bundle
 from swarmbus.kit.errors import Unavailable
-from swarmbus.kit.messages.session import Assignments
+from swarmbus.kit.messages.session import AssignedTask, Assignments
 from swarmbus.kit.model.ids import SpecVersionId, TaskId, VolumeId, build_spec_version_id
 from swarmbus.kit.model.objects import Config, Network, Secret, SpecVersion, Task
 from swarmbus.kit.model.states import TaskState
@@ -68,7 +68,8 @@ class AssignmentTracker:
         for task, spec in stored:
             self._tasks[task.id] = task
             self._specs[spec.id] = spec
-        self._pinned_volumes: dict[TaskId, tuple[str, ...]] = {}
+        self._assigned: dict[TaskId, AssignedTask] = {}
+        """The latest assignment of each task, which names its pinned volumes."""
         self._secrets: dict[str, Secret] = {}
         self._configs: dict[str, Config] = {}
         self._networks: dict[str, Network] = {}
@@ -126,7 +127,10 @@ class AssignmentTracker:
 
     def get_pinned_volumes(self, task_id: TaskId) -> tuple[str, ...] | None:
         """Return the names of a task's pinned volumes, or None if the task hasn't arrived since the agent started."""
-        return self._pinned_volumes.get(task_id)
+        return self._assigned[task_id].pinned_volumes if task_id in self._assigned else None
+
+    def get_required_volumes(self, task_id: TaskId) -> tuple[str, ...]:
+        return self._assigned[task_id].required_volumes if task_id in self._assigned else ()
 
     def secret_values_by_id(self) -> Mapping[str, bytes]:
         return {secret_id: secret.spec.data for secret_id, secret in self._secrets.items()}
@@ -208,13 +212,13 @@ class AssignmentTracker:
         gone = sorted(removed & self._tasks.keys())
         for task_id in gone:
             del self._tasks[task_id]
-            self._pinned_volumes.pop(task_id, None)
+            self._assigned.pop(task_id, None)
         actions: list[WorkerAction] = [RemoveAssignedTask(task_id) for task_id in gone]
         for assigned in message.tasks:
             task = _with_effective_desired_state(assigned.task)
             before = self._tasks.get(task.id)
             self._tasks[task.id] = task
-            self._pinned_volumes[task.id] = assigned.pinned_volumes
+            self._assigned[task.id] = assigned
             if before is None:
                 actions.append(AddTask(task, self._specs[_get_spec_version_id(task)]))
             elif before.desired_state != task.desired_state:

@@ -132,6 +132,18 @@ class LocalVolumeTracker:
             raise Rejected(f"the {key.engine} engine has no volume {key.name} on this node")
         return _require_accessible_path(path, key)
 
+    async def is_absent(self, key: VolumeKey) -> bool:
+        """Scan for a volume now. Return False if it exists, or if its location can't be scanned."""
+        await self._scan_now(key.engine)
+        if is_absent := self._inventory.is_absent(key):
+            self.request_scan()
+        return is_absent
+
+    async def _scan_now(self, engine_name: str) -> None:
+        if (engine := self._engines().get(engine_name)) is not None:
+            await self._scan_engine_volumes(engine_name, engine)
+        self._inventory.apply(self._scan_volume_directories())
+
     async def remove_if_empty(self, key: VolumeKey) -> None:
         """Remove an empty engine volume that was created for a failed restore."""
         engine = self._engines().get(key.engine)
@@ -296,10 +308,7 @@ class LocalVolumeTracker:
 
     async def _remove_volume_if_unused(self, volume: HeldVolume) -> None:
         self._log.info("removing volume", volume=volume.name, engine=volume.engine)
-        engine = self._engines().get(volume.engine)
-        if engine is not None:
-            await self._scan_engine_volumes(volume.engine, engine)
-        self._inventory.apply(self._scan_volume_directories())
+        await self._scan_now(volume.engine)
         try:
             reason = self._inventory.find_removal_blocker(volume, self._mounted())
             if not reason:

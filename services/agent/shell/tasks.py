@@ -467,6 +467,8 @@ class TaskRunner:
                     await self.start_confirmation.wait()
                 await self._volume_gate.check(entry, controller)
                 self._check_resources_released(entry)
+            elif operation is DriverOperation.PREPARE:
+                await self._volume_gate.check_volumes_exist(entry)
             elif operation is DriverOperation.REMOVE:
                 await entry.retain_log(controller, self.log_archive)
             started = entry.machine.status.state >= TaskState.STARTING

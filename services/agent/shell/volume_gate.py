@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 
 from swarmbus.agent.core.volume_locks import VolumeWriterTask, reason_to_wait
 from swarmbus.agent.core.worker import AssignmentTracker
-from swarmbus.agent.drivers.api import Controller, Temporary
+from swarmbus.agent.drivers.api import Controller, Rejected, Temporary
 from swarmbus.agent.shell.backup_tasks import VolumeCopyContext
 from swarmbus.agent.shell.driver_calls import Blocked
 from swarmbus.agent.shell.drivers import TaskDriverRegistry
@@ -16,6 +16,7 @@ from swarmbus.agent.shell.orphans import OrphanTaskTracker
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_engine
 
 
 class VolumeGate:
@@ -49,6 +50,14 @@ class VolumeGate:
                 raise Blocked(wait.task_error, retry_after_s=POLL_INTERVAL_S)
         self._check_own_tasks(entry)  # A backup may have started while the host was inspected.
         entry.is_held_back, entry.was_released = False, True
+
+    async def check_volumes_exist(self, entry: ManagedTask) -> None:
+        """Raise Rejected if a pinned volume has just disappeared, because the driver would create an empty one."""
+        for name in self._assignments().get_required_volumes(entry.task.id):
+            if await self._copies.volumes.is_absent(
+                VolumeKey(engine=get_volume_engine(entry.spec.task.driver), name=name)
+            ):
+                raise Rejected(f"its volume {name} is missing on this node")
 
     def take_unblocked_tasks(self) -> Iterator[ManagedTask]:
         """Yield the tasks that no longer wait for another task of this node."""

@@ -19,7 +19,7 @@ from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.languages.time_format import format_timestamp
-from swarmbus.kit.model.objects import Config, Extension, Resource, Secret, Service
+from swarmbus.kit.model.objects import Config, Extension, LocalVolume, Resource, Secret, Service
 from swarmbus.kit.model.workloads.restored_services import restores_previous_spec
 from swarmbus.kit.runtime.files import write_atomic
 from swarmbus.kit.runtime.ids import SystemIds
@@ -28,6 +28,7 @@ from swarmbus.kit.state.tables import Table, get_unique_name
 
 PASSPHRASE_VARIABLE = "SWARMBUS_BACKUP_PASSPHRASE"
 BYTE_ORDER_MARK = "\ufeff"
+NAMES_MAX = 10
 PASSPHRASE_CHARS_MIN = 12
 """The minimum length of a passphrase that is typed for a new backup."""
 NONINTERACTIVE_CHARS_MIN = 8
@@ -130,6 +131,11 @@ async def _restore_backup(context: Context, flags: argparse.Namespace) -> None:
         context.output.print_to_stderr(f"{format_count(rest, 'object')} not restored: already present, or not needed")
     _report_rolled_back_services(context, content)
     await _report_awaited_volumes(context)
+    copies = [each for each in content.objects if isinstance(each, LocalVolume)]
+    if unpinned := sorted({each.name for each in copies} - {each.name for each in copies if each.kept}):
+        context.output.print_to_stderr(
+            f"warning: these volumes were not pinned, so their tasks can start with an empty one: {_format_names(unpinned)}"
+        )
     context.output.print_to_stderr("services start as capacity allows; run `swarmctl service ls` to see their progress")
 
 
@@ -152,9 +158,13 @@ async def _report_awaited_volumes(context: Context) -> None:
     entries = await context.client.volumes.list_local() if former else ()
     if names := sorted(each.volume.name for each in entries if each.volume.kept and each.volume.node_id in former):
         context.output.print_to_stderr(
-            f"services that mount these volumes wait until the hosts with the data rejoin: {', '.join(names)}; "
+            f"services that mount these volumes wait until the hosts with the data rejoin: {_format_names(names)}; "
             "run `swarmctl why` to see what is missing"
         )
+
+
+def _format_names(names: list[str]) -> str:
+    return ", ".join(names[:NAMES_MAX]) + (f", and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else "")
 
 
 async def _objects_not_in_backup(context: Context, content: BackupContent) -> list[str]:

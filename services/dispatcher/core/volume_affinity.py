@@ -262,7 +262,7 @@ def describe_volume_wait_reason(view: StoreView, volumes: list[LocalVolume]) -> 
     if can_node_keep_tasks(node):
         return ""
     if first.node_id == UNKNOWN_NODE:
-        return f"its volume {first.name}, whose node is not known from the cluster backup"
+        return f"its volume {first.name}, whose location is not known since the cluster was restored"
     if node is not None and node.backed_up_at is not None:
         return f"its volume {first.name}, which was on node {node.name or node.id} at the time of the cluster backup"
     state = (
@@ -276,9 +276,10 @@ def describe_volume_wait_reason(view: StoreView, volumes: list[LocalVolume]) -> 
 
 
 def find_stale_volume_copy(view: StoreView, key: VolumeKey, nodes: Iterable[NodeId]) -> LocalVolume | None:
-    """Return a stale copy, on one of these nodes, of a volume whose data was moved."""
+    """Return the newest stale copy, on one of these nodes, of a volume whose data was moved."""
     found = (view.local_volumes.get(build_local_volume_id(node_id, key)) for node_id in nodes)
-    return next((volume for volume in found if volume is not None and volume.moved_to is not None), None)
+    stale = (volume for volume in found if volume is not None and volume.moved_to is not None)
+    return max(stale, key=lambda each: (each.held.written_at, each.held.made_at), default=None)
 
 
 def mark_copies_stale(

@@ -123,6 +123,11 @@ def describe_source_problem(view: PlannerView, group: MoveGroup) -> str:
                     f"{user.name} also mounts {volume.name} and would not move with it: remove or scale it down first"
                 )
     for service, slot in group.slots:
+        tasks = (task for task in view.get_slot_tasks(service.id, slot) if is_task_active(task))
+        if any(task.status.state is TaskState.RUNNING and task.node_id != source.id for task in tasks):
+            return (
+                f"{service.name} is running on another node than its pinned volume: run `swarmctl why {service.name}`"
+            )
         if _is_running(view, service, slot) and (unmet := describe_unmet_dependencies(view, service)):
             return f"{service.name} could not start again, because it would wait for {'; '.join(unmet)}"
     return ""

@@ -162,6 +162,8 @@ class AssignedTask(Value, frozen=True, kw_only=True):
 
     The task doesn't start while a container or process that isn't one of the node's tasks writes to one of them.
     """
+    required_volumes: tuple[str, ...] = ()
+    """The task's pinned volumes that have existed on this node. If one is gone, the node rejects the task."""
 
 
 class AssignedVolume(Value, frozen=True, kw_only=True):
@@ -252,6 +254,8 @@ class ReportVolumes(Value, frozen=True, kw_only=True):
 
     They are listed explicitly because a volume that is merely missing may be on an unmounted disk.
     """
+    unrequested: tuple[VolumeKey, ...] = ()
+    """The volumes in ``removed`` that were deleted outside the cluster, for example by ``docker volume prune``."""
     superseded: tuple[VolumeKey, ...] = ()
     """The volumes for which the last ``VolumePin``, from any cluster, named another node's copy."""
     former_ids: tuple[NodeId, ...] = ()

@@ -235,6 +235,17 @@ def _conjugate_verb(names: Sequence[str], verb: str) -> str:
     return verb if len(names) > 1 else f"{verb}s"
 
 
+async def _check_no_copy_is_replaced(context: Context, plan: VolumeMovePlan, target: Node) -> None:
+    """Raise FailedPrecondition if a move would delete an unrelated volume, which a drain never does."""
+    keys = {get_volume_key(each.held) for each in plan.volumes}
+    for entry in await context.client.volumes.list_local(Filters(node_ids=(target.id,))):
+        if get_volume_key(entry.volume.held) in keys and entry.volume.moved_to is None:
+            name = entry.volume.name
+            error = FailedPrecondition(f"cannot move {name}: {target.name} already has a volume with that name")
+            error.add_note(f"if you don't need that copy, run `swarmctl volume rm --node {target.name} {name}`")
+            raise error
+
+
 async def move_volumes_off(context: Context, refs: Iterable[str], on_moved: Callable[[MoveResult], None]) -> None:
     """Move the pinned volumes off these nodes, including any that are pinned there in the meantime."""
     leaving = tuple([(await context.client.nodes.get(ref)).id for ref in refs])
@@ -251,6 +262,7 @@ async def move_volumes_off(context: Context, refs: Iterable[str], on_moved: Call
             # Before the first move, check every volume, so that a drain that can't finish stops no service.
             plans = [await _request_plan(context, each) for each in (requests[:1] if number else requests)]
             target = await context.client.nodes.get(plans[0].node_id)
+            await _check_no_copy_is_replaced(context, plans[0], target)
             result = await run_move(context, get_volume_reference_names(requests[0].volume)[1], target)
             if result is None:
                 raise FailedPrecondition(f"volume {requests[0].volume.name} was not moved")

@@ -269,10 +269,21 @@ def test_restore_does_not_downgrade_database_whose_update_stayed_paused(is_old):
     assert not restores_previous_spec(old.service("db"), is_exact=False)
 
 
-def test_volume_that_never_existed_is_created_after_restore():
-    old = Swarm(0)
-    old.create_service(with_volume())
-    assert restored(old).running("db")
+def test_service_waits_for_volume_that_may_have_been_created_after_backup():
+    old = Swarm(1)
+    old.create_service(with_volume(replicas=0))
+    fresh = restored(old)
+    fresh.scale("db", 1)
+    fresh.advance_time(30)
+    assert fresh.nodes_of() == set()
+
+
+def test_old_copy_stays_old_after_new_host_joins_with_its_hostname():
+    old, source, _ = moved_database()
+    fresh = restored(old)
+    fresh.join(Swarm(0), "other", hostname=source)
+    stale = fresh.join(old, source, hostname="renamed")
+    assert fresh.state.local_volumes[f"{stale}//data"].moved_to is not None
 
 
 @pytest.mark.parametrize("replicas", [1, 2])

@@ -156,3 +156,11 @@ def test_pinning_another_copy_cancels_move_that_would_replace_it():
     swarm.create_service(receiver_spec("n2"))
     pin(swarm, "n2")
     assert swarm.state.find_service_by_name("receiver") is None
+
+
+def test_move_plan_rejects_volume_whose_task_runs_on_another_copy():
+    swarm = cluster_with(mounting("db", "data"))
+    pin(swarm, "n2", force=True)
+    swarm.advance_time(5)
+    with pytest.raises(FailedPrecondition, match="running on another node"):
+        plan(swarm, "n3")

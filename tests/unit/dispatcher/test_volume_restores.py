@@ -11,10 +11,11 @@ from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
 from swarmbus.dispatcher.core.control.diagnosis.volumes import find_volume_problems
 from swarmbus.dispatcher.core.control.local_volumes import abandon_volume, volume_to_remove
 from swarmbus.dispatcher.core.control.nodes import remove_stopped_node
+from swarmbus.dispatcher.core.control_loops import apply_volume_report
 from swarmbus.dispatcher.core.sessions.volume_pins import list_pins_for_node
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import DepartRequest
-from swarmbus.kit.messages.session import VolumePin
+from swarmbus.kit.messages.session import ReportVolumes, VolumePin
 from swarmbus.kit.messages.volumes import RemoveLocalVolumeRequest
 from swarmbus.kit.model.objects import SavedVolume
 from swarmbus.kit.model.specs import Mount
@@ -25,6 +26,7 @@ from swarmbus.kit.state.transaction import build_remove_op
 from swarmbus.operations.volume_backups.jobs import BackupRepository, build_restore_job_spec
 from tests.support.convergence import Swarm
 from tests.unit.dispatcher.test_local_volumes import add_copies, pin
+from tests.unit.dispatcher.test_volume_move_groups import mounting
 from tests.unit.dispatcher.test_volume_pinning import (
     DATA,
     a_database,
@@ -189,6 +191,45 @@ def test_canceled_restore_does_not_count_its_empty_volume_as_found():
     swarm.report_volumes(node, swarm.held[node].pop(DATA))
     swarm.advance_time(60)
     assert (serving_nodes(swarm), pinned_volume(swarm).missing) == ([], True)
+
+
+@pytest.mark.parametrize("is_mounted", [True, False])
+def test_volume_deleted_outside_cluster_stays_pinned_while_service_mounts_it(is_mounted):
+    swarm, node = a_database()
+    swarm.scale("db", 0) if is_mounted else swarm.remove_service("db")
+    swarm.advance_time(60)
+    report = ReportVolumes(session_id="", engines=("",), removed=(swarm.held[node].pop(DATA),), unrequested=(DATA,))
+    apply_volume_report(swarm.planning, node, report)
+    swarm.advance_time(5)
+    assert [each.missing for each in swarm.state.local_volumes.values()] == ([True] if is_mounted else [])
+
+
+def test_remedy_prefers_returned_node_when_only_one_of_two_volumes_was_restored():
+    swarm = Swarm(3)
+    swarm.create_service(mounting("db", "data", "wal"))
+    swarm.advance_time(5)
+    [node] = serving_nodes(swarm)
+    swarm.lose_node(node)
+    swarm.advance_time(30)
+    assert "also needs wal" in only_finding(swarm, "db").mend
+    complete(swarm, start_restore(swarm, node, other_nodes(node)[0]))
+    reconnect(swarm, node)
+    assert f"run `swarmctl volume pin data {node}` to use it" in only_finding(swarm, "db").mend
+
+
+def test_remedy_names_all_old_copies_with_newest_first():
+    swarm, node, older = lost_database()
+    newer = other_nodes(node)[1]
+    for each, written_at in ((older, 5.0), (newer, 9.0)):
+        swarm.held[each] = {DATA: HeldVolume(name="data", made_at=1.0, written_at=written_at)}
+        swarm.report_volumes(each)
+    swarm.settle()
+    request = RemoveLocalVolumeRequest(name="data", node=node, force=True)
+    swarm.write(*abandon_volume(swarm.state, request, swarm.now).ops)
+    swarm.advance_time(30)
+    remedy = only_finding(swarm, "db").mend
+    assert older in remedy
+    assert f"volume pin data {newer}" in remedy
 
 
 def test_task_that_uses_unpinned_copy_is_reported():

@@ -12,6 +12,7 @@ Invariants:
 - Nothing is pinned until every ready node has reported its volumes, because a node may have a copy that isn't in the
   store yet.
 - A pinned volume that is missing on its node stays in the store, because its disk may be only temporarily unavailable.
+  So does one that was deleted outside the cluster, if a service still uses it.
 - A copy that a restore job is creating is neither pinned nor counted as found (``orchestrator/volume_restores.py``).
 """
 
@@ -63,6 +64,7 @@ from swarmbus.kit.model.storage.local_volumes import (
     HeldVolume,
     VolumeKey,
     build_local_volume_id,
+    can_mount_volume,
     find_local_volume_mounts,
     get_requested_pinning,
     get_volume_key,
@@ -152,6 +154,7 @@ class VolumePinningLoop:
             report,
             volumes=_filter_valid_volumes(report.volumes),
             removed=_filter_valid_volumes(report.removed),
+            unrequested=report.unrequested[:VOLUMES_MAX],
             superseded=report.superseded[:VOLUMES_MAX],
             former_ids=report.former_ids[:VOLUMES_MAX],
         )
@@ -422,7 +425,10 @@ class VolumePinningLoop:
             if key in held or key.engine not in report.engines:
                 continue
             # The node can't have seen the removal of a missing volume, but only that of a failed restore's empty one.
-            if (key in removed and not known_volume.missing) or (known_volume.held.made_at and not known_volume.kept):
+            is_removed = key in removed and not known_volume.missing
+            if is_removed and key in report.unrequested and known_volume.kept and known_volume.held.made_at:
+                is_removed = not any(can_mount_volume(each.spec.task, key) for each in view.services.values())
+            if is_removed or (known_volume.held.made_at and not known_volume.kept):
                 yield from self._plan_volume_removal(view, known_volume)
             elif known_volume.held.made_at and not known_volume.missing:
                 yield replace(known_volume, missing=True), True

@@ -182,7 +182,6 @@ class _PartRestore:
         self._at = at
         self._has_local_volumes = has_local_volumes
         self._pinned = {get_volume_key(each.held) for each in state.local_volumes.values() if each.kept}
-        self._known = {get_volume_key(each.held) for each in state.local_volumes.values()}
         self._removed_nodes = {each.node_id for each in self.cluster.revoked}
 
     def add(self, obj: Object) -> bool:
@@ -248,19 +247,18 @@ class _PartRestore:
         The node is written even if it exists, so that the transaction conflicts with the node's removal.
         """
         key, node = get_volume_key(volume.held), self._get_former_node(volume.node_id)
-        self._known.add(key)
         if node is not None:
             is_pinned = volume.kept and key not in self._pinned
             self._pinned.update((key,) if is_pinned else ())
             yield from (node, replace(volume, meta=Meta(), kept=is_pinned, move=None))
 
     def _pin_unlocated_volumes(self, service: Service) -> Iterator[Object]:
-        """Make a service wait for each volume that may have data, but that has no pin in the backup."""
+        """Make a service wait for each volume that has no pin in the backup, because it may have data by now."""
         for slot in _list_slots(service):
             for mounted in list_slot_volume_mounts(service.spec, service.id, slot):
                 key = mounted.key
                 if self._has_local_volumes:
-                    needs_pin = key in self._known and not is_volume_unpinned(self._state, service.spec, mounted)
+                    needs_pin = not is_volume_unpinned(self._state, service.spec, mounted)
                 else:  # A pin outlasts a change to start-first or to more replicas, so the spec doesn't rule one out.
                     needs_pin = (
                         not is_global(service.spec) and get_volume_pin_setting(service.spec, mounted) is not False

@@ -45,6 +45,11 @@ def stale_copy_remedy(view: StoreView, old: LocalVolume) -> str:
         job is not None and latest_backup_time(job[0]) and (problem is None or problem.backup_state != BACKUP_LOST)
     )
     restore = f". Or restore the newest backup: `swarmctl volume restore {old.name}`" if has_backup else ""
+    if others := [each for each in list_volume_copies(view, get_volume_key(old.held)) if each.id != old.id]:
+        return (
+            f"compare the copies on {describe_copies(view, [old, *others])}, and pin one, such as with `swarmctl volume pin "
+            f"{old.name} {node}`. To start with an empty volume, remove each with `swarmctl volume rm --node NODE {old.name}`{restore}"
+        )
     return (
         f"run `swarmctl volume pin {old.name} {node}` to use this copy ({describe_size_and_age(old)}), or run `swarmctl volume rm "
         f"--node {node} {old.name}` to start with an empty volume{restore}"

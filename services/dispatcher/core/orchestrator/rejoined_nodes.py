@@ -96,7 +96,11 @@ class RejoinLoop:
                 steps += self._hand_over_volumes(view, each, hosts[each.id])
         if not steps:
             # Remove a former node only in a later pass, when nothing refers to it anymore.
-            rejoined = {old: host for old, host in hosts.items() if host.has_former_id or self._is_empty(view, old)}
+            rejoined = {
+                old: host
+                for old, host in hosts.items()
+                if host.has_former_id or not self._pinning.has_last_copy(view, old)
+            }
             steps += _update_constraints(view, rejoined)
             if steps:
                 return ReconcilePlan(steps=steps, wakes={ALL: now})
@@ -116,6 +120,8 @@ class RejoinLoop:
                 continue  # The node hasn't listed these volumes, or its report isn't stored yet.
             is_unchanged = held is not None and held.made_at == record.held.made_at
             puts: tuple[Object, ...] = ()
+            if record.moved_to and held is None and not host.has_former_id:
+                continue  # The host that has the old copy may still join under another hostname.
             if not record.kept:
                 # A different creation time on the same host means that the data was moved back after the backup.
                 if record.moved_to and copy and not copy.kept and (is_unchanged or not host.has_former_id):

@@ -291,7 +291,9 @@ def _suggest_lost_volume_fix(view: StoreView, pinned: LocalVolume, subject: str,
         recover = f"check the data on {nodes}, and run {pin} if that copy is current. Otherwise, {recover}"
     restore = f"run `swarmctl volume restore {pinned.name}` to resume {subject} from the backup, or "
     restore = restore if key in backup_jobs_by_volume(view) else ""
-    return f"{recover}, or {restore}run `{discard}` to start with an empty volume"
+    has_choice = is_on_former_node(view, pinned) and any(each.id != pinned.id for each in list_volume_copies(view, key))
+    effect = "abandon the data and choose among the other copies" if has_choice else "start with an empty volume"
+    return f"{recover}, or {restore}run `{discard}` to {effect}"
 
 
 def _suggest_volume_fix(view: StoreView, service: str, volumes: Sequence[LocalVolume]) -> str:
@@ -310,12 +312,30 @@ def _suggest_volume_fix(view: StoreView, service: str, volumes: Sequence[LocalVo
         # After one volume of a lost node is restored, the others can't be moved from that node.
         if lost := next((each for each in volumes if not is_node_up(view.nodes.get(each.node_id))), None):
             return _suggest_volume_node_fix(view, service, lost)
-        return f"run `swarmctl volume mv {other.name} {name}`; if a volume is a cache, set volume-pin=no on its mount"
+        move = f"run `swarmctl volume mv {other.name} {name}`; if a volume is a cache, set volume-pin=no on its mount"
+        return (
+            _suggest_copy_on_same_node(view, pinned, other) or _suggest_copy_on_same_node(view, other, pinned) or move
+        )
     missing = next((volume for volume in volumes if volume.missing), None)
     if missing is not None:
         discard = f"swarmctl volume pin --force {missing.name} {name}"
         return _suggest_lost_volume_fix(view, missing, service or "its tasks", "restore the disk", discard)
-    return _suggest_volume_node_fix(view, service, pinned)
+    remedy = _suggest_volume_node_fix(view, service, pinned)
+    if len(volumes) > 1 and not is_node_up(view.nodes.get(pinned.node_id)):
+        return f"{remedy}. The task also needs {format_name_list(each.name for each in volumes[1:])} from that node"
+    return remedy
+
+
+def _suggest_copy_on_same_node(view: StoreView, volume: LocalVolume, other: LocalVolume) -> str:
+    """Return the remedy if ``volume`` has an unpinned copy next to ``other``, as after a restore of only one of them."""
+    copy = get_or_build_copy(view, other.node_id, get_volume_key(volume.held))
+    if not copy.held.made_at or copy.moved_to is not None:
+        return ""
+    return (
+        f"{describe_copies(view, [copy])} has both volumes, and its copy of {copy.name} may be newer than the pinned one: "
+        f"run {format_volume_pin_command(view, [copy])} to use it. To keep the pinned copy instead, run `swarmctl volume mv "
+        f"{other.name} {format_node_reference(view, volume.node_id)}`"
+    )
 
 
 def _suggest_volume_node_fix(view: StoreView, service: str, pinned: LocalVolume) -> str:
