@@ -12,9 +12,10 @@ from msgspec import Struct
 from swarmbus.dispatcher.core.tasks import is_global
 from swarmbus.dispatcher.core.volume_affinity import get_volume_pin_setting, is_volume_unpinned, max_concurrent_tasks
 from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
+from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import UpdateOrder
-from swarmbus.kit.model.storage.local_volumes import get_volume_key
+from swarmbus.kit.model.storage.local_volumes import PIN_LABEL, get_volume_key
 from swarmbus.kit.state.view import StoreView, get_node_name
 from swarmbus.spec.json import Json
 
@@ -40,47 +41,76 @@ def check_volumes(
             latest[task.get("Slot", 0)] = task
         if task["DesiredState"] in {"ready", "running"} or task["Status"]["State"] == "running":
             live_slots.add(task.get("Slot", 0))
+    for mounted in () if latest else list_slot_volume_mounts(spec, "", 1):
+        yield _check_unused_volume(view, mounted)
     for slot, task in sorted(latest.items()):
         if live_slots and slot not in live_slots:
             continue  # The service was scaled down, and this slot is only history.
         host = hosts.get(task["NodeID"]) or str(task["NodeID"])
         for mounted in list_slot_volume_mounts(spec, "", slot):
-            is_pinned = not is_volume_unpinned(view, spec, mounted)
-            if is_pinned:
-                yield from _check_location(view, mounted, host)
-            if live_slots and not mounted.mount.read_only:
-                yield _check_writer(spec, mounted, host, is_pinned=is_pinned)
+            is_writing = bool(live_slots) and not mounted.mount.read_only
+            if not is_volume_unpinned(view, spec, mounted):
+                yield from _check_pinned_volume(view, spec, mounted, host, is_writing=is_writing)
+            elif not mounted.mount.read_only:
+                yield _check_unpinned_volume(spec, mounted, host)
 
 
-def _check_location(view: StoreView, mounted: DataMount, host: str) -> Iterator[VolumeCheck]:
+def _list_copy_nodes(view: StoreView, mounted: DataMount) -> set[NodeId]:
+    return {each.node_id for each in view.local_volumes.values() if get_volume_key(each.held) == mounted.key}
+
+
+def _check_unused_volume(view: StoreView, mounted: DataMount) -> VolumeCheck:
+    """Describe a volume of a service that has no task history, as after it was scaled to 0."""
+    text = f"Docker Swarm has no task that shows which host has volume {mounted.key.name}"
+    if nodes := sorted(get_node_name(view, each) for each in _list_copy_nodes(view, mounted)):
+        return VolumeCheck(text=f"{text}; before the service runs, check that its data is on {' or '.join(nodes)}")
+    return VolumeCheck(
+        text=f"{text}, and no node has it; join that host first, or the service starts with an empty one"
+    )
+
+
+def _check_pinned_volume(
+    view: StoreView, spec: ServiceSpec, mounted: DataMount, host: str, *, is_writing: bool
+) -> Iterator[VolumeCheck]:
     """Verify that the cluster will choose the copy of a volume that Docker Swarm used."""
     volume, pinned = mounted.key.name, view.find_pinned_volume(mounted.key)
     nodes = {node.id for node in view.nodes.values() if node.description.hostname == host}
-    copies = {each.node_id for each in view.local_volumes.values() if get_volume_key(each.held) == mounted.key}
+    copies = _list_copy_nodes(view, mounted)
     where = f"the data of volume {volume} is on host {host}"
+    scale = f"waits until you run `docker service scale {spec.annotations.name}=0`"
     if not nodes and pinned is not None:
-        yield VolumeCheck(text=f"{where}, but this cluster uses its copy on {get_node_name(view, pinned.node_id)}")
+        text = f"{where}, but this cluster uses its copy on {get_node_name(view, pinned.node_id)}"
+        effect = f"; if that is the same host, the imported service {scale}, and otherwise it starts on that copy now"
+        yield VolumeCheck(text=text + effect if is_writing else text, blocks=is_writing)
     elif not nodes:
         yield VolumeCheck(text=f"{where}, which has not joined this cluster", rejects=True)
     elif not nodes & copies:
         text = f"{where}, but that node does not report it; check that the node uses the same Docker engine"
         yield VolumeCheck(text=text, rejects=True)
     elif not (copies if pinned is None else {pinned.node_id}) <= nodes:
-        command = f"swarmctl volume pin docker/{volume} {get_node_name(view, min(nodes & copies))}"
-        yield VolumeCheck(text=f"{where}, but another node has a copy too; run `{command}`", rejects=True)
+        command = f"run `swarmctl volume pin docker/{volume} {get_node_name(view, min(nodes & copies))}`"
+        text = f"{where}, but another node has a copy too; {command}"
+        if pinned is not None:
+            text = (
+                f"{where}, but this cluster uses its copy on {get_node_name(view, pinned.node_id)}. A pin applies to every "
+                f"service that mounts the name. If no other service needs that copy, {command}. Otherwise, add "
+                f"`volume-label={PIN_LABEL}=no` to the mount, and constrain the service to {host}"
+            )
+        yield VolumeCheck(text=text, rejects=True)
+    elif is_writing:
+        text = f"Docker Swarm is using volume {volume} on host {host}, so the imported service {scale}"
+        yield VolumeCheck(text=text, blocks=True)
 
 
-def _check_writer(spec: ServiceSpec, mounted: DataMount, host: str, *, is_pinned: bool) -> VolumeCheck:
-    name, used = spec.annotations.name, f"Docker Swarm is using volume {mounted.key.name} on host {host}"
-    if is_pinned:
-        text = f"{used}, so the imported service waits until you run `docker service scale {name}=0`"
-        return VolumeCheck(text=text, blocks=True)
-    has_one_writer = not is_global(spec) and (mounted.is_slots_own or max_concurrent_tasks(spec) == 1)
+def _check_unpinned_volume(spec: ServiceSpec, mounted: DataMount, host: str) -> VolumeCheck:
+    used = f"Docker Swarm has volume {mounted.key.name} on host {host}"
+    has_one_writer = not is_global(spec) and (mounted.is_slots_own or max_concurrent_tasks(spec) <= 1)
     if (
         has_one_writer
         and spec.update.order is UpdateOrder.START_FIRST
         and get_volume_pin_setting(spec, mounted) is None
     ):
-        command = f"docker service update --update-order stop-first {name}"
-        return VolumeCheck(text=f"{used}, and a start-first task would write to it too; run `{command}`", rejects=True)
+        command = f"docker service update --update-order stop-first {spec.annotations.name}"
+        text = f"{used}, and a start-first task would share it or start with an empty one; run `{command}`"
+        return VolumeCheck(text=text, rejects=True)
     return VolumeCheck(text=f"{used}; it is not pinned, so imported tasks share it or start with an empty one")

@@ -1,0 +1,44 @@
+"""Tests the import's volume checks for services that aren't running, and for names that are already pinned."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from swarmbus.cli.subcommands.import_volumes import check_volumes
+from swarmbus.kit.model.specs import UpdateConfig
+from swarmbus.kit.model.states import UpdateOrder
+from tests.support.convergence import Swarm
+from tests.unit.dispatcher.test_local_volumes import add_copies, pin
+from tests.unit.dispatcher.test_volume_pinning import with_volume
+
+
+def a_task(host, state="running"):
+    status = {"State": state, "ContainerStatus": {"ContainerID": "c"}}
+    return {"Slot": 1, "NodeID": host, "CreatedAt": "1", "DesiredState": state, "Status": status}
+
+
+@pytest.mark.parametrize(("copies", "text"), [((), "starts with an empty one"), (("n2",), "its data is on n2")])
+def test_service_without_task_history_gets_warning(copies, text):
+    swarm = Swarm(2)
+    add_copies(swarm, *copies)
+    [check] = check_volumes(swarm.state, with_volume(replicas=0), [], {})
+    assert text in check.text
+
+
+def test_stopped_start_first_service_is_rejected():
+    spec = replace(with_volume(), update=UpdateConfig(order=UpdateOrder.START_FIRST))
+    [check] = check_volumes(Swarm(2).state, spec, [a_task("far", "shutdown")], {})
+    assert check.rejects
+
+
+@pytest.mark.parametrize(
+    ("host", "rejects", "text"),
+    [("n2", True, "A pin applies to every service"), ("far", False, "otherwise it starts on that copy now")],
+)
+def test_pin_on_another_node_is_explained(host, rejects, text):
+    swarm = Swarm(2)
+    add_copies(swarm, "n1", "n2")
+    pin(swarm, "n1")
+    [check] = check_volumes(swarm.state, with_volume(), [a_task(host)], {})
+    assert (check.rejects, text in check.text) == (rejects, True)
