@@ -212,6 +212,20 @@ def test_volume_restore_cancels_abandoned_move_of_same_volume(
     assert kinds() & {MoveReceive, Restore} == {Restore}
 
 
+@pytest.mark.parametrize(("is_pinned", "text"), [(False, "was canceled"), (True, "has an unknown result")])
+def test_restore_whose_job_disappears_claims_cancellation_only_if_pin_is_unchanged(
+    served: ServedSocket, capsys: Text, monkeypatch: pytest.MonkeyPatch, is_pinned: bool, text: str
+) -> None:
+    async def remove_job(context, key, request, job):
+        await context.client.services.remove(job.id)
+        if is_pinned:
+            add(served, "alpha", "copy", pinned=True)
+        raise FailedPrecondition("the job is gone")
+
+    monkeypatch.setattr(restore, "finish_restore", remove_job)
+    assert text in run_cli(capsys, "volume", "restore", "data", "--as", "copy", code=1)
+
+
 def test_restore_rejects_name_that_matches_both_docker_volume_and_native_volume(
     served: ServedSocket, capsys: Text
 ) -> None:

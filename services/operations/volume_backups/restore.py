@@ -157,7 +157,7 @@ async def _watch_restore(
     except (NotFound, FailedPrecondition) as error:
         if any(each.id == job.id for each in await client.services.list()) or isinstance(error, _WrongSnapshot):
             raise
-        raise await _explain_removed_job(context, key) from None
+        raise await _explain_removed_job(context, key, replaced) from None
     with suppress(NotFound):
         await client.services.remove(job.id)
     context.output.on_interrupt = ""
@@ -174,13 +174,15 @@ async def _pin_for_older_leader(context: Context, key: VolumeKey, node_id: NodeI
     await context.client.volumes.pin(get_volume_reference_names(key)[1], node_id, force=True)
 
 
-async def _explain_removed_job(context: Context, key: VolumeKey) -> FailedPrecondition:
+async def _explain_removed_job(context: Context, key: VolumeKey, replaced: str) -> FailedPrecondition:
     context.output.on_interrupt = ""
     nodes: Nodes = {node.id: node for node in await context.client.nodes.list(Filters(archived=True))}
     pinned = next((each.volume for each in await list_volume_copies(context, key) if each.volume.kept), None)
-    error = FailedPrecondition(
-        f"the restore of {key.name} was canceled: the volume became available again or was pinned, or the job was removed"
-    )
+    text = "was canceled: the volume became available again, another restore started, or the job was removed"
+    if pinned is not None and pinned.node_id != replaced:
+        # The leader removes an applied job too, which a suspended or disconnected client can miss.
+        text = "has an unknown result: it finished, or was canceled by another restore or a pin; check the data"
+    error = FailedPrecondition(f"the restore of {key.name} {text}")
     if pinned is not None:
         error.add_note(
             f"{key.name} is pinned to {get_volume_node_name(pinned, nodes)}{format_unavailable_suffix(pinned, nodes)}"
