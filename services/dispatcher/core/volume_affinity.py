@@ -38,6 +38,7 @@ from swarmbus.kit.model.storage.local_volumes import (
     HeldVolume,
     VolumeKey,
     build_local_volume_id,
+    can_mount_volume,
     get_requested_pinning,
     get_volume_key,
 )
@@ -45,6 +46,11 @@ from swarmbus.kit.model.workloads.standalone_containers import is_standalone
 from swarmbus.kit.model.workloads.system_tasks import find_unapplied_restore
 from swarmbus.kit.state.view import StoreView, get_node_name
 
+NEW_SERVICE_S: Final = 60.0
+"""How long a new service doesn't count as a user of a deleted volume.
+
+A node notices a deletion late, so the volume may have been deleted on purpose just before the service was created.
+"""
 UNKNOWN_NODE: Final = NodeId("unknown")
 """The former node that has the volumes whose location a cluster backup doesn't record."""
 _ANY_SLOT: Final = NodeId("\0")
@@ -179,6 +185,16 @@ def find_tasks_using_volume(view: StoreView, node_id: NodeId, key: VolumeKey) ->
             continue
         if any(mounted.key == key for mounted in iter_local_volume_mounts(task, template, node)):
             yield task, view.services.get(task.service_id)
+
+
+def is_data_needed(view: StoreView, volume: LocalVolume, now: float) -> bool:
+    """Return whether tasks wait for a volume that is deleted outside the cluster, instead of creating an empty one."""
+    key = get_volume_key(volume.held)
+    return bool(volume.kept and volume.held.made_at) and any(
+        (each.previous_spec is not None or now - each.meta.created_at >= NEW_SERVICE_S)
+        and can_mount_volume(each.spec.task, key)
+        for each in view.services.values()
+    )
 
 
 def may_use_local_volume(template: TaskSpec) -> bool:

@@ -523,6 +523,8 @@ class LocalVolume(Value, frozen=True, kw_only=True):
 
     Only one of the volumes that share a name can be pinned.
     """
+    is_chosen: bool = False
+    """Whether a user has pinned this copy, which confirms that it has the right data."""
     slot: int = 0
     """The slot whose task owns this data, if the service has been scaled to several tasks. 0 means all slots."""
     missing: bool = False

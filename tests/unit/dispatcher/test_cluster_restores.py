@@ -14,6 +14,7 @@ from swarmbus.cli.backup.file import decrypt_backup
 from swarmbus.client.backups import Backups
 from swarmbus.dispatcher.core.control.backup import objects_to_back_up, plan_backup_restore, split_into_batches
 from swarmbus.dispatcher.core.control.backup_status import find_backup_problems, latest_backup_time
+from swarmbus.dispatcher.core.control.diagnosis.volumes import find_volume_problems
 from swarmbus.dispatcher.core.control.local_volumes import abandon_volume
 from swarmbus.dispatcher.core.control_loops import apply_volume_report
 from swarmbus.dispatcher.core.volume_affinity import UNKNOWN_NODE
@@ -394,3 +395,29 @@ def test_client_does_not_send_pins_to_leader_of_earlier_release():
     with pytest.raises(FailedPrecondition, match="upgrade the managers"):
         asyncio.run(Backups(connection).restore(back_up(a_database()[0])))
     assert connection.call.await_count == 1
+
+
+def test_service_that_started_empty_before_its_host_rejoined_is_reported():
+    old = Swarm(1)
+    parts = back_up(old)
+    old.create_service(with_volume())
+    old.advance_time(30)
+    fresh = NewCluster()
+    fresh.restore(parts)
+    fresh.create_service(with_volume())
+    fresh.advance_time(60)
+    host = fresh.join(old, "n1")
+    assert "`swarmctl volume pin data n1` and `swarmctl service update --force db`" in only_finding(fresh, "db").mend
+    pin(fresh, host)
+    fresh.end_task(fresh.running("db")[0], TaskState.FAILED)
+    fresh.advance_time(60)
+    assert ([task.node_id for task in fresh.running("db")], find_volume_problems(fresh.state)) == ([host], ())
+
+
+def test_service_does_not_wait_for_unknown_volume_if_pinning_is_disabled():
+    old, _ = a_database()
+    fresh = restored(old, is_old=True)
+    fresh.set_orchestration(keep_volumes=False)
+    fresh.advance_time(30)
+    assert UNKNOWN_NODE not in fresh.state.nodes
+    assert fresh.running("db")

@@ -12,14 +12,15 @@ from swarmbus.dispatcher.core.control.diagnosis.volumes import find_volume_probl
 from swarmbus.dispatcher.core.control.local_volumes import abandon_volume, volume_to_remove
 from swarmbus.dispatcher.core.control.nodes import remove_stopped_node
 from swarmbus.dispatcher.core.control_loops import apply_volume_report
+from swarmbus.dispatcher.core.sessions.assignments import _build_assigned_task
 from swarmbus.dispatcher.core.sessions.volume_pins import list_pins_for_node
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import DepartRequest
 from swarmbus.kit.messages.session import ReportVolumes, VolumePin
 from swarmbus.kit.messages.volumes import RemoveLocalVolumeRequest
 from swarmbus.kit.model.objects import SavedVolume
-from swarmbus.kit.model.specs import Mount
-from swarmbus.kit.model.states import MountType, NodeState, TaskState
+from swarmbus.kit.model.specs import Global, Mount, UpdateConfig
+from swarmbus.kit.model.states import MountType, NodeState, TaskState, UpdateOrder
 from swarmbus.kit.model.storage.local_volumes import HeldVolume, VolumeKey
 from swarmbus.kit.model.workloads.system_tasks import REPLACED_NODE, RESTORE_APPLIED_LABEL
 from swarmbus.kit.state.transaction import build_remove_op
@@ -193,15 +194,52 @@ def test_canceled_restore_does_not_count_its_empty_volume_as_found():
     assert (serving_nodes(swarm), pinned_volume(swarm).missing) == ([], True)
 
 
+def delete_outside_cluster(swarm, node):
+    report = ReportVolumes(session_id="", engines=("",), removed=(swarm.held[node].pop(DATA),), unrequested=(DATA,))
+    apply_volume_report(swarm.planning, node, report)
+    swarm.advance_time(5)
+
+
+def assignment(swarm, task):
+    return _build_assigned_task(swarm.state, task, swarm.state.spec(task.service_id, task.spec_version))
+
+
 @pytest.mark.parametrize("is_mounted", [True, False])
 def test_volume_deleted_outside_cluster_stays_pinned_while_service_mounts_it(is_mounted):
     swarm, node = a_database()
     swarm.scale("db", 0) if is_mounted else swarm.remove_service("db")
     swarm.advance_time(60)
-    report = ReportVolumes(session_id="", engines=("",), removed=(swarm.held[node].pop(DATA),), unrequested=(DATA,))
-    apply_volume_report(swarm.planning, node, report)
-    swarm.advance_time(5)
+    delete_outside_cluster(swarm, node)
     assert [each.missing for each in swarm.state.local_volumes.values()] == ([True] if is_mounted else [])
+
+
+def test_service_that_is_redeployed_just_after_its_volume_was_deleted_starts_empty():
+    swarm, node = a_database()
+    swarm.remove_service("db")
+    swarm.advance_time(60)
+    swarm.create_service(with_volume())
+    swarm.advance_time(5)
+    assert assignment(swarm, swarm.running("db")[0]).required_volumes == ()
+    delete_outside_cluster(swarm, node)
+    assert not any(each.missing for each in swarm.state.local_volumes.values())
+
+
+def test_task_that_ignores_pin_must_not_recreate_missing_volume():
+    swarm, node = a_database()
+    swarm.scale("db", 0)
+    swarm.advance_time(60)
+    delete_outside_cluster(swarm, node)
+    swarm.create_service(with_volume("logs", mode=Global()))
+    swarm.advance_time(5)
+    required = {task.node_id: assignment(swarm, task).required_volumes for task in swarm.tasks("logs")}
+    assert required == {node: ("data",)} | dict.fromkeys(other_nodes(node), ())
+
+
+def test_volume_stays_guarded_against_other_writers_after_change_to_start_first():
+    swarm, _ = a_database()
+    swarm.update_service("db", replace(swarm.service("db").spec, update=UpdateConfig(order=UpdateOrder.START_FIRST)))
+    swarm.advance_time(60)
+    assert assignment(swarm, swarm.running("db")[0]).pinned_volumes == ("data",)
 
 
 def test_remedy_prefers_returned_node_when_only_one_of_two_volumes_was_restored():

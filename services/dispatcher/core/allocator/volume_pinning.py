@@ -46,6 +46,7 @@ from swarmbus.dispatcher.core.volume_affinity import (
     get_or_build_copy,
     get_owning_slot,
     get_volume_pin_setting,
+    is_data_needed,
     is_pinning_setting_changed,
     is_volume_unpinned,
     list_volumes_to_pin,
@@ -64,7 +65,6 @@ from swarmbus.kit.model.storage.local_volumes import (
     HeldVolume,
     VolumeKey,
     build_local_volume_id,
-    can_mount_volume,
     find_local_volume_mounts,
     get_requested_pinning,
     get_volume_key,
@@ -379,7 +379,7 @@ class VolumePinningLoop:
                 steps += self._pin_volume_if_needed(view, key, volume_key, now)
                 continue
             node_id = NodeId(key)
-            writes = list(self._plan_volume_writes(view, node_id))
+            writes = list(self._plan_volume_writes(view, node_id, now))
             if writes:
                 steps.append(_build_volume_write_step(key, writes[:WRITES_MAX]))
             if len(writes) > WRITES_MAX:
@@ -399,17 +399,17 @@ class VolumePinningLoop:
     def _is_being_restored(self, view: PlannerView, key: VolumeKey) -> bool:
         return key in self._canceled or self.find_restore_job(view, key) is not None
 
-    def _plan_volume_writes(self, view: PlannerView, node_id: NodeId) -> Iterator[tuple[LocalVolume, bool]]:
+    def _plan_volume_writes(self, view: PlannerView, node_id: NodeId, now: float) -> Iterator[tuple[LocalVolume, bool]]:
         """Yield a node's changed volumes, each with True to store it or False to remove it."""
         volumes = self.list_node_volumes(view, node_id)
         if node_id not in view.nodes:
             for volume in volumes:
                 yield from self._plan_volume_removal(view, volume)
         elif (report := self.reports.get(node_id)) is not None:
-            yield from self._compare_with_report(view, node_id, volumes, report)
+            yield from self._compare_with_report(view, node_id, volumes, report, now)
 
     def _compare_with_report(
-        self, view: PlannerView, node_id: NodeId, volumes: Iterable[LocalVolume], report: ReportVolumes
+        self, view: PlannerView, node_id: NodeId, volumes: Iterable[LocalVolume], report: ReportVolumes, now: float
     ) -> Iterator[tuple[LocalVolume, bool]]:
         known = {get_volume_key(each.held): each for each in volumes}
         held = {get_volume_key(each): each for each in report.volumes}
@@ -426,8 +426,8 @@ class VolumePinningLoop:
                 continue
             # The node can't have seen the removal of a missing volume, but only that of a failed restore's empty one.
             is_removed = key in removed and not known_volume.missing
-            if is_removed and key in report.unrequested and known_volume.kept and known_volume.held.made_at:
-                is_removed = not any(can_mount_volume(each.spec.task, key) for each in view.services.values())
+            if is_removed and key in report.unrequested:
+                is_removed = not is_data_needed(view, known_volume, now)
             if is_removed or (known_volume.held.made_at and not known_volume.kept):
                 yield from self._plan_volume_removal(view, known_volume)
             elif known_volume.held.made_at and not known_volume.missing:

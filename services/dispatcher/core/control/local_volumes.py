@@ -117,7 +117,7 @@ def pin_volume(view: StoreView, request: KeepVolumeRequest) -> tuple[RequestResu
             "newer data"
         )
     uses = [use for use in _iter_volume_mounts(view) if use.mounted.key == key]
-    pinned = replace(volume, kept=True, slot=_find_owning_slot(old, node, uses), moved_to=None)
+    pinned = replace(volume, kept=True, is_chosen=True, slot=_find_owning_slot(old, node, uses), moved_to=None)
     ops: list[Op] = []
     if old is not None and old.id != pinned.id:
         ops.append(build_update_op(replace(old, kept=False, slot=0)))

@@ -23,7 +23,12 @@ from collections.abc import Callable, Iterable, Iterator
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.planning.transactions import estimate_write_bytes
-from swarmbus.dispatcher.core.volume_affinity import find_slot_pinned_volumes, is_volume_unpinned
+from swarmbus.dispatcher.core.volume_affinity import (
+    find_slot_pinned_volumes,
+    is_data_needed,
+    is_volume_unpinned,
+    iter_local_volume_mounts,
+)
 from swarmbus.kit.messages.session import AssignedTask, AssignedVolume, Assignments
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId, VolumeId
@@ -337,18 +342,36 @@ def _build_assigned_task(view: StoreView, task: Task, spec: SpecVersion | None) 
         and spec is not None
         and service.spec.annotations.labels.get(STACK_LABEL) != spec.annotations.labels.get(STACK_LABEL),
         pinned_volumes=() if service is None or spec is None else _list_pinned_volumes(view, service, task, spec),
-        required_volumes=() if service is None or spec is None else _list_required_volumes(view, service, task, spec),
+        required_volumes=() if spec is None else _list_required_volumes(view, task, spec),
     )
 
 
 def _list_pinned_volumes(view: StoreView, service: Service, task: Task, spec: SpecVersion) -> tuple[str, ...]:
-    mounts = list_slot_volume_mounts(spec, service.id, task.slot) if spec.task.container.mounts else ()
-    return tuple(each.key.name for each in mounts if not is_volume_unpinned(view, service.spec, each))
+    """Return the volumes that are pinned for a task's slot, or are about to be."""
+    if not spec.task.container.mounts:
+        return ()
+    pinned = {each.name for each in find_slot_pinned_volumes(view, service, task.slot, spec)}
+    return tuple(
+        each.key.name
+        for each in list_slot_volume_mounts(spec, service.id, task.slot)
+        if each.key.name in pinned or not is_volume_unpinned(view, service.spec, each)
+    )
 
 
-def _list_required_volumes(view: StoreView, service: Service, task: Task, spec: SpecVersion) -> tuple[str, ...]:
-    volumes = find_slot_pinned_volumes(view, service, task.slot, spec) if spec.task.container.mounts else ()
-    return tuple(each.name for each in volumes if each.node_id == task.node_id and each.held.made_at)
+def _list_required_volumes(view: StoreView, task: Task, spec: SpecVersion) -> tuple[str, ...]:
+    """Return the volumes that a task must not create, because an empty one would pass for the pinned data.
+
+    This includes tasks that don't follow the pin, such as those of a global service.
+    """
+    node = None if task.node_id is None else view.nodes.get(task.node_id)
+    if node is None or not spec.task.container.mounts:
+        return ()
+    volumes = (view.find_pinned_volume(each.key) for each in iter_local_volume_mounts(task, spec, node))
+    return tuple(
+        each.name
+        for each in volumes
+        if each and each.node_id == node.id and (each.missing or is_data_needed(view, each, task.meta.created_at))
+    )
 
 
 def _get_stop_grace_period_s(view: StoreView, task: Task) -> float:

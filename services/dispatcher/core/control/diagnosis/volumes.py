@@ -37,15 +37,17 @@ from swarmbus.dispatcher.core.volume_affinity import (
     find_restore_job,
     find_slot_pinned_volumes,
     find_stale_volume_copy,
+    find_tasks_using_volume,
     get_or_build_copy,
     has_job_failed,
     is_on_former_node,
     is_volume_unpinned,
+    iter_pinned_volume_slots,
     list_volumes_to_pin,
 )
 from swarmbus.kit.messages.volumes import BACKUP_LOST, BACKUP_UNREACHABLE, VolumeProblem
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
-from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.ids import LocalVolumeId, NodeId
 from swarmbus.kit.model.objects import LocalVolume, Service, Task
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
 from swarmbus.kit.model.storage.local_volumes import get_volume_key
@@ -54,6 +56,8 @@ from swarmbus.kit.model.workloads.scaling import is_asleep
 from swarmbus.kit.state.view import StoreView, get_node_name
 
 PROBLEMS_MAX = 100
+CLOCK_SKEW_S = 60.0
+"""The tolerance for comparing a time from a node with a time from the leader."""
 
 
 class VolumeWaitReason(Struct, frozen=True):
@@ -265,7 +269,8 @@ def _suggest_restore_fix(view: StoreView, job: Service) -> str:
 
 
 def iter_wrong_copy_problems(view: StoreView) -> Iterator[VolumeProblem]:
-    """Yield a problem for each running task that uses another copy of a volume than the pinned one."""
+    """Yield a problem for each task that doesn't use the pinned copy of a volume, or whose pin may be a mistake."""
+    yield from _late_copy_problems(view)
     for service, task, pinned in iter_tasks_on_other_copies(view):
         assert task.node_id is not None, "a running task has a node"
         node, force = format_node_reference(view, task.node_id), ""
@@ -280,6 +285,35 @@ def iter_wrong_copy_problems(view: StoreView) -> Iterator[VolumeProblem]:
             f"`swarmctl service update --force {service.name}` to switch now",
             service=service.name,
         )
+
+
+def _late_copy_problems(view: StoreView) -> Iterator[VolumeProblem]:
+    """Yield the services that started with an empty volume before the node that already had the volume joined."""
+    late: dict[LocalVolumeId, LocalVolume] = {}
+    for copy in view.local_volumes.values():
+        key = get_volume_key(copy.held)
+        pinned = None if copy.kept or copy.moved_to else view.find_pinned_volume(key)
+        if (
+            pinned is not None
+            and not pinned.is_chosen
+            and 0 < copy.held.made_at < pinned.meta.created_at - CLOCK_SKEW_S <= pinned.held.made_at
+            and copy.meta.created_at > pinned.meta.created_at
+            and not is_on_former_node(view, copy)
+            and not any(find_tasks_using_volume(view, copy.node_id, key))
+        ):
+            late[pinned.id] = copy
+    slots = iter_pinned_volume_slots(view) if late else ()
+    for pinned, name in {(each.id, service.name): (each, service.name) for each, service, _ in slots}.values():
+        if (other := late.get(pinned.id)) is not None:
+            yield VolumeProblem(
+                volume=pinned.name,
+                node=get_node_name(view, pinned.node_id),
+                what=f"{name} uses a new volume {pinned.name} on {describe_copies(view, [pinned])}, which was created "
+                f"before the cluster knew of the earlier one on {describe_copies(view, [other])}",
+                mend=f"compare the copies. To switch, run {format_volume_pin_command(view, [other])} and `swarmctl service "
+                f"update --force {name}`. To keep the new volume, run {format_volume_pin_command(view, [pinned])}",
+                service=name,
+            )
 
 
 def _suggest_lost_volume_fix(view: StoreView, pinned: LocalVolume, subject: str, recover: str, discard: str) -> str:
