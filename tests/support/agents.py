@@ -158,6 +158,7 @@ class ScriptedDispatcher:
     metric_values: tuple[MetricValue, ...] = ()
     retained_images: tuple[str, ...] = ()
     pinned_volumes: tuple[str, ...] = ()
+    required_volumes: tuple[str, ...] = ()
 
     def __init__(self, peer: ManagerPeer) -> None:
         self.peer = peer
@@ -244,7 +245,10 @@ class ScriptedDispatcher:
             full=False,
             applies_to=self._sequence - 1,
             results_in=self._sequence,
-            tasks=tuple(AssignedTask(task=task, pinned_volumes=self.pinned_volumes) for task in tasks),
+            tasks=tuple(
+                AssignedTask(task=task, pinned_volumes=self.pinned_volumes, required_volumes=self.required_volumes)
+                for task in tasks
+            ),
             removed_tasks=removed,
             specs=specs,
             secrets=secrets,
@@ -377,7 +381,8 @@ class ScriptedDispatcher:
                 applies_to=0,
                 results_in=self._sequence,
                 tasks=tuple(
-                    AssignedTask(task=task, pinned_volumes=self.pinned_volumes) for task in self._tasks.values()
+                    AssignedTask(task=task, pinned_volumes=self.pinned_volumes, required_volumes=self.required_volumes)
+                    for task in self._tasks.values()
                 ),
                 specs=tuple(self._specs.values()),
                 secrets=tuple(self._secrets.values()),

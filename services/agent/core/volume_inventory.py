@@ -46,6 +46,8 @@ class ScannedVolume(Value, frozen=True, kw_only=True):
     made_at: float
     on_own_disk: bool = False
     """Whether a dedicated disk is mounted at the volume's path."""
+    is_empty: bool = False
+    """Whether the volume is known to have no files."""
 
 
 class VolumeScanResult(Value, frozen=True, kw_only=True):
@@ -65,6 +67,8 @@ class LocalVolumeRecord(Value, frozen=True, kw_only=True):
     held: HeldVolume
     mark: str
     on_own_disk: bool = False
+    has_data: bool = False
+    """Whether an empty volume with another mark is ignored, because it would be mistaken for this one."""
     is_superseded: bool = False
     """Whether the leader last reported that another node has the pinned copy."""
 
@@ -105,14 +109,26 @@ class LocalVolumeInventory:
                 unreadable.add(found.name)
                 continue
             if note is None or note.mark != found.mark:
+                if note is not None and note.has_data and found.is_empty:
+                    continue
                 held = HeldVolume(name=found.name, engine=listing.engine, made_at=found.made_at)
-                self._notes[key] = LocalVolumeRecord(held=held, mark=found.mark, on_own_disk=found.on_own_disk)
+                note = LocalVolumeRecord(held=held, mark=found.mark, on_own_disk=found.on_own_disk)
+            self._notes[key] = replace(note, has_data=not found.is_empty)
             self._present[key] = None
             self._removed.pop(key, None)
         for key in before if is_same else ():
             if key not in self._present and key.name not in unreadable:
+                note = self._notes[key]
                 self.remove(key)
                 self._unrequested.add(key)
+                if note.has_data:
+                    # A new directory can get the same inode number, so the mark is no longer valid.
+                    self._notes[key] = LocalVolumeRecord(held=note.held, mark="", has_data=True)
+
+    def allow_empty(self, key: VolumeKey) -> None:
+        """Accept an empty volume in place of this one, until a scan finds data in it again."""
+        if key in self._notes:
+            self._notes[key] = replace(self._notes[key], has_data=False)
 
     def remove(self, key: VolumeKey) -> None:
         """Record that a volume was removed."""

@@ -46,6 +46,11 @@ def make_volumes(
         found[index] = named / each.source if each.source else own / str(index)
         if not found[index].parent.exists():
             make_directory(found[index].parent)
+        if found[index].is_symlink() and not found[index].exists():
+            raise Rejected(
+                f"volume {each.source} is a link to {found[index].readlink()}, which doesn't exist: reattach that disk, or "
+                f"remove the link {found[index]}"
+            )
         found[index].mkdir(mode=0o755, exist_ok=True)
         chown_if_unused(each, found[index], give)
     return found

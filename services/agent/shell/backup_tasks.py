@@ -38,6 +38,7 @@ from swarmbus.agent.drivers.api import (
     ExecSession,
     Failed,
     Line,
+    Rejected,
     Stats,
     SupportsExec,
     SupportsLogs,
@@ -115,8 +116,11 @@ class VolumeCopyContext:
 
     async def volume_path(self, copied: VolumeCopy) -> Path:
         """Return the path of a volume, or the path where a new one will be created. Raises Rejected."""
-        while_unused = _needs_exclusive_access(copied)
-        return await self.volumes.find(_build_volume_key(copied), create=copied.is_new, while_unused=while_unused)
+        key = _build_volume_key(copied)
+        path = await self.volumes.find(key, create=copied.is_new, while_unused=_needs_exclusive_access(copied))
+        if not copied.is_new and await self.volumes.is_absent(key):
+            raise Rejected(f"volume {key.name} is missing on this node: an empty one has taken its place")
+        return path
 
     def with_copy_environment(self, bundle: TaskBundle, source_dir: Path) -> TaskBundle:
         """Return the bundle with environment variables for the source directory, result file, and cache."""
@@ -310,6 +314,9 @@ class VolumeCopyController:
         await self._run_after_hook()
         if isinstance(classify_system_task(self._bundle.spec.task), Restore) and not self._read_backup_results():
             await self._remove_empty_volume()
+        elif self._copy.is_new:
+            self._copies.volumes.allow_empty(_build_volume_key(self._copy))
+            self._copies.volumes.request_scan()
 
     async def terminate(self) -> None:
         await self._inner.terminate()

@@ -139,6 +139,10 @@ class LocalVolumeTracker:
             self.request_scan()
         return is_absent
 
+    def allow_empty(self, key: VolumeKey) -> None:
+        """Let a task create a volume again, or use an empty one that has taken its place."""
+        self._inventory.allow_empty(key)
+
     async def _scan_now(self, engine_name: str) -> None:
         if (engine := self._engines().get(engine_name)) is not None:
             await self._scan_engine_volumes(engine_name, engine)
@@ -236,11 +240,16 @@ class LocalVolumeTracker:
                 unreadable.append(entry.name)
                 continue
             if entry.is_dir():
-                on_own_disk = status.st_dev != parent.st_dev
                 # The directory's creation time is unknown. Use its modification time, which is an upper bound.
                 made_at = min(status.st_mtime, self._clock.wall())
                 found.append(
-                    ScannedVolume(name=entry.name, mark=str(status.st_ino), made_at=made_at, on_own_disk=on_own_disk)
+                    ScannedVolume(
+                        name=entry.name,
+                        mark=str(status.st_ino),
+                        made_at=made_at,
+                        on_own_disk=status.st_dev != parent.st_dev,
+                        is_empty=_is_empty(entry.path),
+                    )
                 )
             else:
                 unreadable.append(entry.name)
@@ -257,7 +266,12 @@ class LocalVolumeTracker:
         else:
             now = self._clock.wall()  # Use the current time as the creation time if the engine doesn't report one.
             found = tuple(
-                ScannedVolume(name=each.name, mark=str(each.made_at), made_at=each.made_at or now)
+                ScannedVolume(
+                    name=each.name,
+                    mark=str(each.made_at),
+                    made_at=each.made_at or now,
+                    is_empty=not each.is_mounted_on_demand and _is_empty(each.path),
+                )
                 for each in listing.volumes
             )
             self._inventory.apply(VolumeScanResult(engine=name, location_id=listing.run, found=found))
@@ -346,6 +360,13 @@ class LocalVolumeTracker:
                     await run_throttled(remove_tree_incrementally(each), self._clock, share=REMOVE_SHARE)
                 except OSError as error:
                     self._log.error("failed to delete data of removed volume", directory=str(each), reason=str(error))
+
+
+def _is_empty(path: str) -> bool:
+    """Return whether a directory is readable and has no more content than a new file system."""
+    with suppress(OSError), os.scandir(path) as entries:
+        return all(entry.name == "lost+found" for entry in entries)
+    return False
 
 
 def _require_accessible_path(path: str, key: VolumeKey) -> Path:

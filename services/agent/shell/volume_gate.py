@@ -52,12 +52,15 @@ class VolumeGate:
         entry.is_held_back, entry.was_released = False, True
 
     async def check_volumes_exist(self, entry: ManagedTask) -> None:
-        """Raise Rejected if a pinned volume has just disappeared, because the driver would create an empty one."""
-        for name in self._assignments().get_required_volumes(entry.task.id):
-            if await self._copies.volumes.is_absent(
-                VolumeKey(engine=get_volume_engine(entry.spec.task.driver), name=name)
-            ):
+        """Raise Rejected if a pinned volume has just disappeared, because the task would start with an empty one."""
+        spec, volumes = entry.spec.task, self._copies.volumes
+        required = self._assignments().get_required_volumes(entry.task.id)
+        for name in required:
+            if await volumes.is_absent(VolumeKey(engine=get_volume_engine(spec.driver), name=name)):
                 raise Rejected(f"its volume {name} is missing on this node")
+        for each in entry.write_targets if spec.copies is None else ():
+            if each.name not in required:
+                volumes.allow_empty(VolumeKey(engine=each.engine, name=each.name))
 
     def take_unblocked_tasks(self) -> Iterator[ManagedTask]:
         """Yield the tasks that no longer wait for another task of this node."""

@@ -182,3 +182,35 @@ def test_superseded_copy_is_reported_after_restart_until_it_is_replaced() -> Non
     assert restarted.build_report(()).superseded == (DATA,)
     restarted.apply(VolumeScanResult(location_id="disk", found=(found("data", mark="2"),)))
     assert restarted.build_report(()).superseded == ()
+
+
+def empty_listing(mark: str) -> VolumeScanResult:
+    return VolumeScanResult(
+        location_id="disk", found=(ScannedVolume(name="data", mark=mark, made_at=9.0, is_empty=True),)
+    )
+
+
+@pytest.mark.parametrize("event", ["replaced", "deleted first", "restarted"])
+def test_empty_volume_does_not_pass_for_one_that_had_data(event: str) -> None:
+    inventory = LocalVolumeInventory()
+    inventory.apply(listing("data"))
+    if event == "deleted first":
+        inventory.apply(listing())
+    if event != "replaced":
+        inventory = LocalVolumeInventory(inventory.records_to_persist)
+    replacement = empty_listing("1" if event == "deleted first" else "2")
+    inventory.apply(replacement)
+    assert inventory.is_absent(DATA)
+    inventory.allow_empty(DATA)
+    inventory.apply(replacement)
+    assert names(inventory.volumes) == ["data"]
+
+
+@pytest.mark.parametrize(
+    "scan", [empty_listing("1"), VolumeScanResult(location_id="disk", found=(found("data", mark="2"),))]
+)
+def test_volume_is_present_when_it_was_emptied_or_its_data_was_copied(scan: VolumeScanResult) -> None:
+    inventory = LocalVolumeInventory()
+    inventory.apply(listing("data"))
+    inventory.apply(scan)
+    assert not inventory.is_absent(DATA)

@@ -224,6 +224,18 @@ def test_service_that_is_redeployed_just_after_its_volume_was_deleted_starts_emp
     assert not any(each.missing for each in swarm.state.local_volumes.values())
 
 
+def test_forced_pin_lasts_when_its_node_rejects_tasks():
+    swarm, node = a_database()
+    swarm.scale("db", 0)
+    swarm.advance_time(60)
+    delete_outside_cluster(swarm, node)
+    swarm.behavior = lambda task: TaskState.REJECTED if task.node_id == node else None
+    pin(swarm, node, force=True)
+    swarm.scale("db", 1)
+    swarm.advance_time(600)
+    assert (serving_nodes(swarm), pinned_volume(swarm).node_id) == ([], node)
+
+
 def test_task_that_ignores_pin_must_not_recreate_missing_volume():
     swarm, node = a_database()
     swarm.scale("db", 0)

@@ -509,8 +509,8 @@ class VolumePinningLoop:
         return found.get(key)
 
     def _was_never_created(self, view: PlannerView, volume: LocalVolume) -> bool:
-        """Return whether a volume was never created because every task that would have created it was rejected."""
-        if volume.held.made_at:
+        """Return whether a volume is pinned only for tasks that were all rejected before they created it."""
+        if volume.held.made_at or volume.is_chosen:
             return False
         key, tasks = get_volume_key(volume.held), view.tasks_of_node(volume.node_id).values()
         users = [task for task in tasks if self._find_task_mount(view, task, key) is not None]
