@@ -294,6 +294,9 @@ class VolumeCopyController:
         await self._remove_volume_clone()
         if self._copy.is_new and not end.ok:
             await self._remove_empty_volume()
+        elif self._copy.is_new:
+            self._copies.volumes.allow_empty(_build_volume_key(self._copy))  # The original may be empty.
+            self._copies.volumes.request_scan()
         message, end = self._read_task_message(), replace(end, saved=self._read_backup_results())
         if end.ok and not problem:
             return replace(end, warning=message)
@@ -316,7 +319,6 @@ class VolumeCopyController:
             await self._remove_empty_volume()
         elif self._copy.is_new:
             self._copies.volumes.allow_empty(_build_volume_key(self._copy))
-            self._copies.volumes.request_scan()
 
     async def terminate(self) -> None:
         await self._inner.terminate()
