@@ -118,12 +118,18 @@ class LocalVolumeInventory:
             self._removed.pop(key, None)
         for key in before if is_same else ():
             if key not in self._present and key.name not in unreadable:
-                note = self._notes[key]
-                self.remove(key)
-                self._unrequested.add(key)
-                if note.has_data:
-                    # A new directory can get the same inode number, so the mark is no longer valid.
-                    self._notes[key] = LocalVolumeRecord(held=note.held, mark="", has_data=True)
+                self._record_deletion(key)
+
+    def _record_deletion(self, key: VolumeKey) -> None:
+        """Record that a volume was deleted outside the cluster."""
+        note = self._notes[key]
+        self.remove(key)
+        self._unrequested.add(key)
+        if note.has_data:
+            # A new directory can get the same inode number, so the mark is no longer valid.
+            self._notes[key] = LocalVolumeRecord(held=note.held, mark="", has_data=True)
+        if len(self._notes) > NOTES_MAX:
+            self._notes.pop(next((each for each, record in self._notes.items() if not record.mark), key), None)
 
     def allow_empty(self, key: VolumeKey) -> None:
         """Accept an empty volume in place of this one, until a scan finds data in it again."""

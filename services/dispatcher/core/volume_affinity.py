@@ -85,7 +85,7 @@ def get_volume_pin_setting(spec: ServiceSpec, mounted: DataMount) -> bool | None
 
 def is_volume_unpinned(view: StoreView, spec: ServiceSpec, mounted: DataMount) -> bool:
     """Return whether a service's tasks can use a volume on any node, unless another service has pinned it."""
-    if is_global(spec) or (view.cluster is not None and not view.cluster.spec.orchestration.keep_volumes):
+    if is_global(spec) or not is_pinning_enabled(view):
         return True
     preference = get_volume_pin_setting(spec, mounted)
     if preference is not None:
@@ -187,14 +187,22 @@ def find_tasks_using_volume(view: StoreView, node_id: NodeId, key: VolumeKey) ->
             yield task, view.services.get(task.service_id)
 
 
+def is_pinning_enabled(view: StoreView) -> bool:
+    return view.cluster is None or view.cluster.spec.orchestration.keep_volumes
+
+
 def is_data_needed(view: StoreView, volume: LocalVolume, now: float) -> bool:
     """Return whether tasks wait for a volume that is deleted outside the cluster, instead of creating an empty one."""
-    key = get_volume_key(volume.held)
-    return bool(volume.kept and volume.held.made_at) and any(
-        (each.previous_spec is not None or now - each.meta.created_at >= NEW_SERVICE_S)
-        and can_mount_volume(each.spec.task, key)
-        for each in view.services.values()
-    )
+    if not (volume.kept and volume.held.made_at and is_pinning_enabled(view)):
+        return False
+    for service in view.services.values():
+        if service.previous_spec is not None or now - service.meta.created_at >= NEW_SERVICE_S:
+            task = service.spec.task
+            mounts = tuple(each for each in task.container.mounts if get_requested_pinning(each) is not False)
+            task = replace(task, container=replace(task.container, mounts=mounts))
+            if can_mount_volume(task, get_volume_key(volume.held)):
+                return True
+    return False
 
 
 def may_use_local_volume(template: TaskSpec) -> bool:
@@ -206,7 +214,7 @@ def volume_pins_slot(
     view: StoreView, spec: ServiceSpec, mounted: DataMount, volume: LocalVolume, slot: SlotKey
 ) -> bool:
     """Return whether a slot must run on a pinned volume's node."""
-    if view.cluster is not None and not view.cluster.spec.orchestration.keep_volumes:
+    if not is_pinning_enabled(view):
         return False
     preference = get_volume_pin_setting(spec, mounted)
     if preference is not None:

@@ -214,3 +214,12 @@ def test_volume_is_present_when_it_was_emptied_or_its_data_was_copied(scan: Volu
     inventory.apply(listing("data"))
     inventory.apply(scan)
     assert not inventory.is_absent(DATA)
+
+
+def test_records_of_deleted_volumes_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("swarmbus.agent.core.volume_inventory.NOTES_MAX", 2)
+    inventory = LocalVolumeInventory()
+    for name in ("data", "a", "b"):
+        inventory.apply(listing(name))
+    inventory.apply(empty_listing("2"))
+    assert names(inventory.volumes) == ["data"]

@@ -21,7 +21,7 @@ from swarmbus.kit.messages.volumes import RemoveLocalVolumeRequest
 from swarmbus.kit.model.objects import SavedVolume
 from swarmbus.kit.model.specs import Global, Mount, UpdateConfig
 from swarmbus.kit.model.states import MountType, NodeState, TaskState, UpdateOrder
-from swarmbus.kit.model.storage.local_volumes import HeldVolume, VolumeKey
+from swarmbus.kit.model.storage.local_volumes import PIN_LABEL, HeldVolume, VolumeKey
 from swarmbus.kit.model.workloads.system_tasks import REPLACED_NODE, RESTORE_APPLIED_LABEL
 from swarmbus.kit.state.transaction import build_remove_op
 from swarmbus.operations.volume_backups.jobs import BackupRepository, build_restore_job_spec
@@ -219,9 +219,29 @@ def test_service_that_is_redeployed_just_after_its_volume_was_deleted_starts_emp
     swarm.advance_time(60)
     swarm.create_service(with_volume())
     swarm.advance_time(5)
-    assert assignment(swarm, swarm.running("db")[0]).required_volumes == ()
+    [task] = swarm.running("db")
+    assert assignment(swarm, task).required_volumes == ("data",)
+    swarm.end_task(task, TaskState.REJECTED)
     delete_outside_cluster(swarm, node)
-    assert not any(each.missing for each in swarm.state.local_volumes.values())
+    swarm.advance_time(30)
+    assert swarm.running("db")
+
+
+@pytest.mark.parametrize("scope", ["cluster", "mount"])
+def test_service_without_pinning_does_not_wait_for_deleted_volume(scope):
+    swarm, node = a_database()
+    swarm.scale("db", 0)
+    if scope == "cluster":
+        swarm.set_orchestration(keep_volumes=False)
+    else:
+        spec = swarm.service("db").spec
+        mounts = tuple(replace(each, labels={PIN_LABEL: "no"}) for each in spec.task.container.mounts)
+        swarm.update_service(
+            "db", replace(spec, task=replace(spec.task, container=replace(spec.task.container, mounts=mounts)))
+        )
+    swarm.advance_time(60)
+    delete_outside_cluster(swarm, node)
+    assert not swarm.state.local_volumes
 
 
 def test_forced_pin_lasts_when_its_node_rejects_tasks():

@@ -33,6 +33,7 @@ from swarmbus.dispatcher.core.volume_affinity import (
     UNKNOWN_NODE,
     build_unknown_node,
     find_tasks_using_volume,
+    is_pinning_enabled,
     relocate_volume,
 )
 from swarmbus.kit.messages.session import ReportVolumes
@@ -149,13 +150,12 @@ class RejoinLoop:
             return
         records = self._pinning.list_node_volumes(view, unknown.id)
         is_last = len(self._former) == 1 and bool(unknown.description.hostname)
-        is_pinning_off = view.cluster is not None and not view.cluster.spec.orchestration.keep_volumes
         if not records:
             yield AtomicWriteStep(key=ALL, removes=(unknown,))
         for record in records:
             key = get_volume_key(record.held)
             candidates = self._list_candidates(view, key)
-            if not record.kept or (is_pinning_off and unknown.description.hostname):
+            if not record.kept or (not is_pinning_enabled(view) and unknown.description.hostname):
                 yield AtomicWriteStep(key=ALL, removes=(record,))
             elif stale := [each for each in self._list_joined_copies(view, key) if each not in candidates]:
                 yield AtomicWriteStep(key=ALL, puts=tuple(replace(each, moved_to=UNKNOWN_NODE) for each in stale))

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.planning.transactions import estimate_write_bytes
 from swarmbus.dispatcher.core.volume_affinity import (
     find_slot_pinned_volumes,
-    is_data_needed,
+    is_pinning_enabled,
     is_volume_unpinned,
     iter_local_volume_mounts,
 )
@@ -364,14 +364,10 @@ def _list_required_volumes(view: StoreView, task: Task, spec: SpecVersion) -> tu
     This includes tasks that don't follow the pin, such as those of a global service.
     """
     node = None if task.node_id is None else view.nodes.get(task.node_id)
-    if node is None or not spec.task.container.mounts:
+    if node is None or not spec.task.container.mounts or not is_pinning_enabled(view):
         return ()
     volumes = (view.find_pinned_volume(each.key) for each in iter_local_volume_mounts(task, spec, node))
-    return tuple(
-        each.name
-        for each in volumes
-        if each and each.node_id == node.id and (each.missing or is_data_needed(view, each, task.meta.created_at))
-    )
+    return tuple(each.name for each in volumes if each and each.node_id == node.id and each.held.made_at)
 
 
 def _get_stop_grace_period_s(view: StoreView, task: Task) -> float:
