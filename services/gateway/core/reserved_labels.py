@@ -49,6 +49,7 @@ from swarmbus.kit.model.workloads.stack_expiry import (
     expires_with_stack,
     parse_expiry_record,
 )
+from swarmbus.kit.model.workloads.system_tasks import RESTORE_APPLIED_LABEL
 
 PREFIX: Final = "swarmbus."
 _VERSION_LABELS: Final = ("swarmbus.versions", "swarmbus.platforms")
@@ -147,6 +148,7 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
     ADDRESS_OF: _ADMINS,
     ORDERED_FROM: _ADMINS,
     RESTORE_TEST_LABEL: _ADMINS,
+    RESTORE_APPLIED_LABEL: _ADMINS,
     GLIBC_LABEL: _ADMINS,
     "swarmbus.backups": _ADMINS,
     "swarmbus.restore-test": _ADMINS,
