@@ -73,9 +73,10 @@ def test_logs_remain_readable_after_task_crashes_service_removal_and_agent_resta
     admin.clusters.update(
         "default", lambda spec: replace(spec, orchestration=replace(spec.orchestration, task_history_retention_limit=1))
     )
-    admin.services.create(make_spec("crashy", "echo starting; echo crashed $$ >&2; exit 1"))
+    service = admin.services.create(make_spec("crashy", "echo starting; echo crashed $$ >&2; exit 1"))
     wait_until(lambda: read_lines(admin, "crashy").count("starting") >= 3, "the service has crashed three times", 30)
     admin.services.remove("crashy")
+    wait_until(lambda: all(task.service_id != service.id for task in admin.tasks.list()), "the last task has stopped")
     wait_until(lambda: not list(node.state_dir.glob("worker/tasks/*/log.*")), "the driver has deleted all logs")
     before = read_lines(admin, "crashy")
     node.kill_process("agent")

@@ -74,6 +74,7 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType, TaskState
+from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.storage.volumes import VolumeSpec
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.web.shell.context import HandlerContext, ListenerKind
@@ -307,6 +308,9 @@ REQUESTS: dict[str, Callable[[Outside], list[Any]]] = {
     volumes.LIST_LOCAL_VOLUMES.name: listed,
     volumes.KEEP_VOLUME.name: about(
         "volume", lambda ref, o: volumes.KeepVolumeRequest(name=ref, node=o.objects["node"].id, force=True)
+    ),
+    volumes.PLAN_VOLUME_MOVE.name: about(
+        "volume", lambda ref, o: volumes.VolumeMoveRequest(volume=VolumeKey(engine="", name=ref))
     ),
     volumes.REMOVE_LOCAL_VOLUME.name: about(
         "volume", lambda ref, o: volumes.RemoveLocalVolumeRequest(name=ref, node=o.objects["node"].id, force=True)

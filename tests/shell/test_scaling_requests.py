@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from swarmbus import Autoscale, CanaryStep, Client, FailedPrecondition, InvalidArgument, QuotaLimits, ScaleTarget
 from swarmbus.client.convergence import Convergence, Progress, Stage
-from swarmbus.dispatcher.core.control import backup
 from swarmbus.dispatcher.core.control.services import update_service
 from swarmbus.kit.messages.control import UpdateServiceRequest
 from swarmbus.kit.messages.quotas import CheckQuotasRequest, PlannedService
@@ -25,11 +24,11 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.workloads.scaling import get_desired_replicas, with_fixed_replicas
-from swarmbus.kit.state.tables import Table, decode_object
 from swarmbus.operations.scaling import find_canary_task_ids, parse_service_size, scale_service
 from tests.support.convergence import Swarm, a_service_spec
 from tests.support.running import run_async
 from tests.support.simulated_control import client_of
+from tests.unit.dispatcher.test_cluster_restores import restored
 
 NAME = "site_web"
 RANGE = Autoscale(min_replicas=2, max_replicas=10, targets=(ScaleTarget(metric="cpu", value=1),))
@@ -156,8 +155,7 @@ async def test_scaling_during_canary_converges_and_abort_fails_update(swarm: Swa
 @with_client
 async def test_backup_taken_during_canary_restores_stable_version(swarm: Swarm, client: Client) -> None:
     await start_canary(swarm, client)
-    _, op = backup._recreate_service(swarm.service(NAME))
-    assert decode_object(Table.SERVICE, op.object).spec.task.container.image == "v1"
+    assert restored(swarm).service(NAME).spec.task.container.image == "v1"
 
 
 @with_client
