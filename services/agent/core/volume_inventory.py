@@ -46,6 +46,8 @@ class ScannedVolume(Value, frozen=True, kw_only=True):
     made_at: float
     on_own_disk: bool = False
     """Whether a dedicated disk is mounted at the volume's path."""
+    inode: int = 0
+    """The inode number of the directory that has the data, or 0 if unknown. It changes if a disk is unmounted."""
     is_empty: bool = False
     """Whether the volume is known to have no files."""
 
@@ -67,8 +69,9 @@ class LocalVolumeRecord(Value, frozen=True, kw_only=True):
     held: HeldVolume
     mark: str
     on_own_disk: bool = False
+    inode: int = 0
     has_data: bool = False
-    """Whether an empty volume with another mark is ignored, because it would be mistaken for this one."""
+    """Whether an empty volume with another mark or inode is ignored, because it would be mistaken for this one."""
     is_superseded: bool = False
     """Whether the leader last reported that another node has the pinned copy."""
 
@@ -108,12 +111,12 @@ class LocalVolumeInventory:
                 # The volume's dedicated disk is unmounted, so the scan found only the empty mount point.
                 unreadable.add(found.name)
                 continue
+            if note and note.has_data and found.is_empty and (note.mark, note.inode) != (found.mark, found.inode):
+                continue
             if note is None or note.mark != found.mark:
-                if note is not None and note.has_data and found.is_empty:
-                    continue
                 held = HeldVolume(name=found.name, engine=listing.engine, made_at=found.made_at)
                 note = LocalVolumeRecord(held=held, mark=found.mark, on_own_disk=found.on_own_disk)
-            self._notes[key] = replace(note, has_data=not found.is_empty)
+            self._notes[key] = replace(note, inode=found.inode, has_data=not found.is_empty)
             self._present[key] = None
             self._removed.pop(key, None)
         for key in before if is_same else ():

@@ -299,6 +299,8 @@ class EngineVolume:
     """The path of the volume's data on the node, or empty if it has none."""
     is_mounted_on_demand: bool = False
     """Whether the engine mounts the data from elsewhere, so that it is at ``path`` only while a task uses the volume."""
+    device: str = ""
+    """The location that the engine mounts on demand, such as a directory of the host."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -143,6 +143,7 @@ class DockerDriver:
                     made_at=volume_created_at(each),
                     path=each.path,
                     is_mounted_on_demand=bool((each.options or {}).get("device")),
+                    device=(each.options or {}).get("device", ""),
                 )
                 for each in found
                 if each.is_persistent

@@ -24,7 +24,7 @@ from swarmbus.agent.core.volume_inventory import (
     VolumeScanResult,
     needs_report,
 )
-from swarmbus.agent.drivers.api import Rejected, SupportsVolumes
+from swarmbus.agent.drivers.api import EngineVolume, Rejected, SupportsVolumes
 from swarmbus.agent.shell.directory_jobs import (
     DirectoryUsage,
     measure_disk_usage,
@@ -265,15 +265,8 @@ class LocalVolumeTracker:
             self._inventory.apply(VolumeScanResult(engine=name))
         else:
             now = self._clock.wall()  # Use the current time as the creation time if the engine doesn't report one.
-            found = tuple(
-                ScannedVolume(
-                    name=each.name,
-                    mark=str(each.made_at),
-                    made_at=each.made_at or now,
-                    is_empty=not each.is_mounted_on_demand and _is_empty(each.path),
-                )
-                for each in listing.volumes
-            )
+            # Use a thread, because a volume may be on a network file system that doesn't respond.
+            found = await asyncio.to_thread(tuple, (_inspect_engine_volume(each, now) for each in listing.volumes))
             self._inventory.apply(VolumeScanResult(engine=name, location_id=listing.run, found=found))
             others = {key: path for key, path in self._paths.items() if key.engine != name}
             self._paths = others | {VolumeKey(engine=name, name=each.name): each.path for each in listing.volumes}
@@ -360,6 +353,15 @@ class LocalVolumeTracker:
                     await run_throttled(remove_tree_incrementally(each), self._clock, share=REMOVE_SHARE)
                 except OSError as error:
                     self._log.error("failed to delete data of removed volume", directory=str(each), reason=str(error))
+
+
+def _inspect_engine_volume(volume: EngineVolume, now: float) -> ScannedVolume:
+    found = ScannedVolume(name=volume.name, mark=str(volume.made_at), made_at=volume.made_at or now)
+    path = volume.device if volume.is_mounted_on_demand else volume.path
+    with suppress(OSError):
+        if Path(path).is_absolute():
+            return msgspec.structs.replace(found, inode=Path(path).stat().st_ino, is_empty=_is_empty(path))
+    return found
 
 
 def _is_empty(path: str) -> bool:
