@@ -78,3 +78,10 @@ def test_cluster_volume_is_supported_wherever_bind_mount_is() -> None:
     assert "container.mounts[0].type" in find_unsupported_fields(task, task.container), (
         "a volume that wasn't published can't be mounted"
     )
+
+
+@pytest.mark.parametrize("driver", ["process", "oci"])
+@pytest.mark.parametrize(("label", "fields"), [("swarmbus.keep", ()), ("team", ("container.mounts[0].labels",))])
+def test_pin_setting_is_the_only_mount_label_that_every_driver_supports(driver, label, fields) -> None:
+    container = ContainerSpec(mounts=(Mount(type=MountType.VOLUME, source="data", target="/d", labels={label: "no"}),))
+    assert find_unsupported_fields(TaskSpec(driver=driver, container=container), container) == fields

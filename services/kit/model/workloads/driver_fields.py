@@ -16,6 +16,7 @@ from msgspec import Struct
 
 from swarmbus.kit.model.specs import ContainerSpec, Mount, Privileges, TaskSpec
 from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.storage.local_volumes import without_pin_labels
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.confinement import CONFINED
 
@@ -143,7 +144,7 @@ def find_unsupported_fields(task: TaskSpec, container: ContainerSpec) -> tuple[s
             for index, suffix in _sandbox_only_mounts(container)
         )
     if "mounts" in known.container:
-        for index, mount in enumerate(container.mounts):
+        for index, mount in enumerate(without_pin_labels(container.mounts)):
             fields.update(
                 f"container.mounts[{index}].{name}" for name in _unsupported_mount_fields(mount, known.mounts)
             )
