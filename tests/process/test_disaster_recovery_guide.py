@@ -366,8 +366,9 @@ def abandon_lost_host(admin: Admin, database: Database, lost: SwarmNode) -> None
     admin.run(LOST_MANAGERS, "swarmctl volume rm", lost, {"data": database.volume})
     database.acknowledged = []
     database.initialize(admin.manager)
-    assert "Not rejoined" in admin.run(LOST_MANAGERS, "swarmctl node ls --all")
-    admin.run(LOST_MANAGERS, "swarmctl node rm", lost)
+    listing = admin.run(LOST_MANAGERS, "swarmctl node ls --all").splitlines()
+    [node_id] = (line.split()[0] for line in listing if "Not rejoined" in line and lost.name in line.split())
+    admin.run(LOST_MANAGERS, "swarmctl node rm", values={"ID": node_id})
 
 
 @needs_packages
