@@ -2,18 +2,27 @@
 
 from __future__ import annotations
 
+import asyncio
+import threading
+import time
+from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from swarmbus.agent.core.volume_inventory import LocalVolumeInventory, VolumeScanResult
-from swarmbus.agent.drivers.api import EngineVolume, Rejected
+from swarmbus.agent.drivers.api import EngineVolume, EngineVolumes, Rejected
 from swarmbus.agent.drivers.local_volumes import make_volumes
-from swarmbus.agent.shell.local_volumes import _inspect_engine_volume
+from swarmbus.agent.shell import local_volumes
+from swarmbus.agent.shell.local_volumes import LocalVolumeTracker
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.storage.local_volumes import VolumeKey
+from swarmbus.kit.runtime.tasks import TaskOwner
 from tests.shell.test_agent_foreign_writers import SPEC
 from tests.support.agents import make_task, one_world, task_id
 from tests.support.running import run_async
+
+DATA = VolumeKey(engine="docker", name="data")
 
 
 @pytest.mark.parametrize("is_recreated", [False, True])
@@ -35,26 +44,58 @@ def test_task_is_rejected_when_required_volume_is_gone(tmp_path: Path, required,
     run_async(scenario())
 
 
+@asynccontextmanager
+async def track(worker_dir: Path, **location):
+    """Yield a tracker for a Docker engine that has the volume data."""
+    listing = EngineVolumes(run="1", volumes=(EngineVolume(name="data", made_at=1.0, **location),))
+    engine = Mock(volumes=AsyncMock(return_value=listing))
+    async with TaskOwner("test") as owner:
+        yield LocalVolumeTracker(
+            clock=Mock(wall=time.time),
+            owner=owner,
+            worker_dir=worker_dir,
+            engines=lambda: {"docker": engine},
+            mounted=tuple,
+        )
+
+
 @pytest.mark.parametrize("is_bound", [False, True])
-def test_engine_volume_is_absent_while_its_disk_is_unmounted(tmp_path: Path, is_bound) -> None:
-    data, inventory = tmp_path / "data", LocalVolumeInventory()
-    data.mkdir()
-    (data / "rows").touch()
-    location = (
-        {"path": "/unused", "is_mounted_on_demand": True, "device": str(data)} if is_bound else {"path": str(data)}
-    )
+def test_engine_volume_is_absent_but_not_removed_while_its_disk_is_unmounted(tmp_path: Path, is_bound) -> None:
+    data = tmp_path / "data"
+    location = {"is_mounted_on_demand": True, "device": str(data)} if is_bound else {"path": str(data)}
 
-    def scan():
-        found = _inspect_engine_volume(EngineVolume(name="data", made_at=1.0, **location), 2.0)
-        inventory.apply(VolumeScanResult(engine="docker", location_id="run", found=(found,)))
-        return len(inventory.volumes)
+    async def scenario() -> None:
+        async with track(tmp_path, **location) as tracker:
+            assert not await tracker.is_absent(DATA)
+            data.mkdir()
+            assert not await tracker.is_absent(DATA), "a directory that didn't exist had no data"
+            (data / "rows").touch()
+            assert not await tracker.is_absent(DATA)
+            data.rename(tmp_path / "disk")
+            data.mkdir()
+            assert await tracker.is_absent(DATA)
+            assert (await tracker.wait_for_next_report(is_first=True)).removed == ()
+            (tmp_path / "disk").rename(data)
+            assert not await tracker.is_absent(DATA)
 
-    assert scan() == 1
-    data.rename(tmp_path / "disk")
-    data.mkdir()
-    assert scan() == 0
-    (tmp_path / "disk").rename(data)
-    assert scan() == 1
+    run_async(scenario())
+
+
+def test_directory_that_hangs_blocks_one_thread_and_no_scan(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    responds = threading.Event()
+    is_empty = Mock(side_effect=lambda _: responds.wait())
+    monkeypatch.setattr(local_volumes, "_is_empty", is_empty)
+    monkeypatch.setattr(local_volumes, "INSPECT_TIMEOUT_S", 0.01)
+
+    async def scenario() -> None:
+        async with track(tmp_path, path=str(tmp_path)) as tracker:
+            try:
+                assert await asyncio.gather(*(tracker.is_absent(DATA) for _ in range(5))) == [False] * 5
+            finally:
+                responds.set()
+
+    run_async(scenario())
+    assert is_empty.call_count == 1
 
 
 def test_volume_that_is_a_dangling_link_is_rejected_with_remedy(tmp_path: Path) -> None:

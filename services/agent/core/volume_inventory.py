@@ -48,8 +48,8 @@ class ScannedVolume(Value, frozen=True, kw_only=True):
     """Whether a dedicated disk is mounted at the volume's path."""
     inode: int = 0
     """The inode number of the directory that has the data, or 0 if unknown. It changes if a disk is unmounted."""
-    is_empty: bool = False
-    """Whether the volume is known to have no files."""
+    is_empty: bool | None = None
+    """Whether the volume has no files, or None if its directory can't be inspected."""
 
 
 class VolumeScanResult(Value, frozen=True, kw_only=True):
@@ -112,11 +112,14 @@ class LocalVolumeInventory:
                 unreadable.add(found.name)
                 continue
             if note and note.has_data and found.is_empty and (note.mark, note.inode) != (found.mark, found.inode):
+                if not listing.engine or note.mark == found.mark:
+                    unreadable.add(found.name)  # Nothing proves a deletion, so this may be an empty mount point.
                 continue
             if note is None or note.mark != found.mark:
                 held = HeldVolume(name=found.name, engine=listing.engine, made_at=found.made_at)
                 note = LocalVolumeRecord(held=held, mark=found.mark, on_own_disk=found.on_own_disk)
-            self._notes[key] = replace(note, inode=found.inode, has_data=not found.is_empty)
+            is_known = found.is_empty is not None
+            self._notes[key] = replace(note, inode=found.inode, has_data=not found.is_empty) if is_known else note
             self._present[key] = None
             self._removed.pop(key, None)
         for key in before if is_same else ():

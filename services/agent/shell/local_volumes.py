@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Collection, Mapping
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from tempfile import mkdtemp
@@ -48,6 +49,8 @@ PAUSE_S = 1.0
 """Minimum time between scans."""
 FIRST_SCAN_TIMEOUT_S = 5.0
 """Maximum time that the first volume report of a dispatcher session waits for slow container engines to list volumes."""
+INSPECT_TIMEOUT_S = 5.0
+"""Maximum time to wait for the directories of an engine's volumes, which may be on a file system that hangs."""
 MEASURE_AFTER_S = 60.0
 """Delay before volume sizes are first measured, so that measuring doesn't slow the node's startup."""
 MEASURE_S = 600.0
@@ -84,6 +87,9 @@ class LocalVolumeTracker:
         """The host paths of engine volumes."""
         self._pending_engines: set[str] = set()
         """Container engines whose volumes are currently being listed."""
+        self._scan_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        """Keeps an engine's slow scan from overwriting the result of a later one."""
+        self._inspections: dict[str, asyncio.Future[tuple[ScannedVolume, ...]]] = {}
         self._first_scan_done = asyncio.Event()
         """Set once every engine has responded or failed."""
         self._wake = asyncio.Event()
@@ -257,6 +263,14 @@ class LocalVolumeTracker:
         return VolumeScanResult(location_id=location_id, found=tuple(found), unreadable=tuple(unreadable))
 
     async def _scan_engine_volumes(self, name: str, engine: SupportsVolumes) -> None:
+        async with self._scan_locks[name]:
+            await self._list_engine_volumes(name, engine)
+        self._pending_engines.discard(name)
+        if not self._pending_engines:
+            self._first_scan_done.set()
+        await self._save_volume_records()
+
+    async def _list_engine_volumes(self, name: str, engine: SupportsVolumes) -> None:
         try:
             listing = await engine.volumes()
         except Exception as error:  # noqa: BLE001 - a driver bug must affect only its volume report, not the agent
@@ -264,16 +278,24 @@ class LocalVolumeTracker:
                 self._log.crash("driver crashed", error, driver=name)
             self._inventory.apply(VolumeScanResult(engine=name))
         else:
-            now = self._clock.wall()  # Use the current time as the creation time if the engine doesn't report one.
-            # Use a thread, because a volume may be on a network file system that doesn't respond.
-            found = await asyncio.to_thread(tuple, (_inspect_engine_volume(each, now) for each in listing.volumes))
+            found = await self._inspect_engine_volumes(name, listing.volumes)
             self._inventory.apply(VolumeScanResult(engine=name, location_id=listing.run, found=found))
             others = {key: path for key, path in self._paths.items() if key.engine != name}
             self._paths = others | {VolumeKey(engine=name, name=each.name): each.path for each in listing.volumes}
-        self._pending_engines.discard(name)
-        if not self._pending_engines:
-            self._first_scan_done.set()
-        await self._save_volume_records()
+
+    async def _inspect_engine_volumes(self, name: str, volumes: Sequence[EngineVolume]) -> tuple[ScannedVolume, ...]:
+        """Return an engine's volumes. While a directory doesn't respond, the state of all directories is unknown."""
+        now = self._clock.wall()  # Use the current time as the creation time if the engine doesn't report one.
+        found = tuple(
+            ScannedVolume(name=each.name, mark=str(each.made_at), made_at=each.made_at or now) for each in volumes
+        )
+        if name in self._inspections and not self._inspections[name].done():
+            return found
+        inspection = self._inspections[name] = asyncio.get_running_loop().run_in_executor(
+            None, lambda: tuple(map(_inspect_directory, volumes, found))
+        )
+        await asyncio.wait([inspection], timeout=INSPECT_TIMEOUT_S)
+        return inspection.result() if inspection.done() else found
 
     async def _save_volume_records(self) -> None:
         """Notify waiters that the volumes may have changed, and save the volume records for the next agent process."""
@@ -355,8 +377,7 @@ class LocalVolumeTracker:
                     self._log.error("failed to delete data of removed volume", directory=str(each), reason=str(error))
 
 
-def _inspect_engine_volume(volume: EngineVolume, now: float) -> ScannedVolume:
-    found = ScannedVolume(name=volume.name, mark=str(volume.made_at), made_at=volume.made_at or now)
+def _inspect_directory(volume: EngineVolume, found: ScannedVolume) -> ScannedVolume:
     path = volume.device if volume.is_mounted_on_demand else volume.path
     with suppress(OSError):
         if Path(path).is_absolute():

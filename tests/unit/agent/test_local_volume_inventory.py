@@ -25,7 +25,7 @@ MIB = 1 << 20
 
 
 def found(name: str, *, mark: str = "1", made_at: float = 5.0, on_own_disk: bool = False) -> ScannedVolume:
-    return ScannedVolume(name=name, mark=mark, made_at=made_at, on_own_disk=on_own_disk)
+    return ScannedVolume(name=name, mark=mark, made_at=made_at, on_own_disk=on_own_disk, is_empty=False)
 
 
 def listing(*names: str, location: str = "disk", engine: str = "") -> VolumeScanResult:
