@@ -94,7 +94,7 @@ class LocalVolumeInventory:
 
     def apply(self, listing: VolumeScanResult) -> None:
         """Apply the result of a scan."""
-        before = [key for key in self._present if key.engine == listing.engine]
+        before = {key: None for key in self._present if key.engine == listing.engine}
         if not listing.location_id:
             self._scanned_engines.pop(listing.engine, None)
             return
@@ -111,7 +111,11 @@ class LocalVolumeInventory:
                 # The volume's dedicated disk is unmounted, so the scan found only the empty mount point.
                 unreadable.add(found.name)
                 continue
-            if note and note.has_data and found.is_empty and (note.mark, note.inode) != (found.mark, found.inode):
+            if (
+                note
+                and note.has_data
+                and _may_be_empty_replacement(note, found, was_absent=is_same and key not in before)
+            ):
                 if not listing.engine or note.mark == found.mark:
                     unreadable.add(found.name)  # Nothing proves a deletion, so this may be an empty mount point.
                 continue
@@ -226,6 +230,12 @@ class LocalVolumeInventory:
             if self._removed.get(get_volume_key(held)) == held:
                 del self._removed[get_volume_key(held)]
                 self._unrequested.discard(get_volume_key(held))
+
+
+def _may_be_empty_replacement(note: LocalVolumeRecord, found: ScannedVolume, *, was_absent: bool) -> bool:
+    if found.is_empty is None:
+        return was_absent or note.mark != found.mark
+    return found.is_empty and (note.mark, note.inode) != (found.mark, found.inode)
 
 
 def needs_report(report: ReportVolumes, reported: ReportVolumes | None) -> bool:

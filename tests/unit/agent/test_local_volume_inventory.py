@@ -223,3 +223,13 @@ def test_records_of_deleted_volumes_are_limited(monkeypatch: pytest.MonkeyPatch)
         inventory.apply(listing(name))
     inventory.apply(empty_listing("2"))
     assert names(inventory.volumes) == ["data"]
+
+
+@pytest.mark.parametrize("mark", ["1", "2"])
+def test_empty_replacement_stays_absent_while_it_cannot_be_inspected(mark: str) -> None:
+    inventory = LocalVolumeInventory()
+    inventory.apply(listing("data"))
+    for is_empty in (True, None, True):
+        volume = ScannedVolume(name="data", mark=mark, made_at=9.0, inode=7, is_empty=is_empty)
+        inventory.apply(VolumeScanResult(location_id="disk", found=(volume,)))
+        assert inventory.is_absent(DATA)
