@@ -134,31 +134,21 @@ def get_job_repository(service: Service) -> BackupRepository:
     return BackupRepository(backup.repository, backup.destination, service.spec.task.container.secrets)
 
 
-class VolumeConsumer(NamedTuple):
-    """A service that mounts a volume."""
-
-    service: Service
-    slot: int
-    """The slot that uses the volume, or 1 if all slots share it."""
-    source: str
-    """The mount's source, before template expansion."""
-
-
-def find_volume_consumers(services: Iterable[Service], key: VolumeKey) -> list[VolumeConsumer]:
+def find_volume_consumers(services: Iterable[Service], key: VolumeKey) -> list[Service]:
+    """Return the services that mount a volume, once for each mount."""
     found = []
     for service in services:
         task = service.spec.task
         for mount in find_local_volume_mounts(task) if get_volume_engine(task.driver) == key.engine else ():
             pattern = SLOT.sub("\0", service.name.join(SERVICE.split(mount.source)))
-            slot = 1 if pattern == key.name else extract_slot_number(pattern, "\0", key.name)
-            if slot is not None:
-                found.append(VolumeConsumer(service, slot, mount.source))
+            if pattern == key.name or extract_slot_number(pattern, "\0", key.name) is not None:
+                found.append(service)
     return found
 
 
 def get_consumer_constraints(services: Iterable[Service], key: VolumeKey) -> tuple[str, ...]:
     """Return the placement constraints of the services that mount a volume."""
-    users = (user.service.spec.task.placement for user in find_volume_consumers(services, key))
+    users = (user.spec.task.placement for user in find_volume_consumers(services, key))
     return tuple(dict.fromkeys(each for placement in users for each in placement.constraints))
 
 

@@ -119,7 +119,7 @@ async def run_restore(context: Context, volume: str, options: RestoreOptions) ->
     # Place the restored volume on a node that suits the services that already mount its name. If there are none, use
     # the services that mount the original volume.
     mounted = key if jobs.find_volume_consumers(services, key) else original
-    drivers = ["process", *(user.service.spec.task.driver for user in jobs.find_volume_consumers(services, mounted))]
+    drivers = ["process", *(user.spec.task.driver for user in jobs.find_volume_consumers(services, mounted))]
     requested = None if options.node is None else await client.nodes.get(options.node)
     target = choose_target(key, volumes, nodes, jobs.get_consumer_constraints(services, mounted), drivers, requested)
     context.output.print_to_stderr(f"restoring {request} as {key.name}")
