@@ -95,7 +95,9 @@ def plan_import(
     return (
         *steps,
         *(
-            _check_service_volumes(_plan_service_import(each, existing, networks, missing), docker, existing, view)
+            _check_service_volumes(
+                _plan_service_import(each, existing, networks, missing), docker, existing, networks, view
+            )
             for each in services
             if each["Name"] not in jobs
         ),
@@ -214,10 +216,12 @@ def _plan_service_import(
     return ImportStep(verb="create", noun="service", name=name, service=found)
 
 
-def _check_service_volumes(step: ImportStep, docker: DockerSwarmState, existing: Ids, view: StoreView) -> ImportStep:
+def _check_service_volumes(
+    step: ImportStep, docker: DockerSwarmState, existing: Ids, networks: dict[str, str], view: StoreView
+) -> ImportStep:
     if step.verb != "create":
         return step
-    spec = service_spec(step.service, existing, {each["Id"]: each["Name"] for each in docker.networks})
+    spec = service_spec(step.service, existing, networks)
     service_id = next(each["ID"] for each in docker.services if each["Spec"]["Name"] == step.name)
     tasks = (each for each in docker.tasks if each.get("ServiceID") == service_id)
     hosts = {each.get("ID", ""): each["Description"]["Hostname"] for each in docker.nodes}

@@ -454,13 +454,14 @@ class VolumePinningLoop:
         pinned = view.find_pinned_volume(volume_key)
         if pinned is None:
             pinned = self._choose_copy_to_pin(view, volume_key, users)
-            if pinned is not None:
-                yield AtomicWriteStep(key=key, puts=(pinned,))
+            if pinned is None:
+                return
+            yield AtomicWriteStep(key=key, puts=(pinned,))
         elif self._was_never_created(view, pinned) and not any(task.node_id == pinned.node_id for task in users):
             yield AtomicWriteStep(key=key, removes=(pinned,))
             return
-        for task in users if pinned is not None else ():
-            if pinned is not None and (puts := replace_repinned_task(view, task, pinned, self._new_id, now)):
+        for task in users:
+            if puts := replace_repinned_task(view, task, pinned, self._new_id, now):
                 yield AtomicWriteStep(key=key, puts=puts)
             service = view.services.get(task.service_id)
             if service is None or not is_task_active(task) or task.status.state is not TaskState.PENDING:

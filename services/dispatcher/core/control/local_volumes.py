@@ -19,6 +19,7 @@ from swarmbus.dispatcher.core.tasks import is_job, is_task_active, with_task_sta
 from swarmbus.dispatcher.core.volume_affinity import (
     find_restore_job,
     has_job_failed,
+    is_pinning_enabled,
     iter_local_volume_mounts,
     iter_pinned_volume_slots,
     mark_copies_stale,
@@ -87,7 +88,7 @@ def list_local_volumes(view: StoreView, filters: Filters) -> tuple[LocalVolumeEn
 
 def pin_volume(view: StoreView, request: KeepVolumeRequest) -> tuple[RequestResult, KeepVolumeReply]:
     """Return the writes that pin a volume to one node's copy, and the tasks that currently use another copy."""
-    if view.cluster is not None and not view.cluster.spec.orchestration.keep_volumes:
+    if not is_pinning_enabled(view):
         raise FailedPrecondition(
             "volume pinning is disabled in this cluster: enable it with `swarmctl cluster update --pin-volumes always`"
         )

@@ -23,6 +23,7 @@ from swarmbus.dispatcher.core.tasks import is_global, is_job
 from swarmbus.dispatcher.core.volume_affinity import (
     describe_stale_copy,
     get_volume_pin_setting,
+    is_pinning_enabled,
     is_volume_unpinned,
     max_concurrent_tasks,
     volume_pins_slot,
@@ -55,7 +56,7 @@ def collect_volume_warnings(view: StoreView, specs: Iterable[ServiceSpec]) -> tu
     for spec in specs:
         if is_global(spec) or not any(True for _ in find_local_volume_mounts(spec.task)):
             continue
-        if view.cluster is not None and not view.cluster.spec.orchestration.keep_volumes:
+        if not is_pinning_enabled(view):
             continue
         service = view.find_service_by_name(spec.annotations.name)
         work += _estimate_check_cost(spec) + (0 if service is None else _estimate_check_cost(service.spec))

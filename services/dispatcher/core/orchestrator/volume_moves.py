@@ -233,8 +233,9 @@ def _get_job_state(view: PlannerView, job: ServiceId) -> TaskState:
 
 def _get_unstarted_final_copy(view: PlannerView, service: Service) -> MoveSend | None:
     job = classify_system_task(service.spec)
-    is_final = isinstance(job, MoveSend) and job.is_final and _get_job_state(view, service.id) is TaskState.NEW
-    return job if isinstance(job, MoveSend) and is_final else None
+    if isinstance(job, MoveSend) and job.is_final and _get_job_state(view, service.id) is TaskState.NEW:
+        return job
+    return None
 
 
 def _can_move_volume(view: PlannerView, volume: LocalVolume, target: NodeId) -> bool:
