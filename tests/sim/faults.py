@@ -130,7 +130,7 @@ def heal(world: World) -> None:
 
 
 async def inject_fault(world: World, fault: Fault) -> None:
-    """Inject one fault now, unless the world has healed."""
+    """Inject one fault now, unless fault injection has ended."""
     if world.faulty:
         world.faults_seen[fault.kind] = world.faults_seen.get(fault.kind, 0) + 1
         world.trace.note("fault", str(fault).strip())

@@ -142,7 +142,7 @@ class LocalVolumeInventory:
             self._notes.pop(next((each for each, record in self._notes.items() if not record.mark), key), None)
 
     def allow_empty(self, key: VolumeKey) -> None:
-        """Accept an empty volume in place of this one, until a scan finds data in it again."""
+        """Accept an empty volume instead of this one, until a scan finds data in it again."""
         if key in self._notes:
             self._notes[key] = replace(self._notes[key], has_data=False)
 

@@ -191,7 +191,7 @@ def empty_listing(mark: str) -> VolumeScanResult:
 
 
 @pytest.mark.parametrize("event", ["replaced", "deleted first", "restarted"])
-def test_empty_volume_does_not_pass_for_one_that_had_data(event: str) -> None:
+def test_empty_replacement_of_volume_with_data_is_absent(event: str) -> None:
     inventory = LocalVolumeInventory()
     inventory.apply(listing("data"))
     if event == "deleted first":

@@ -269,7 +269,7 @@ def _suggest_restore_fix(view: StoreView, job: Service) -> str:
 
 
 def iter_wrong_copy_problems(view: StoreView) -> Iterator[VolumeProblem]:
-    """Yield a problem for each task that doesn't use the pinned copy of a volume, or whose pin may be a mistake."""
+    """Yield a problem for each task that doesn't use the pinned copy of a volume, or whose pin may be wrong."""
     yield from _late_copy_problems(view)
     for service, task, pinned in iter_tasks_on_other_copies(view):
         assert task.node_id is not None, "a running task has a node"
