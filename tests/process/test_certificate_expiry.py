@@ -78,8 +78,11 @@ def test_nodes_rejoin_automatically_after_certificates_expire_offline(swarm: Swa
     for node in nodes:
         node.wait_ready(40)
     assert [node.status().node_id for node in nodes] == ids
+    # A manager is ready before its certificate is reissued, and the store still lists the nodes as ready.
+    wait_until(lambda: all(expires_at(node) > CLOCK.wall() for node in nodes), "every certificate was reissued")
+    for node in nodes:
+        node.wait_log("agent registered a session")
     wait_until(lambda: ready(first) == {"n1", "n2", "n3"}, "all nodes are ready again")
-    assert all(expires_at(node) > CLOCK.wall() for node in nodes)
 
 
 def test_force_new_cluster_keeps_services_when_all_certificates_expired(swarm: Swarm) -> None:
