@@ -30,7 +30,7 @@ from msgspec.structs import replace
 from swarmbus import Client
 from swarmbus.client.build import service_spec
 from swarmbus.client.credential import encode_credential
-from swarmbus.gateway.core.role_permissions import MINIMUM_ROLE
+from swarmbus.gateway.core.authorization.role_permissions import MINIMUM_ROLE
 from swarmbus.kit.errors import Internal, NotFound, SwarmError
 from swarmbus.kit.messages.method import Call, Feed
 from swarmbus.kit.messages.registry import METHODS

@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 
 import h11
 
-from swarmbus.gateway.core.http_headers import BadRequest, to_origin_form
-from swarmbus.gateway.core.http_messages import HttpMessageParser, MalformedMessage, Request, Response
+from swarmbus.gateway.core.http.headers import BadRequest, to_origin_form
+from swarmbus.gateway.core.http.messages import HttpMessageParser, MalformedMessage, Request, Response
 
 HEAD_BYTES_MAX = 4096
 LIMIT = 1 << 20

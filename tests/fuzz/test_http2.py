@@ -17,11 +17,11 @@ from h2.connection import H2Connection
 from h2.exceptions import H2Error
 from h2.settings import SettingCodes
 
-from swarmbus.gateway.core.hpack import HpackDecoder, HpackError, encode_header_block
-from swarmbus.gateway.core.http2_messages import RequestHeadParser
-from swarmbus.gateway.core.http2_session import PREFACE, SETTINGS, Http2Error, Http2Session
-from swarmbus.gateway.core.http_headers import BadRequest
-from swarmbus.gateway.core.http_messages import MalformedMessage, serialize_request_headers
+from swarmbus.gateway.core.http.headers import BadRequest
+from swarmbus.gateway.core.http.hpack import HpackDecoder, HpackError, encode_header_block
+from swarmbus.gateway.core.http.http2_messages import RequestHeadParser
+from swarmbus.gateway.core.http.http2_session import PREFACE, SETTINGS, Http2Error, Http2Session
+from swarmbus.gateway.core.http.messages import MalformedMessage, serialize_request_headers
 from tests.support.http2_client import frame
 from tests.support.seeds import SEED
 

@@ -56,7 +56,7 @@ GUARDS = (
         "shell/test_rejected_transactions.py",
     ),
     _guard(
-        "gateway/plane/loop.py",
+        "gateway/plane/transport/loop.py",
         "an exception in a handler crashes the data plane worker",
         "            work(*args, **kwargs)\n        except Exception:",
         "            work(*args, **kwargs)\n        except KeyError:",
@@ -86,7 +86,7 @@ GUARDS = (
     ),
     # -- former managers
     _guard(
-        "gateway/core/authorization.py",
+        "gateway/core/authorization/calls.py",
         "a demoted manager keeps its privileges",
         "return replace(principal, role=WORKER)",
         "return principal",

@@ -40,7 +40,7 @@ PROPERTIES = {
     "services/agent/core/volumes.py": ("property/test_volumes_in_use.py",),
     "services/agent/core/session.py": ("property/test_heartbeats.py",),
     "services/agent/": ("property/test_assigned_tasks.py",),
-    "services/gateway/core/authorization.py": ("property/test_call_authorization.py",),
+    "services/gateway/core/authorization/calls.py": ("property/test_call_authorization.py",),
     "services/gateway/core/forwarding.py": ("property/test_leader_forwarding.py",),
     "services/gateway/": ("property/test_route_replica.py",),
 }
@@ -538,25 +538,25 @@ PLANTED = (
     ),
     # -- gateway
     _gateway(
-        "authorization.py",
+        "authorization/calls.py",
         "any peer can make a call on behalf of another",
         "        if peer.role != MANAGER or not forwarded:\n",
         "        if not forwarded:\n",
     ),
     _gateway(
-        "authorization.py",
+        "authorization/calls.py",
         "a removed node is admitted",
         "    if principal.public_key in policy.revoked:\n",
         "    if principal.public_key in policy.revoked and not principal.role:\n",
     ),
     _gateway(
-        "authorization.py",
+        "authorization/calls.py",
         "a worker from another cluster is admitted",
         "    if principal.role and principal.cluster_id != policy.me.cluster_id:\n",
         "    if principal.role == MANAGER and principal.cluster_id != policy.me.cluster_id:\n",
     ),
     _gateway(
-        "authorization.py",
+        "authorization/calls.py",
         "a call on the control socket carries the manager's public key",
         '    return Allowed(principal=replace(policy.me, public_key=b""))',
         "    return Allowed(principal=policy.me)",
@@ -574,19 +574,19 @@ PLANTED = (
         "or origin in {RequestOrigin.NODE}:",
     ),
     _gateway(
-        "route_table.py",
+        "load_balancing/route_table.py",
         "a gap in route table updates is not detected",
         "        elif self.epoch is None or update.epoch != self.epoch + 1:\n",
         "        elif self.epoch is None or update.epoch < self.epoch:\n",
     ),
     _gateway(
-        "http_exchanges.py",
+        "http/exchanges.py",
         "a request is retried after part of its body was discarded",
         "        self._may_repeat = False\n        if reader.is_complete",
         "        if reader.is_complete",
     ),
     _gateway(
-        "http_exchanges.py",
+        "http/exchanges.py",
         "a connection on which a task sent unsolicited data is reused",
         "            and not task.reader.data\n",
         "",

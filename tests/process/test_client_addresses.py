@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.gateway.core.transparent_proxy import reply_firewall_mark, reply_nftables_table_name
+from swarmbus.gateway.core.load_balancing.transparent_proxy import reply_firewall_mark, reply_nftables_table_name
 from swarmbus.gateway.shell import transparent_proxy
 from swarmbus.kit.messages.routes import Backend
 from swarmbus.kit.model.ids import NodeId, TaskId

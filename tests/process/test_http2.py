@@ -21,9 +21,9 @@ from h2.config import H2Configuration
 from h2.connection import H2Connection
 from msgspec.structs import replace
 
-from swarmbus.gateway.core import http2_session as h2s
-from swarmbus.gateway.plane.compression_scheduler import load_codings
-from swarmbus.gateway.plane.optional_packages import import_installed
+from swarmbus.gateway.core.http import http2_session as h2s
+from swarmbus.gateway.plane.resources.compression_scheduler import load_codings
+from swarmbus.gateway.plane.resources.optional_packages import import_installed
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig
 from tests.process.test_http_ports import Browser, http_tasks, send_raw, show
 from tests.process.test_mesh import two_nodes

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.gateway.core.nftables_rules import table_name
+from swarmbus.gateway.core.load_balancing.nftables_rules import table_name
 from swarmbus.kit.messages.routes import Backend
 from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.specs import IngressConfig

@@ -19,9 +19,9 @@ import pytest
 
 from swarmbus.ca.core.issuance import RootCaMaterial
 from swarmbus.ca.shell.crypto import create_root_ca
-from swarmbus.gateway.core.proxy_protocol import Address, parse
-from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
-from swarmbus.gateway.plane.mesh import ACCEPTED, REJECTED, RelayHeader, encode_relay_header
+from swarmbus.gateway.core.load_balancing.proxy_protocol import Address, parse
+from swarmbus.gateway.plane.mesh.connector import ACCEPTED, REJECTED, RelayHeader, encode_relay_header
+from swarmbus.gateway.plane.transport.framed_tls import FramedTlsSocket
 from swarmbus.kit.messages.routes import Backend
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.specs import IngressConfig

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.gateway.plane.peer_pool import HANDSHAKES_MAX
+from swarmbus.gateway.plane.mesh.peer_pool import HANDSHAKES_MAX
 from tests.process.test_mesh import two_nodes
 from tests.support.plane_home import HOST, PlaneClient, backend, identity, request_once, tasks
 from tests.support.ports import free_port

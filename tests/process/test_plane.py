@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.gateway.core.load_balancer import PROBE_S
+from swarmbus.gateway.core.load_balancing.load_balancer import PROBE_S
 from swarmbus.gateway.plane.channel import ChannelLost, WorkerControlChannel
 from swarmbus.gateway.plane.messages import (
     ListenerHandoff,

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.gateway.core.proxy_protocol import HEADER_BYTES_MAX, SIGNATURE, Address, encode, parse
+from swarmbus.gateway.core.load_balancing.proxy_protocol import HEADER_BYTES_MAX, SIGNATURE, Address, encode, parse
 from swarmbus.gateway.shell.data_plane_workers import TOO_MANY_PORTS
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig

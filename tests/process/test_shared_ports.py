@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.gateway.core.proxy_protocol import Address, encode
+from swarmbus.gateway.core.load_balancing.proxy_protocol import Address, encode
 from swarmbus.kit.messages.routes import Backend, Route
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig

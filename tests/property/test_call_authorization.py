@@ -5,7 +5,13 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmbus.gateway.core.authorization import Allowed, AuthorizationState, ListenerKind, Principal, authorize_call
+from swarmbus.gateway.core.authorization.calls import (
+    Allowed,
+    AuthorizationState,
+    ListenerKind,
+    Principal,
+    authorize_call,
+)
 from swarmbus.kit.messages.method import ANYONE, MANAGER, WORKER
 
 OURS, OTHERS = "ours", "another"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmbus.gateway.core.route_table import MissedRouteUpdate, RouteTableChange, RouteTableReplica
+from swarmbus.gateway.core.load_balancing.route_table import MissedRouteUpdate, RouteTableChange, RouteTableReplica
 from swarmbus.kit.messages.routes import Backend, Route, RouteTable
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from swarmbus import Client, deploy_stack
 from swarmbus.cli.swarmctl import main
-from swarmbus.gateway.core.redaction import redact_for_role
+from swarmbus.gateway.core.authorization.redaction import redact_for_role
 from swarmbus.kit.errors import PermissionDenied
 from swarmbus.kit.messages import secrets_configs
 from swarmbus.kit.model.objects import Config

@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 
 from swarmbus.ca.shell.crypto import create_root_ca
-from swarmbus.gateway.core.load_balancer import BackendTarget
+from swarmbus.gateway.core.load_balancing.load_balancer import BackendTarget
 from swarmbus.gateway.plane.messages import PortSettings
-from swarmbus.gateway.plane.tls_stream import TlsStream, create_server_tls_context
+from swarmbus.gateway.plane.transport.tls_stream import TlsStream, create_server_tls_context
 from swarmbus.kit.runtime.clock import SystemClock
 from tests.shell.test_data_plane_worker import HTTP, Node
 from tests.shell.test_silent_clients import StoppedClock

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.gateway.core import http2_session as h2s
-from swarmbus.gateway.core.http_policy_settings import HttpPolicySettings
-from swarmbus.gateway.plane.held_clients import HELD_MAX
+from swarmbus.gateway.core.http import http2_session as h2s
+from swarmbus.gateway.core.http.policy_settings import HttpPolicySettings
+from swarmbus.gateway.plane.load_balancing.held_clients import HELD_MAX
 from swarmbus.gateway.plane.messages import HeldClientsReport, PortSettings
 from swarmbus.kit.messages.service_load import ResponseCounts, ServiceTraffic
 from swarmbus.kit.model.status.latency import BOUNDS_S

@@ -18,11 +18,11 @@ import pytest
 from cryptography import x509
 
 from swarmbus.ca.shell.crypto import create_root_ca
-from swarmbus.gateway.core.load_balancer import BackendTarget, RandomSource
-from swarmbus.gateway.plane.loop import EpollEventLoop
-from swarmbus.gateway.plane.mesh import MESH
+from swarmbus.gateway.core.load_balancing.load_balancer import BackendTarget, RandomSource
+from swarmbus.gateway.plane.mesh.connector import MESH
 from swarmbus.gateway.plane.messages import PortSettings, SharedFilePaths
 from swarmbus.gateway.plane.ports import PublishedPortTable
+from swarmbus.gateway.plane.transport.loop import EpollEventLoop
 from swarmbus.gateway.shell.acme_tls_alpn import ACME_IDENTIFIER, build_challenge_responses
 from swarmbus.kit.runtime.clock import Clock, SystemClock
 from tests.support.pki import web_certificate

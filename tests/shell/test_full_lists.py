@@ -11,7 +11,11 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from swarmbus.gateway.core.operator_permissions import check_network, check_secret_write, check_service_creation
+from swarmbus.gateway.core.authorization.operator_permissions import (
+    check_network,
+    check_secret_write,
+    check_service_creation,
+)
 from swarmbus.kit.bus.api import Limits
 from swarmbus.kit.messages import control, extensions, networks, secrets_configs, session, volumes
 from swarmbus.kit.messages.input_limits import TEXT_MAX, truncate_to_size_limit

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from swarmbus.gateway.config import GatewaySettings
-from swarmbus.gateway.core.authorization import ListenerKind
+from swarmbus.gateway.core.authorization.calls import ListenerKind
 from swarmbus.gateway.shell.api_listeners import reject_manager_methods
 from swarmbus.gateway.shell.manager_listeners import ManagerListeners
 from swarmbus.kit.bus.api import Caller, Context, LocalAddress, Meta, RemoteAddress

@@ -18,7 +18,7 @@ import pytest
 import zmq
 
 from swarmbus.gateway.config import GatewaySettings
-from swarmbus.gateway.core.route_table import RouteTableChange
+from swarmbus.gateway.core.load_balancing.route_table import RouteTableChange
 from swarmbus.gateway.plane.messages import WorkerCounters, WorkerTraffic
 from swarmbus.gateway.shell.app import GatewayApp
 from swarmbus.kit.bus.api import Caller, Context, LocalAddress, Meta, RemoteAddress

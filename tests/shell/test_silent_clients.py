@@ -8,11 +8,11 @@ from contextlib import ExitStack
 
 import pytest
 
-from swarmbus.gateway.core.load_balancer import BackendTarget, RandomSource
-from swarmbus.gateway.plane.connections import SILENT_S
-from swarmbus.gateway.plane.loop import EpollEventLoop
+from swarmbus.gateway.core.load_balancing.load_balancer import BackendTarget, RandomSource
+from swarmbus.gateway.plane.load_balancing.connections import SILENT_S
 from swarmbus.gateway.plane.messages import PortSettings
 from swarmbus.gateway.plane.ports import PublishedPortTable
+from swarmbus.gateway.plane.transport.loop import EpollEventLoop
 from tests.support.plane_home import HOST
 
 CONNECTIONS_MAX = 8

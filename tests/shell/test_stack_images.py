@@ -21,7 +21,7 @@ from swarmbus.addons.images.store import StoreFull
 from swarmbus.agent.drivers.api import Rejected
 from swarmbus.agent.drivers.app_cache import AppCache
 from swarmbus.agent.drivers.app_unpack_checks import Limits
-from swarmbus.gateway.core.image_permissions import authorize_store_command
+from swarmbus.gateway.core.authorization.image_permissions import authorize_store_command
 from swarmbus.kit.errors import InvalidArgument, NotFound
 from swarmbus.kit.messages import images
 from swarmbus.kit.messages.exec import OPEN, OpenExec, ReadFiles, RunCommand

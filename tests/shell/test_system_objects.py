@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.gateway.core import reserved_labels
+from swarmbus.gateway.core.authorization import reserved_labels
 from swarmbus.gateway.core.forwarding import RequestOrigin
 from swarmbus.gateway.shell.proxy import ProxiedApiRequest
 from swarmbus.gateway.shell.user_requests import UserRequestHandler

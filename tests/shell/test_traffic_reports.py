@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from swarmbus.gateway.core.route_table import RouteTableReplica
-from swarmbus.gateway.core.traffic_counters import TrafficSample
+from swarmbus.gateway.core.load_balancing.route_table import RouteTableReplica
+from swarmbus.gateway.core.load_balancing.traffic_counters import TrafficSample
 from swarmbus.gateway.plane.messages import HeldClientsReport, WorkerTraffic
 from swarmbus.gateway.shell.traffic_reports import TrafficReporter, WakeReporter
 from swarmbus.kit.bus.api import Context, LocalAddress

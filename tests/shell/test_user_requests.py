@@ -8,8 +8,8 @@ from typing import Any
 import msgspec
 import pytest
 
+from swarmbus.gateway.core.authorization.role_permissions import MINIMUM_ROLE, ROLE_IS_ENOUGH
 from swarmbus.gateway.core.forwarding import RequestOrigin
-from swarmbus.gateway.core.role_permissions import MINIMUM_ROLE, ROLE_IS_ENOUGH
 from swarmbus.gateway.shell.proxy import ProxiedApiRequest
 from swarmbus.gateway.shell.user_requests import UserRequestHandler
 from swarmbus.gateway.shell.users import DISCONNECT_DELAY_S, UserAccountCache

@@ -12,8 +12,8 @@ import contextlib
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from swarmbus.gateway.core.route_table import RouteTableChange
-from swarmbus.gateway.core.traffic_counters import TrafficSample
+from swarmbus.gateway.core.load_balancing.route_table import RouteTableChange
+from swarmbus.gateway.core.load_balancing.traffic_counters import TrafficSample
 from swarmbus.gateway.plane.messages import WorkerCounters, WorkerTraffic
 from swarmbus.gateway.shell.data_plane_workers import Confirmed
 from swarmbus.kit.messages.routes import Route

@@ -13,8 +13,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, cast
 
-from swarmbus.gateway.core.traffic_counters import TrafficSample
-from swarmbus.gateway.core.traffic_reports import merge_samples
+from swarmbus.gateway.core.load_balancing.traffic_counters import TrafficSample
+from swarmbus.gateway.core.load_balancing.traffic_reports import merge_samples
 from swarmbus.gateway.plane.messages import WAKE_INTERVAL_S, HeldClientsReport
 from swarmbus.gateway.shell.app import GatewayApp
 from swarmbus.kit.messages.routes import Backend, Route

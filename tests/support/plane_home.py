@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from swarmbus.ca.core.issuance import RootCaMaterial
 from swarmbus.ca.shell.crypto import RootCaSigner
-from swarmbus.gateway.core.route_table import RouteTableChange
+from swarmbus.gateway.core.load_balancing.route_table import RouteTableChange
 from swarmbus.gateway.plane.messages import HeldClientsReport, MeshIdentity
 from swarmbus.gateway.shell.data_plane_workers import DataPlaneWorkerPool
 from swarmbus.gateway.shell.worker_link import SILENT_S

@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import Any
 
 from swarmbus.ca.shell.crypto import create_root_ca
-from swarmbus.gateway.core.load_balancer import BackendTarget, RandomSource
-from swarmbus.gateway.core.traffic_reports import build_row
-from swarmbus.gateway.plane.loop import READ, EpollEventLoop
-from swarmbus.gateway.plane.mesh import MESH
+from swarmbus.gateway.core.load_balancing.load_balancer import BackendTarget, RandomSource
+from swarmbus.gateway.core.load_balancing.traffic_reports import build_row
+from swarmbus.gateway.plane.mesh.connector import MESH
 from swarmbus.gateway.plane.messages import HeldClientsReport, PortSettings, RouteScaling
 from swarmbus.gateway.plane.ports import PublishedPortTable
+from swarmbus.gateway.plane.transport.loop import READ, EpollEventLoop
 from swarmbus.kit.messages.service_load import ServiceTraffic
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.runtime.clock import SystemClock

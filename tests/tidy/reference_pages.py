@@ -11,9 +11,10 @@ from typing import Any
 from swarmbus.cli import supervisor
 from swarmbus.cli.framework.command_registry import GROUPS, CommandGroup, build_command_parser
 from swarmbus.cli.framework.help_pages import EXAMPLES, wrap_example_command
-from swarmbus.gateway.core import discovery, redaction
-from swarmbus.gateway.core.role_permissions import MINIMUM_ROLE
-from swarmbus.gateway.core.stack_permissions import RULES
+from swarmbus.gateway.core import discovery
+from swarmbus.gateway.core.authorization import redaction
+from swarmbus.gateway.core.authorization.role_permissions import MINIMUM_ROLE
+from swarmbus.gateway.core.authorization.stack_permissions import RULES
 from swarmbus.kit.lifecycle.settings import ENVIRONMENT_PREFIX
 from swarmbus.kit.messages.routes import IngressStatus
 from swarmbus.kit.model.security.users import UserRole

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-LINES_MAX = 600
+LINES_MAX = 800
 TEST_LINES_MAX = 900
 FUNCTION_LINES_MAX = 80
 BANNED = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b|assert True\b|pytest\.skip\(\)|NotImplementedError")

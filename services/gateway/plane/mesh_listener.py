@@ -14,11 +14,11 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable
 
-from swarmbus.gateway.plane.connections import ConnectionTracker, Listener
-from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
-from swarmbus.gateway.plane.loop import BOTH_ON_EDGE, Timer
-from swarmbus.gateway.plane.mesh import PREFACE_BYTES_MAX, RelayHeader, decode_relay_header
-from swarmbus.gateway.plane.published_port import PublishedPort
+from swarmbus.gateway.plane.load_balancing.connections import ConnectionTracker, Listener
+from swarmbus.gateway.plane.load_balancing.published_port import PublishedPort
+from swarmbus.gateway.plane.mesh.connector import PREFACE_BYTES_MAX, RelayHeader, decode_relay_header
+from swarmbus.gateway.plane.transport.framed_tls import FramedTlsSocket
+from swarmbus.gateway.plane.transport.loop import BOTH_ON_EDGE, Timer
 
 PREFACE_TIMEOUT_S = 3.0
 PENDING_MAX = 1000

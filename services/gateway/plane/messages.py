@@ -13,8 +13,8 @@ from binascii import crc32
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
-from swarmbus.gateway.core.http_policy_settings import HttpPolicySettings
-from swarmbus.gateway.core.traffic_counters import TrafficSample
+from swarmbus.gateway.core.http.policy_settings import HttpPolicySettings
+from swarmbus.gateway.core.load_balancing.traffic_counters import TrafficSample
 
 VERSION = 21
 BUILD = crc32(f"{VERSION} {os.path.basename(os.path.abspath(f'{__file__}/../../../..'))}".encode())
@@ -261,7 +261,7 @@ class RouteTableApplied(NamedTuple):
 class WorkerCounters(NamedTuple):
     """A worker's counters: ``worker`` is keyed by counter name, and ``tasks`` by ``task@port/protocol``.
 
-    ``connects`` and ``answers`` are the connect and response latencies, in the format of ``core/latency``.
+    ``connects`` and ``answers`` are the connect and response latencies, in the format of ``core/load_balancing/latency``.
     """
 
     worker: dict[str, int]

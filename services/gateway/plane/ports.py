@@ -12,25 +12,25 @@ from collections.abc import Callable, Container
 from functools import partial
 from typing import TYPE_CHECKING
 
-from swarmbus.gateway.core.load_balancer import BackendPool, BackendTarget, RandomSource
-from swarmbus.gateway.core.proxy_protocol import Address
-from swarmbus.gateway.core.traffic_counters import TrafficCounters, TrafficSample
-from swarmbus.gateway.plane.connections import ConnectionTracker, Listener
-from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
-from swarmbus.gateway.plane.loop import EpollEventLoop, Timer
-from swarmbus.gateway.plane.mesh import DATAGRAMS, MESH, RelayHeader
+from swarmbus.gateway.core.load_balancing.load_balancer import BackendPool, BackendTarget, RandomSource
+from swarmbus.gateway.core.load_balancing.proxy_protocol import Address
+from swarmbus.gateway.core.load_balancing.traffic_counters import TrafficCounters, TrafficSample
+from swarmbus.gateway.plane.load_balancing.connections import ConnectionTracker, Listener
+from swarmbus.gateway.plane.load_balancing.published_port import PublishedPort
+from swarmbus.gateway.plane.mesh.connector import DATAGRAMS, MESH, RelayHeader
 from swarmbus.gateway.plane.mesh_listener import MeshListener
 from swarmbus.gateway.plane.messages import PortSettings, RouteScaling, parse_listener_port_key, route_key_to_port_key
-from swarmbus.gateway.plane.published_port import PublishedPort
 from swarmbus.gateway.plane.sni_routing import TlsHandshake
 from swarmbus.gateway.plane.tcp_flow import TcpProxyFlow, send_rejection
-from swarmbus.gateway.plane.tls_stream import create_server_tls_context
+from swarmbus.gateway.plane.transport.framed_tls import FramedTlsSocket
+from swarmbus.gateway.plane.transport.loop import EpollEventLoop, Timer
+from swarmbus.gateway.plane.transport.tls_stream import create_server_tls_context
 from swarmbus.gateway.plane.udp import DatagramPath, UdpListener, UdpSession
 from swarmbus.gateway.plane.udp_multiplexer import IncomingUdpTunnel, OutgoingUdpTunnel
 
 if TYPE_CHECKING:
-    from swarmbus.gateway.core.http_hooks import RequestPolicy
-    from swarmbus.gateway.plane.route_policy import PolicyResources
+    from swarmbus.gateway.core.http.hooks import RequestPolicy
+    from swarmbus.gateway.plane.http.route_policy import PolicyResources
 
 PORT_SHARE = 3 / 4
 """The fraction of a worker's connection limit that one port may use, unless its settings specify a limit."""
@@ -131,7 +131,7 @@ class PublishedPortTable:
         """Close the unshared connections that idle clients keep to draining tasks, because they would delay the drain."""
         if not published.settings.http_head_bytes_max or not any(each.draining and each.open for each in targets):
             return
-        from swarmbus.gateway.plane.http1_flow import Http1Flow  # noqa: PLC0415 - only HTTP ports load the HTTP parser
+        from swarmbus.gateway.plane.http.http1_flow import Http1Flow  # noqa: PLC0415 - only HTTP ports load the HTTP parser
 
         for flow in [flow for flow in self.connections.flows if type(flow) is Http1Flow]:
             self._loop.run_catching_errors(flow.release_draining_task)
@@ -145,7 +145,7 @@ class PublishedPortTable:
         if settings.policy is None and not (settings.allow and (settings.http_head_bytes_max or settings.is_tls)):
             return None
         if self._policies is None:
-            from swarmbus.gateway.plane.route_policy import PolicyResources  # noqa: PLC0415 - few ports have a policy
+            from swarmbus.gateway.plane.http.route_policy import PolicyResources  # noqa: PLC0415 - few ports have a policy
 
             self._policies = PolicyResources(self.connections, self._ports)
         return self._policies.build_policy(published, (target.task_id for target in targets))
@@ -270,7 +270,7 @@ class PublishedPortTable:
             handshake = TlsHandshake(connections, published, client, host, port)
             connections.start_flow(handshake, handshake.start)
         elif settings.http_head_bytes_max:
-            from swarmbus.gateway.plane.http1_flow import Http1Flow  # noqa: PLC0415 - only HTTP ports load the HTTP parser
+            from swarmbus.gateway.plane.http.http1_flow import Http1Flow  # noqa: PLC0415 - only HTTP ports load the HTTP parser
 
             http = Http1Flow(connections, published, client, Address(host, port), limits=settings, scheme="http")
             connections.start_flow(http, http.start)

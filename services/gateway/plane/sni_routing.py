@@ -15,14 +15,14 @@ from __future__ import annotations
 import socket
 import ssl
 
-from swarmbus.gateway.core import client_hello, proxy_protocol
-from swarmbus.gateway.core.client_hello import HELLO_BYTES_MAX, InvalidClientHello
-from swarmbus.gateway.core.proxy_protocol import Address, InvalidHeader
-from swarmbus.gateway.plane.connections import ConnectionTracker
-from swarmbus.gateway.plane.loop import BOTH_ON_EDGE, GONE
-from swarmbus.gateway.plane.published_port import PublishedPort
+from swarmbus.gateway.core.load_balancing import client_hello, proxy_protocol
+from swarmbus.gateway.core.load_balancing.client_hello import HELLO_BYTES_MAX, InvalidClientHello
+from swarmbus.gateway.core.load_balancing.proxy_protocol import Address, InvalidHeader
+from swarmbus.gateway.plane.load_balancing.connections import ConnectionTracker
+from swarmbus.gateway.plane.load_balancing.published_port import PublishedPort
 from swarmbus.gateway.plane.tcp_flow import TcpProxyFlow
-from swarmbus.gateway.plane.tls_stream import TlsStream, create_server_tls_context
+from swarmbus.gateway.plane.transport.loop import BOTH_ON_EDGE, GONE
+from swarmbus.gateway.plane.transport.tls_stream import TlsStream, create_server_tls_context
 
 HANDSHAKE_TIMEOUT_S = 10.0
 ACME_ALPN = "acme-tls/1"
@@ -153,12 +153,12 @@ class TlsHandshake:
         self._stop_tracking_connection()
         settings = self._service.settings
         if settings.http_head_bytes_max and tls.alpn_protocol == "h2":
-            from swarmbus.gateway.plane.http2_flow import start_http2  # noqa: PLC0415 - only HTTP/2 clients need this module
+            from swarmbus.gateway.plane.http.http2_flow import start_http2  # noqa: PLC0415 - only HTTP/2 clients need this module
 
             start_http2(self._connections, self.published, tls, self._source, limits=settings)
             return
         if settings.http_head_bytes_max:
-            from swarmbus.gateway.plane.http1_flow import Http1Flow  # noqa: PLC0415 - only HTTP ports load the HTTP parser
+            from swarmbus.gateway.plane.http.http1_flow import Http1Flow  # noqa: PLC0415 - only HTTP ports load the HTTP parser
 
             http = Http1Flow(self._connections, self.published, tls, self._source, limits=settings, scheme="https")
             self._connections.start_flow(http, http.start)

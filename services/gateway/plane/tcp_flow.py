@@ -16,19 +16,19 @@ import select
 import socket
 from contextlib import suppress
 
-from swarmbus.gateway.core import proxy_protocol
-from swarmbus.gateway.core.load_balancer import BackendTarget
-from swarmbus.gateway.core.proxy_protocol import Address, InvalidHeader
-from swarmbus.gateway.core.traffic_counters import RequestMeter
-from swarmbus.gateway.plane.connections import ConnectionTracker
-from swarmbus.gateway.plane.dialer import BackendDialer
-from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
-from swarmbus.gateway.plane.loop import BOTH_ON_EDGE, READ, Timer
-from swarmbus.gateway.plane.mesh import ACCEPTED, REJECTED
-from swarmbus.gateway.plane.published_port import PublishedPort
-from swarmbus.gateway.plane.relay import FIRST_READ_BYTES, RelayEndpoint
-from swarmbus.gateway.plane.sockets import was_last_activity_send
-from swarmbus.gateway.plane.tls_stream import TlsStream
+from swarmbus.gateway.core.load_balancing import proxy_protocol
+from swarmbus.gateway.core.load_balancing.load_balancer import BackendTarget
+from swarmbus.gateway.core.load_balancing.proxy_protocol import Address, InvalidHeader
+from swarmbus.gateway.core.load_balancing.traffic_counters import RequestMeter
+from swarmbus.gateway.plane.load_balancing.connections import ConnectionTracker
+from swarmbus.gateway.plane.load_balancing.dialer import BackendDialer
+from swarmbus.gateway.plane.load_balancing.published_port import PublishedPort
+from swarmbus.gateway.plane.mesh.connector import ACCEPTED, REJECTED
+from swarmbus.gateway.plane.transport.framed_tls import FramedTlsSocket
+from swarmbus.gateway.plane.transport.loop import BOTH_ON_EDGE, READ, Timer
+from swarmbus.gateway.plane.transport.relay import FIRST_READ_BYTES, RelayEndpoint
+from swarmbus.gateway.plane.transport.sockets import was_last_activity_send
+from swarmbus.gateway.plane.transport.tls_stream import TlsStream
 
 HEADER_TIMEOUT_S = 3.0
 

@@ -17,14 +17,14 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from swarmbus.gateway.core.load_balancer import BackendTarget
-from swarmbus.gateway.core.proxy_protocol import Address
-from swarmbus.gateway.plane.connections import ConnectionTracker
-from swarmbus.gateway.plane.loop import READ
-from swarmbus.gateway.plane.mesh import RelayHeader
-from swarmbus.gateway.plane.published_port import PublishedPort
-from swarmbus.gateway.plane.sockets import bind_transparent
-from swarmbus.gateway.plane.udp_socket import DATAGRAM_BYTES_MAX, DatagramSource, UdpSocket
+from swarmbus.gateway.core.load_balancing.load_balancer import BackendTarget
+from swarmbus.gateway.core.load_balancing.proxy_protocol import Address
+from swarmbus.gateway.plane.load_balancing.connections import ConnectionTracker
+from swarmbus.gateway.plane.load_balancing.published_port import PublishedPort
+from swarmbus.gateway.plane.mesh.connector import RelayHeader
+from swarmbus.gateway.plane.transport.loop import READ
+from swarmbus.gateway.plane.transport.sockets import bind_transparent
+from swarmbus.gateway.plane.transport.udp_socket import DATAGRAM_BYTES_MAX, DatagramSource, UdpSocket
 
 IDLE_S = 60.0
 CLIENTS_MAX = 10_000

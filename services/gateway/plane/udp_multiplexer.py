@@ -17,14 +17,13 @@ import socket
 import struct
 from collections.abc import Callable
 
-from swarmbus.gateway.core.load_balancer import BackendPool, BackendTarget, RandomSource
-from swarmbus.gateway.core.proxy_protocol import Address
-from swarmbus.gateway.core.traffic_counters import RequestMeter
-from swarmbus.gateway.plane.connections import ConnectionTracker
-from swarmbus.gateway.plane.dialer import BackendDialer
-from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
-from swarmbus.gateway.plane.loop import BOTH_ON_EDGE, Timer
-from swarmbus.gateway.plane.mesh import (
+from swarmbus.gateway.core.load_balancing.load_balancer import BackendPool, BackendTarget, RandomSource
+from swarmbus.gateway.core.load_balancing.proxy_protocol import Address
+from swarmbus.gateway.core.load_balancing.traffic_counters import RequestMeter
+from swarmbus.gateway.plane.load_balancing.connections import ConnectionTracker
+from swarmbus.gateway.plane.load_balancing.dialer import BackendDialer
+from swarmbus.gateway.plane.load_balancing.published_port import PublishedPort
+from swarmbus.gateway.plane.mesh.connector import (
     ACCEPTED,
     DATAGRAMS,
     PREFACE_BYTES_MAX,
@@ -32,8 +31,9 @@ from swarmbus.gateway.plane.mesh import (
     decode_relay_header,
     encode_relay_header,
 )
-from swarmbus.gateway.plane.published_port import PublishedPort
-from swarmbus.gateway.plane.relay import SharedWorkerResources
+from swarmbus.gateway.plane.transport.framed_tls import FramedTlsSocket
+from swarmbus.gateway.plane.transport.loop import BOTH_ON_EDGE, Timer
+from swarmbus.gateway.plane.transport.relay import SharedWorkerResources
 from swarmbus.gateway.plane.udp import UdpSession, open_session
 
 WAITING_BYTES_MAX = 1 << 20

@@ -19,11 +19,10 @@ import struct
 import sys
 from functools import partial
 
-from swarmbus.gateway.core.latency import LatencyHistogram
-from swarmbus.gateway.core.load_balancer import BackendTarget, RandomSource
+from swarmbus.gateway.core.load_balancing.latency import LatencyHistogram
+from swarmbus.gateway.core.load_balancing.load_balancer import BackendTarget, RandomSource
 from swarmbus.gateway.plane.channel import ChannelLost, WorkerControlChannel
-from swarmbus.gateway.plane.connections import ProxiedFlow
-from swarmbus.gateway.plane.loop import READ, WRITE, EpollEventLoop, Timer
+from swarmbus.gateway.plane.load_balancing.connections import ProxiedFlow
 from swarmbus.gateway.plane.messages import (
     BUILD,
     AcmeChallengeResponses,
@@ -52,6 +51,7 @@ from swarmbus.gateway.plane.messages import (
 )
 from swarmbus.gateway.plane.ports import PublishedPortTable
 from swarmbus.gateway.plane.tcp_flow import TcpProxyFlow
+from swarmbus.gateway.plane.transport.loop import READ, WRITE, EpollEventLoop, Timer
 from swarmbus.gateway.plane.udp_multiplexer import IncomingUdpTunnel
 from swarmbus.kit.runtime.clock import Clock
 

@@ -17,11 +17,17 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from swarmbus.gateway.core import role_permissions
-from swarmbus.gateway.core.authorization import AuthorizationState, Denied, ListenerKind, Principal, authorize_call
+from swarmbus.gateway.core.authorization import role_permissions
+from swarmbus.gateway.core.authorization.calls import (
+    AuthorizationState,
+    Denied,
+    ListenerKind,
+    Principal,
+    authorize_call,
+)
+from swarmbus.gateway.core.authorization.role_permissions import MINIMUM_ROLE
+from swarmbus.gateway.core.authorization.stack_permissions import get_stack_access_rule
 from swarmbus.gateway.core.forwarding import RequestOrigin
-from swarmbus.gateway.core.role_permissions import MINIMUM_ROLE
-from swarmbus.gateway.core.stack_permissions import get_stack_access_rule
 from swarmbus.gateway.shell.proxy import ApiProxy, ProxiedApiRequest
 from swarmbus.gateway.shell.user_requests import UserRequestHandler
 from swarmbus.kit.bus.api import Caller, Context, Meta, RawCallHandler, RawFeedHandler

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from swarmbus import VERSION
 from swarmbus.gateway.config import GatewaySettings
-from swarmbus.gateway.core.authorization import ListenerKind
+from swarmbus.gateway.core.authorization.calls import ListenerKind
 from swarmbus.gateway.shell import default_socket
 from swarmbus.gateway.shell.api_listeners import open_to_users, reject_manager_methods
 from swarmbus.gateway.shell.data_plane_workers import ACCESS_LOG, Confirmed, DataPlaneWorkerPool

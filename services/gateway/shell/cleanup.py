@@ -9,7 +9,7 @@ import contextlib
 import os
 from pathlib import Path
 
-from swarmbus.gateway.core import nftables_rules, transparent_proxy
+from swarmbus.gateway.core.load_balancing import nftables_rules, transparent_proxy
 from swarmbus.gateway.plane.channel import ChannelLost, WorkerControlChannel
 from swarmbus.gateway.plane.messages import DrainCommand
 from swarmbus.gateway.shell import data_plane_process

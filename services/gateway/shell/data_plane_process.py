@@ -18,7 +18,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from swarmbus.gateway.plane.optional_packages import PACKAGE_PATH_VARIABLE
+from swarmbus.gateway.plane.resources.optional_packages import PACKAGE_PATH_VARIABLE
 from swarmbus.kit.bus.local_connect import get_peer_credentials
 from swarmbus.kit.runtime.host.processes import watch_exit
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection
 
-from swarmbus.gateway.core.http_policy_settings import HttpPolicySettings
+from swarmbus.gateway.core.http.policy_settings import HttpPolicySettings
 from swarmbus.gateway.plane.messages import (
     BackendEndpoint,
     PortRoute,

@@ -20,11 +20,11 @@ import socket
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from swarmbus.gateway.core import nftables_rules
-from swarmbus.gateway.core.route_table import RouteTableChange
+from swarmbus.gateway.core.load_balancing import nftables_rules
+from swarmbus.gateway.core.load_balancing.route_table import RouteTableChange
 from swarmbus.gateway.plane import messages
 from swarmbus.gateway.plane.channel import WorkerControlChannel
-from swarmbus.gateway.plane.mesh import MESH
+from swarmbus.gateway.plane.mesh.connector import MESH
 from swarmbus.gateway.plane.messages import (
     AcmeChallengeResponses,
     DrainCommand,

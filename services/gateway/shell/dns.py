@@ -16,7 +16,7 @@ import struct
 from collections.abc import Callable, Iterable
 
 from swarmbus.gateway.core.dns import Zone, build_dns_response
-from swarmbus.gateway.plane.udp_socket import UdpSocket
+from swarmbus.gateway.plane.transport.udp_socket import UdpSocket
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.dns import QUERY_BYTES_MAX
 from swarmbus.kit.messages.routes import Route

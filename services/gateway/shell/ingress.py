@@ -19,8 +19,8 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
-from swarmbus.gateway.core.latency import BOUNDS_S, LatencyHistogram
-from swarmbus.gateway.core.route_table import MissedRouteUpdate, RouteTableChange, RouteTableReplica
+from swarmbus.gateway.core.load_balancing.latency import BOUNDS_S, LatencyHistogram
+from swarmbus.gateway.core.load_balancing.route_table import MissedRouteUpdate, RouteTableChange, RouteTableReplica
 from swarmbus.gateway.plane.messages import WorkerCounters, WorkerTraffic
 from swarmbus.gateway.shell.traffic_reports import TrafficReporter, WakeReporter
 from swarmbus.kit.bus.connection import Connection

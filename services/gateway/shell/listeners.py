@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from ipaddress import ip_address
 from typing import NamedTuple
 
-from swarmbus.gateway.plane.sockets import enable_keepalive
+from swarmbus.gateway.plane.transport.sockets import enable_keepalive
 from swarmbus.kit.errors import Unavailable
 from swarmbus.kit.messages.routes import Route
 from swarmbus.kit.model.states import Protocol

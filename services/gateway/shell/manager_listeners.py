@@ -15,7 +15,13 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from swarmbus.gateway.config import GatewaySettings
-from swarmbus.gateway.core.authorization import AuthorizationState, Denied, ListenerKind, Principal, authorize_call
+from swarmbus.gateway.core.authorization.calls import (
+    AuthorizationState,
+    Denied,
+    ListenerKind,
+    Principal,
+    authorize_call,
+)
 from swarmbus.gateway.shell.api_listeners import FORWARDED_OWNERS, ApiRequestAuthorizer
 from swarmbus.gateway.shell.leadership import RaftLeaderTracker
 from swarmbus.gateway.shell.proxy import ApiProxy

@@ -16,7 +16,7 @@ import contextlib
 import os
 from collections.abc import Callable, Mapping, Sequence
 
-from swarmbus.gateway.core import nftables_rules
+from swarmbus.gateway.core.load_balancing import nftables_rules
 from swarmbus.kit.messages.routes import Route
 from swarmbus.kit.runtime.host import system_commands
 from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed

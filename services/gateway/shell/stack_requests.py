@@ -18,9 +18,9 @@ from typing import Any, Protocol, TypeVar
 
 from msgspec.structs import replace
 
-from swarmbus.gateway.core.stack_event_filter import StackEventFilter, filter_history
-from swarmbus.gateway.core.stack_permissions import EVERYTHING, StackAccessRule, get_stack_access_rule
-from swarmbus.gateway.core.stack_scope import ClusterObjectSnapshot, StackScope
+from swarmbus.gateway.core.authorization.stack_event_filter import StackEventFilter, filter_history
+from swarmbus.gateway.core.authorization.stack_permissions import EVERYTHING, StackAccessRule, get_stack_access_rule
+from swarmbus.gateway.core.authorization.stack_scope import ClusterObjectSnapshot, StackScope
 from swarmbus.gateway.shell.proxy import ApiProxy, ProxiedApiRequest
 from swarmbus.kit.errors import Cancelled, DeadlineExceeded, SwarmError, Unavailable
 from swarmbus.kit.messages import control, diagnosis, networks, secrets_configs, volumes

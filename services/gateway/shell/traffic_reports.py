@@ -1,6 +1,6 @@
 """Reports each service's traffic (``routes.report``) and waiting clients (``routes.wake``) to the leader.
 
-``core/traffic_reports.py`` decides what to report and when.
+``core/load_balancing/traffic_reports.py`` decides what to report and when.
 
 Invariants:
 
@@ -15,8 +15,8 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 
-from swarmbus.gateway.core.route_table import RouteTableReplica
-from swarmbus.gateway.core.traffic_reports import INTERVAL_MIN_S, TrafficReportPlanner
+from swarmbus.gateway.core.load_balancing.route_table import RouteTableReplica
+from swarmbus.gateway.core.load_balancing.traffic_reports import INTERVAL_MIN_S, TrafficReportPlanner
 from swarmbus.gateway.plane.channel import ChannelLost, WorkerControlChannel
 from swarmbus.gateway.plane.messages import WAKE_INTERVAL_S, HeldClientsReport, TrafficRequest, WorkerTraffic
 from swarmbus.gateway.shell.worker_link import WorkerLink

@@ -18,7 +18,7 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
-from swarmbus.gateway.core import transparent_proxy
+from swarmbus.gateway.core.load_balancing import transparent_proxy
 from swarmbus.kit.runtime.host import system_commands
 from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed
 from swarmbus.kit.runtime.log import Log

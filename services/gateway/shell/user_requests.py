@@ -18,18 +18,18 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from swarmbus.gateway.core import operator_permissions
-from swarmbus.gateway.core.deployment_permissions import check_deployment_permissions
-from swarmbus.gateway.core.image_permissions import authorize_store_command, is_store_command
-from swarmbus.gateway.core.redaction import (
+from swarmbus.gateway.core.authorization import operator_permissions
+from swarmbus.gateway.core.authorization.deployment_permissions import check_deployment_permissions
+from swarmbus.gateway.core.authorization.image_permissions import authorize_store_command, is_store_command
+from swarmbus.gateway.core.authorization.redaction import (
     may_have_fingerprints,
     needs_no_redaction,
     redact_for_role,
     without_system_fingerprints,
 )
-from swarmbus.gateway.core.reserved_labels import LabeledObjectType
-from swarmbus.gateway.core.role_permissions import ROLE_IS_ENOUGH
-from swarmbus.gateway.core.stack_permissions import EVERYTHING
+from swarmbus.gateway.core.authorization.reserved_labels import LabeledObjectType
+from swarmbus.gateway.core.authorization.role_permissions import ROLE_IS_ENOUGH
+from swarmbus.gateway.core.authorization.stack_permissions import EVERYTHING
 from swarmbus.gateway.shell.proxy import ApiProxy, ProxiedApiRequest
 from swarmbus.gateway.shell.stack_requests import QUERY_TIMEOUT_S, StackScopedRequestHandler
 from swarmbus.kit.bus.api import Meta

@@ -20,12 +20,15 @@ from swarmbus.dispatcher.core.control.secrets_configs import (
 )
 from swarmbus.dispatcher.core.control.services import create_service, update_service
 from swarmbus.dispatcher.core.sessions.routes import RouteTableBuilder, filter_table_for_node
+from swarmbus.gateway.core.authorization.operator_permissions import (
+    check_secret_or_config_rotation,
+    check_service_creation,
+)
+from swarmbus.gateway.core.authorization.redaction import redact_for_role
+from swarmbus.gateway.core.authorization.stack_admission import check_service_isolation
+from swarmbus.gateway.core.authorization.stack_scope import ClusterObjectSnapshot, StackScope
 from swarmbus.gateway.core.discovery import render_traefik_config
 from swarmbus.gateway.core.dns import Zone
-from swarmbus.gateway.core.operator_permissions import check_secret_or_config_rotation, check_service_creation
-from swarmbus.gateway.core.redaction import redact_for_role
-from swarmbus.gateway.core.stack_admission import check_service_isolation
-from swarmbus.gateway.core.stack_scope import ClusterObjectSnapshot, StackScope
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied
 from swarmbus.kit.messages.control import CreateServiceRequest, UpdateServiceRequest
 from swarmbus.kit.messages.deployments import CheckDeploymentRequest, PlannedSecret

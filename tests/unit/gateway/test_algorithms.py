@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from swarmbus.gateway.core.load_balancer import (
+from swarmbus.gateway.core.load_balancing.load_balancer import (
     LEAST_CONN,
     LOCAL_LEEWAY,
     MAGLEV,
@@ -19,7 +19,7 @@ from swarmbus.gateway.core.load_balancer import (
     LoadBalancingPolicy,
     RandomSource,
 )
-from swarmbus.gateway.core.maglev import build_lookup_table, hash_client_to_index
+from swarmbus.gateway.core.load_balancing.maglev import build_lookup_table, hash_client_to_index
 
 
 def target(name: str, *, weight: float = 1.0, local: bool = False, draining: bool = False) -> BackendTarget:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from swarmbus.gateway.core.load_balancer import (
+from swarmbus.gateway.core.load_balancing.load_balancer import (
     EJECTION_FIRST_S,
     EJECTION_MAX_S,
     PROBE_S,

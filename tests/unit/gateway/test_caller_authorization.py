@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.gateway.core.authorization import (
+from swarmbus.gateway.core.authorization.calls import (
     Allowed,
     AuthorizationState,
     Denied,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swarmbus.gateway.core.rate_limit import ROWS, SLOTS_PER_ROW, TABLE_BYTES, ClientRateLimiter
+from swarmbus.gateway.core.http.rate_limit import ROWS, SLOTS_PER_ROW, TABLE_BYTES, ClientRateLimiter
 
 
 def test_client_within_rate_is_never_rejected() -> None:

@@ -9,13 +9,13 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from swarmbus.gateway.core import http2_session as h2s
-from swarmbus.gateway.core.load_balancer import RandomSource
-from swarmbus.gateway.core.proxy_protocol import Address
-from swarmbus.gateway.plane.http2_flow import start_http2
-from swarmbus.gateway.plane.loop import EpollEventLoop
+from swarmbus.gateway.core.http import http2_session as h2s
+from swarmbus.gateway.core.load_balancing.load_balancer import RandomSource
+from swarmbus.gateway.core.load_balancing.proxy_protocol import Address
+from swarmbus.gateway.plane.http.http2_flow import start_http2
 from swarmbus.gateway.plane.messages import PortSettings
 from swarmbus.gateway.plane.ports import PublishedPortTable
+from swarmbus.gateway.plane.transport.loop import EpollEventLoop
 from swarmbus.kit.runtime.clock import SystemClock
 from tests.support.http2_client import frame, split_frames
 

@@ -6,14 +6,14 @@ from collections.abc import Callable
 
 import pytest
 
-from swarmbus.gateway.core import http2_session as h2s
-from swarmbus.gateway.core import http_compression
-from swarmbus.gateway.core.http2_messages import RequestHeadParser, StreamReader
-from swarmbus.gateway.core.http_headers import BadRequest
-from swarmbus.gateway.core.http_messages import MalformedMessage, Request, Response
-from swarmbus.gateway.plane import http2_memory
-from swarmbus.gateway.plane.compression_scheduler import TURN_S, CompressionScheduler
-from swarmbus.gateway.plane.loop import EpollEventLoop
+from swarmbus.gateway.core.http import compression
+from swarmbus.gateway.core.http import http2_session as h2s
+from swarmbus.gateway.core.http.headers import BadRequest
+from swarmbus.gateway.core.http.http2_messages import RequestHeadParser, StreamReader
+from swarmbus.gateway.core.http.messages import MalformedMessage, Request, Response
+from swarmbus.gateway.plane.resources import http2_memory
+from swarmbus.gateway.plane.resources.compression_scheduler import TURN_S, CompressionScheduler
+from swarmbus.gateway.plane.transport.loop import EpollEventLoop
 from swarmbus.kit.runtime.clock import SystemClock
 from tests.fuzz.test_http2 import Recorder
 from tests.support.http2_client import frame, split_frames
@@ -124,14 +124,14 @@ def test_memory_guard_pauses_uploads_until_tasks_catch_up() -> None:
     assert guard.record_uploads(second, 1 << 20)
 
 
-def start_compression(budget: http_compression.CompressionBudget, lines: bytes = b"", status: int = 200) -> object:
+def start_compression(budget: compression.CompressionBudget, lines: bytes = b"", status: int = 200) -> object:
     request = Request(b"GET", b"/", b"1.1", {}, b"\r\nAccept-Encoding: gzip", 0, is_last=False)
     response = Response(status, b"", {}, lines or b"\r\nContent-Type: text/html", 5000, is_last=False)
     return budget.start_response(response, request)[1]
 
 
-def create_budget() -> http_compression.CompressionBudget:
-    return http_compression.CompressionBudget({b"gzip": lambda: None}, lambda: 100.0, lambda: 0.0)
+def create_budget() -> compression.CompressionBudget:
+    return compression.CompressionBudget({b"gzip": lambda: None}, lambda: 100.0, lambda: 0.0)
 
 
 @pytest.mark.parametrize(
@@ -150,13 +150,13 @@ def test_response_that_is_ineligible_for_compression_is_sent_uncompressed(lines:
 
 def test_compression_stops_when_memory_or_cpu_budget_is_used_up() -> None:
     budget = create_budget()
-    compressors = [start_compression(budget) for _ in range(http_compression.OPEN_MAX)]
+    compressors = [start_compression(budget) for _ in range(compression.OPEN_MAX)]
     assert start_compression(budget) is None
     for compressor in compressors:
         compressor.close()
     assert start_compression(budget) is not None
     assert start_compression(budget, status=206) is None
-    budget.charge(http_compression.BURST_S)
+    budget.charge(compression.BURST_S)
     assert start_compression(budget) is None
 
 

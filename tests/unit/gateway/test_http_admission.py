@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.gateway.core.http_headers import parse_forwarded_client_ip
-from swarmbus.gateway.plane.access_log import append_with_rotation
+from swarmbus.gateway.core.http.headers import parse_forwarded_client_ip
+from swarmbus.gateway.plane.resources.access_log import append_with_rotation
 
 
 @pytest.mark.parametrize(

@@ -8,11 +8,11 @@ import random
 
 import pytest
 
-from swarmbus.gateway.core.http_exchanges import IDLE_REUSE_MAX_S, HttpProxyStateMachine
-from swarmbus.gateway.core.http_headers import ForwardingHeaders, GatewayResponse
-from swarmbus.gateway.core.http_messages import RESPONSE_HEAD_BYTES_MAX, HttpMessageParser
-from swarmbus.gateway.core.http_peer import BUFFERED_BYTES_MAX, HttpPeerBuffers
-from swarmbus.gateway.core.http_states import (
+from swarmbus.gateway.core.http.exchanges import IDLE_REUSE_MAX_S, HttpProxyStateMachine
+from swarmbus.gateway.core.http.headers import ForwardingHeaders, GatewayResponse
+from swarmbus.gateway.core.http.messages import RESPONSE_HEAD_BYTES_MAX, HttpMessageParser
+from swarmbus.gateway.core.http.peer import BUFFERED_BYTES_MAX, HttpPeerBuffers
+from swarmbus.gateway.core.http.states import (
     TERMINAL_STATES,
     DialBackendAction,
     HttpConnectionState,
@@ -20,8 +20,8 @@ from swarmbus.gateway.core.http_states import (
     SwitchProtocolAction,
     WriteAccessLogAction,
 )
-from swarmbus.gateway.core.load_balancer import BackendPool, BackendTarget, RandomSource
-from swarmbus.gateway.core.traffic_counters import RequestMeter, TrafficCounters
+from swarmbus.gateway.core.load_balancing.load_balancer import BackendPool, BackendTarget, RandomSource
+from swarmbus.gateway.core.load_balancing.traffic_counters import RequestMeter, TrafficCounters
 from swarmbus.gateway.plane.messages import PortSettings
 from tests.support.seeds import SEED
 

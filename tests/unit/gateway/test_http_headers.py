@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from swarmbus.gateway.core.http_headers import (
+from swarmbus.gateway.core.http.headers import (
     BadRequest,
     ForwardingHeaders,
     check_headers,

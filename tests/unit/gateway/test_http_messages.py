@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from swarmbus.gateway.core.http_headers import BadRequest
-from swarmbus.gateway.core.http_messages import (
+from swarmbus.gateway.core.http.headers import BadRequest
+from swarmbus.gateway.core.http.messages import (
     CHUNKED,
     UNTIL_CLOSE,
     HttpMessageParser,

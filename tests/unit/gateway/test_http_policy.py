@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
-from swarmbus.gateway.core.http2_messages import format_request_head
-from swarmbus.gateway.core.http_headers import ForwardingHeaders, GatewayResponse
-from swarmbus.gateway.core.http_hooks import Admission
-from swarmbus.gateway.core.http_logins import ForwardAuthRules, accept_basic_login, parse_basic_credentials
-from swarmbus.gateway.core.http_messages import HttpMessageParser, Response
-from swarmbus.gateway.core.http_policy import HttpPolicy, strip_path_prefix
-from swarmbus.gateway.core.http_policy_settings import HttpPolicySettings
+from swarmbus.gateway.core.http.headers import ForwardingHeaders, GatewayResponse
+from swarmbus.gateway.core.http.hooks import Admission
+from swarmbus.gateway.core.http.http2_messages import format_request_head
+from swarmbus.gateway.core.http.logins import ForwardAuthRules, accept_basic_login, parse_basic_credentials
+from swarmbus.gateway.core.http.messages import HttpMessageParser, Response
+from swarmbus.gateway.core.http.policy import HttpPolicy, strip_path_prefix
+from swarmbus.gateway.core.http.policy_settings import HttpPolicySettings
 
 
 def admit(target: str = "/", *headers: str, host: str = "example.org", scheme: str = "http") -> Admission:

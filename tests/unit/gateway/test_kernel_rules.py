@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from swarmbus.gateway.core.nftables_rules import build_nftables_script, table_name
+from swarmbus.gateway.core.load_balancing.nftables_rules import build_nftables_script, table_name
 from swarmbus.kit.messages.routes import Backend, Route
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.specs import IngressConfig

@@ -6,7 +6,7 @@ import weakref
 
 import pytest
 
-from swarmbus.gateway.plane.loop import EpollEventLoop
+from swarmbus.gateway.plane.transport.loop import EpollEventLoop
 from swarmbus.kit.runtime.clock import SystemClock
 
 

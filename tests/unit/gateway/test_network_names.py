@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.gateway.core.stack_admission import check_service_isolation
-from swarmbus.gateway.core.stack_scope import ClusterObjectSnapshot, StackScope
+from swarmbus.gateway.core.authorization.stack_admission import check_service_isolation
+from swarmbus.gateway.core.authorization.stack_scope import ClusterObjectSnapshot, StackScope
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.ids import NetworkId, ServiceId
 from swarmbus.kit.model.objects import Network, Service

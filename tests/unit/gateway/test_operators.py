@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.gateway.core import operator_permissions
+from swarmbus.gateway.core.authorization import operator_permissions
 from swarmbus.kit.errors import Conflict, NotFound, PermissionDenied
 from swarmbus.kit.messages.control import UpdateServiceRequest
 from swarmbus.kit.messages.exec import Measure, RunCommand

@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from swarmbus.gateway.core.proxy_protocol import Address
-from swarmbus.gateway.plane.mesh import DATAGRAMS, RelayHeader, decode_relay_header, encode_relay_header
+from swarmbus.gateway.core.load_balancing.proxy_protocol import Address
+from swarmbus.gateway.plane.mesh.connector import DATAGRAMS, RelayHeader, decode_relay_header, encode_relay_header
 
 SOURCE, DESTINATION = Address("192.0.2.1", 5), Address("2001:db8::1", 80)
 

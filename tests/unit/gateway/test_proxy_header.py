@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmbus.gateway.core.proxy_protocol import (
+from swarmbus.gateway.core.load_balancing.proxy_protocol import (
     HEADER_BYTES_MAX,
     SIGNATURE,
     V1,

@@ -8,8 +8,8 @@ import msgspec
 import pytest
 
 from swarmbus.cli.formatting import redaction
-from swarmbus.gateway.core.redaction import _VALUES, needs_no_redaction, redact_for_role
-from swarmbus.gateway.core.role_permissions import MINIMUM_ROLE
+from swarmbus.gateway.core.authorization.redaction import _VALUES, needs_no_redaction, redact_for_role
+from swarmbus.gateway.core.authorization.role_permissions import MINIMUM_ROLE
 from swarmbus.kit.messages.control import ClusterReply, ObjectEvent, ObjectEvents, ServiceList, TaskList
 from swarmbus.kit.messages.diagnosis import HistoryReply
 from swarmbus.kit.messages.logs import LogBatch

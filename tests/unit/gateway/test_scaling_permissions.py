@@ -9,14 +9,14 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.gateway.core.operator_permissions import (
+from swarmbus.gateway.core.authorization.operator_permissions import (
     check_secret_or_config_rotation,
     check_service_creation,
     check_service_update,
 )
-from swarmbus.gateway.core.redaction import redact_for_role
-from swarmbus.gateway.core.stack_permissions import RULES
-from swarmbus.gateway.core.stack_scope import ClusterObjectSnapshot, StackScope
+from swarmbus.gateway.core.authorization.redaction import redact_for_role
+from swarmbus.gateway.core.authorization.stack_permissions import RULES
+from swarmbus.gateway.core.authorization.stack_scope import ClusterObjectSnapshot, StackScope
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied
 from swarmbus.kit.messages.control import UPDATE_SERVICE, UpdateServiceRequest
 from swarmbus.kit.model.ids import ServiceId

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.gateway.core.stack_event_filter import StackEventFilter
-from swarmbus.gateway.core.stack_permissions import RULES
-from swarmbus.gateway.core.stack_scope import ClusterObjectSnapshot, StackScope
+from swarmbus.gateway.core.authorization.stack_event_filter import StackEventFilter
+from swarmbus.gateway.core.authorization.stack_permissions import RULES
+from swarmbus.gateway.core.authorization.stack_scope import ClusterObjectSnapshot, StackScope
 from swarmbus.kit.errors import AlreadyExists, InvalidArgument, NotFound, PermissionDenied, SwarmError
 from swarmbus.kit.messages import control, secrets_configs, volumes
 from swarmbus.kit.model.ids import ConfigId, NetworkId, SecretId, ServiceId, SpecVersionId, TaskId, VolumeId

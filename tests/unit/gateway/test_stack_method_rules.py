@@ -5,9 +5,14 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from swarmbus.gateway.core.role_permissions import MINIMUM_ROLE
-from swarmbus.gateway.core.stack_permissions import FOR_OPERATORS, RULES, StackAccessRule, get_stack_access_rule
-from swarmbus.gateway.core.stack_scope import ClusterObjectSnapshot, StackScope
+from swarmbus.gateway.core.authorization.role_permissions import MINIMUM_ROLE
+from swarmbus.gateway.core.authorization.stack_permissions import (
+    FOR_OPERATORS,
+    RULES,
+    StackAccessRule,
+    get_stack_access_rule,
+)
+from swarmbus.gateway.core.authorization.stack_scope import ClusterObjectSnapshot, StackScope
 from swarmbus.kit.errors import NotFound, PermissionDenied
 from swarmbus.kit.messages.method import Call
 from swarmbus.kit.messages.metrics_history import METRICS, MetricsReply, MetricsRequest, ServiceMetrics
@@ -22,9 +27,7 @@ CI = User(name="ci", role=UserRole.OPERATOR, public_key=b"c" * 32, ends_at=2e9, 
 
 
 def test_every_user_api_method_has_rule_for_stack_scoped_users() -> None:
-    hint = (
-        "name it in gateway/core/stack_permissions.py: what may a user do with it who has to do with some stacks only?"
-    )
+    hint = "name it in gateway/core/authorization/stack_permissions.py: what may a user do with it who has to do with some stacks only?"
     assert set(RULES) == set(MINIMUM_ROLE), hint
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Container
 
-from swarmbus.gateway.core.traffic_counters import TrafficSample
-from swarmbus.gateway.core.traffic_reports import TrafficReportPlanner, merge_samples
+from swarmbus.gateway.core.load_balancing.traffic_counters import TrafficSample
+from swarmbus.gateway.core.load_balancing.traffic_reports import TrafficReportPlanner, merge_samples
 from swarmbus.kit.messages.routes import TrafficReport
 from swarmbus.kit.messages.service_load import ROWS_MAX, unpack_traffic
 

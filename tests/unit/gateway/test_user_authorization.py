@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.gateway.core.authorization import (
+from swarmbus.gateway.core.authorization.calls import (
     Allowed,
     AuthorizationState,
     Denied,
@@ -15,7 +15,7 @@ from swarmbus.gateway.core.authorization import (
     Principal,
     authorize_call,
 )
-from swarmbus.gateway.core.role_permissions import MINIMUM_ROLE, NOT_FOR_USERS
+from swarmbus.gateway.core.authorization.role_permissions import MINIMUM_ROLE, NOT_FOR_USERS
 from swarmbus.kit.errors import PermissionDenied, Unauthenticated, Unavailable
 from swarmbus.kit.messages.method import MANAGER, MANAGERS, USER, Call, Owner
 from swarmbus.kit.messages.registry import METHODS
@@ -44,7 +44,7 @@ def decided(method: Any, key: bytes, policy: AuthorizationState = POLICY, **over
 
 @pytest.mark.parametrize("method", CONTROL, ids=lambda method: method.name)
 def test_every_control_method_declares_required_user_role(method: Any) -> None:
-    hint = "name it in gateway/core/role_permissions.py: what may a viewer, an operator, an admin do with it?"
+    hint = "name it in gateway/core/authorization/role_permissions.py: what may a viewer, an operator, an admin do with it?"
     assert (method.name in MINIMUM_ROLE) is not (method.name in NOT_FOR_USERS), hint
 
 

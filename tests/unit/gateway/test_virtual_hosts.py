@@ -7,8 +7,8 @@ import ssl
 
 import pytest
 
-from swarmbus.gateway.core.client_hello import HELLO_BYTES_MAX, InvalidClientHello, parse_server_name
-from swarmbus.gateway.core.virtual_hosts import VirtualHosts, host_and_path, list_path_interpretations
+from swarmbus.gateway.core.http.virtual_hosts import VirtualHosts, host_and_path, list_path_interpretations
+from swarmbus.gateway.core.load_balancing.client_hello import HELLO_BYTES_MAX, InvalidClientHello, parse_server_name
 from tests.support.seeds import SEED
 
 

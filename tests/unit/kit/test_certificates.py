@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
-from swarmbus.gateway.plane.tls_stream import create_server_tls_context
+from swarmbus.gateway.plane.transport.tls_stream import create_server_tls_context
 from swarmbus.kit.model.security.certificates import find_certificate_problem
 from tests.support.pki import web_certificate
 

@@ -7,7 +7,7 @@ import tracemalloc
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.gateway.core.virtual_hosts import VirtualHosts
+from swarmbus.gateway.core.http.virtual_hosts import VirtualHosts
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.networking.ingress import (

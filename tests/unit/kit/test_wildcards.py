@@ -127,7 +127,7 @@ def test_duration_and_key_value_parsing_take_linear_time() -> None:
 
 
 SAFE_VARIABLE_PATTERNS = {
-    "gateway/core/http_policy.py": "inserts only letters, digits, and a fixed character class",
+    "gateway/core/http/policy.py": "inserts only letters, digits, and a fixed character class",
     "kit/model/languages/image_names.py": "inserts a constant",
     "kit/model/security/credential_text.py": "iterates over a table of constant patterns",
     "kit/runtime/line_pattern.py": "compiles a user's pattern only in the client, to validate it",

@@ -1,0 +1,1 @@
+"""Decides who may make a call, and what each user may see."""

@@ -1,0 +1,486 @@
+"""Defines the rules for each control API method when the caller's access is limited to certain stacks.
+
+The gateway applies these rules in addition to ``role_permissions``. A rule specifies which objects to load, how to
+check and rewrite the request, and how to filter the reply.
+
+Invariants:
+
+- A method without a rule is denied.
+- Names and IDs in a request are resolved only within the user's stacks. To the user, an object outside those stacks is
+  indistinguishable from one that doesn't exist.
+- A reply contains only objects that ``stack_scope`` makes visible to the user.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from swarmbus.gateway.core.authorization.image_permissions import find_foreign_images, is_store_command
+from swarmbus.gateway.core.authorization.operator_permissions import get_planned_service_specs, is_read_by
+from swarmbus.gateway.core.authorization.stack_admission import (
+    check_expiry_volumes,
+    check_name_in_user_stacks,
+    check_network_names,
+    check_service_isolation,
+    check_stack_label_unchanged,
+    check_volume_ownership,
+)
+from swarmbus.gateway.core.authorization.stack_scope import StackScope, format_stacks
+from swarmbus.kit.errors import Conflict, InvalidArgument, PermissionDenied, reject
+from swarmbus.kit.messages import (
+    alerts,
+    backup,
+    control,
+    deployments,
+    diagnosis,
+    extensions,
+    host_usage,
+    idempotency,
+    identity,
+    images,
+    issues,
+    logs,
+    metrics_history,
+    networks,
+    quotas,
+    rebalance,
+    routes,
+    secrets_configs,
+    volumes,
+)
+from swarmbus.kit.messages.exec import INPUT as EXEC_INPUT
+from swarmbus.kit.messages.exec import OPEN as EXEC
+from swarmbus.kit.messages.exec import OpenExec
+from swarmbus.kit.model.ids import ServiceId
+from swarmbus.kit.model.objects import Config, Secret, Service, Task
+from swarmbus.kit.model.security.users import User
+from swarmbus.kit.model.specs import Replicated
+from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
+
+EVERYTHING = ("services", "secrets", "configs", "networks", "volumes", "local_volumes")
+"""The object types to load when a request, reply, or error could mention any object by name."""
+_SERVICES = ("services",)
+_TASKS = ("services", "tasks")
+_NO_SERVICE = ServiceId("none")
+"""A placeholder ID for a user who has no services, because an empty filter would match every service."""
+
+
+def _pass_request_through(bounds: StackScope, request: Any) -> Any:
+    return request
+
+
+class StackAccessRule(Struct, frozen=True, kw_only=True):
+    """Defines how a method is handled for a stack-scoped user."""
+
+    reads: tuple[str, ...] = _SERVICES
+    """The fields of ``Inventory`` to load."""
+    check: Callable[[StackScope, Any], Any] = _pass_request_through
+    """Returns the request to forward, or raises an error to deny it."""
+    filter_reply: Callable[[StackScope, Any], Any] = StackScope.filter_reply
+    """Returns the part of a reply or stream item that the user may see."""
+
+
+_OPEN = StackAccessRule(reads=(), filter_reply=_pass_request_through)
+"""The rule for methods that involve no stack's data."""
+
+
+def get_stack_access_rule(name: str, user: User) -> StackAccessRule:
+    """Return the rule for a method. Raises PermissionDenied for cluster-wide methods."""
+    rule = RULES.get(name)
+    if rule is None:
+        raise PermissionDenied(
+            f"{user.name} is limited to {format_stacks(user)}, and {name} applies to the whole cluster: ask an admin"
+        )
+    return rule
+
+
+# -- reads
+
+
+def _make_reference_resolver(noun: str, kind: str) -> Callable[[StackScope, control.GetRequest], control.GetRequest]:
+    def resolve_reference(bounds: StackScope, request: control.GetRequest) -> control.GetRequest:
+        return replace(request, ref=bounds.find(noun, getattr(bounds.inventory, kind), request.ref).id)
+
+    return resolve_reference
+
+
+def _find_own_task(bounds: StackScope, ref: str) -> Task:
+    """Find one of the user's tasks by ID, name (``service.slot`` or ``service.slot.id``), or ID prefix."""
+    tasks = bounds.inventory.tasks
+    name, _, rest = ref.partition(".")
+    for service in bounds.own_services.values():
+        if ref.lower().startswith(f"{service.name.lower()}."):
+            name, rest = service.name, ref[len(service.name) + 1 :]
+    slot, _, task_id = rest.partition(".")
+    by_name = [
+        task
+        for task in tasks
+        if slot in {str(task.slot), task.node_id}
+        and bounds.own_services[task.service_id].name == name
+        and task_id in {"", task.id}
+    ]
+    by_name.sort(key=lambda task: (task.desired_state, -task.meta.created_at))
+    found = (
+        [task for task in tasks if task.id == ref] or by_name[:1] or [t for t in tasks if ref and t.id.startswith(ref)]
+    )
+    if len(found) != 1:
+        raise bounds.not_found_error("task", ref)
+    return found[0]
+
+
+def _authorize_get_task(bounds: StackScope, request: control.GetRequest) -> control.GetRequest:
+    return replace(request, ref=_find_own_task(bounds, request.ref).id)
+
+
+def _restrict_task_list_request(bounds: StackScope, request: control.ListRequest) -> control.ListRequest:
+    """Restrict a task list request to the user's services.
+
+    Filtering only the reply isn't enough: in a large cluster, the user's tasks might not be among the first results.
+    """
+    wanted = request.filters.service_ids or bounds.own_services
+    own = tuple(each for each in wanted if each in bounds.own_services) or (_NO_SERVICE,)
+    return replace(request, filters=replace(request.filters, service_ids=own))
+
+
+def _authorize_service_statuses(bounds: StackScope, request: control.StatusesRequest) -> control.StatusesRequest:
+    found = (bounds.find("service", bounds.inventory.services, each) for each in request.service_ids)
+    return replace(request, service_ids=tuple(each.id for each in found))
+
+
+def _authorize_metrics(bounds: StackScope, request: metrics_history.MetricsRequest) -> metrics_history.MetricsRequest:
+    found = (bounds.find("service", bounds.inventory.services, each) for each in request.services)
+    return replace(request, services=tuple(each.id for each in found))
+
+
+def _filter_metrics(bounds: StackScope, reply: metrics_history.MetricsReply) -> metrics_history.MetricsReply:
+    return replace(reply, services=tuple(each for each in reply.services if each.service_id in bounds.own_services))
+
+
+def _authorize_log_subscription(bounds: StackScope, request: logs.SubscribeLogs) -> logs.SubscribeLogs:
+    selector = request.selector
+    if selector.node_ids:
+        raise InvalidArgument.at(
+            "selector.node_ids",
+            f"would include logs from outside {bounds.stacks_description}",
+            hint="specify services or tasks",
+        )
+    services = (bounds.find("service", bounds.inventory.services, each).id for each in selector.service_ids)
+    tasks = (_find_own_task(bounds, each).id for each in selector.task_ids)
+    allowed = logs.LogSelector(
+        service_ids=tuple(services),
+        task_ids=tuple(tasks),
+        include_removed=selector.include_removed,
+        removed_refs=selector.removed_refs,
+        stacks=bounds.user.stacks if selector.include_removed else (),
+    )
+    return replace(request, selector=allowed)
+
+
+def _filter_log_lines(bounds: StackScope, batch: logs.LogBatch) -> logs.LogBatch:
+    """Return the lines of the user's services, and of removed services that were in the user's stacks."""
+    others = {each.id for each in bounds.others}
+    lines = (
+        each
+        for each in batch.lines
+        if each.service_id in bounds.own_services
+        or (each.service_id not in others and matches_any_stack(each.stack, bounds.user.stacks))
+    )
+    return replace(batch, lines=tuple(lines))
+
+
+def _authorize_diagnosis(bounds: StackScope, request: diagnosis.WhyRequest) -> diagnosis.WhyRequest:
+    for service in bounds.own_services.values():
+        if request.ref in {service.id, service.name}:
+            return replace(request, ref=service.id)
+    return replace(request, ref=_find_own_task(bounds, request.ref).id)
+
+
+def _filter_issues(bounds: StackScope, reply: issues.NeedsReply) -> issues.NeedsReply:
+    return bounds.mask_hidden_names(bounds.filter_reply(reply))  # type: ignore[no-any-return]
+
+
+def _authorize_volume_notices(
+    bounds: StackScope, request: volumes.VolumeNoticesRequest
+) -> volumes.VolumeNoticesRequest:
+    for spec in request.specs:
+        if spec.annotations.name not in bounds.own_service_names:
+            check_name_in_user_stacks(bounds, spec.annotations)
+        check_volume_ownership(bounds, spec)
+    return request
+
+
+def _filter_quotas(bounds: StackScope, reply: quotas.QuotaList) -> quotas.QuotaList:
+    """Filter a quota list to the quotas that apply to the user's stacks.
+
+    If a quota is set on a stack name pattern, its usage is the total of all stacks that match the pattern.
+    """
+    stacks = {
+        *bounds.user.stacks,
+        *(each.spec.annotations.labels[STACK_LABEL] for each in bounds.own_services.values()),
+    }
+    own = (
+        quota
+        for quota in reply.quotas
+        if matches_any_stack(quota.stack, bounds.user.stacks)
+        or any(matches_any_stack(stack, (quota.stack,)) for stack in stacks)
+    )
+    return replace(reply, quotas=tuple(own))
+
+
+def _authorize_planned_stack(bounds: StackScope, request: Any) -> Any:
+    if not matches_any_stack(request.stack, bounds.user.stacks):
+        raise InvalidArgument.at("stack", f"is not in {bounds.stacks_description}", request.stack)
+    return request
+
+
+def _authorize_quota_check(bounds: StackScope, request: quotas.CheckQuotasRequest) -> quotas.CheckQuotasRequest:
+    _authorize_planned_stack(bounds, request)
+    for spec in get_planned_service_specs(bounds.user, request):
+        check_network_names(bounds, request.stack, spec)
+    return request
+
+
+# -- writes
+
+
+def _authorize_create_service(
+    bounds: StackScope, request: control.CreateServiceRequest
+) -> control.CreateServiceRequest:
+    check_name_in_user_stacks(bounds, request.spec.annotations)
+    check_service_isolation(bounds, request.spec)
+    return request
+
+
+def _authorize_update_service(
+    bounds: StackScope, request: control.UpdateServiceRequest
+) -> control.UpdateServiceRequest:
+    before = _find_own_service(bounds, request.service_id)
+    if before.meta.version != request.version:
+        raise Conflict(f"service {before.name} was modified concurrently: try again")
+    for spec in filter(None, (request.spec, before.previous_spec if request.rollback or request.abort else None)):
+        check_stack_label_unchanged(bounds, before, spec.annotations)
+        check_service_isolation(bounds, spec, before.spec)
+    return replace(request, service_id=before.id)
+
+
+def _authorize_remove_service(
+    bounds: StackScope, request: control.RemoveServiceRequest
+) -> control.RemoveServiceRequest:
+    return replace(request, service_id=_find_own_service(bounds, request.service_id).id)
+
+
+def _find_own_service(bounds: StackScope, ref: str) -> Service:
+    return bounds.find_owned_object("service", bounds.inventory.services, ref)
+
+
+def _authorize_remove_task(bounds: StackScope, request: control.RemoveTaskRequest) -> control.RemoveTaskRequest:
+    return replace(request, task_id=_find_own_task(bounds, request.task_id).id)
+
+
+def _authorize_exec(bounds: StackScope, request: OpenExec) -> OpenExec:
+    if is_store_command(request.act):
+        return request  # The operator checks allow this command only in the stack image store, for the user's stacks.
+    return replace(request, task_id=_find_own_task(bounds, request.task_id).id)
+
+
+def _authorize_image_lookup(bounds: StackScope, request: images.ResolveImage) -> images.ResolveImage:
+    reject(find_foreign_images(bounds.user, (request.image,), bounds.inventory.services))
+    return request
+
+
+def _authorize_create_object(bounds: StackScope, request: Any) -> Any:
+    check_name_in_user_stacks(bounds, request.spec.annotations)
+    check_expiry_volumes(bounds, request.spec.annotations)
+    return request
+
+
+def _find_own_secret_or_config(bounds: StackScope, request: Any) -> Secret | Config:
+    if hasattr(request, "secret_id"):
+        return bounds.find_owned_object("secret", bounds.inventory.secrets, request.secret_id)
+    return bounds.find_owned_object("config", bounds.inventory.configs, request.config_id)
+
+
+def _authorize_secret_config_update(bounds: StackScope, request: Any) -> Any:
+    obj = _find_own_secret_or_config(bounds, request)
+    check_stack_label_unchanged(bounds, obj, request.spec.annotations)
+    check_expiry_volumes(bounds, request.spec.annotations)
+    return _with_resolved_id(request, obj)
+
+
+def _authorize_secret_config_removal(bounds: StackScope, request: Any) -> Any:
+    return _with_resolved_id(request, _find_own_secret_or_config(bounds, request))
+
+
+def _authorize_secret_config_rotation(bounds: StackScope, request: Any) -> Any:
+    """Reject the rotation of a secret or config that other stacks use, because it would replace their tasks."""
+    obj = _find_own_secret_or_config(bounds, request)
+    for service in bounds.others:
+        if is_read_by(service, obj.name):
+            raise PermissionDenied(
+                f"{obj.name} is also used outside {bounds.stacks_description}: ask an admin to rotate it"
+            )
+    return _with_resolved_id(request, obj)
+
+
+def _with_resolved_id(request: Any, obj: Secret | Config) -> Any:
+    return replace(request, **{"secret_id" if isinstance(obj, Secret) else "config_id": obj.id})
+
+
+def _authorize_remove_network(
+    bounds: StackScope, request: networks.RemoveNetworkRequest
+) -> networks.RemoveNetworkRequest:
+    return replace(
+        request, network_id=bounds.find_owned_object("network", bounds.inventory.networks, request.network_id).id
+    )
+
+
+def _authorize_rebalance(bounds: StackScope, request: rebalance.RebalanceRequest) -> rebalance.RebalanceRequest:
+    found = [_find_own_service(bounds, each) for each in request.services] or [
+        each for each in bounds.own_services.values() if isinstance(each.spec.mode, Replicated)
+    ]
+    if not found:
+        raise bounds.not_found_error("service", "")
+    return replace(request, services=tuple(each.id for each in found))
+
+
+def _filter_rebalance_moves(bounds: StackScope, reply: rebalance.RebalanceReply) -> rebalance.RebalanceReply:
+    own = tuple(each for each in reply.moves if each.service_name in bounds.own_service_names)
+    known = {*(each.id for each in bounds.inventory.tasks), *(each.successor for each in own)}
+    return replace(reply, moves=own, under_way=tuple(each for each in reply.under_way if each in known))
+
+
+def _authorize_local_volume_change(bounds: StackScope, request: Any) -> Any:
+    """Allow the user to pin or remove a local volume only if it belongs to one of their stacks.
+
+    Without this permission, preview environments would leave volumes behind permanently. It adds no risk, because the
+    user's tasks can already empty these volumes. A volume that an admin granted to a service isn't included, because
+    its name is outside the stack.
+    """
+    name = request.name.partition("/")[2] or request.name  # Strip the prefix from docker/NAME or node/NAME.
+    if not bounds.is_own_name(name) or bounds.is_mounted_by_other_stack(name):
+        raise bounds.not_found_error("volume", request.name)
+    return request
+
+
+_WITH_SECRETS = ("services", "secrets")
+_WITH_CONFIGS = ("services", "configs")
+_MASK_NAMES: Callable[[StackScope, Any], Any] = StackScope.mask_hidden_names
+
+RULES: dict[str, StackAccessRule | None] = {
+    # The user can see the cluster's identity, and the names and states of its nodes.
+    control.GET_CLUSTER.name: StackAccessRule(reads=()),
+    control.UPDATE_CLUSTER.name: None,
+    # The user may call this method, but the node metrics are removed from the reply.
+    host_usage.NODE_USAGE.name: StackAccessRule(reads=()),
+    control.LIST_NODES.name: StackAccessRule(reads=()),
+    control.GET_NODE.name: StackAccessRule(reads=()),
+    control.UPDATE_NODE.name: None,
+    control.REMOVE_NODE.name: None,
+    control.VERSION.name: _OPEN,
+    control.WHOAMI.name: _OPEN,
+    # Rules for services and their tasks.
+    control.LIST_SERVICES.name: StackAccessRule(),
+    control.GET_SERVICE.name: StackAccessRule(check=_make_reference_resolver("service", "services")),
+    control.CREATE_SERVICE.name: StackAccessRule(reads=EVERYTHING, check=_authorize_create_service),
+    control.UPDATE_SERVICE.name: StackAccessRule(reads=EVERYTHING, check=_authorize_update_service),
+    control.REMOVE_SERVICE.name: StackAccessRule(check=_authorize_remove_service),
+    # ``deployment_permissions`` then applies the rules in this table to each planned write.
+    deployments.CHECK_DEPLOYMENT.name: StackAccessRule(reads=(), check=_authorize_planned_stack),
+    control.SERVICE_STATUSES.name: StackAccessRule(check=_authorize_service_statuses),
+    metrics_history.METRICS.name: StackAccessRule(check=_authorize_metrics, filter_reply=_filter_metrics),
+    control.LIST_TASKS.name: StackAccessRule(check=_restrict_task_list_request),
+    control.COUNT_TASKS.name: StackAccessRule(),
+    control.GET_TASK.name: StackAccessRule(reads=_TASKS, check=_authorize_get_task),
+    control.REMOVE_TASK.name: StackAccessRule(reads=_TASKS, check=_authorize_remove_task),
+    EXEC.name: StackAccessRule(reads=_TASKS, check=_authorize_exec, filter_reply=_pass_request_through),
+    EXEC_INPUT.name: _OPEN,  # The dispatcher checks that this user opened the exec session.
+    logs.SUBSCRIBE.name: StackAccessRule(
+        reads=_TASKS, check=_authorize_log_subscription, filter_reply=_filter_log_lines
+    ),
+    rebalance.REBALANCE.name: StackAccessRule(
+        reads=_TASKS, check=_authorize_rebalance, filter_reply=_filter_rebalance_moves
+    ),
+    # Rules for secrets and configs.
+    secrets_configs.LIST_SECRETS.name: StackAccessRule(),
+    secrets_configs.GET_SECRET.name: StackAccessRule(
+        reads=_WITH_SECRETS, check=_make_reference_resolver("secret", "secrets")
+    ),
+    secrets_configs.CREATE_SECRET.name: StackAccessRule(check=_authorize_create_object),
+    secrets_configs.UPDATE_SECRET.name: StackAccessRule(reads=_WITH_SECRETS, check=_authorize_secret_config_update),
+    secrets_configs.REMOVE_SECRET.name: StackAccessRule(reads=_WITH_SECRETS, check=_authorize_secret_config_removal),
+    secrets_configs.ROTATE_SECRET.name: StackAccessRule(reads=_WITH_SECRETS, check=_authorize_secret_config_rotation),
+    secrets_configs.LIST_CONFIGS.name: StackAccessRule(),
+    secrets_configs.GET_CONFIG.name: StackAccessRule(
+        reads=_WITH_CONFIGS, check=_make_reference_resolver("config", "configs")
+    ),
+    secrets_configs.CREATE_CONFIG.name: StackAccessRule(check=_authorize_create_object),
+    secrets_configs.UPDATE_CONFIG.name: StackAccessRule(reads=_WITH_CONFIGS, check=_authorize_secret_config_update),
+    secrets_configs.REMOVE_CONFIG.name: StackAccessRule(reads=_WITH_CONFIGS, check=_authorize_secret_config_removal),
+    secrets_configs.ROTATE_CONFIG.name: StackAccessRule(reads=_WITH_CONFIGS, check=_authorize_secret_config_rotation),
+    # Rules for networks and volumes.
+    networks.LIST_NETWORKS.name: StackAccessRule(),
+    networks.GET_NETWORK.name: StackAccessRule(
+        reads=("services", "networks"), check=_make_reference_resolver("network", "networks")
+    ),
+    networks.CREATE_NETWORK.name: StackAccessRule(check=_authorize_create_object),
+    networks.REMOVE_NETWORK.name: StackAccessRule(reads=("services", "networks"), check=_authorize_remove_network),
+    volumes.LIST_VOLUMES.name: StackAccessRule(),
+    volumes.GET_VOLUME.name: StackAccessRule(
+        reads=("services", "volumes"), check=_make_reference_resolver("volume", "volumes")
+    ),
+    volumes.CREATE_VOLUME.name: None,
+    volumes.UPDATE_VOLUME.name: None,
+    volumes.REMOVE_VOLUME.name: None,
+    volumes.PLAN_VOLUME_MOVE.name: None,
+    volumes.LIST_LOCAL_VOLUMES.name: StackAccessRule(),
+    volumes.KEEP_VOLUME.name: StackAccessRule(
+        reads=EVERYTHING, check=_authorize_local_volume_change, filter_reply=_MASK_NAMES
+    ),
+    volumes.REMOVE_LOCAL_VOLUME.name: StackAccessRule(reads=EVERYTHING, check=_authorize_local_volume_change),
+    volumes.VOLUME_NOTICES.name: StackAccessRule(
+        reads=EVERYTHING, check=_authorize_volume_notices, filter_reply=_MASK_NAMES
+    ),
+    volumes.VOLUME_PROBLEMS.name: StackAccessRule(reads=EVERYTHING, filter_reply=_filter_issues),
+    # Rules for events and diagnostics. ``stack_event_filter`` filters the events.
+    control.WATCH.name: StackAccessRule(),
+    diagnosis.HISTORY.name: StackAccessRule(),
+    diagnosis.WHY.name: StackAccessRule(
+        reads=(*EVERYTHING, "tasks"), check=_authorize_diagnosis, filter_reply=_MASK_NAMES
+    ),
+    issues.NEEDS.name: StackAccessRule(reads=EVERYTHING, filter_reply=_filter_issues),
+    # Rules for quotas.
+    quotas.LIST_QUOTAS.name: StackAccessRule(filter_reply=_filter_quotas),
+    quotas.CHECK_QUOTAS.name: StackAccessRule(
+        reads=EVERYTHING, check=_authorize_quota_check, filter_reply=_pass_request_through
+    ),
+    quotas.SET_QUOTA.name: None,
+    quotas.REMOVE_QUOTA.name: None,
+    # Rules for all other methods.
+    images.RESOLVE.name: StackAccessRule(check=_authorize_image_lookup, filter_reply=_pass_request_through),
+    images.OPEN_STACK_STORE.name: _OPEN,
+    idempotency.OUTCOME.name: _OPEN,
+    routes.STATUS.name: None,
+    extensions.LIST_EXTENSIONS.name: None,
+    extensions.GET_EXTENSION.name: None,
+    extensions.CREATE_EXTENSION.name: None,
+    extensions.REMOVE_EXTENSION.name: None,
+    extensions.LIST_RESOURCES.name: None,
+    extensions.GET_RESOURCE.name: None,
+    extensions.CREATE_RESOURCE.name: None,
+    extensions.UPDATE_RESOURCE.name: None,
+    extensions.REMOVE_RESOURCE.name: None,
+    backup.BACKUP.name: None,
+    backup.RESTORE.name: None,
+    identity.UNLOCK_KEY.name: None,
+    alerts.TRY.name: None,
+}
+"""The rule for each method. None means that the method affects the whole cluster and is denied."""
+FOR_OPERATORS = frozenset({volumes.KEEP_VOLUME.name, volumes.REMOVE_LOCAL_VOLUME.name})
+"""Methods that normally require an admin, because they can affect the data in any volume.
+
+An operator who is limited to certain stacks may call them for the volumes of those stacks.
+"""

@@ -1,0 +1,341 @@
+"""Determines which objects a user owns and may see when the user's access is limited to certain stacks.
+
+``stack_permissions`` uses this module.
+
+Invariants:
+
+- The user owns an object only if it is explicitly marked as part of one of their stacks.
+- Objects of a type that this module doesn't handle are hidden.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cached_property
+from itertools import chain, product
+from typing import Any, TypeVar
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from swarmbus.gateway.core.authorization.operator_permissions import may_expand_to
+from swarmbus.kit.errors import NotFound, SwarmError, from_wire
+from swarmbus.kit.messages.control import ServiceStatus, TaskCount
+from swarmbus.kit.messages.issues import Need
+from swarmbus.kit.messages.rebalance import Move
+from swarmbus.kit.messages.volumes import LocalVolumeEntry, VolumeProblem
+from swarmbus.kit.model.cluster_specs import ClusterSpec
+from swarmbus.kit.model.languages.wildcards import NameSet
+from swarmbus.kit.model.networking.engine_names import GLIBC_LABEL
+from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
+from swarmbus.kit.model.objects import (
+    Cluster,
+    Config,
+    EngineDescription,
+    Network,
+    Node,
+    NodeCertificate,
+    NodeDescription,
+    NodeStatus,
+    RootCa,
+    Secret,
+    Service,
+    SpecVersion,
+    Task,
+    Volume,
+)
+from swarmbus.kit.model.security.users import User
+from swarmbus.kit.model.specs import Annotations, NodeSpec
+from swarmbus.kit.model.stacks import STACK_LABEL, get_allowed_stack_patterns, matches_any_stack
+from swarmbus.kit.model.states import MountType, Role
+from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN
+
+Owned = Service | Secret | Config | Network | Volume
+"""The object types that have a label for the stack that owns them."""
+OwnedT = TypeVar("OwnedT", Service, Secret, Config, Network, Volume)
+ValueT = TypeVar("ValueT")
+_MASK = "(outside your stacks)"
+
+
+class ClusterObjectSnapshot(Struct, frozen=True, kw_only=True):
+    """The cluster objects that are needed to check a request."""
+
+    services: tuple[Service, ...] = ()
+    tasks: tuple[Task, ...] = ()
+    """Only the tasks of the user's own services."""
+    secrets: tuple[Secret, ...] = ()
+    configs: tuple[Config, ...] = ()
+    networks: tuple[Network, ...] = ()
+    volumes: tuple[Volume, ...] = ()
+    local_volumes: tuple[LocalVolumeEntry, ...] = ()
+
+
+class StackScope:
+    """A user's view of the cluster for the duration of one request."""
+
+    def __init__(self, user: User, inventory: ClusterObjectSnapshot) -> None:
+        self.user = user
+        self.inventory = inventory
+        self.own_services = {each.id: each for each in inventory.services if self.owns(each)}
+        self.others = tuple(each for each in inventory.services if each.id not in self.own_services)
+
+    def owns(self, obj: Owned | SpecVersion) -> bool:
+        return matches_any_stack(_get_stack_name(_get_object_labels(obj)), self.user.stacks)
+
+    def can_see(self, obj: Owned) -> bool:
+        """Return whether the user owns an object, or the object is shared with a stack name that the user may use.
+
+        The ingress network is visible to all users.
+        """
+        if self.owns(obj) or (isinstance(obj, Network) and obj.spec.ingress):
+            return True
+        if isinstance(obj, Service):
+            return False
+        pairs = product(get_allowed_stack_patterns(_get_object_labels(obj)), self.user.stacks)
+        return any(matches_any_stack(one, (mine,)) or matches_any_stack(mine, (one,)) for one, mine in pairs)
+
+    def may_use(self, obj: Owned, stack: str) -> bool:
+        """Return whether a service in one of the user's stacks may use an object."""
+        return self.owns(obj) or matches_any_stack(stack, get_allowed_stack_patterns(_get_object_labels(obj)))
+
+    def find(self, noun: str, objects: Iterable[OwnedT], ref: str) -> OwnedT:
+        """Find a visible object by ID, name, or ID prefix. Raises NotFound.
+
+        Hidden objects are ignored, so they can't make a name or prefix ambiguous.
+        """
+        own = [each for each in objects if self.can_see(each)]
+        current = [each for each in own if getattr(each, "superseded_by", None) is None]
+        found = (
+            [each for each in own if each.id == ref]
+            or [each for each in current if each.name.lower() == ref.lower()]
+            or [each for each in own if ref and each.id.startswith(ref)]
+        )
+        if len(found) != 1:
+            raise self.not_found_error(noun, ref)
+        return found[0]
+
+    def find_owned_object(self, noun: str, objects: Iterable[OwnedT], ref: str) -> OwnedT:
+        """Like ``find``, but only for objects that the user may change, which excludes those shared by other stacks."""
+        found = self.find(noun, objects, ref)
+        if not self.owns(found):
+            raise self.not_found_error(noun, ref)
+        return found
+
+    def not_found_error(self, noun: str, ref: str) -> NotFound:
+        return NotFound(f"{noun} {ref!r} not found in {self.stacks_description}")
+
+    @property
+    def stacks_description(self) -> str:
+        return format_stacks(self.user)
+
+    # -- names
+
+    def name_belongs_to_stack(self, name: str, stack: str) -> bool:
+        """Return whether an object name starts with a stack's prefix and doesn't match a longer stack name.
+
+        For example, ``shop_old_data`` belongs to the stack ``shop_old`` if that stack exists, and not to ``shop``.
+        """
+        theirs = (other for other in self.other_stacks if len(other) > len(stack))
+        return name.startswith(f"{stack}_") and not any(name.startswith(f"{other}_") for other in theirs)
+
+    def is_own_name(self, name: str) -> bool:
+        """Return whether an object name has the prefix of a stack that the user may use, even if it doesn't exist yet."""
+        stacks = (name[:end] for end, letter in enumerate(name) if letter == "_")
+        return any(
+            matches_any_stack(stack, self.user.stacks) and self.name_belongs_to_stack(name, stack) for stack in stacks
+        )
+
+    def sees_local_volume(self, name: str) -> bool:
+        """Return whether a local volume has a name in the user's stacks or is mounted by one of the user's services."""
+        return self.is_own_name(name) or _any_service_mounts_volume(self.own_services.values(), name)
+
+    def is_mounted_by_other_stack(self, name: str) -> bool:
+        return _any_service_mounts_volume(self.others, name)
+
+    @cached_property
+    def other_stacks(self) -> frozenset[str]:
+        """The names of the stacks outside the user's scope."""
+        inventory = self.inventory
+        objects: Iterable[Owned] = chain(
+            inventory.services, inventory.secrets, inventory.configs, inventory.networks, inventory.volumes
+        )
+        found = {_get_stack_name(_get_object_labels(each)) for each in objects}
+        return frozenset(stack for stack in found if stack and not matches_any_stack(stack, self.user.stacks))
+
+    # -- filtering replies
+
+    def filter_reply(self, value: ValueT) -> ValueT:
+        """Remove hidden objects from a reply. Raises NotFound if a required object is hidden."""
+        filtered: dict[str, object] = {}
+        for field in msgspec.structs.fields(type(value)):  # type: ignore[arg-type]
+            field_value = getattr(value, field.name)
+            if isinstance(field_value, tuple):
+                filtered[field.name] = tuple(
+                    each for visible_part in field_value if (each := self.filter_object(visible_part)) is not None
+                )
+            elif isinstance(field_value, Struct):
+                filtered[field.name] = self.filter_object(field_value)
+                if filtered[field.name] is None and field.required:
+                    raise NotFound(f"object not found in {self.stacks_description}")
+        return replace(value, **filtered)  # type: ignore[type-var]
+
+    def filter_object(self, obj: Any) -> object | None:
+        """Return the visible part of an object, or None if it is hidden."""
+        match obj:
+            case Node():
+                return _strip_node_details(obj)
+            case Cluster():
+                return _strip_cluster_settings(obj)
+            case str():
+                return obj if obj in self.own_service_names else None  # Strings in a reply's lists are service names.
+            case _:
+                return self._filter_stack_object(obj)
+
+    def _filter_stack_object(self, obj: Any) -> object | None:
+        match obj:
+            case Service():
+                return self._hide_foreign_previous_spec(obj) if self.owns(obj) else None
+            case Secret() | Config() | Network() | Volume():
+                return obj if self.can_see(obj) else None
+            case SpecVersion():
+                return obj if self.owns(obj) or self._is_current_version(obj) else None
+            case Task() | ServiceStatus() | TaskCount():
+                return obj if obj.service_id in self.own_services else None
+            case LocalVolumeEntry():
+                return self._filter_local_volume(obj)
+            case VolumeProblem():
+                is_owned = obj.service in self.own_service_names if obj.service else self.sees_local_volume(obj.volume)
+                return obj if is_owned else None
+            case Move():
+                return obj if obj.service_name in self.own_service_names else None
+            case Need():
+                return obj if matches_any_stack(obj.stack, self.user.stacks) else None
+            case _:
+                return None
+
+    def _is_current_version(self, version: SpecVersion) -> bool:
+        """Return whether one of the user's services still uses this version of a task spec.
+
+        The version may have been created while the service belonged to another stack.
+        """
+        service = self.own_services.get(version.service_id)
+        return service is not None and service.spec.task == version.task
+
+    def _hide_foreign_previous_spec(self, service: Service) -> Service:
+        """Return the service, without its previous spec if that spec belongs to a stack outside the user's scope."""
+        before = service.previous_spec
+        if before is None or matches_any_stack(_get_stack_name(before.annotations.labels), self.user.stacks):
+            return service
+        return replace(service, previous_spec=None)
+
+    def _filter_local_volume(self, entry: LocalVolumeEntry) -> LocalVolumeEntry | None:
+        if not self.sees_local_volume(entry.volume.name):
+            return None
+        return replace(entry, used_by=tuple(each for each in entry.used_by if self._is_own_slot(each)))
+
+    def _is_own_slot(self, name: str) -> bool:
+        """Return whether a name is one of the user's services or one of their slots, such as ``db.1``."""
+        return name in self.own_service_names or name.rpartition(".")[0] in self.own_service_names
+
+    @cached_property
+    def own_service_names(self) -> frozenset[str]:
+        return frozenset(each.name for each in self.own_services.values())
+
+    # -- masking names in messages
+
+    def mask_hidden_names(self, value: Any, requested_name: str = "") -> Any:
+        """Recursively mask the names and IDs of hidden objects in text.
+
+        ``requested_name``, a name from the user's request, is preserved.
+        """
+        match value:
+            case str() if self._hidden_object_names is not None:
+                return self._hidden_object_names.replace(
+                    value, lambda name: requested_name if name == requested_name else _MASK
+                )
+            case tuple():
+                return tuple(self.mask_hidden_names(each, requested_name) for each in value)
+            case Struct():
+                fields = {
+                    name: self.mask_hidden_names(getattr(value, name), requested_name)
+                    for name in value.__struct_fields__
+                }
+                return replace(value, **fields)
+            case _:
+                return value
+
+    def mask_names_in_error(self, error: SwarmError, requested_name: str = "") -> SwarmError:
+        """Return an error that reveals only the existence of hidden objects, and not their names."""
+        details = replace(error.details, problems=self.mask_hidden_names(error.details.problems, requested_name))
+        return from_wire(error.code, self.mask_hidden_names(error.message, requested_name), details)
+
+    @cached_property
+    def _hidden_object_names(self) -> NameSet | None:
+        inventory = self.inventory
+        objects: Sequence[Owned] = (
+            *self.others, *inventory.secrets, *inventory.configs, *inventory.networks, *inventory.volumes,
+        )  # fmt: skip
+        hidden = {name for each in objects if not self.can_see(each) for name in (each.id, each.name)}
+        hidden |= {each.volume.name for each in inventory.local_volumes if not self.sees_local_volume(each.volume.name)}
+        hidden |= self.other_stacks
+        hidden -= {*self.own_service_names, ""}
+        return NameSet(hidden) if hidden else None
+
+
+def format_stacks(user: User) -> str:
+    """Format a user's stacks for use in a message."""
+    return f"the stack{'s' if len(user.stacks) > 1 else ''} {', '.join(user.stacks)}"
+
+
+def _any_service_mounts_volume(services: Iterable[Service], name: str) -> bool:
+    specs = (spec for each in services for spec in (each.spec, each.previous_spec) if spec is not None)
+    mounts = (mount for spec in specs for mount in spec.task.container.mounts)
+    return any(
+        mount.type is MountType.VOLUME and mount.source and may_expand_to(mount.source, name) for mount in mounts
+    )
+
+
+def _get_object_labels(obj: Owned | SpecVersion) -> Mapping[str, str]:
+    return obj.annotations.labels if isinstance(obj, SpecVersion) else obj.spec.annotations.labels
+
+
+def _get_stack_name(labels: Mapping[str, str]) -> str:
+    return labels.get(STACK_LABEL, "")
+
+
+def _strip_node_details(node: Node) -> Node:
+    """Reduce a node to the fields that deployments need, plus a manager's certificate.
+
+    Omits labels, metrics, and settings.
+    """
+    is_manager = node.role is Role.MANAGER
+    description, status = node.description, node.status
+    plugins = tuple(each for each in description.engine.plugins if each in {OVERLAY_PLUGIN, CONFINEMENT_PLUGIN})
+    labels = {name: value for name, value in description.engine.labels.items() if name == GLIBC_LABEL}
+    return Node(
+        id=node.id,
+        meta=node.meta,
+        spec=NodeSpec(annotations=Annotations(name=node.spec.annotations.name), availability=node.spec.availability),
+        description=NodeDescription(
+            hostname=description.hostname,
+            platform=description.platform,
+            engine=EngineDescription(plugins=plugins, labels=labels),
+            drivers=description.drivers,
+        ),
+        status=NodeStatus(
+            state=status.state, since=status.since, archived=status.archived, addr=status.addr if is_manager else ""
+        ),
+        manager_status=node.manager_status,
+        certificate=NodeCertificate(certificate=node.certificate.certificate) if is_manager else NodeCertificate(),
+        role=node.role,
+        remote_addr=node.remote_addr,
+    )
+
+
+def _strip_cluster_settings(cluster: Cluster) -> Cluster:
+    """Reduce a cluster to its identity, without any settings."""
+    root = RootCa(ca_cert=cluster.root_ca.ca_cert, digest=cluster.root_ca.digest)
+    return Cluster(
+        id=cluster.id, meta=cluster.meta, spec=ClusterSpec(annotations=cluster.spec.annotations), root_ca=root
+    )

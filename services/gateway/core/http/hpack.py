@@ -1,0 +1,205 @@
+"""Converts between HTTP/2 header blocks (HPACK, RFC 7541) and the header lines that ``core/http/messages`` parses.
+
+The decoder's table stores validated lines of the form ``CRLF name: value``, so a repeated field costs one list lookup.
+
+Invariants:
+
+- A name or value that HTTP/1.1 could interpret differently is replaced with NUL bytes, which every parser rejects.
+- The size of a header list is checked before its fields are joined.
+- The encoder has no dynamic table, so the size of one response reveals nothing about another.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+TABLE_BYTES = 4096
+LITERAL_FIELDS_MAX = 1000
+CACHED_FIELDS_MAX = 2048
+CACHED_LINE_BYTES_MAX = 256
+_FIELD_OVERHEAD = 32 - len(b"\r\n: ")
+"""A field's size is its name, its value, and 32 bytes (section 4.1)."""
+_SIZE_UPDATES_BYTES_MAX = 10
+_UNCACHED = frozenset({b"set-cookie", b"cookie", b"authorization", b":path"})
+_STATIC = (
+    b":authority|:method=GET|:method=POST|:path=/|:path=/index.html|:scheme=http|:scheme=https|:status=200|:status=204|"
+    b":status=206|:status=304|:status=400|:status=404|:status=500|accept-charset|accept-encoding=gzip, deflate|"
+    b"accept-language|accept-ranges|accept|access-control-allow-origin|age|allow|authorization|cache-control|"
+    b"content-disposition|content-encoding|content-language|content-length|content-location|content-range|content-type|"
+    b"cookie|date|etag|expect|expires|from|host|if-match|if-modified-since|if-none-match|if-range|if-unmodified-since|"
+    b"last-modified|link|location|max-forwards|proxy-authenticate|proxy-authorization|range|referer|refresh|retry-after|"
+    b"server|set-cookie|strict-transport-security|transfer-encoding|user-agent|vary|via|www-authenticate"
+).split(b"|")
+_LINES = [b"", *(b"\r\n%b: %b" % field.partition(b"=")[::2] for field in _STATIC)]
+_NAMES = {field.partition(b"=")[0]: index for index, field in enumerate(_STATIC, 1)}
+_FIRST_DYNAMIC = len(_LINES)
+_NAME = re.compile(rb":?[!#$%&'*+.^_`|~0-9a-z-]++")
+_VALUE = re.compile(rb"(?![ \t])[^\0\r\n]*+(?<![ \t])")
+_SYMBOLS_BY_BITS = {
+    5: b"012aceiost", 6: b" %-./3456789=A_bdfghlmnpru", 7: b":BCDEFGHIJKLMNOPQRSTUVWYjkqvwxyz", 8: b"&*,;XZ",
+    10: b'!"()?', 11: b"'+|", 12: b"#>", 13: b"\0$@[]~", 14: b"^}", 15: b"<`{", 19: b"\\\xc3\xd0",
+    20: bytes.fromhex("808283a2b8c2e0e2"), 21: bytes.fromhex("99a1a7acb0b1b3d1d8d9e3e5e6"),
+    22: bytes.fromhex("8184858688929a9ca0a3a4a9aaadb2b5b9babbbdbec4c6e4e8e9"),
+    23: bytes.fromhex("0187898a8b8c8d8f93959697989b9d9ea5a6a8aeafb4b6b7bcbfc5e7ef"),
+    24: bytes.fromhex("098e9091949fabced7e1eced"), 25: bytes.fromhex("c7cfeaeb"),
+    26: bytes.fromhex("c0c1c8c9cacdd2d5dadbeef0f2f3ff"), 27: bytes.fromhex("cbccd3d4d6dddedff1f4f5f6f7f8fafbfcfdfe"),
+    28: bytes.fromhex("020304050607080b0c0e0f1011121314151718191a1b1c1d1e1f7fdcf9"), 30: b"\n\r\x16",
+}  # fmt: skip
+"""The symbols of the Huffman code by code length. The code is canonical, so the lengths define it (appendix B)."""
+
+_HuffmanState = dict[str, Any]
+"""Maps a hex digit to the next state and the decoded bytes. A string may end in a state that has the key ""."""
+
+
+class HpackError(Exception):
+    """A header block is invalid, so the connection's header table can no longer be trusted."""
+
+
+def _build_huffman_decoder() -> _HuffmanState:
+    """Return the initial state of a state machine that decodes four bits at a time."""
+    symbols, number, previous_bits = {}, 0, 0
+    for bits, group in _SYMBOLS_BY_BITS.items():
+        number <<= bits - previous_bits
+        previous_bits = bits
+        for symbol in group:
+            symbols[f"{number:0{bits}b}"] = bytes([symbol])
+            number += 1
+    states: dict[str, _HuffmanState] = {code[:end]: {} for code in symbols for end in range(len(code))}
+    for prefix, state in states.items():
+        for nibble in range(16):
+            pending, decoded = prefix, b""
+            for bit in f"{nibble:04b}":
+                pending += bit
+                if pending in symbols:
+                    pending, decoded = "", symbols[pending]
+            if pending in states:
+                state[f"{nibble:x}"] = states[pending], decoded
+        if len(prefix) < 8 and "0" not in prefix:
+            state[""] = None
+    return states[""]
+
+
+_HUFFMAN_START = _build_huffman_decoder()
+
+
+def _decode_integer(block: bytes, offset: int, mask: int) -> tuple[int, int]:
+    number = block[offset] & mask
+    if number < mask:
+        return number, offset + 1
+    for shift in 0, 7, 14, 21:
+        offset += 1
+        number += (block[offset] & 127) << shift
+        if block[offset] < 128:
+            return number, offset + 1
+    raise HpackError("integer is too long")
+
+
+def _decode_string(block: bytes, offset: int) -> tuple[bytes, int]:
+    length, start = _decode_integer(block, offset, 127)
+    text = block[start : start + length]
+    if len(text) < length:
+        raise HpackError("string is truncated")
+    if block[offset] < 128:
+        return text, start + length
+    state, decoded = _HUFFMAN_START, bytearray()
+    for nibble in text.hex():
+        state, symbol = state[nibble]
+        decoded += symbol
+    if "" not in state:
+        raise HpackError("string has invalid padding")
+    return bytes(decoded), start + length
+
+
+class HpackDecoder:
+    __slots__ = ("_head_bytes_max", "_table", "_table_bytes", "_table_bytes_max")
+
+    def __init__(self, head_bytes_max: int) -> None:
+        self._head_bytes_max = head_bytes_max
+        self._table = _LINES.copy()
+        self._table_bytes = 0
+        self._table_bytes_max = TABLE_BYTES
+
+    def decode(self, block: bytes) -> bytes | None:
+        """Return a block's header lines, or None if they exceed the size limit. Raises HpackError."""
+        table, offset, end = self._table, 0, len(block)
+        lines: list[bytes] = []
+        try:
+            while offset < end:
+                byte = block[offset]
+                if 128 < byte < 255:
+                    lines.append(table[byte - 128])
+                    offset += 1
+                elif byte >> 5 == 1:
+                    self._table_bytes_max, offset = _decode_integer(block, offset, 31)
+                    if lines or self._table_bytes_max > TABLE_BYTES or offset > _SIZE_UPDATES_BYTES_MAX:
+                        raise HpackError("invalid table size update")
+                    self._evict()
+                else:
+                    line, offset = self._decode_field(block, offset)
+                    lines.append(line)
+                    if len(lines) > LITERAL_FIELDS_MAX:
+                        raise HpackError("too many fields")
+        except (IndexError, KeyError):
+            raise HpackError("block is truncated, or has an invalid index or Huffman code") from None
+        is_too_large = sum(map(len, lines)) + _FIELD_OVERHEAD * len(lines) > self._head_bytes_max
+        return None if is_too_large else b"".join(lines)
+
+    def _decode_field(self, block: bytes, offset: int) -> tuple[bytes, int]:
+        byte = block[offset]
+        index, offset = _decode_integer(block, offset, 127 if byte > 127 else 63 if byte > 63 else 15)
+        if byte > 127:
+            if not index:
+                raise HpackError("index 0 is invalid")
+            return self._table[index], offset
+        if index:
+            line = self._table[index]
+            name = line[2 : line.index(b": ", 2)]
+        else:
+            name, offset = _decode_string(block, offset)
+            name = name if _NAME.fullmatch(name) else bytes(len(name))
+        value, offset = _decode_string(block, offset)
+        line = b"\r\n%b: %b" % (name, value if _VALUE.fullmatch(value) else bytes(len(value)))
+        if byte > 63:
+            self._table.insert(_FIRST_DYNAMIC, line)
+            self._table_bytes += len(line) + _FIELD_OVERHEAD
+            self._evict()
+        return line, offset
+
+    def _evict(self) -> None:
+        while self._table_bytes > self._table_bytes_max:
+            self._table_bytes -= len(self._table.pop()) + _FIELD_OVERHEAD
+
+
+def _encode_integer(number: int, mask: int) -> bytes:
+    if number < mask:
+        return bytes([number])
+    encoded, number = bytearray([mask]), number - mask
+    while number > 127:
+        encoded.append(number & 127 | 128)
+        number >>= 7
+    return bytes([*encoded, number])
+
+
+class _FieldCache(dict[bytes, bytes]):
+    """Maps header lines to encoded fields. Most lines of a response also appear in other responses."""
+
+    def __missing__(self, line: bytes) -> bytes:
+        colon = line.index(b":", 1)
+        name, value = line[:colon].lower(), line[colon + 1 :].strip(b" \t")
+        index = _NAMES.get(name)
+        prefix = _encode_integer(index, 15) if index else b"\0" + _encode_integer(len(name), 127) + name
+        field = b"" if name == b"connection" else prefix + _encode_integer(len(value), 127) + value
+        if len(line) < CACHED_LINE_BYTES_MAX and name not in _UNCACHED:
+            if len(self) >= CACHED_FIELDS_MAX:
+                self.clear()
+            self[line] = field
+        return field
+
+
+_encode_field = _FieldCache().__getitem__
+
+
+def encode_header_block(lines: bytes) -> bytes:
+    """Encode header lines that are separated by CRLF. A Connection header is dropped, because HTTP/2 forbids it."""
+    return b"".join(map(_encode_field, lines.split(b"\r\n")))

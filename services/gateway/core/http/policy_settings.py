@@ -1,0 +1,26 @@
+"""The settings of ``core/http/policy``. They are a separate module, because every worker loads them with its routes."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class HttpPolicySettings(NamedTuple):
+    """The options of a route that check or rewrite requests. See ``HttpConfig``."""
+
+    redirect_from: list[str] = []
+    redirect_to: str = ""
+    request_headers: list[str] = []
+    response_headers: list[str] = []
+    strip_prefix: bool = False
+    password_hashes: dict[str, str] | None = None
+    """The bcrypt hashes by user name, or None without basic authentication. If empty, every request is rejected."""
+    forward_auth_path: str = ""
+    """The path at which the login service authorizes requests, or empty without forward authentication."""
+    forward_auth_route: str = ""
+    """The route key of the login service. If no such route exists, every request is rejected."""
+    forward_auth_headers: list[str] = []
+    error_page: str = ""
+    """The custom error page. Each character represents one byte."""
+    maintenance: bool = False
+    sticky_cookie: bool = False

@@ -1,0 +1,1 @@
+"""Maps connections on published ports to backend tasks, and counts the traffic."""

@@ -1,0 +1,1 @@
+"""The HTTP proxy: performs the I/O that ``core/http`` decides on."""

@@ -1,0 +1,1 @@
+"""Tracks published ports and open connections, and connects clients to backend tasks."""

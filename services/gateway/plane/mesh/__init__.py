@@ -1,0 +1,1 @@
+"""Reaches tasks on other nodes, through their gateways or the overlay tunnel."""

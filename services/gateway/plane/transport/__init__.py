@@ -1,0 +1,1 @@
+"""The event loop, sockets, and TLS streams that every proxy uses."""

@@ -1,0 +1,188 @@
+"""A TLS connection between two gateways that supports half-close, so that it can be proxied like a plain socket.
+
+Data is sent in frames, each consisting of a 2-byte length and a payload. A frame of length 0 is the final frame and
+closes one direction. A special length value announces that the sender's node is stopping, so the connection must not be
+used for new requests.
+
+Invariants:
+
+- A connection that closes without the final frame is treated as reset, so a truncated response never appears complete.
+- A call that would block raises BlockingIOError and must be repeated with the same bytes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import ssl
+import struct
+from collections.abc import Callable
+from typing import Any
+
+from swarmbus.gateway.plane.transport.tls_stream import TlsSocket
+
+FRAME_BYTES_MAX = 16_000
+"""The maximum payload size, chosen so that a frame and its length prefix fit in one TLS record."""
+_LENGTH = struct.Struct("!H")
+_END = _LENGTH.pack(0)
+_LEAVING = 0xFFFF
+DRAIN_READS_MAX = 4
+
+
+class FramedTlsSocket(TlsSocket):
+    def __init__(self, sock: ssl.SSLSocket) -> None:
+        self._sock = sock
+        self._head = b""
+        """The unsent part of the current frame's length prefix."""
+        self._remaining_out = 0
+        """The number of unsent bytes in the current frame's payload."""
+        self._head_in = b""
+        self._remaining_in = 0
+        self._ended_in = False
+        self._ended_out = False
+        self._resets = False
+        self._is_cut = False
+        self._notice = b""
+        """The pending notice that this node is stopping, which is sent before the next frame."""
+        self.is_leaving = False
+        """Whether the peer's node is stopping."""
+        self.reuse: Callable[[FramedTlsSocket], bool] | None = None
+        """Called on close to return the connection to its pool. Returns False if it can't be reused."""
+        self.uses = 0
+        """The number of clients that have used this connection."""
+        self.since = 0.0
+        """The time when the connection was established."""
+
+    @property
+    def peer_node_id(self) -> str:
+        """The ID of the node at the other end, or an empty string if an incoming peer isn't authenticated yet."""
+        if self._sock.server_hostname:
+            return str(self._sock.server_hostname)
+        return self.peer_certificate_subject.get("commonName", "") if self._sock.version() else ""
+
+    def block_traffic(self) -> None:
+        """Block all further traffic in both directions.
+
+        The connection's handler then receives an event, and its next read or write raises ConnectionResetError.
+        """
+        self._is_cut = True
+        with contextlib.suppress(OSError):
+            socket.socket.shutdown(self._sock, socket.SHUT_RDWR)  # SSLSocket.shutdown() would switch to plaintext.
+
+    @property
+    def peer_certificate_subject(self) -> dict[str, str]:
+        """The subject attributes of the peer's certificate."""
+        subject: Any = (self._sock.getpeercert() or {}).get("subject", ())
+        return {str(key): str(value) for part in subject for key, value in part}
+
+    def get_resumable_session(self, context: ssl.SSLContext | None) -> ssl.SSLSession | None:
+        """Return the TLS session for resumption, or None if there is none or it belongs to a different context."""
+        session = self._sock.session
+        return session if session is not None and session.has_ticket and self._sock.context is context else None
+
+    def handshake(self) -> None:
+        """Continue the handshake. Raises BlockingIOError until it is complete."""
+        self._raise_if_blocked()
+        super().handshake()
+
+    def send(self, data: memoryview | bytes) -> int:
+        self._raise_if_blocked()
+        if not self._remaining_out:
+            self._remaining_out = min(len(data), FRAME_BYTES_MAX)
+            self._head, self._notice = self._notice + _LENGTH.pack(self._remaining_out), b""
+        sent = self._write(self._head + bytes(data[: self._remaining_out]))
+        taken = max(0, sent - len(self._head))
+        self._head = self._head[sent:]
+        self._remaining_out -= taken
+        return taken
+
+    def recv_into(self, buffer: bytearray) -> int:
+        """Read the available data. Return 0 after the peer has closed its direction."""
+        self._raise_if_blocked()
+        while not self._remaining_in:
+            if self._ended_in:
+                return 0
+            head = self._read_some(2 - len(self._head_in))
+            self._head_in += head
+            if len(self._head_in) == 2:
+                (self._remaining_in,) = _LENGTH.unpack(self._head_in)
+                self._head_in = b""
+                if self._remaining_in == _LEAVING:
+                    self.is_leaving, self._remaining_in = True, 0
+                else:
+                    self._ended_in = not self._remaining_in
+        try:
+            count = self._sock.recv_into(buffer, min(self._remaining_in, len(buffer)))
+        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+            raise BlockingIOError from None
+        if not count:
+            raise ConnectionResetError("peer gateway closed the connection unexpectedly")
+        self._remaining_in -= count
+        return count
+
+    def shutdown(self, how: int) -> None:
+        """Close the sending direction. The receiving direction stays open."""
+        assert how == socket.SHUT_WR, "only half-close is supported"
+        if not self._ended_out:
+            self._write(self._notice + _END)
+            self._ended_out = True
+
+    def reset_for_reuse(self, buffer: bytearray) -> None:
+        """Drain the peer's remaining data, then reset the connection for reuse.
+
+        Raises BlockingIOError until the peer has closed its direction, and OSError if it keeps sending.
+        """
+        for _ in range(DRAIN_READS_MAX):
+            if not self.recv_into(buffer):
+                self._ended_in = self._ended_out = False
+                return
+        raise ConnectionResetError("peer gateway sent too much data after close")
+
+    def send_shutdown_notice(self) -> None:
+        """Notify the peer that this node is stopping, either now or with the next frame."""
+        self._notice = _LENGTH.pack(_LEAVING)
+        if not self._remaining_out and not self._ended_out:
+            try:
+                self._write(self._notice)
+            except OSError:
+                return  # The notice stays pending and is sent with the next frame, if there is one.
+            self._notice = b""
+
+    def setsockopt(self, level: int, option: int, value: bytes) -> None:
+        """Set a socket option. Setting SO_LINGER makes ``close`` reset the connection."""
+        self._resets = self._resets or (level, option) == (socket.SOL_SOCKET, socket.SO_LINGER)
+        self._sock.setsockopt(level, option, value)
+
+    def close(self) -> None:
+        """Close the connection, or return it to the pool for the next client.
+
+        Unless a reset was requested, first send the empty frame that marks the end of the data, if that is possible
+        without blocking.
+        """
+        if not self._resets and not self._ended_out and not self._remaining_out:
+            try:
+                self.shutdown(socket.SHUT_WR)
+            except OSError:
+                self._resets = True
+        is_reusable = self._ended_out and not self._resets and not self.is_leaving
+        if not (is_reusable and self.reuse is not None and self.reuse(self)):
+            self._sock.close()
+
+    def _raise_if_blocked(self) -> None:
+        if self._is_cut:
+            raise ConnectionResetError("peer gateway's node is down or was removed from the cluster")
+
+    def _write(self, data: bytes) -> int:
+        try:
+            return self._sock.send(data)
+        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+            raise BlockingIOError from None
+
+    def _read_some(self, count: int) -> bytes:
+        try:
+            data = self._sock.recv(count)
+        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+            raise BlockingIOError from None
+        if not data:
+            raise ConnectionResetError("peer gateway closed the connection unexpectedly")
+        return data

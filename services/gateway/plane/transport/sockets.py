@@ -1,0 +1,96 @@
+"""Socket helpers for connections to tasks and gateways."""
+
+from __future__ import annotations
+
+import socket
+import struct
+from typing import Protocol
+
+from swarmbus.gateway.core.load_balancing.load_balancer import BackendTarget
+
+KEEPALIVE = ((socket.TCP_KEEPIDLE, 60), (socket.TCP_KEEPINTVL, 15), (socket.TCP_KEEPCNT, 4))
+"""The TCP keepalive settings. An idle connection is dropped only after the peer hasn't responded for two minutes."""
+_RETRANSMITS_MAX = 6
+_TCP_INFO_TIMES = struct.Struct("=44x3I")
+"""Extracts three times from ``struct tcp_info``.
+
+They are the milliseconds since data was last sent, since an ACK was last sent, and since data was last received.
+"""
+_NONBLOCKING = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
+_IP_TRANSPARENT, _IP_BIND_ADDRESS_NO_PORT, _IPV6_TRANSPARENT = 19, 24, 75
+_LOOPBACK = ("127.", "::1")
+
+
+class LightweightSocket(socket.socket):
+    """A socket without Python's ``makefile`` bookkeeping, which adds 5% to the cost of a short connection."""
+
+    __slots__ = ()
+    __init__ = socket.SocketType.__init__
+    close = socket.SocketType.close
+
+
+def new_socket(host: str) -> socket.socket:
+    sock: socket.socket = LightweightSocket(socket.AF_INET6 if ":" in host else socket.AF_INET, _NONBLOCKING)
+    return sock
+
+
+def accept(listener: socket.socket, family: int) -> tuple[socket.socket, tuple[str, int]]:
+    """Accept a connection of this address family, and return it with its peer address.
+
+    Raises the same exceptions as ``socket.accept``.
+    """
+    number, address = listener._accept()  # type: ignore[attr-defined]  # socket.accept calls this private method too
+    client: socket.socket = LightweightSocket(family, socket.SOCK_STREAM, 0, number)
+    client.setblocking(False)
+    return client, address[:2]
+
+
+def set_nodelay(sock: socket.socket) -> None:
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+
+def enable_keepalive(sock: socket.socket) -> None:
+    """Enable TCP keepalive and TCP_NODELAY. Accepted sockets inherit both from their listener."""
+    set_nodelay(sock)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for option, value in KEEPALIVE:
+        sock.setsockopt(socket.IPPROTO_TCP, option, value)
+
+
+class SocketLike(Protocol):
+    """A socket or a socket-like object."""
+
+    def fileno(self) -> int:
+        """Return the descriptor."""
+
+    def getsockopt(self, level: int, option: int, size: int, /) -> bytes:
+        """Return the value of an option."""
+
+
+def is_peer_unresponsive(sock: SocketLike) -> bool:
+    """Return whether the peer appears to be down: the kernel has retransmitted data for ten seconds without an ACK."""
+    return sock.fileno() >= 0 and sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 3)[2] >= _RETRANSMITS_MAX
+
+
+def was_last_activity_send(sock: SocketLike) -> bool:
+    """Return whether data was sent on a connection more recently than it was received."""
+    sent_ms, _, received_ms = _TCP_INFO_TIMES.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 56))
+    return bool(sent_ms < received_ms)
+
+
+def bind_transparent(client: str, target: BackendTarget, sock: socket.socket, mark: int) -> bool:
+    """Bind a socket to the client's address, so that a local task sees the original source address.
+
+    Return False if replies couldn't be routed back, which is the case if the address families differ or either address
+    is loopback. Raises OSError if the process lacks the required privileges.
+    """
+    if (":" in client) != (":" in target.addr) or client.startswith(_LOOPBACK) or target.addr.startswith(_LOOPBACK):
+        return False
+    if ":" in client:
+        sock.setsockopt(socket.IPPROTO_IPV6, _IPV6_TRANSPARENT, 1)
+    else:
+        sock.setsockopt(socket.IPPROTO_IP, _IP_TRANSPARENT, 1)
+    sock.setsockopt(socket.IPPROTO_IP, _IP_BIND_ADDRESS_NO_PORT, 1)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, mark)
+    sock.bind((client, 0))
+    return True
