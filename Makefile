@@ -7,13 +7,16 @@ BASIC := $(VENV)/.ready-test
 READY := $(VENV)/.ready
 ARGS ?=
 SEED ?=
+# SHARD=2/6 runs the second of six parts of a test target.
+export TEST_SHARD = $(SHARD)
 SECONDS ?= 600
 HOURS ?= 24
+EACH := $(MAKE) --no-print-directory --keep-going --jobs=1
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo up test check test-integration test-deps test-system test-lowest explore mutations \
-	bench oracle sim churn chaos fuzz soak docs format package clean
+.PHONY: help demo up test check test-gate gate test-rest test-full test-integration test-deps test-system test-lowest \
+	explore mutations bench oracle sim churn chaos fuzz soak docs format package clean
 
 help: ## list the targets
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
@@ -42,10 +45,22 @@ check: $(READY) ## check formatting, lint, types, import contracts, and docs
 	@$(BIN)/mkdocs build --strict
 	@$(BIN)/python -m tests.run check $(ARGS)
 
+test-gate: $(READY) ## as root: run `test`, `check`, all tests without real nodes, and the most important ones with them
+	@$(EACH) test check gate
+
+gate: $(READY)
+	@$(BIN)/python -m tests.run gate $(ARGS)
+
+test-rest: $(READY) ## as root: run the tests that `test-gate` leaves out
+	@$(BIN)/python -m tests.run rest $(ARGS)
+
+test-full: $(READY) ## as root: run every test; SHARD=2/6 runs the second of six parts
+	@$(EACH) test-gate $(if $(filter-out 1/%,$(SHARD)),,test-lowest) test-rest
+
 test-integration: $(READY) ## run tests of real processes, property tests, and driver conformance
 	@$(BIN)/python -m tests.run integration $(ARGS)
 
-test-deps: $(READY) ## as root: install the system packages that test-system needs
+test-deps: $(READY) ## as root: install the system packages that the tests need
 	@./tools/test-deps "$(VENV)"
 
 test-system: $(READY) ## as root: run tests with Docker, overlay networks, ssh, a browser, databases, and faults
@@ -64,8 +79,8 @@ mutations: $(READY) ## check that the tests detect planted bugs
 bench: $(READY) ## run the benchmarks, with comparable software if it can be installed
 	@$(BIN)/python -m tests.bench
 
-oracle: $(READY) ## check scheduler plans against reference solvers for 220,000 random groups (30 minutes)
-	@$(BIN)/python -m pytest -q -m slow tests/property/test_fleet.py tests/property/test_fleet_optimum.py
+oracle: $(READY) ## check scheduler plans against reference solvers for 220,000 random groups
+	@$(BIN)/python -m tests.run slow tests/property
 
 sim: $(READY) ## run the simulator; SEED=n replays one run
 	@$(BIN)/python -m tests.sim $(if $(SEED),--seed $(SEED))

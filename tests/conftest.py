@@ -1,23 +1,30 @@
-"""Settings for all tests: tiers, seeds, time limits, and isolation between files."""
+"""Settings for all tests: tiers, shards, seeds, time limits, and isolation between files."""
 
 from __future__ import annotations
 
 import gc
 import os
 import signal
+import time
+from collections import Counter
 from collections.abc import Generator, Iterator
 from contextlib import nullcontext
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, core, settings
 from hypothesis.internal.conjecture import providers
+from xdist.scheduler import LoadFileScheduling
 
+from tests import scheduling
+from tests.costs import CostRecorder, read_costs
 from tests.support.isolation import private_network
 from tests.support.seeds import SEED, save_seed
 from tests.support.waiting import scaled
-from tests.tiers import INTERLEAVED, PATHS, interleave, is_selected, tier_of
+from tests.tiers import PATHS, RUNS, is_selected, tier_of
 
 ISOLATED_DIRECTORIES = ("process", "chaos", "conformance", "container", "smoke")
+NOT_REACHED = "not reached before --start-until"
 
 # Examples depend only on the seed: not on timing, on earlier runs, or on literals in whichever modules are imported.
 settings.register_profile(
@@ -32,7 +39,28 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--tier", choices=list(PATHS), help="run only the tests of this tier")
+    parser.addoption("--tier", choices=RUNS, help="run only the tests of this tier")
+    parser.addoption("--shard", metavar="NUMBER/COUNT", help="run only this part of the selected tests")
+    parser.addoption(
+        "--start-until",
+        type=float,
+        metavar="UNIX_TIME",
+        help="start the tests of changed packages first, start no test after this time, and list the files left out",
+    )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if costs := os.environ.get("TEST_COSTS"):
+        config.pluginmanager.register(CostRecorder(config.getoption("--tier") or "other", Path(costs)))
+
+
+class UnitScheduling(LoadFileScheduling):
+    def _split_scope(self, nodeid: str) -> str:
+        return scheduling.unit_of(nodeid)
+
+
+def pytest_xdist_make_scheduler(config: pytest.Config) -> UnitScheduling | None:
+    return UnitScheduling(config) if config.getoption("--dist") == "loadfile" else None
 
 
 def pytest_sessionstart() -> None:
@@ -40,16 +68,47 @@ def pytest_sessionstart() -> None:
         core.global_force_seed = SEED
 
 
+@pytest.hookimpl(trylast=True)  # Hypothesis adds its marker in this hook too.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if tier := config.getoption("--tier"):
-        config.hook.pytest_deselected(items=[item for item in items if not is_selected(item, tier)])
-        items[:] = [item for item in items if is_selected(item, tier)]
-        if tier in INTERLEAVED:
-            items[:] = interleave(items)
+    if run := config.getoption("--tier"):
+        selected = _schedule(config, run, [item for item in items if is_selected(item, run)])
+        config.hook.pytest_deselected(items=list(set(items) - set(selected)))
+        items[:] = selected
     for item in items:
         marker = item.get_closest_marker("timeout")
         limit_s = marker.args[0] if marker else config.getoption("--timeout") or config.getini("timeout")
         item.add_marker(pytest.mark.timeout(scaled(float(limit_s))), append=False)
+
+
+def _schedule(config: pytest.Config, run: str, items: list[pytest.Item]) -> list[pytest.Item]:
+    """Return this shard's tests in the order in which they start."""
+    costs = read_costs()
+    file_s = {file: elapsed for (_, file), (elapsed, _) in costs.items()}
+    file_s |= {file: elapsed for (name, file), (elapsed, _) in costs.items() if name == run}
+    unit_s = scheduling.estimate_units([item.nodeid for item in items], file_s)
+    if shard := config.getoption("--shard"):
+        units = scheduling.select_shard(unit_s, *scheduling.parse_shard(shard))
+        items = [item for item in items if scheduling.unit_of(item.nodeid) in units]
+    if config.getoption("--start-until"):
+        texts = {path: (config.rootpath / path).read_text() for path in {scheduling.file_of(each) for each in unit_s}}
+        files = scheduling.rotate(texts, *scheduling.read_change(os.environ.get("TEST_BASE", "")))
+        return sorted(items, key=lambda item: files.index(scheduling.file_of(item.nodeid)))
+    # The longest units start first, so that all workers finish at about the same time.
+    return items if run in PATHS else sorted(items, key=lambda item: -unit_s[scheduling.unit_of(item.nodeid)])
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if (until := item.config.getoption("--start-until")) and time.time() > until:
+        pytest.skip(NOT_REACHED)
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    skipped = terminalreporter.stats.get("skipped", [])
+    if files := Counter(scheduling.file_of(each.nodeid) for each in skipped if NOT_REACHED in each.longreprtext):
+        terminalreporter.section(f"not reached: {files.total()} tests, which `make test-full` runs")
+        for file, count in sorted(files.items()):
+            terminalreporter.write_line(f"{file}: {count}")
 
 
 def pytest_collection_finish() -> None:

@@ -13,17 +13,20 @@ import signal
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from swarmbus.agent.taskd.processes import become_subreaper, find_descendant_pids
+from tests.costs import used_cpu_s
+from tests.scheduling import parse_shard
 from tests.support.seeds import SEED, saved_seeds
-from tests.tiers import PATHS
+from tests.tiers import PATHS, RUNS
 
 ROOT = Path(__file__).parents[1]
-WORKERS_PER_CORE = {"integration": 2, "system": 2}
-"""Tests of real processes spend most of their time waiting. Other tiers get one worker per core."""
+REPLAYED_TIERS = {"gate": ("integration", "system")}
+"""A run replays the saved seeds of its own tier, and of these."""
 NAMESPACES = ("unshare", "--pid", "--fork", "--kill-child", "--mount-proc")
 PRIVATE_DIRECTORIES = ("/run/netns", "/run/swarmbus", "/run/wireguard", "/etc/netns", "/dev/shm")
 INIT = "--init"
@@ -33,24 +36,37 @@ INTERRUPT_GRACE_S = 10
 def main(arguments: list[str]) -> int:
     if arguments[:1] == [INIT]:
         return _init(arguments[1:])
-    if not arguments or arguments[0] not in PATHS:
-        sys.exit(f"usage: python -m tests.run {'|'.join(PATHS)} [PYTEST_ARGUMENT...]")
+    if not arguments or arguments[0] not in RUNS:
+        sys.exit(f"usage: python -m tests.run {'|'.join(RUNS)} [PYTEST_ARGUMENT...]")
     tier, *options = arguments
+    try:
+        number, count = parse_shard(os.environ.pop("TEST_SHARD", "") or "1/1")
+    except ValueError as error:
+        sys.exit(str(error))
     become_subreaper()
     _handle_signals()
-    cores = len(os.sched_getaffinity(0))
-    workers = os.environ.get("TEST_WORKERS") or str(cores * WORKERS_PER_CORE.get(tier, 1))
-    # A file's tests share engines, browsers, and a network namespace, so they stay on one worker.
-    by_file = tier in WORKERS_PER_CORE
+    # Tests of real processes spend most of their time waiting, so those runs get two workers per core.
+    by_file = tier not in PATHS
+    workers = os.environ.get("TEST_WORKERS") or str(len(os.sched_getaffinity(0)) * (2 if by_file else 1))
     distribution = ("--dist", "loadfile", "--no-loadscope-reorder") if by_file else ("--dist", "worksteal")
     named = any(option.startswith("tests/") for option in options)
-    paths = [] if named else [f"tests/{path}" for path in PATHS[tier]]
+    paths = [] if named else [f"tests/{path}" for path in PATHS.get(tier, ())]
     seed = random.SystemRandom().randrange(2, 1 << 30) if tier == "explore" and "TEST_SEED" not in os.environ else SEED
-    code = _pytest(seed, "--tier", tier, "-n", workers, *distribution, "--durations", "10", *options, *paths)
-    for saved_tier, saved_seed, test in () if options else saved_seeds():
-        if saved_tier == tier:
+    _print_line(f"running {tier} with TEST_SEED={seed}")
+    started_at = time.monotonic()
+    selection = ("--tier", tier, "--shard", f"{number}/{count}")
+    code = _pytest(seed, *selection, "-n", workers, *distribution, "--durations", "10", *options, *paths)
+    os.environ.pop("TEST_COSTS", None)
+    for saved_tier, saved_seed, test in () if options or number > 1 else saved_seeds():
+        if saved_tier == tier or saved_tier in REPLAYED_TIERS.get(tier, ()):
             code = _pytest(saved_seed, test) or code
+    _print_line(f"{tier} took {time.monotonic() - started_at:.0f} s and {used_cpu_s():.0f} CPU seconds (seed {seed})")
     return code
+
+
+def _print_line(text: str) -> None:
+    sys.stdout.write(f"{text}\n")
+    sys.stdout.flush()
 
 
 def _pytest(seed: int, *arguments: str) -> int:

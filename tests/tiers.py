@@ -1,4 +1,4 @@
-"""Assigns every test to exactly one tier. `tests/conftest.py` applies it for ``--tier``."""
+"""Assigns every test to exactly one tier, and defines the runs that ``--tier`` selects from the tiers."""
 
 from __future__ import annotations
 
@@ -8,30 +8,39 @@ import pytest
 
 TESTS = Path(__file__).parent
 QUICK_PATHS = ("smoke", "sim/test_saved_seeds.py", "unit", "golden")
-PATHS = {
-    "quick": QUICK_PATHS,
-    "check": ("tidy",),
-    "integration": ("process", "conformance", "shell", "property", "fuzz", "sim", "mutations"),
-    "system": ("container", "chaos", "process", "conformance", "shell", "smoke", "unit", "golden", "property", "tidy"),
-    "explore": ("sim", "property", "fuzz", "unit", "shell", "process", "chaos"),
-}
-"""Where to collect each tier. Unless the tier is in ``INTERLEAVED``, the longest tests come first."""
-INTERLEAVED = ("integration", "system")
-SPANS = {"container": 0.0, "chaos": 0.5, "conformance": 0.5, "sim": 0.7, "process": 0.85, "property": 0.9}
-"""The fraction of an interleaved run in which a directory's files start. Directories with short files last to the end."""
-LONG_FILES = (
-    "process/test_disaster_recovery_guide.py",
-    "process/test_shared_cluster_guide.py",
-    "process/test_application_deploy_guide.py",
-    "process/test_autoscaling_guide.py",
-    "process/test_single_databases.py",
-    "process/test_preview_environments_end_to_end.py",
-    "process/test_tutorial.py",
-    "process/test_upgrades_under_systemd.py",
-    "process/test_volume_backup_destinations.py",
+"""The longest tests come first."""
+TIERS = ("quick", "check", "integration", "system", "slow", "explore")
+RUNS = (*TIERS, "gate", "rest")
+"""`quick`, `check`, `gate`, and `rest` together run every test exactly once."""
+PATHS = {"quick": QUICK_PATHS, "check": ("tidy",)}
+"""Where to collect these runs. The others collect every directory, so that they can't miss a test."""
+REAL_PROCESS_DIRECTORIES = ("process", "chaos", "conformance", "container")
+PINNED_FILES = (
+    # Data loss
+    "process/test_backup.py",
+    "process/test_foreign_writers.py",
+    "process/test_one_writer.py",
+    "process/test_pinned_volumes_end_to_end.py",
+    "process/test_raft_processes.py",
+    "process/test_state_directories.py",
     "process/test_volume_backups.py",
+    "process/test_volume_moves.py",
+    # Permissions
+    "process/test_addon_privileges.py",
+    "process/test_host_isolation.py",
+    "process/test_join_tokens.py",
+    "process/test_operator_deployments.py",
+    "process/test_operator_images.py",
+    "process/test_process_isolation.py",
+    "process/test_sensitive_value_redaction.py",
+    "process/test_stack_scoped_permissions.py",
+    # Upgrades
+    "chaos/test_upgrades.py",
+    "process/test_previous_release.py",
+    "process/test_taskd_survival.py",
+    "process/test_upgraded_nodes.py",
 )
-"""Long files that would otherwise start late and keep one worker busy after the others have finished."""
+"""The tests of real processes that the gate always runs."""
 SYSTEM_DIRECTORIES = ("chaos", "container")
 SYSTEM_MARKERS = ("system", "docker", "netns", "chaos", "skipif")
 """A test with a ``skipif`` condition has a requirement, so it belongs to the tier in which CI meets all requirements."""
@@ -39,8 +48,9 @@ SYSTEM_MARKERS = ("system", "docker", "netns", "chaos", "skipif")
 
 def tier_of(item: pytest.Item) -> str:
     path = item.path.relative_to(TESTS)
-    if item.get_closest_marker("explore"):
-        return "explore"
+    for tier in ("explore", "slow"):
+        if item.get_closest_marker(tier):
+            return tier
     if path.parts[0] in SYSTEM_DIRECTORIES or any(map(item.get_closest_marker, SYSTEM_MARKERS)):
         return "system"
     if any(map(path.is_relative_to, QUICK_PATHS)):
@@ -48,22 +58,19 @@ def tier_of(item: pytest.Item) -> str:
     return "check" if path.parts[0] == "tidy" else "integration"
 
 
-def is_selected(item: pytest.Item, tier: str) -> bool:
-    """Return whether a tier runs a test. Besides its own tests, `explore` runs every test that depends on the seed."""
-    return tier_of(item) == tier or (tier == "explore" and _is_randomized(item))
+def is_selected(item: pytest.Item, run: str) -> bool:
+    """Return whether a run includes a test. Besides its own tests, `explore` runs every test that depends on the seed."""
+    tier = tier_of(item)
+    if run in ("gate", "rest"):
+        return tier not in PATHS and _is_in_gate(item) == (run == "gate")
+    return tier == run or (run == "explore" and tier != "slow" and _is_randomized(item))
 
 
-def interleave(items: list[pytest.Item]) -> list[pytest.Item]:
-    """Spread each directory's files evenly over the run, so that tests that compute overlap with tests that wait."""
-    directories: dict[str, list[Path]] = {}
-    for path in dict.fromkeys(item.path for item in items):
-        directories.setdefault(path.relative_to(TESTS).parts[0], []).append(path)
-    starts = {}
-    for directory, paths in directories.items():
-        for index, path in enumerate(paths):
-            start = SPANS.get(directory, 1.0) * index / len(paths)
-            starts[path] = start / 2 if path.relative_to(TESTS).as_posix() in LONG_FILES else start
-    return sorted(items, key=lambda item: (starts[item.path], item.path))
+def _is_in_gate(item: pytest.Item) -> bool:
+    path = item.path.relative_to(TESTS)
+    if item.get_closest_marker("slow"):
+        return False
+    return path.parts[0] not in REAL_PROCESS_DIRECTORIES or path.as_posix() in PINNED_FILES
 
 
 def _is_randomized(item: pytest.Item) -> bool:

@@ -26,7 +26,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test, check, test-lowest, test-integration]
+        target: [test, check]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
@@ -34,10 +34,14 @@ jobs:
           python-version: "3.11"
       - run: make ${{ matrix.target }}
 
-  system:
-    name: make test-system
+  full:
+    name: make test-full SHARD=${{ matrix.shard }}/6
     runs-on: ubuntu-24.04
     timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        shard: [1, 2, 3, 4, 5, 6]
     # The tests use Debian's packages and start their own Docker engines and network namespaces.
     container:
       image: debian:12
@@ -50,7 +54,7 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: make test-deps test-system
+      - run: make test-deps test-full SHARD=${{ matrix.shard }}/6
 
   explore:
     name: make explore

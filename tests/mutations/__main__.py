@@ -2,7 +2,7 @@
 them.
 
 It fails if a bug survives. The tests for the bug's component run first, until one fails. If none does, the simulator
-runs with a few seeds. A full run takes at least half an hour, so it isn't part of any default test run.
+runs with a few seeds. A failure counts only if the same test passes without the bug. Each core works on its own copy.
 
 - ``--only EXPRESSION`` selects the bugs whose file or description matches.
 - ``--by-chance`` skips the example-based tests, so that only property tests and the simulator run.
@@ -19,7 +19,10 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from queue import SimpleQueue
 
 from tests.mutations.guards import GUARDS
 from tests.mutations.planted import PLANTED, Planted
@@ -70,34 +73,32 @@ def main() -> int:
     )
     parser.add_argument("--by-chance", action="store_true", help="run only property tests and the simulator")
     parser.add_argument("--no-simulator", action="store_true", help="skip the simulator")
-    parser.add_argument("--trust", action="store_true", help="skip the baseline run without planted bugs")
     parser.add_argument("--guards", action="store_true", help="run only the security bugs, without the simulator")
     options = parser.parse_args()
     options.no_simulator |= options.guards
     wanted = GUARDS if options.guards else PLANTED
     chosen = [bug for bug in wanted if re.search(options.only, f"{bug.file} {bug.description}")]
-    tests = {bug: _tests(bug, options) for bug in chosen}
-    survivors = stale = 0
-    with tempfile.TemporaryDirectory(prefix="swb-planted") as scratch:
-        tree = Path(scratch)
-        _copy(tree)
-        original = [_pytest(each) for each in sorted(set(tests.values()))]
-        original += [] if options.no_simulator else [SIMULATE]
-        for command in () if options.trust else original:
-            if broken := _run(tree, command):
-                _print_line(f"{broken} fails without a planted bug")
-                return 2
-        for number, bug in enumerate(chosen):
-            started_at = time.perf_counter()
-            found = "STALE"
-            if applies(bug):
-                found = _try(tree, bug, number, tests[bug], simulator=not options.no_simulator) or "SURVIVED"
-            stale += found == "STALE"
-            survivors += found == "SURVIVED"
-            where = bug.file.removeprefix("services/")
-            _print_line(f"| {where} | {bug.description} | {found} | {time.perf_counter() - started_at:.0f} s |")
-    _print_line(f"{len(chosen)} planted, {survivors} survived, {stale} stale")
-    return 1 if survivors or stale else 0
+    cores = len(os.sched_getaffinity(0))
+    verdicts: Counter[str] = Counter()
+    with tempfile.TemporaryDirectory(prefix="swb-planted") as scratch, ThreadPoolExecutor(cores) as pool:
+        trees: SimpleQueue[Path] = SimpleQueue()
+        for index in range(cores):
+            trees.put(_copy(Path(scratch, str(index))))
+
+        def judge(number: int, bug: Planted) -> tuple[str, float]:
+            tree, started_at = trees.get(), time.perf_counter()
+            try:
+                found = _try(tree, bug, number, _tests(bug, options), simulator=not options.no_simulator)
+                return found, time.perf_counter() - started_at
+            finally:
+                trees.put(tree)
+
+        for bug, (found, elapsed_s) in zip(chosen, pool.map(judge, range(len(chosen)), chosen), strict=True):
+            verdicts[found.partition(" ")[0]] += 1
+            _print_line(f"| {bug.file.removeprefix('services/')} | {bug.description} | {found} | {elapsed_s:.0f} s |")
+    survived, stale, broken = verdicts["SURVIVED"], verdicts["STALE"], verdicts["BROKEN"]
+    _print_line(f"{len(chosen)} planted, {survived} survived, {stale} stale, {broken} with a test that always fails")
+    return 1 if survived or stale or broken or not chosen else 0
 
 
 def _tests(bug: Planted, options: argparse.Namespace) -> tuple[str, ...]:
@@ -113,7 +114,8 @@ def applies(bug: Planted, root: Path = ROOT) -> bool:
     return path.exists() and path.read_text(encoding="utf-8").count(bug.before) == 1
 
 
-def _copy(tree: Path) -> None:
+def _copy(tree: Path) -> Path:
+    tree.mkdir()
     for name in COPIED:
         source = ROOT / name
         if source.is_dir():
@@ -121,26 +123,52 @@ def _copy(tree: Path) -> None:
         else:
             shutil.copy(source, tree / name)
     (tree / "swarmbus").symlink_to("services")
+    return tree
 
 
 def _try(tree: Path, bug: Planted, number: int, tests: tuple[str, ...], *, simulator: bool) -> str:
     """Plant a bug, run the tests, and revert it.
 
-    Return the test that detected it, or an empty string if it survived.
+    Return the test that detected it, or a verdict in capital letters.
     """
+    if not applies(bug):
+        return "STALE"
+    files = _related_first(tree, bug, tests)
+    commands = [*([_pytest(files)] if files else []), *([SIMULATE] if simulator else [])]
     path = tree / bug.file
     original, mtime = path.read_text(encoding="utf-8"), path.stat().st_mtime
     path.write_text(original.replace(bug.before, bug.after), encoding="utf-8")
     # Python validates bytecode by source size and modification time in seconds, so each bug gets a unique second.
     os.utime(path, (number + 1, number + 1))
     try:
-        found = _run(tree, _pytest(tests))
-        if not found and simulator:
-            found = _run(tree, SIMULATE)
-        return found
+        detection = next(((command, found) for command in commands if (found := _run(tree, command))), None)
     finally:
         path.write_text(original, encoding="utf-8")
         os.utime(path, (mtime, mtime))
+    if detection is None:
+        return "SURVIVED"
+    command, found = detection
+    # A parameter can contain any character, so the whole test function runs again.
+    control = _pytest((f"tests/{found.partition('[')[0]}",)) if ".py" in found else command
+    return f"BROKEN {found}" if _run(tree, control) else found
+
+
+def _related_first(tree: Path, bug: Planted, tests: tuple[str, ...]) -> tuple[str, ...]:
+    """Expand directories, and start with the files that are named after the bug's module or import it."""
+    source = Path(bug.file)
+    module = ".".join(("swarmbus", *source.with_suffix("").parts[1:]))
+    words = set(re.findall(r"[a-z]{4,}", f"{source.parent.name} {source.stem}")) - {"core"}
+
+    def rank(test: str) -> tuple[bool, bool]:
+        text = (tree / test.partition("::")[0]).read_text(encoding="utf-8")
+        return not any(word.removesuffix("s") in Path(test).stem for word in words), module not in text
+
+    files = [
+        str(file.relative_to(tree))
+        for test in tests
+        for file in (sorted((tree / test).rglob("test_*.py")) if (tree / test).is_dir() else [tree / test])
+    ]
+    return tuple(sorted(dict.fromkeys(files), key=rank))
 
 
 def _pytest(tests: tuple[str, ...]) -> list[str]:

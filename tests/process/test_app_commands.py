@@ -90,7 +90,7 @@ def test_variable_reaches_task_unchanged(app: App) -> None:
     assert app.read_in_web("KEY") == KEY
 
 
-@pytest.mark.parametrize("mode", ["bad-release", pytest.param("bad-web", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("mode", ["bad-release", "bad-web"])
 def test_env_set_command_restores_previous_variables_when_application_fails_to_start(app: App, mode: str) -> None:
     before = app.swarmctl("env", "ls", "shop")
     failed = app.swarmctl("env", "set", "--stable=0s", "shop", f"MODE={mode}", code=1)
@@ -100,7 +100,6 @@ def test_env_set_command_restores_previous_variables_when_application_fails_to_s
     assert app.read_in_web("MODE") == "file"
 
 
-@pytest.mark.slow
 def test_environment_variables_survive_deploy_and_rollback(app: App) -> None:
     (app.directory / "version").write_text("two")
     app.swarmctl(*DEPLOY)
@@ -138,7 +137,6 @@ def test_run_command_allocates_terminal_and_its_task_is_removed_when_client_is_k
     wait_until(lambda: "run-" not in app.swarmctl("service", "ls").stdout, "the one-off service is removed")
 
 
-@pytest.mark.slow
 def test_run_command_works_without_running_task_and_survives_deploy_with_prune(app: App) -> None:
     app.swarmctl("service", "scale", "shop_web=0")
     command = app.build_command("run", "shop", "echo started && cat")
@@ -150,7 +148,6 @@ def test_run_command_works_without_running_task_and_survives_deploy_with_prune(a
     assert "no-such-program" in app.swarmctl("run", "shop", "no-such-program", code=127).stderr
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(bool(docker_engine.missing()), reason=docker_engine.missing() or "an engine can be started")
 def test_run_command_starts_one_off_container_from_stack_service(tmp_path: Path) -> None:
     (tmp_path / "stack.yaml").write_text(

@@ -73,13 +73,11 @@ def test_stop_signal_reaches_program_when_procfile_line_chains_several_commands(
     wait_until(lambda: "stopped declared-sourced" in node.swarmctl("logs", "jobs_worker"), "the trap runs")
 
 
-@pytest.mark.slow
 def test_deploy_suggests_fix_when_procfile_program_is_not_found(node: SwarmNode, tmp_path: Path) -> None:
     directory = write_files(tmp_path / "ruby", {"Procfile": "worker: no-such-program", "app.rb": ""})
     assert "a program was not found; add it" in deploy(node, directory, "--stable=15s", code=1)
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(bool(missing()), reason=missing() or "Docker is installed")
 def test_dockerfile_is_built_and_run(tmp_path: Path) -> None:
     dockerfile = f"FROM {IMAGE}\nCOPY index.html /data/\nEXPOSE 3000\nCMD exec busybox httpd -f -p $PORT -h /data\n"

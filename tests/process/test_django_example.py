@@ -19,7 +19,7 @@ from tests.support.python_trees import INTERPRETER, NATIVE_ARCH, full_version
 from tests.support.running import run_async
 from tests.support.swarm import ROOT, Swarm
 
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(900)]
 WHEELS = Path(sys.prefix) / "django-wheels"
 
 

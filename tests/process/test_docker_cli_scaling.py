@@ -20,7 +20,6 @@ from tests.support.waiting import scaled, wait_until
 pytestmark = [
     pytest.mark.process,
     pytest.mark.docker,
-    pytest.mark.slow,
     pytest.mark.timeout(600),
     pytest.mark.skipif(bool(missing()), reason=missing() or "an engine can be started"),
 ]

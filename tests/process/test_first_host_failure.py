@@ -21,7 +21,7 @@ from tests.support.ssh_machine import MISSING, SshMachine
 from tests.support.swarm import SWARMCTL, clean_environment
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(900)]
 
 
 @pytest.fixture

@@ -359,7 +359,6 @@ def cap_memory(pid: int) -> None:
     resource.prlimit(pid, resource.RLIMIT_DATA, (cap, cap))
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_proxy_memory_stays_bounded_with_stalled_uploads_and_large_request_headers(tmp_path: Path) -> None:
     """Without the worker's limit, the uploads would need 200 MiB."""
@@ -398,7 +397,6 @@ def test_proxy_memory_stays_bounded_with_stalled_uploads_and_large_request_heade
     assert_no_worker_errors(tmp_path)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_proxy_memory_stays_bounded_under_http2_floods_and_stalled_downloads(tmp_path: Path) -> None:
     """Without the limits, the stalled downloads alone would need 190 MiB, and the header blocks 4 GiB."""

@@ -183,7 +183,6 @@ def test_listeners_reject_invalid_identities_and_disconnect_removed_node(swarm: 
     assert first.swarmctl("node", "ls").count("Ready") == 2
 
 
-@pytest.mark.slow
 def test_removed_manager_exits_with_reason_when_restarted_with_old_certificate(swarm: Swarm) -> None:
     first = swarm.start("n1")
     _, gone = with_three_managers(swarm, first)

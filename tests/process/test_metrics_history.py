@@ -14,7 +14,7 @@ from tests.support.servers import fetch_text
 from tests.support.swarm import Swarm, SwarmNode
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
 
 SERVICE = ("--name", "web", "--driver", "process", "--isolation", "none", "--replicas", "3", "--metric", "jobs=echo 42")
 SERVER = ("--", sys.executable, "-m", "http.server", "--bind", "127.0.0.1", "{{.Task.Port}}")

@@ -156,7 +156,6 @@ def test_operator_cannot_run_application_of_another_stack(cluster: Cluster) -> N
     assert "is not an image of your stacks" in denied.stderr
 
 
-@pytest.mark.slow
 def test_operator_updates_and_rolls_back_application(cluster: Cluster) -> None:
     (cluster.directory / "site/server.py").write_text(SERVER % 2)
     cluster.swarmctl("site", "deploy", "--stable=0s")
@@ -168,7 +167,6 @@ def test_operator_updates_and_rolls_back_application(cluster: Cluster) -> None:
     assert cluster.get_page()["version"] == 1
 
 
-@pytest.mark.slow
 def test_operator_sets_variables_and_runs_commands_only_in_own_stack(cluster: Cluster) -> None:
     cluster.swarmctl("site", "env", "set", "site", "COLOR=red")
     assert cluster.get_page()["COLOR"] == "red"

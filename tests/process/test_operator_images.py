@@ -14,7 +14,7 @@ from tests.support.engine_hosts import EngineHosts
 from tests.support.swarm import clean_environment
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(600)]
 
 
 def test_pushed_image_runs_only_in_its_own_stack(tmp_path: Path) -> None:

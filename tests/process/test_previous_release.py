@@ -154,7 +154,6 @@ def test_upgrade_from_previous_release_keeps_tasks_and_jobs_and_loses_no_request
         assert len(cluster.swarm.swarmctl("volume", "backups", "-q", "data").split()) == 2
 
 
-@pytest.mark.slow
 def test_separately_installed_nodes_upgrade_and_downgrade_under_load(tmp_path: Path) -> None:
     with mixed_cluster(tmp_path, managers=3, workers=2, shared=False) as cluster, cluster.under_load():
         previous, swarm = cluster.previous, cluster.swarm

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.process
 def test_interrupted_run_removes_daemons_and_temporary_files(tmp_path: Path, number: signal.Signals) -> None:
     report = tmp_path / "report"
     command = [sys.executable, "-m", "tests.run", "integration", "tests/support/leaky.py"]
-    environment = {**os.environ, "REPORT": str(report), "TEST_WORKERS": "0"}
+    environment = {**os.environ, "REPORT": str(report), "TEST_WORKERS": "0", "TEST_COSTS": ""}
     with subprocess.Popen(command, cwd=ROOT, env=environment, start_new_session=True) as run:
         try:
             wait_until(report.is_symlink, "the test has started its daemon")

@@ -1,12 +1,7 @@
-"""An admin can find and remove an object that makes the dispatcher fail, and running tasks don't notice.
-
-By default, the tests kill a stalled dispatcher as soon as it reports the stall. With SWARMBUS_TEST_ALL_FAILURES=1 they
-wait until it exits or its supervisor kills it. Set that variable for the tests marked slow, which take about ten minutes.
-"""
+"""An admin can find and remove an object that makes the dispatcher fail, and running tasks don't notice."""
 
 from __future__ import annotations
 
-import os
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,9 +16,7 @@ from tests.support.planted_bugs import BUG_LABEL, copy_with_bugs
 from tests.support.swarm import READY_S, Swarm, SwarmNode, run_swarmctl, send
 from tests.support.waiting import scaled, wait_until
 
-ALL_FAILURES = bool(os.environ.get("SWARMBUS_TEST_ALL_FAILURES"))
-SAFE_MODE_S = 5 * READY_S if ALL_FAILURES else READY_S
-slow = pytest.mark.slow
+SAFE_MODE_S = 5 * READY_S
 pytestmark = [pytest.mark.process, pytest.mark.timeout(3 * SAFE_MODE_S)]
 
 
@@ -68,12 +61,12 @@ def count_lines(node: SwarmNode, event: str) -> int:
     return sum(event in line for line in tuple(node.lines))
 
 
-def wait_for_safe_mode(nodes: list[SwarmNode]) -> None:
-    """Wait until the leader reports safe mode."""
+def wait_for_safe_mode(nodes: list[SwarmNode], *, kill_stalled: bool = False) -> None:
+    """Wait until the leader reports safe mode. A stalled dispatcher exits by itself, unless the test kills it first."""
     killed = {node.name: count_lines(node, "dispatcher stalled") for node in nodes}
 
     def is_in_safe_mode() -> bool:
-        for node in () if ALL_FAILURES else nodes:
+        for node in nodes if kill_stalled else ():
             if (stalls := count_lines(node, "dispatcher stalled")) > killed[node.name]:
                 killed[node.name] = stalls
                 node.kill_process("dispatcher")
@@ -103,22 +96,23 @@ def remove_and_recover(node: SwarmNode, before: set[tuple[object, ...]]) -> None
 
 
 @pytest.mark.parametrize(
-    "bug", ["stall", *(pytest.param(bug, marks=slow) for bug in ("crash", "memory", "deadlock", "endless pass"))]
+    ("bug", "kill_stalled"),
+    [("stall", True), *((bug, False) for bug in ("stall", "crash", "memory", "deadlock", "endless pass"))],
 )
 def test_safe_mode_identifies_service_that_crashes_dispatcher_of_single_manager(
-    cluster: Swarm, source: Path, bug: str
+    cluster: Swarm, source: Path, bug: str, kill_stalled: bool
 ) -> None:
     (node,) = start_managers(cluster, source, 1)
     before = web_tasks(node)
     create_harmful_service(node, bug)
-    wait_for_safe_mode([node])
+    wait_for_safe_mode([node], kill_stalled=kill_stalled)
     assert "suspects='service harmful'" in node.wait_log("safe mode started")
     assert "`swarmctl service rm harmful`" in node.swarmctl("why")
     assert "while processing service harmful" in node.swarmctl("why", "web")
     remove_and_recover(node, before)
 
 
-@pytest.mark.parametrize("bug", ["crash", pytest.param("stall", marks=slow)])
+@pytest.mark.parametrize("bug", ["crash", "stall"])
 def test_safe_mode_survives_leader_change(cluster: Swarm, source: Path, bug: str) -> None:
     nodes = start_managers(cluster, source, 3)
     before = web_tasks(nodes[0])
@@ -133,7 +127,6 @@ def test_safe_mode_survives_leader_change(cluster: Swarm, source: Path, bug: str
     remove_and_recover(others[0], before)
 
 
-@slow
 def test_safe_mode_starts_when_dispatcher_is_killed_repeatedly_without_known_cause(
     cluster: Swarm, source: Path
 ) -> None:
@@ -146,7 +139,6 @@ def test_safe_mode_starts_when_dispatcher_is_killed_repeatedly_without_known_cau
     remove_and_recover(node, before)
 
 
-@slow
 def test_safe_mode_rejects_read_request_that_hangs_dispatcher(cluster: Swarm, source: Path) -> None:
     (node,) = start_managers(cluster, source, 1)
     before = web_tasks(node)
@@ -161,7 +153,6 @@ def test_safe_mode_rejects_read_request_that_hangs_dispatcher(cluster: Swarm, so
     remove_and_recover(node, before)
 
 
-@slow
 def test_safe_mode_ends_automatically_after_false_alarm(cluster: Swarm, source: Path) -> None:
     (node,) = start_managers(cluster, source, 1)
     before = web_tasks(node)
@@ -180,7 +171,6 @@ def test_safe_mode_ends_automatically_after_false_alarm(cluster: Swarm, source: 
     assert web_tasks(node) == before
 
 
-@slow
 def test_dispatcher_paused_by_sigstop_does_not_trigger_safe_mode(cluster: Swarm, source: Path) -> None:
     nodes = start_managers(cluster, source, 3)
     for _ in range(6):

@@ -80,7 +80,6 @@ def create_sleeping_website_on_leader(managers: Managers) -> Website:
     return website
 
 
-@pytest.mark.slow
 def test_autoscaling_out_and_in_loses_no_request(managers: Managers) -> None:
     leader, first, second = managers
     website = Website(first, "web", "--replicas", "1..6", *AUTOSCALE)
@@ -102,7 +101,6 @@ def test_request_wakes_service_through_node_without_its_task(managers: Managers)
     website.wait_for_replicas(0)
 
 
-@pytest.mark.slow
 def test_bad_canary_is_rolled_back_without_stopping_stable_tasks(managers: Managers) -> None:
     _, first, second = managers
     website = Website(first, "web", "--replicas", "3", "--update-canary", "25%:5m")
@@ -117,7 +115,6 @@ def test_bad_canary_is_rolled_back_without_stopping_stable_tasks(managers: Manag
     assert load.responses["status 500"] == errors
 
 
-@pytest.mark.slow
 def test_blue_green_release_switches_traffic_on_promote_and_back_on_abort(managers: Managers) -> None:
     _, first, second = managers
     website = Website(first, "web", "--replicas", "2", "--update-canary", "0%:manual,100%:manual")
@@ -146,7 +143,6 @@ def test_blue_green_release_switches_traffic_on_promote_and_back_on_abort(manage
     assert load.responses.keys() == {V1, V2}
 
 
-@pytest.mark.slow
 def test_stopped_gateway_causes_no_scale_in_or_sleep(managers: Managers) -> None:
     """The gateway's data plane keeps serving all of the load, but the leader receives no reports of it."""
     leader, first, second = managers
@@ -168,7 +164,6 @@ def test_stopped_gateway_causes_no_scale_in_or_sleep(managers: Managers) -> None
     website.wait_for_replicas(0)
 
 
-@pytest.mark.slow
 def test_killed_leader_causes_no_scale_in_no_early_promotion_and_no_lost_request(managers: Managers) -> None:
     """One election covers a service under steady load, a sleeping one, a canary release, and the history."""
     leader, first, second = managers

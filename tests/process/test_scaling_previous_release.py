@@ -17,7 +17,7 @@ from tests.support.scaled_website import (
 )
 from tests.support.swarm import ROOT, SWARMCTL, Swarm, SwarmNode, run_swarmctl
 
-pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
 
 NEW_FLAGS = (
     ("--replicas", "1..3", "--target", "cpu=70%"),

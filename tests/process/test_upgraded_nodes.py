@@ -16,7 +16,7 @@ from tests.support.http_load import HttpLoad
 from tests.support.installed import OLDER, InstalledSwarm, broken_release
 from tests.support.ports import free_port
 
-pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.process, pytest.mark.timeout(1800)]
 
 TASK = Path(__file__).parents[1] / "support" / "web_task.py"
 

@@ -87,7 +87,6 @@ def test_locked_manager_is_upgraded_and_rolled_back_when_release_fails(
         assert machine.run("ls /opt") == "swarmbus\n"
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_interrupted_upgrade_is_rolled_back_or_completed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with Swarm(tmp_path) as swarm, SshMachine(tmp_path / "m2", "m2", systemd(tmp_path / "programs")) as machine:

@@ -59,7 +59,6 @@ def test_http_5xx_responses_are_reported_as_issues_for_both_http_and_tcp_ports(t
 
 
 @pytest.mark.system
-@pytest.mark.slow
 def test_manager_failure_triggers_one_alert_and_suggested_commands_repair_cluster(tmp_path: Path) -> None:
     address = f"{HOST}:{free_port()}"
     options = ("--config", "/dev/null", "--listen-http", address, "--visitor-request-limit-exempt-hosts", HOST)

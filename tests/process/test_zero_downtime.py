@@ -89,10 +89,9 @@ def test_rolling_updates_lose_no_request(swarm: Swarm, order: UpdateOrder) -> No
     run_rolling_updates(swarm, order, 3)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(1200)
 def test_hundred_rolling_updates_lose_no_request(swarm: Swarm) -> None:
-    """Run this test with ``pytest -s -m slow`` to print the number of requests."""
+    """Run this test with ``pytest -s`` to print the number of requests."""
     run_rolling_updates(swarm, UpdateOrder.START_FIRST, 100)
 
 

@@ -46,7 +46,6 @@ def test_go_compiler_is_required_only_when_start_command_needs_binary_built_from
         prepare_go(create_build_request(tmp_path, {}, "gunicorn app", "bin/jobs"))
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("go"), reason="needs Go")
 def test_go_compiler_builds_runnable_program(tmp_path: Path) -> None:
     request = create_build_request(tmp_path, FILES, "shop", architectures=(platform.machine(),))

@@ -1,6 +1,6 @@
 """Runs whole clusters under faults: new seeds in `make explore`, and a check that a seed determines its trace.
 
-``SIM_SECONDS`` sets how long new seeds run. A failing seed is added to the saved seeds; `make sim SEED=…` replays it.
+``SIM_SECONDS`` sets the CPU time for new seeds. A failing seed is added to the saved seeds; `make sim SEED=…` replays it.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ SCRIPT = (
 @pytest.mark.explore
 @pytest.mark.timeout(SECONDS + SLOW_S)
 def test_new_seeds_satisfy_all_invariants() -> None:
-    started = time.perf_counter()
+    started = time.process_time()
     for seed in map(mix_scenarios, itertools.count(SEED)):
         result = play(seed)
         if result.failure is not None:
             add_to_corpus(Seed(seed, result.why.partition("\n")[0]))
         assert_passed(result)
-        if time.perf_counter() - started > SECONDS:
+        if time.process_time() - started > SECONDS:
             break
 
 

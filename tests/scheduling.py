@@ -1,0 +1,84 @@
+"""Decides which tests share a worker, which shard runs them, and in which order they start."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import subprocess
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+
+ROOT = Path(__file__).parents[1]
+SPLIT_DIRECTORIES = ("tests/property/", "tests/sim/")
+"""Tests in these directories share no fixtures, so several workers can run one file."""
+UNKNOWN_FILE_S = 2.0
+RECENT_COMMITS = 10
+"""Without a base commit, this many commits count as the change."""
+LAYERS = {"core", "shell", "model", "kit"}
+"""Directory names that don't identify a subject."""
+
+
+def file_of(test: str) -> str:
+    return test.partition("::")[0]
+
+
+def unit_of(test: str) -> str:
+    """Return the name of the group that runs on one worker. A file's tests share engines, clusters, and a network."""
+    return test if test.startswith(SPLIT_DIRECTORIES) else file_of(test)
+
+
+def estimate_units(tests: Sequence[str], file_s: Mapping[str, float]) -> dict[str, float]:
+    """Return the expected seconds of each unit."""
+    units = dict.fromkeys(map(unit_of, tests))
+    parts = Counter(map(file_of, units))
+    return {unit: file_s.get(file_of(unit), UNKNOWN_FILE_S) / parts[file_of(unit)] for unit in units}
+
+
+def parse_shard(text: str) -> tuple[int, int]:
+    found = re.fullmatch(r"([1-9]\d*)/([1-9]\d*)", text)
+    if not found or int(found[1]) > int(found[2]):
+        raise ValueError(f"invalid shard {text!r}: use NUMBER/COUNT, from 1/6 to 6/6 for six shards")
+    return int(found[1]), int(found[2])
+
+
+def select_shard(unit_s: Mapping[str, float], number: int, count: int) -> set[str]:
+    """Return one shard's units. Each unit, from the longest to the shortest, goes to the shard with the least work."""
+    loads = dict.fromkeys(range(1, count + 1), 0.0)
+    selected = set()
+    for unit in sorted(unit_s, key=lambda unit: (-unit_s[unit], unit)):
+        shard = min(loads, key=loads.__getitem__)
+        loads[shard] += unit_s[unit]
+        if shard == number:
+            selected.add(unit)
+    return selected
+
+
+def rotate(files: Mapping[str, str], changed: Collection[str], commit: str) -> list[str]:
+    """Order test files, given with their text, for a run that may not reach all of them.
+
+    Changed test files come first, and then the files that import a changed package or have its subject in their name.
+    The order within each group depends on the commit, so that different commits leave out different files.
+    """
+    packages = {Path(path).parent.parts[1:] for path in changed if path.startswith("services/")} - {()}
+    modules = [".".join(("swarmbus", *package)) for package in packages]
+    subjects = {word.removesuffix("s") for each in packages if each[-1] not in LAYERS for word in each[-1].split("_")}
+    subjects |= {each[-2] for each in packages if each[-1] in LAYERS and each[1:]}
+
+    def rank(file: str) -> tuple[bool, bool, bytes]:
+        words = {word.removesuffix("s") for word in Path(file).stem.split("_")}
+        is_related = bool(words & subjects) or any(f"from {module}" in files[file] for module in modules)
+        return file not in changed, not is_related, hashlib.sha256(f"{commit} {file}".encode()).digest()
+
+    return sorted(files, key=rank)
+
+
+def read_change(base: str) -> tuple[set[str], str]:
+    """Return the files that differ from ``base``, and the current commit. Both are empty outside a Git checkout."""
+    base = base or "".join(_git("rev-list", f"--max-count={RECENT_COMMITS + 1}", "HEAD")[-1:])
+    return set(_git("diff", "--name-only", base, "--")), "".join(_git("rev-parse", "HEAD"))
+
+
+def _git(*arguments: str) -> list[str]:
+    done = subprocess.run(["git", *arguments], cwd=ROOT, capture_output=True, text=True, check=False)
+    return done.stdout.splitlines() if done.returncode == 0 else []
