@@ -1,9 +1,8 @@
-"""The supervisor and swarmctl commands.
+"""The supervisor and swarmctl commands."""
 
-This module raises the garbage collector's threshold, because imports create many objects and no garbage. With the
-default threshold, garbage collection would take a quarter of the startup time.
+GC_THRESHOLD = 100_000
+"""The garbage collector's threshold, which the entry points set.
+
+Imports create many objects and no garbage. With the default threshold, garbage collection would take a quarter of the
+startup time.
 """
-
-import gc
-
-gc.set_threshold(100_000)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import difflib
+import gc
 import os
 import subprocess
 import sys
@@ -22,6 +23,7 @@ from typing import Any, NoReturn
 import msgspec
 
 from swarmbus import VERSION
+from swarmbus.cli import GC_THRESHOLD
 from swarmbus.cli.formatting.output import run_with_safe_streams
 from swarmbus.cli.framework.help_pages import format_help_page, setting_metavar
 from swarmbus.cli.framework.parser import add_boolean_flag, add_hidden_flag_alias, create_help_formatter
@@ -74,6 +76,7 @@ def main() -> NoReturn:
 
     Finalization takes 0.1 s, and only frees resources that the kernel frees at exit anyway.
     """
+    gc.set_threshold(GC_THRESHOLD)
     os._exit(run_with_safe_streams(partial(run, sys.argv[1:])))
 
 

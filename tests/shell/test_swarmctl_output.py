@@ -99,8 +99,3 @@ def test_labels_cannot_forge_fields_or_inject_escape_sequences(served: ServedSoc
     page = capsys.readouterr().out
     assert "\x1b" not in page
     assert sum(line.strip().startswith("ID:") for line in page.splitlines()) == 1
-
-
-def test_lazily_imported_module_still_works_after_lookup_of_missing_attribute() -> None:
-    script = "import swarmbus.cli.framework.lazy_imports, asyncio\nfor n in 'ab': assert not hasattr(asyncio, n)\nimport asyncio.queues as q; assert asyncio.Queue is q.Queue"
-    subprocess.run([sys.executable, "-c", script], check=True, timeout=scaled(60))

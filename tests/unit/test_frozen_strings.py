@@ -80,7 +80,7 @@ FROZEN = {
     "^port {}/{} is already published by service": ["kit/state/transaction_checks.py"],
     "^network {} is used by: ": ["dispatcher/core/control/networks.py"],
     "^is used by {}$": ["dispatcher/core/control/secrets_configs.py"],
-    "^{} took too long$": ["kit/bus/blocking.py", "kit/bus/connection.py", "kit/bus/server_connection.py"],
+    "^{} took too long$": ["kit/bus/connection.py", "kit/bus/server_connection.py"],
     "^took too long$": ["cli/framework/command_context.py"],
     "^another program listens there$": ["gateway/shell/data_plane_workers.py"],
     "^supervisor: {}": ["cli/supervisor.py", "supervisor/shell/run.py"],

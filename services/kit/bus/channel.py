@@ -71,6 +71,11 @@ class Channel:
     def gone(self) -> SwarmError | None:
         return self._gone
 
+    @property
+    def has_missed_heartbeat(self) -> bool:
+        """Whether the running task has blocked the event loop for so long that the peer may have disconnected."""
+        return self._loop.time() > self._beat_timer.when() + self._heartbeat_s
+
     def feed(self, data: bytes) -> None:
         if self._gone is not None:
             return
