@@ -1,9 +1,9 @@
 """Startup time of swarmctl: ``python -m tests.bench.cli [OTHER_CHECKOUT]``.
 
-Each figure covers a whole command, including the interpreter: the median wall-clock time (the target is 150 ms), and the
-median and lowest CPU time, which a busy host changes less. With another checkout, runs of the two alternate, and the
-last column is the ratio of their median CPU times. The control server runs in this process without Raft, so only
-swarmctl is measured. Both checkouts are compiled first, as they are after an installation.
+Each figure covers a whole command, including the interpreter: the median wall-clock time, and the median and lowest CPU
+time, which a busy host changes less. With another checkout, runs of the two alternate, and the last column is the ratio
+of their median CPU times. The control server runs in this process without Raft, so only swarmctl is measured. Both
+checkouts are compiled first, as they are after an installation.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from swarmbus.client.blocking import LoopThread
 from swarmbus.dispatcher.core.control.filters import list_nodes
 from swarmbus.dispatcher.core.control.networks import with_network_ids
-from swarmbus.kit.bus.api import Bus, Context, Listener
+from swarmbus.kit.bus.api import Bus, Context, Limits, Listener
 from swarmbus.kit.bus.rpc import Table as Methods
 from swarmbus.kit.bus.zmq import ZmqBus
 from swarmbus.kit.errors import (
@@ -84,7 +84,7 @@ class ControlServer:
         self.calls: Counter[str] = Counter()
         self.stamps: Counter[bytes] = Counter()
         """The number of calls on behalf of each user, by token digest."""
-        self._done: set[idempotency.OrderId] = set()
+        self._done: dict[idempotency.OrderId, int] = {}  # The state version that each applied write produced.
         self.fail_before: dict[str, deque[SwarmError]] = {}
         """Errors to return instead of running a call, by method name."""
         self.fail_after: dict[str, deque[SwarmError]] = {}
@@ -161,7 +161,9 @@ class ControlServer:
         self.register(
             table,
             idempotency.OUTCOME,
-            lambda _, request: idempotency.OutcomeReply(is_done=request.order_id in self._done),
+            lambda _, request: idempotency.OutcomeReply(
+                is_done=request.order_id in self._done, version=self._done.get(request.order_id, 0)
+            ),
         )
         self.register(table, diagnosis.WHY, self._why)
         self.register(
@@ -202,6 +204,10 @@ class ControlServer:
         for queue in self._watchers:
             queue.put_nowait((result.version, changes))
         return result.version
+
+    @property
+    def watch_count(self) -> int:
+        return len(self._watchers)
 
     def break_watches(self) -> None:
         """Close every watch, as a leader change does."""
@@ -277,9 +283,10 @@ class ControlServer:
             if before:
                 raise before.popleft()
             self.before.pop(method.name, lambda: None)()
+            version = self.state.version + 1
             reply = handler(context, request)
             if context.order_id is not None:
-                self._done.add(context.order_id)
+                self._done[context.order_id] = version if version <= self.state.version else 0
             if after:
                 raise after.popleft()
             return reply
@@ -519,14 +526,14 @@ def _labelled(wanted: dict[str, str], labels: dict[str, str]) -> bool:
 class ServedSocket:
     """A control server on a real Unix socket in its own thread, for clients that run their own event loop."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, limits: Limits | None = None) -> None:
         self.path = str(path)
         self.server = ControlServer()
         self._thread = LoopThread()
-        self._bus = self._thread.run(self._open())
+        self._bus = self._thread.run(self._open(limits or Limits()))
 
-    async def _open(self) -> ZmqBus:
-        bus = ZmqBus(clock=SystemClock(), process="gateway")
+    async def _open(self, limits: Limits) -> ZmqBus:
+        bus = ZmqBus(clock=SystemClock(), process="gateway", limits=limits)
         await self.server.listen(bus, self.path)
         return bus
 
