@@ -148,7 +148,6 @@ GUARDS = (
         "if os.geteuid() != 0 and not is_uid_allowed(get_peer_uid(connected)):",
         "if False:",
         "shell/test_bus_local.py",
-        "shell/test_bus_blocking.py",
     ),
     _guard(
         "agent/drivers/task_files.py",
