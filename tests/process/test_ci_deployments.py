@@ -126,6 +126,7 @@ def test_stack_file_over_http_cannot_read_or_run_node_files(
     """The node parses the file with its own privileges, and an operator could exec into the task that receives the
     data.
     """
+    node[0].wait_log("listening for HTTP")  # the web process starts after the node is ready
     (tmp_path / "kept").write_text("WORD=zanzibar")
     (tmp_path / "Dockerfile").write_text("FROM scratch")
     with node[0].client() as admin:
@@ -138,6 +139,7 @@ def test_stack_file_over_http_cannot_read_or_run_node_files(
         f"{service % 'configs: [s]'}\nconfigs: {{s: {{file: {private_file}}}}}",
         service % f"env_file: {private_file}",
         service % f"label_file: {private_file}",
+        service % f"env_file: [{{path: {tmp_path}/missing, required: false}}]",
         f"services: {{web: {{extends: {{file: {private_file}, service: web}}}}}}",
         f"services: {{web: {{build: {tmp_path}}}}}",
     ):

@@ -358,3 +358,12 @@ def test_missing_socket_directory_is_created(tmp_path: Path) -> None:
         assert path.parent.parent.stat().st_mode & 0o777 == 0o755
     finally:
         web.close()
+
+
+def test_stack_file_error_quotes_value_unchanged(tcp: int) -> None:
+    body = json.dumps({"stack": "app", "file": "services: {a: {image: x, restart: 'standard input: x'}}"})
+    status, text = fetch(tcp, "POST", "/ui/stack/plan", body, Authorization="Bearer open sesame")
+    assert status == 400
+    assert json.loads(text)["message"].startswith(
+        "stack file:1: services.a.restart: is not a valid value (got standard input: x)\n  hint: "
+    )

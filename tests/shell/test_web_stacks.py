@@ -16,6 +16,7 @@ from swarmbus.kit.model.specs import Annotations, ConfigReference, SecretReferen
 from swarmbus.kit.model.workloads.spec_equivalence import with_default_timings
 from swarmbus.operations.stack.plan import diff_specs
 from swarmbus.spec.stack.file import parse_stack_files
+from swarmbus.spec.stack.local_files import LOCAL_FILES
 from swarmbus.spec.stack.networks import select_network_drivers
 from tests.support.overlay_nodes import enable_overlays
 from tests.support.swarm import run_swarmctl
@@ -179,7 +180,7 @@ def test_docker_and_swarmctl_produce_same_specs_from_stack_file(tmp_path: Path, 
         drivers = {each.spec.annotations.name: each.spec.driver for each in state.secrets.values()}
     finally:
         web.close()
-    read = parse_stack_files([(str(file), text)], "app", {})
+    read = parse_stack_files([(str(file), text)], "app", {}, reader=LOCAL_FILES)
     for each in read.services:
         assert not diff_specs(services.pop(each.annotations.name), normalize(each))
     assert not services
@@ -212,8 +213,8 @@ def test_docker_and_swarmctl_merge_files_identically(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
     theirs = {
         each.annotations.name: normalize(each)
-        for each in parse_stack_files([(files[0][0], done.stdout)], "s", {}).services
+        for each in parse_stack_files([(files[0][0], done.stdout)], "s", {}, reader=LOCAL_FILES).services
     }
-    for each in parse_stack_files(files, "s", {}).services:
+    for each in parse_stack_files(files, "s", {}, reader=LOCAL_FILES).services:
         assert not diff_specs(theirs.pop(each.annotations.name), normalize(each))
     assert not theirs

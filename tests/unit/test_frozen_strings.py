@@ -86,8 +86,6 @@ FROZEN = {
     "^supervisor: {}": ["cli/supervisor.py", "supervisor/shell/run.py"],
     "^supervisor: $": ["cli/node/detached.py", "operations/provision/remote_install.py"],
     "^node is ready$": ["supervisor/shell/node.py", "cli/demo/nodes.py"],
-    "^standard input$": ["cli/subcommands/stack.py"],
-    "^standard input: $": ["web/shell/stacks.py"],
 }
 
 

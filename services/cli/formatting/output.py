@@ -52,6 +52,9 @@ def format_count(number: int, noun: str) -> str:
 class CommandOutput:
     """A command's output streams. Results go to ``out``; progress and errors go to ``err``."""
 
+    input_name = "standard input"
+    """The name that messages use for a stack file on standard input."""
+
     def __init__(self, out: TextIO | None = None, err: TextIO | None = None) -> None:
         self.out = out or sys.stdout
         self.err = err or sys.stderr
@@ -87,10 +90,13 @@ class CommandOutput:
             self.print_line(line)
 
     def print_error(self, message: str, hints: Iterable[str] = ()) -> None:
-        self.err.write(colorize("error:", TextStyle.BAD, color=has_color(self.err)))
-        self.print_to_stderr(f" {message}")
+        self._start_error()
+        self.print_to_stderr(message)
         for hint in hints:
             self.print_to_stderr(f"  hint: {hint}")
+
+    def _start_error(self) -> None:
+        self.err.write(colorize("error:", TextStyle.BAD, color=has_color(self.err)) + " ")
 
     @property
     def supports_unicode(self) -> bool:

@@ -28,6 +28,7 @@ from swarmbus.operations.stack.directory_deploy import check_app_name
 from swarmbus.operations.stack.options import DeployOptions
 from swarmbus.operations.stack.variables_record import AppVariables, fetch_variables
 from swarmbus.spec.error_collector import ErrorCollector
+from swarmbus.spec.stack.local_files import LOCAL_FILES
 from swarmbus.spec.stack.variables import read_env_file
 
 
@@ -57,7 +58,7 @@ async def _set_variables(context: Context, flags: argparse.Namespace) -> Command
     reading = ErrorCollector()
     changes: dict[str, str] = {}
     for path in flags.env_file:
-        changes |= read_env_file(Path(path), "--env-file", os.environ, reading)
+        changes |= read_env_file(LOCAL_FILES, Path(path), "--env-file", os.environ, reading)
     reading.raise_if_errors()
     given: dict[str, str] = {}
     for entry in flags.variables:

@@ -47,7 +47,6 @@ from swarmbus.spec.stack.file import render_merged_stack_file
 from swarmbus.spec.stack.networks import NOUN as NETWORK
 from swarmbus.spec.stack.networks import list_stack_network_names as networks_of_stack
 
-STANDARD_INPUT = "standard input"
 STACK_HEADER = ("NAME", "SERVICES", "EXPIRES")
 
 
@@ -165,7 +164,9 @@ async def _show_stack_plan(context: Context, flags: argparse.Namespace) -> Comma
     from swarmbus.cli.stack.deploy_command import show_plan  # noqa: PLC0415 - loaded only to plan or deploy
 
     options = _build_deploy_options(flags)
-    return await show_plan(context, flags, await load_stack(context, _read_compose_files(flags), options), options)
+    return await show_plan(
+        context, flags, await load_stack(context, _read_compose_files(context, flags), options), options
+    )
 
 
 def _add_config_arguments(parser: CommandParser) -> None:
@@ -179,14 +180,17 @@ async def _print_merged_stack_file(context: Context, flags: argparse.Namespace) 
     unicode = context.output.supports_unicode
     context.output.out.write(
         render_merged_stack_file(
-            _read_compose_files(flags), environment, interpolates=not flags.skip_interpolation, is_unicode=unicode
+            _read_compose_files(context, flags),
+            environment,
+            interpolates=not flags.skip_interpolation,
+            is_unicode=unicode,
         )
     )
 
 
-def _read_compose_files(flags: argparse.Namespace) -> list[tuple[str, str]]:
+def _read_compose_files(context: Context, flags: argparse.Namespace) -> list[tuple[str, str]]:
     return [
-        read_stack_file(STANDARD_INPUT, sys.stdin.buffer) if name == "-" else read_stack_file(name)
+        read_stack_file(context.output.input_name, sys.stdin.buffer) if name == "-" else read_stack_file(name)
         for name in flags.compose_file
     ]
 
@@ -218,7 +222,7 @@ async def _deploy_stack(context: Context, flags: argparse.Namespace) -> CommandE
 
     flags.json = False
     deployment = create_deployment(context, flags, _build_deploy_options(flags))
-    await deployment.run(await load_stack(context, _read_compose_files(flags), deployment.options))
+    await deployment.run(await load_stack(context, _read_compose_files(context, flags), deployment.options))
     return get_deploy_exit_code(deployment)
 
 

@@ -35,7 +35,6 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.validation.validate import validate_config_spec, validate_secret_spec
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.runtime.text_files import read_file
 from swarmbus.spec.stack.scalars import get_text_or_empty, parse_file_mode, parse_name_and_external, read_labels
 from swarmbus.spec.stack.yaml_nodes import YamlElement
 
@@ -119,8 +118,9 @@ def _load_content(fields: Mapping[str, YamlElement], source: str) -> bytes:
         if given not in element.stack.environment:
             element.add_error("the variable is not set", given)
         return element.stack.environment.get(given, "").encode()
+    path = element.resolve_path(given, "put the data in content:, or create the object first and set external: true")
     try:
-        return read_file(element.as_path())
+        return b"" if path is None else element.stack.reader.read_bytes(path)
     except OSError as error:
         element.add_error(f"cannot be read: {error.strerror}", given)
         return b""

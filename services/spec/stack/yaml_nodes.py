@@ -5,20 +5,22 @@ Scalars are read as written (``yes`` remains the string ``yes``), and variables 
 
 from __future__ import annotations
 
-import io
-import os
 import re
 from collections.abc import Iterable, Mapping
-from pathlib import Path
-from typing import TypeVar
+from io import StringIO
+from typing import TYPE_CHECKING, TypeVar
 
 import yaml
 from msgspec import Struct, field
 
-from swarmbus.kit.errors import InvalidArgument, Problem, reject
+from swarmbus.kit.errors import InvalidArgument, PermissionDenied, Problem, reject
 from swarmbus.spec.error_collector import ErrorCollector, Parse
+from swarmbus.spec.stack.file_reader import FileReader
 from swarmbus.spec.stack.unsupported_keys import EXTENSION_KEYS
 from swarmbus.spec.suggestions import did_you_mean, find_closest_name
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 ValueT = TypeVar("ValueT")
 DEPTH_MAX = 50
@@ -63,6 +65,7 @@ class StackParseContext(Struct, frozen=True, kw_only=True):
 
     reading: ErrorCollector
     environment: Mapping[str, str]
+    reader: FileReader
     files: tuple[str, ...] = ()
     """The names of the merged files."""
     warnings: list[str] = field(default_factory=list)
@@ -80,12 +83,6 @@ class YamlElement(Struct, frozen=True, kw_only=True):
         mark = self.node.start_mark
         line = f"{mark.name}:{mark.line + 1}"
         return f"{line}: {self.path}" if self.path else line
-
-    @property
-    def base_directory(self) -> Path:
-        """The base for relative paths: the directory of the first merged file, or of the file that is extended."""
-        name = self.node.start_mark.name
-        return Path(self.stack.files[0] if name in self.stack.files else name).parent
 
     def add_error(self, reason: str, value: object = "", hint: str = "") -> None:
         if self.is_mapping or self.is_list or not self._has_error:
@@ -209,9 +206,18 @@ class YamlElement(Struct, frozen=True, kw_only=True):
                 self.stack.reading.problems += error.problems
             return ""
 
-    def as_path(self) -> Path:
-        """Return the value as a path, relative to the stack file or to a home directory (``~``)."""
-        return self.base_directory / os.path.expanduser(self.as_text())
+    def resolve_path(self, name: str, hint: str) -> Path | None:
+        """Return the path for a name in this element. If the reader rejects it, add an error and return None.
+
+        The name is relative to the first merged file, or to the file that is extended. ``hint`` explains how to do
+        without the path.
+        """
+        file = self.node.start_mark.name
+        try:
+            return self.stack.reader.resolve_path(self.stack.files[0] if file in self.stack.files else file, name)
+        except PermissionDenied as error:
+            self.add_error(error.message, name, hint)
+            return None
 
     def parse_or_default(self, parse: Parse[ValueT], default: ValueT) -> ValueT:
         text = self.as_text()
@@ -222,7 +228,7 @@ class YamlElement(Struct, frozen=True, kw_only=True):
         )
 
 
-class _NamedTextStream(io.StringIO):
+class _NamedTextStream(StringIO):
     """A text stream with a file name, which PyYAML records in the position of every node."""
 
     def __init__(self, content: str, name: str) -> None:

@@ -1,11 +1,12 @@
 """Runs stack and backup operations for the dashboard, by calling ``swarmctl stack`` and ``swarmctl volume``.
 
-The command runs as a subprocess, because swarmbus processes never import each other's code.
+The command runs as a subprocess, so that it can be stopped at the timeout, however long a file takes to parse.
 
 Invariants:
 
 - Commands run one at a time, with a timeout.
 - The node's environment variables are never substituted into a stack file, not even those that the subprocess inherits.
+- The stack file of a signed-in user has no access to this host (``spec/stack/file_reader.py``).
 """
 
 from __future__ import annotations
@@ -14,15 +15,18 @@ import asyncio
 import os
 import sys
 
+import msgspec
 from aiohttp import web
 
 from swarmbus.client.connection import IN_NAME_OF, IN_NAME_OF_VARIABLE
-from swarmbus.kit.errors import DeadlineExceeded
+from swarmbus.kit.errors import DeadlineExceeded, Internal
+from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
+from swarmbus.operations.command_result import CommandResult
 from swarmbus.spec.json import BadRequest, read_object_strictly
 from swarmbus.web.shell.context import HandlerContext, json_response, read_json_body
 
-_COMMAND = "swarmbus.cli.swarmctl"
+_COMMAND = "swarmbus.cli.web_command"
 _VARIABLES = ("HOME", "LANG", "PATH", "PYTHONPATH", "TMPDIR")
 """The environment variables that swarmctl inherits from the node. None of them are substituted into stack files."""
 TIMEOUT_S = 60.0
@@ -33,6 +37,7 @@ class StackHandlers:
         self._context = context
         self._owner = owner
         self._lock = asyncio.Lock()
+        self._log = Log("web")
 
     async def preview_deploy(self, request: web.Request) -> web.StreamResponse:
         """Return the changes that deploying a file would make, without applying them."""
@@ -101,10 +106,14 @@ class StackHandlers:
             if process.returncode is None:
                 process.kill()
                 await process.wait()
-        messages = stderr.decode(errors="replace").replace("standard input: ", "").strip()
+        messages = stderr.decode(errors="replace")
         if process.returncode:
-            raise BadRequest(messages.removeprefix("error: "))
-        return f"{messages}\n{stdout.decode(errors='replace')}".strip()
+            self._log.error("dashboard command crashed", code=process.returncode, stderr=messages)
+            raise Internal("the command crashed: check the node's log")
+        result = msgspec.json.decode(stdout, type=CommandResult)
+        if result.exit_code:
+            raise BadRequest((f"{messages}error: {result.error}" if messages else result.error).strip())
+        return f"{messages}{result.error}{result.output}".strip()
 
 
 def _validate_name(text: str, noun: str) -> str:

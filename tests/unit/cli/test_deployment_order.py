@@ -13,6 +13,7 @@ from swarmbus.operations.stack.host_names import find_unresolvable_names
 from swarmbus.operations.stack.order import move_steps_early, order_steps
 from swarmbus.operations.stack.plan import ServiceStep, plan_services
 from swarmbus.spec.stack.file import StackFile, parse_stack_files
+from swarmbus.spec.stack.local_files import LOCAL_FILES
 from tests.support.convergence import a_node
 from tests.support.swarm import ROOT
 
@@ -21,7 +22,7 @@ PROCESS = "x-driver: process, command: run"
 
 
 def parse(*services: str) -> StackFile:
-    return parse_stack_files([("stack.yaml", f"services: {{{', '.join(services)}}}")], "s", {})
+    return parse_stack_files([("stack.yaml", f"services: {{{', '.join(services)}}}")], "s", {}, reader=LOCAL_FILES)
 
 
 def plan(*services: str, old: tuple[str, ...] = (), is_running: bool = True) -> tuple[ServiceStep, ...]:
@@ -133,7 +134,7 @@ def test_deploy_prints_address_of_node_that_serves_published_port(port: str, exp
 
 def test_django_example_starts_database_then_migration_then_application() -> None:
     path = ROOT / "examples/django/stack.yaml"
-    file = parse_stack_files([(str(path), path.read_text())], "s", {})
+    file = parse_stack_files([(str(path), path.read_text())], "s", {}, reader=LOCAL_FILES)
     steps = order_steps(plan_services(file.services, (), prune=False), file, ())
     assert describe(steps) == ["db", "release db db?", "web release", "worker release", "nightly release"]
     assert not file.warnings

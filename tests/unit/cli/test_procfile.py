@@ -11,6 +11,7 @@ import pytest
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.specs import Replicated, ReplicatedJob, ServiceSpec
 from swarmbus.spec.stack.file import parse_stack_files
+from swarmbus.spec.stack.local_files import LOCAL_FILES
 from swarmbus.spec.stack.procfile import (
     collect_command_warnings,
     extract_shell_line,
@@ -30,7 +31,10 @@ def services(text: str, **replicas: int) -> dict[str, ServiceSpec]:
     """Write a Procfile in the current directory, and return its services."""
     Path("Procfile").write_text(text)
     file = parse_stack_files(
-        [("Procfile", render_stack_file("shop", read_procfile(text), replicas))], "", {"PORT": "wrong"}
+        [("Procfile", render_stack_file("shop", read_procfile(text), replicas))],
+        "",
+        {"PORT": "wrong"},
+        reader=LOCAL_FILES,
     )
     return {spec.annotations.name: spec for spec in file.services}
 
@@ -109,7 +113,9 @@ def test_service_without_command_runs_its_procfile_line(monkeypatch: pytest.Monk
     (tmp_path / "app").mkdir()
     (tmp_path / "app/Procfile").write_text(TEXT)
     stack = "services: {{{}: {{x-driver: process, build: ./app}}}}"
-    (web,) = parse_stack_files([("stack.yaml", stack.format("web"))], "shop", {"PORT": "wrong"}).services
+    (web,) = parse_stack_files(
+        [("stack.yaml", stack.format("web"))], "shop", {"PORT": "wrong"}, reader=LOCAL_FILES
+    ).services
     assert web.task.container.command == services(TEXT)["shop_web"].task.container.command
     with pytest.raises(InvalidArgument, match="has no command"):
-        parse_stack_files([("stack.yaml", stack.format("mail"))], "shop", {})
+        parse_stack_files([("stack.yaml", stack.format("mail"))], "shop", {}, reader=LOCAL_FILES)

@@ -12,6 +12,7 @@ from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.runtime.text_files import decode_text
 from swarmbus.spec.error_collector import ErrorCollector
 from swarmbus.spec.stack.file import parse_stack_files, render_merged_stack_file
+from swarmbus.spec.stack.local_files import LOCAL_FILES
 from swarmbus.spec.stack.variables import read_env_file
 from tests.support.compose_keys import TOP
 
@@ -21,14 +22,14 @@ def web(*contents: str) -> ServiceSpec:
     files = [(f"{number}.yaml", content) for number, content in enumerate(contents)]
     return next(
         spec
-        for spec in parse_stack_files(files, "s", {"HERE": "here"}, profiles="*").services
+        for spec in parse_stack_files(files, "s", {"HERE": "here"}, profiles="*", reader=LOCAL_FILES).services
         if spec.annotations.name == "s_web"
     )
 
 
 def first_error(content: str) -> str:
     with pytest.raises(InvalidArgument) as caught:
-        parse_stack_files([("stack.yaml", content)], "s", {})
+        parse_stack_files([("stack.yaml", content)], "s", {}, reader=LOCAL_FILES)
     return str(caught.value.problems[0])
 
 
@@ -95,7 +96,9 @@ services:
         assert not re.search(r"[&*]\w|<<", merged)
         assert merged.count("\n    restart: always\n") == 2
         assert "ä 👍" in merged
-        assert parse_stack_files([("b.yaml", merged)], "s", {}) == parse_stack_files([("a.yaml", content)], "s", {})
+        assert parse_stack_files([("b.yaml", merged)], "s", {}, reader=LOCAL_FILES) == parse_stack_files(
+            [("a.yaml", content)], "s", {}, reader=LOCAL_FILES
+        )
 
 
 def test_empty_entrypoint_clears_image_entrypoint() -> None:
@@ -169,7 +172,7 @@ def test_unsupported_encoding_is_rejected_with_location(tmp_path: Path) -> None:
     file = tmp_path / "stack.yaml"
     for key in ("env_file: old", "label_file: old", "extends: {file: old, service: a}"):
         with pytest.raises(InvalidArgument, match=r"is neither UTF-8 nor UTF-16: .*old:2") as caught:
-            parse_stack_files([(str(file), f"services:\n  a: {{image: x, {key}}}")], "s", {})
+            parse_stack_files([(str(file), f"services:\n  a: {{image: x, {key}}}")], "s", {}, reader=LOCAL_FILES)
         assert caught.value.problems[0].path.startswith(f"{file}:2: services.a.")
 
 
@@ -180,7 +183,7 @@ def variables(folder: Path, content: str) -> tuple[dict[str, str], list[str]]:
     file = folder / "some.env"
     file.write_bytes(content.encode("utf-8-sig"))
     reading = ErrorCollector()
-    found = read_env_file(file, "--env-file", {"HERE": "here"}, reading)
+    found = read_env_file(LOCAL_FILES, file, "--env-file", {"HERE": "here"}, reading)
     return found, [str(problem).removeprefix(f"{folder}/") for problem in reading.problems]
 
 
@@ -241,7 +244,7 @@ def test_raw_env_file_is_read_verbatim(tmp_path: Path) -> None:
     file = tmp_path / "raw.env"
     reading = ErrorCollector()
     file.write_text("# comment\nA='x' # y \nHERE\nNOT\nexport B=1\n")
-    found = read_env_file(file, "env_file", {"HERE": "here"}, reading, raw=True)
+    found = read_env_file(LOCAL_FILES, file, "env_file", {"HERE": "here"}, reading, raw=True)
     assert found == {"A": "'x' # y ", "HERE": "here"}
     assert [problem.path for problem in reading.problems] == [f"{file}:5"]
 

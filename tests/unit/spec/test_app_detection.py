@@ -12,6 +12,7 @@ from swarmbus.operations.stack.app_detection import detect_app_definition, read_
 from swarmbus.spec.apps.dockerfile import find_exposed_port
 from swarmbus.spec.apps.python import find_supplied_servers
 from swarmbus.spec.stack.file import parse_stack_files
+from swarmbus.spec.stack.local_files import LOCAL_FILES
 from swarmbus.spec.stack.procfile import extract_shell_line, find_procfile_command, render_stack_file
 from tests.support.source_apps import write_files
 
@@ -170,7 +171,7 @@ def test_dockerfile_takes_precedence_only_when_docker_is_available(tmp_path: Pat
     assert f"the Dockerfile is not used, because {NO_DOCKER}" in native.notes
     found = detect_app_definition(tmp_path, "")
     text = render_stack_file("shop", found.programs, {}, found.container_port)
-    file = parse_stack_files([(str(tmp_path / found.file), text)], "", {})
+    file = parse_stack_files([(str(tmp_path / found.file), text)], "", {}, reader=LOCAL_FILES)
     (web,) = file.services
     assert (web.task.driver, web.task.container.env) == ("docker", ("PORT=3000",))
     assert web.endpoint.ports[0].target_port == 3000
