@@ -91,6 +91,7 @@ def test_no_acknowledged_write_is_lost_in_25_kills(tmp_path: Path) -> None:
     asyncio.run(kill_for(tmp_path, 25))
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(1800)
 def test_no_acknowledged_write_is_lost_in_200_kills(tmp_path: Path) -> None:
     asyncio.run(kill_for(tmp_path, 200))

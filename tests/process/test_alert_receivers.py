@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +21,7 @@ from tests.support.pki import web_certificate
 from tests.support.ports import free_port
 from tests.support.running import run_async
 from tests.support.servers import fetch_text, running
-from tests.support.swarm import Swarm
+from tests.support.swarm import Swarm, SwarmNode, run_swarmctl
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.process, pytest.mark.timeout(120)]
@@ -32,7 +32,36 @@ FAILS = ("--", "sh", "-c", "echo no FLAG is set; exit 3")
 WHEN = ("--after", "2s", "--for", "service")
 
 
-def test_ntfy_receives_alert_with_title_and_priority(tmp_path: Path) -> None:
+@pytest.fixture(scope="module")
+def certificate(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The mail server's certificate, which the node trusts."""
+    path = tmp_path_factory.mktemp("mail") / "mail.pem"
+    path.write_bytes(web_certificate("localhost"))
+    return path
+
+
+@pytest.fixture(scope="module")
+def shared_node(certificate: Path) -> Iterator[SwarmNode]:
+    with Swarm(certificate.parent, {"SSL_CERT_FILE": str(certificate)}) as swarm:
+        node = swarm.start("n1")
+        password = certificate.with_name("password")
+        password.write_text("hush")
+        node.swarmctl("secret", "create", "smtp-password", str(password))
+        yield node
+
+
+@pytest.fixture
+def node(shared_node: SwarmNode) -> Iterator[SwarmNode]:
+    """A node without alerts or services."""
+    yield shared_node
+    for alert in json.loads(shared_node.swarmctl("alert", "ls", "--json")):
+        shared_node.swarmctl("alert", "rm", alert["name"])
+    for service in shared_node.swarmctl("service", "ls", "-q").split():
+        shared_node.swarmctl("service", "rm", service)
+    wait_until(lambda: "web" not in run_swarmctl("-s", shared_node.control_socket, "why").stdout, "the issue is gone")
+
+
+def test_ntfy_receives_alert_with_title_and_priority(tmp_path: Path, node: SwarmNode) -> None:
     http_address = f"{HOST}:{free_port()}"
     options = (
         "--listen-http",
@@ -43,9 +72,8 @@ def test_ntfy_receives_alert_with_title_and_priority(tmp_path: Path) -> None:
         str(tmp_path / "cache.db"),
     )
     options += ("--visitor-request-limit-exempt-hosts", HOST)  # this test polls frequently
-    with running(tmp_path, "ntfy", "serve", "--config", "/dev/null", *options), Swarm(tmp_path) as swarm:
+    with running(tmp_path, "ntfy", "serve", "--config", "/dev/null", *options):
         wait_until(lambda: fetch_text(f"http://{http_address}/v1/health"), "ntfy responds")
-        node = swarm.start("n1")
         node.swarmctl("alert", "create", "phone", "--to", f"http://{http_address}/site", "--format", "ntfy", *WHEN)
         assert "delivered: 200" in node.swarmctl("alert", "test", "phone")
         node.swarmctl(*WEB, *FAILS)
@@ -64,13 +92,12 @@ def test_ntfy_receives_alert_with_title_and_priority(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("scheme", ["smtps", "smtp"])
-def test_mail_server_receives_alert_from_authenticated_sender(tmp_path: Path, scheme: str) -> None:
+def test_mail_server_receives_alert_from_authenticated_sender(
+    tmp_path: Path, node: SwarmNode, certificate: Path, scheme: str
+) -> None:
     """Covers both implicit TLS and STARTTLS."""
     http_address, smtp_address = f"{HOST}:{free_port()}", f"{HOST}:{free_port()}"
-    certificate = tmp_path / "mail.pem"
-    certificate.write_bytes(web_certificate("localhost"))
     (tmp_path / "users").write_text("swarm:hush\n")
-    (tmp_path / "password").write_text("hush")
     options = (
         "--listen",
         http_address,
@@ -82,11 +109,8 @@ def test_mail_server_receives_alert_from_authenticated_sender(tmp_path: Path, sc
     )
     tls = ("--smtp-tls-cert", str(certificate), "--smtp-tls-key", str(certificate))
     only = "--smtp-require-tls" if scheme == "smtps" else "--smtp-require-starttls"
-    trust = {"SSL_CERT_FILE": str(certificate)}
-    with running(tmp_path, "mailpit", *options, *tls, only), Swarm(tmp_path, trust) as swarm:
+    with running(tmp_path, "mailpit", *options, *tls, only):
         wait_until(lambda: fetch_text(f"http://{http_address}/api/v1/info"), "the mail server responds")
-        node = swarm.start("n1")
-        node.swarmctl("secret", "create", "smtp-password", str(tmp_path / "password"))
         server = ("--mail-server", f"{scheme}://swarm@localhost:{smtp_address.partition(':')[2]}")
         sender = ("--mail-from", "swarm@example.org", "--mail-password-secret", "smtp-password")
         node.swarmctl("cluster", "update", *server, *sender)
@@ -104,7 +128,7 @@ def test_mail_server_receives_alert_from_authenticated_sender(tmp_path: Path, sc
         assert "no FLAG is set" in text
 
 
-def test_alertmanager_receives_alert_with_labels(tmp_path: Path) -> None:
+def test_alertmanager_receives_alert_with_labels(tmp_path: Path, node: SwarmNode) -> None:
     http_address = f"{HOST}:{free_port()}"
     (tmp_path / "config").write_text("route: {receiver: nobody}\nreceivers: [{name: nobody}]\n")
     options = (
@@ -113,13 +137,12 @@ def test_alertmanager_receives_alert_with_labels(tmp_path: Path) -> None:
         f"--web.listen-address={http_address}",
     )
     command = ("prometheus-alertmanager", *options, "--cluster.listen-address=")
-    with running(tmp_path, *command), Swarm(tmp_path) as swarm:
+    with running(tmp_path, *command):
         wait_until(lambda: fetch_text(f"http://{http_address}/-/ready"), "Alertmanager responds")
 
         def known() -> list[Mapping[str, Any]]:
             return json.loads(fetch_text(f"http://{http_address}/api/v2/alerts") or "[]")  # type: ignore[no-any-return]
 
-        node = swarm.start("n1")
         node.swarmctl("alert", "create", "am", "--to", f"http://{http_address}/api/v2/alerts", *WHEN)
         node.swarmctl(*WEB, *FAILS)
         wait_until(known, "Alertmanager has received the alert")
