@@ -290,6 +290,20 @@ PLANTED = (
     ),
     # -- autoscaling and canary releases
     _scaling(
+        "autoscaling/service_scaler.py",
+        "a service sleeps while a node's report is briefly overdue",
+        "return is_updating or gap is not None",
+        "return is_updating",
+        "unit/dispatcher/test_autoscaling.py",
+    ),
+    _scaling(
+        "canary/loop.py",
+        "a canary that may be worse passes every step but the last on schedule",
+        "elif analysis.is_in_doubt:",
+        "elif analysis.is_in_doubt and is_last:",
+        "unit/dispatcher/test_canary.py",
+    ),
+    _scaling(
         "autoscaling/report_gaps.py",
         "a service scales in on an average that lacks one gateway's load",
         "            self._overdue_at[node] = now\n",
@@ -634,6 +648,14 @@ PLANTED = (
         before="task.status.state < TaskState.RUNNING:",
         after="task.status.state < TaskState.ASSIGNED:",
         units=("tests/sim/test_volume_pin.py",),
+    ),
+    # -- application variables
+    Planted(
+        description="undoing an admin's failed `env set` approves an operator's earlier value",
+        file="services/operations/apps/environment.py",
+        before="unapproved=old.unapproved if is_admin else changes))",
+        after="unapproved=() if is_admin else changes))",
+        units=("tests/shell/test_app_variables.py",),
     ),
     # -- bus
     _bus(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,7 @@ from msgspec.structs import replace
 from swarmbus import Client, deploy_stack
 from swarmbus.cli.swarmctl import main
 from swarmbus.gateway.core.authorization.redaction import redact_for_role
-from swarmbus.kit.errors import PermissionDenied
+from swarmbus.kit.errors import InvalidArgument, PermissionDenied
 from swarmbus.kit.messages import secrets_configs
 from swarmbus.kit.model.objects import Config
 from swarmbus.kit.model.security.users import UserRole
@@ -168,6 +169,16 @@ def test_process_with_host_access_receives_only_variables_from_admins(server: Co
     assert env("set", "HOOK=3") == 0
     deploy(PRIVILEGED_STACK)
     assert effective_env(server)["HOOK"] == "3"
+
+
+def test_failed_env_set_by_admin_does_not_approve_restored_value_of_operator(server: ControlServer) -> None:
+    with_client(lambda client: store(client, is_admin=False, HOOK="1"))
+    deploy()
+    server.fail_before["control.update_service"] = deque([InvalidArgument("rejected")])
+    assert env("set", "HOOK=2") != 0
+    assert effective_env(server)["HOOK"] == "1"
+    with pytest.raises(PermissionDenied, match=r"unlike HOOK\b"):
+        deploy(PRIVILEGED_STACK)
 
 
 def test_service_using_system_secret_cannot_be_deployed_with_variable_set_by_operator(server: ControlServer) -> None:

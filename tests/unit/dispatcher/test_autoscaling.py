@@ -241,6 +241,17 @@ def test_scale_in_waits_while_gateway_is_silent(state: NodeState) -> None:
     assert cluster.run(20, 5) == 0
 
 
+def test_service_does_not_sleep_while_report_is_briefly_overdue() -> None:
+    cluster = Cluster(an_autoscaled_spec(0, 1, delay_s=10))
+    cluster.rate = 1  # A gateway with traffic reports every second, so its report is overdue before the delay ends.
+    cluster.run(10)
+    cluster.silent_gateways = {"n1"}
+    assert cluster.run(15) == 1
+    assert "node n1 hasn't reported its latest traffic yet" in cluster.get_notes()
+    cluster.silent_gateways, cluster.rate = (), 0
+    assert cluster.run(5) == 0
+
+
 def test_scale_in_ignores_down_node() -> None:
     cluster = a_busy_cluster()
     cluster.silent_gateways = cluster.silent_agents = {"n2"}

@@ -169,6 +169,21 @@ def test_canary_with_few_responses_is_extended_and_reported_as_inconclusive() ->
     assert swarm.status.message == "update completed; canary inconclusive: only 0 responses"
 
 
+def test_canary_that_may_be_worse_extends_early_step_and_is_reported_as_inconclusive() -> None:
+    swarm = start_release("50%:10s,80%:10s")
+    swarm.run_traffic(5)
+    break_canary(swarm)
+    swarm.run_traffic(3)  # These errors are enough for doubt, but not for a rollback.
+    swarm.traffic.rate = lambda second: 0
+    swarm.run_traffic(45)
+    assert swarm.canary.step == 0
+    swarm.run_traffic(10)
+    assert swarm.canary.step == 1
+    swarm.run_traffic(70)
+    swarm.advance_time(30)
+    assert "canary inconclusive: it may be worse than the stable version" in swarm.status.message
+
+
 @pytest.mark.parametrize(
     ("ports", "basis"),
     [((), "its tasks"), ((PortConfig(target_port=1, published_port=8080),), "its tasks and their connections")],
