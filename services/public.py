@@ -6,9 +6,10 @@ from typing import TYPE_CHECKING
 from swarmbus.client.blocking import BlockingClient
 from swarmbus.client.build import service_spec
 from swarmbus.client.client import Client
-from swarmbus.client.connection import NobodyListens, SocketUnavailable
+from swarmbus.client.connection import SocketUnavailable
 from swarmbus.client.convergence import Progress, SlotProgress, Stage
 from swarmbus.client.watch import ObjectChange
+from swarmbus.kit.deprecation import add_old_module_names
 from swarmbus.kit.errors import (
     AlreadyExists,
     Cancelled,
@@ -102,7 +103,6 @@ __all__ = [
     "LogStream",
     "Mount",
     "MoveResult",
-    "NobodyListens",
     "Node",
     "NodeSpec",
     "NodeState",
@@ -157,3 +157,6 @@ def __getattr__(name: str) -> object:
         if found := getattr(import_module(f"swarmbus.operations.{module}"), name, None):
             return found
     raise AttributeError(name)
+
+
+add_old_module_names(__name__, NobodyListens="SocketUnavailable")

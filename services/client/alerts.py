@@ -6,10 +6,10 @@ from collections.abc import Iterable
 from contextlib import suppress
 from urllib.parse import parse_qs, urlsplit
 
-from swarmbus.client.aliases import keyword_aliases
 from swarmbus.client.connection import ControlConnection
 from swarmbus.client.extensions import Extensions, Resources
 from swarmbus.client.secrets_configs import Secrets
+from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.errors import AlreadyExists, NotFound, Problem, SwarmError, reject
 from swarmbus.kit.messages import alerts
 from swarmbus.kit.messages.control import Filters
@@ -43,7 +43,7 @@ class Alerts:
         self._resources = Resources(connection)
         self._secrets = Secrets(connection)
 
-    @keyword_aliases(understands="payload_format")
+    @old_names(understands="payload_format")
     async def create(
         self,
         name: str,

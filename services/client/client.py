@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Self
 
 from swarmbus.client import failure_details, log_lines
 from swarmbus.client import watch as feed
-from swarmbus.client.aliases import keyword_aliases
 from swarmbus.client.connection import ControlConnection, WithoutLeader
 from swarmbus.client.socket import control_socket
 from swarmbus.kit.bus.api import Bus
+from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.messages import control, diagnosis, logs
 from swarmbus.kit.messages import rebalance as moves
@@ -48,7 +48,6 @@ if TYPE_CHECKING:
 
 TIMEOUT_S = 10.0
 """The default time limit for a call, including retries. Longer than any leader election."""
-_ALIASES = {"inside": "exec", "needs": "issues"}
 _MODULES = {
     "secrets": "secrets_configs",
     "configs": "secrets_configs",
@@ -58,6 +57,7 @@ _MODULES = {
 """Maps an API attribute of ``Client`` to its module, for the APIs where the two names differ."""
 
 
+@old_names(inside="exec", needs="issues", who_am_i="whoami", last_words="last_log_lines")
 class Client:
     """Connects to a cluster through a node's control socket, or remotely with a user's credential.
 
@@ -93,8 +93,6 @@ class Client:
     resources: Resources
     users: Users
     quotas: Quotas
-    inside: Exec  # This old name is an alias of `exec`.
-    needs: Issues  # This old name is an alias of `issues`.
 
     def __init__(
         self,
@@ -126,8 +124,6 @@ class Client:
             """Import each API on first use, so that applications that use only a few start faster."""
             if attribute not in Client.__annotations__:
                 raise AttributeError(f"'Client' object has no attribute {attribute!r}", name=attribute, obj=self)
-            if attribute in _ALIASES:
-                return getattr(self, _ALIASES[attribute])
             module = import_module(f"swarmbus.client.{_MODULES.get(attribute, attribute)}")
             part = getattr(module, attribute.capitalize())(self._connection)
             setattr(self, attribute, part)
@@ -170,8 +166,6 @@ class Client:
         """Return this client's identity and permissions."""
         return await self._connection.call(control.WHOAMI, Empty())
 
-    who_am_i = whoami  # The old name remains for backward compatibility.
-
     async def why(self, ref: str, *, stale: bool = False) -> diagnosis.WhyReply:
         """Explain why a service, task, or node isn't in its desired state. If there are no findings, it has converged.
 
@@ -184,9 +178,7 @@ class Client:
         """Return a task's last log lines, or an empty tuple if its node doesn't respond quickly."""
         return await failure_details.last_log_lines(self._connection, task, lines)
 
-    last_words = last_log_lines  # The old name remains for backward compatibility.
-
-    @keyword_aliases(at_once="parallelism")
+    @old_names(at_once="parallelism")
     async def rebalance(self, *services: str, plan: bool = True, parallelism: int = 0) -> moves.RebalanceReply:
         """Return the task moves that would balance the nodes. With ``plan=False``, start up to ``parallelism`` of
         them.
@@ -197,7 +189,7 @@ class Client:
         request = moves.RebalanceRequest(services=services, plan=plan, at_once=parallelism)
         return await self._connection.call(moves.REBALANCE, request)
 
-    @keyword_aliases(most="limit")
+    @old_names(most="limit")
     async def history(self, ref: str, *, related: bool = False, limit: int = 200) -> diagnosis.HistoryReply:
         """Return an object's retained change history. ``related`` includes the tasks of a service or node."""
         return await self._connection.call(

@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from swarmbus.client.aliases import keyword_aliases
 from swarmbus.client.connection import ControlConnection
 from swarmbus.client.crud import Kind
+from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.messages import control, identity
 from swarmbus.kit.model.cluster_specs import ClusterSpec, ExternalCa
 from swarmbus.kit.model.objects import Cluster
@@ -93,7 +93,7 @@ class Clusters:
             ref, lambda spec: replace(spec, ca=replace(spec.ca, signing_ca_cert=root, signing_ca_key=b""))
         )
 
-    @keyword_aliases(lives_s="ttl_s")
+    @old_names(lives_s="ttl_s")
     async def rotate_tokens(
         self,
         ref: str = DEFAULT,

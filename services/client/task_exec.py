@@ -13,6 +13,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 
 from swarmbus.client.connection import ControlConnection
+from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.errors import FailedPrecondition, ResourceExhausted, SwarmError
 from swarmbus.kit.messages import exec as messages
 from swarmbus.kit.messages.exec import Act, ExecOutput, Measured, OutputChunk, TerminalSize
@@ -26,6 +27,7 @@ class ExecFailed(FailedPrecondition):
     """The task's node rejected the operation, or the operation was interrupted. The message gives the reason."""
 
 
+@old_names(end_input="close_input")
 class ExecSession:
     """One exec session in a task."""
 
@@ -66,8 +68,6 @@ class ExecSession:
         """Close the task's input."""
         await self._send_input(ended=True)
 
-    end_input = close_input  # The old name remains for backward compatibility.
-
     async def resize(self, rows: int, columns: int) -> None:
         """Set the size of the task's terminal."""
         await self._send_input(size=TerminalSize(rows=rows, columns=columns))
@@ -87,6 +87,7 @@ class ExecSession:
                     return
 
 
+@old_names(measure="stats")
 class Exec:
     """Runs commands in tasks and reads their resource usage. Available as ``client.exec``."""
 
@@ -120,8 +121,6 @@ class Exec:
             async for output in session.outputs():
                 if output.measured is not None:
                     yield output.measured
-
-    measure = stats  # The old name remains for backward compatibility.
 
 
 async def _write_and_close_input(session: ExecSession, data: bytes) -> None:

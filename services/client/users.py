@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 
-from swarmbus.client.aliases import keyword_aliases
 from swarmbus.client.clusters import Clusters
 from swarmbus.client.connection import ControlConnection
 from swarmbus.client.credential import Credential, managers_among
 from swarmbus.client.extensions import Extensions, Resources
 from swarmbus.client.nodes import Nodes
+from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, Problem, reject
 from swarmbus.kit.messages.control import VERSION, Filters
 from swarmbus.kit.messages.method import Empty
@@ -39,7 +39,7 @@ class Users:
         self._connection = connection
         self._resources = Resources(connection)
 
-    @keyword_aliases(lasts_s="ttl_s")
+    @old_names(lasts_s="ttl_s")
     async def create(self, name: str, role: UserRole, *, ttl_s: float, stacks: Collection[str] = ()) -> Credential:
         """Create a user and return their credential, which holds the only copy of their key and token.
 

@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 from swarmbus.client.connection import ControlConnection
 from swarmbus.client.crud import Kind
+from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.errors import NotFound, Unimplemented
 from swarmbus.kit.messages import control, volumes
 from swarmbus.kit.messages.idempotency import OutcomeReply
@@ -19,6 +20,7 @@ from swarmbus.kit.model.storage.local_volumes import VolumeKey, find_local_volum
 from swarmbus.kit.model.storage.volumes import VolumeSpec
 
 
+@old_names(troubles="problems", keep="pin")
 class Volumes:
     """Manages cluster volumes and local volumes. Available as ``client.volumes``."""
 
@@ -95,8 +97,6 @@ class Volumes:
         except Unimplemented:  # Older managers don't report volume problems.
             return ()
 
-    troubles = problems  # The old name remains for backward compatibility.
-
     async def pin(self, name: str, node: str, *, force: bool = False) -> volumes.KeepVolumeReply:
         """Pin a volume name to this node's copy. Tasks that mount the volume start on that node from now on.
 
@@ -107,8 +107,6 @@ class Volumes:
         # An OutcomeReply means that the write was applied but its reply was lost. Repeat the request to get the reply,
         # which is safe because pinning again changes nothing.
         return await self.pin(name, node, force=force) if isinstance(reply, OutcomeReply) else reply
-
-    keep = pin  # The old name remains for backward compatibility.
 
     async def plan_move(self, request: volumes.VolumeMoveRequest) -> volumes.VolumeMovePlan:
         """Return the volumes and services that a move would affect, and its destination. Nothing is changed.

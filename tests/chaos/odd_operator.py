@@ -176,7 +176,7 @@ def main() -> int:
         nodes = three_managers(swarm)
         credential = Path(directory) / "otto"
         with nodes[0].client() as client:
-            credential.write_text(encode_credential(client.users.create("otto", UserRole.OPERATOR, lasts_s=86400.0)))
+            credential.write_text(encode_credential(client.users.create("otto", UserRole.OPERATOR, ttl_s=86400.0)))
         stack_credential = create_stack_operator(nodes[0], Path(directory) / "sam")
         end = CLOCK.monotonic() + options.minutes * 60
         while (now := CLOCK.monotonic()) < end:

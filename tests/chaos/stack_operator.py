@@ -69,7 +69,7 @@ def create_stack_operator(node: SwarmNode, path: Path) -> Path:
     """Create the user, write their credential to a file, and return the file."""
     with node.client() as client:
         path.write_text(
-            encode_credential(client.users.create("sam", UserRole.OPERATOR, lasts_s=86400.0, stacks=(STACK,)))
+            encode_credential(client.users.create("sam", UserRole.OPERATOR, ttl_s=86400.0, stacks=(STACK,)))
         )
     return path
 
@@ -222,7 +222,7 @@ async def deploy_ports(client: Client, rng: random.Random) -> None:
 
 async def read_state(client: Client, rng: random.Random) -> None:
     """Call the reads that evaluate specs."""
-    await client.needs.list()
+    await client.issues.list()
     await client.volumes.list_local()
     with suppress(NotFound):
         await client.why(rng.choice(SERVICES))

@@ -121,10 +121,10 @@ def test_alert_sender_process_runs_only_on_managers_and_only_while_alerts_exist(
                 client.alerts.test("ops")
             assert not lists_alerts_process(first)
             # The test alerts arrive while the process first starts, and while its predecessor stops.
-            client.alerts.create("ops", address, understands=AlertFormat.SLACK)
+            client.alerts.create("ops", address, payload_format=AlertFormat.SLACK)
             assert client.alerts.test("ops") == "200"
             client.alerts.remove("ops")
-            client.alerts.create("ops", address, understands=AlertFormat.SLACK)
+            client.alerts.create("ops", address, payload_format=AlertFormat.SLACK)
             assert client.alerts.test("ops") == "200"
             first.environment["SWARMBUS_UNLOCK_KEY"] = client.clusters.unlock_key()
         wait_until(lambda: alerts_pid(first), "the alerts process is ready")

@@ -131,7 +131,7 @@ def test_stack_file_over_http_cannot_read_or_run_node_files(
     (tmp_path / "Dockerfile").write_text("FROM scratch")
     with node[0].client() as admin:
         name = f"web-{len(stacks)}"
-        token = admin.users.create(name, UserRole.OPERATOR, lasts_s=600, stacks=stacks).token
+        token = admin.users.create(name, UserRole.OPERATOR, ttl_s=600, stacks=stacks).token
     service = "services: {web: {image: x, x-driver: fake, %s}}"
     private_file = tmp_path / "kept"
     for file in (
@@ -163,7 +163,7 @@ def test_removed_user_loses_open_http_streams(node: tuple[SwarmNode, str]) -> No
     """
     node[0].wait_log("listening for HTTP")  # the web process starts after the node is ready
     with node[0].client() as admin:
-        credential = admin.users.create("eve", UserRole.VIEWER, lasts_s=600)
+        credential = admin.users.create("eve", UserRole.VIEWER, ttl_s=600)
         headers = {"Authorization": f"Bearer {credential.token}"}
         streams = [HTTPConnection(node[1], timeout=scaled(30)) for _ in range(2)]
         responses = []

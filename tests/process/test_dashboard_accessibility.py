@@ -86,7 +86,7 @@ def dashboard(tmp_path: Path) -> Iterator[Dashboard]:
             client.services.create(replace(job, mode=ReplicatedJob(schedule=CronSchedule(cron="30 2 * * *"))))
             client.services.create(service_spec("shop_db", image="db:1", labels={STACK_LABEL: "shop"}))
             found.web.call(with_address)
-            client.users.create("ana", UserRole.VIEWER, lasts_s=86400.0)
+            client.users.create("ana", UserRole.VIEWER, ttl_s=86400.0)
             found.web.call(add_issues)
         yield found
 
@@ -236,7 +236,7 @@ def test_dashboard_shows_no_editing_controls_to_viewer_role(
     dashboard: Dashboard, browser: Browser, tmp_path: Path
 ) -> None:
     with BlockingClient(tmp_path / "control.sock") as client:
-        token = client.users.create("vic", UserRole.VIEWER, lasts_s=86400.0).token
+        token = client.users.create("vic", UserRole.VIEWER, ttl_s=86400.0).token
     page = opened(browser, dashboard.address)
     page.locator("#sign").click()
     page.locator("#token").fill(token)
@@ -258,7 +258,7 @@ def test_dashboard_shows_operator_role_only_permitted_actions(
     The operator signs in with the full credential.
     """
     with BlockingClient(tmp_path / "control.sock") as client:
-        token = client.users.create("oli", UserRole.OPERATOR, lasts_s=86400.0).token
+        token = client.users.create("oli", UserRole.OPERATOR, ttl_s=86400.0).token
     page = opened(browser, dashboard.address)
     page.locator("#sign").click()
     page.locator("#token").fill(f'{{"type":"swarmbus-credential","token":"{token}","stacks":[]}}')

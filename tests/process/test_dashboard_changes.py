@@ -242,7 +242,7 @@ def test_stack_scoped_user_creates_objects_in_that_stack(
 ) -> None:
     dashboard.web.call(with_address)
     with BlockingClient(tmp_path / "control.sock") as client:
-        token = client.users.create("ci", UserRole.OPERATOR, lasts_s=3600.0, stacks=("site",)).token
+        token = client.users.create("ci", UserRole.OPERATOR, ttl_s=3600.0, stacks=("site",)).token
     page = opened(browser, f"{dashboard.address}#/new")
     page.locator("#sign").click()
     page.locator("#token").fill(token)

@@ -219,16 +219,16 @@ def test_user_has_permissions_of_assigned_role_until_user_is_removed(cluster: Sh
     files = {role: tmp_path / role for role in UserRole}
     with cluster.node("n2").client() as own:
         for role, file in files.items():
-            file.write_text(encode_credential(own.users.create(f"a-{role}", role, lasts_s=600)))
+            file.write_text(encode_credential(own.users.create(f"a-{role}", role, ttl_s=600)))
         with pytest.raises(AlreadyExists, match="user a-viewer already exists"):
-            own.users.create("a-viewer", UserRole.ADMIN, lasts_s=600)
+            own.users.create("a-viewer", UserRole.ADMIN, ttl_s=600)
         with BlockingClient(files[UserRole.ADMIN]) as admin:
             assert admin.clusters.get().root_ca.join_tokens.worker.startswith("SWMTKN")
         with BlockingClient(files[UserRole.OPERATOR]) as operator:
             assert not operator.clusters.get().root_ca.join_tokens.worker
             operator.services.scale("web", 3)
             with pytest.raises(PermissionDenied, match="the task has host access"):
-                operator.inside.run(cluster.web()[0].id, ["id"])
+                operator.exec.run(cluster.web()[0].id, ["id"])
             with pytest.raises(PermissionDenied, match="role admin"):
                 operator.users.remove("a-viewer")
         with BlockingClient(files[UserRole.VIEWER]) as viewer:
@@ -303,7 +303,7 @@ def test_write_succeeds_after_manager_loss_and_manager_rejoins(
     lost = leader if which == "the leader" else cluster.survivor(leader)
     before = lost.status()
     with lost.client() as client:
-        credential = client.users.create(f"ana-{lost.name}", UserRole.VIEWER, lasts_s=600)
+        credential = client.users.create(f"ana-{lost.name}", UserRole.VIEWER, ttl_s=600)
     by_lost = sorted(credential.managers, key=lambda peer: peer.addr != lost.remote_api)
     (tmp_path / "ana").write_text(encode_credential(replace(credential, managers=tuple(by_lost))))
     with BlockingClient(tmp_path / "ana") as ana:

@@ -22,7 +22,7 @@ from swarmbus.agent.drivers.api import (
     AlreadyPrepared,
     AlreadyStarted,
     Command,
-    Conversation,
+    ExecSession,
     Rejected,
     SupportsExec,
     SupportsSignal,
@@ -567,7 +567,7 @@ def test_exec_with_terminal_supports_interrupt_and_resize() -> None:
     run(work)
 
 
-async def read_output(session: Conversation) -> dict[LogStream, bytes]:
+async def read_output(session: ExecSession) -> dict[LogStream, bytes]:
     output: dict[LogStream, bytes] = {}
     async with aclosing(session.output()) as chunks:
         async for stream, chunk in chunks:

@@ -90,7 +90,7 @@ def test_logs_remain_readable_after_task_crashes_service_removal_and_agent_resta
 def test_stack_scoped_user_can_read_logs_of_removed_services_only_in_own_stack(
     node: SwarmNode, admin: BlockingClient, tmp_path: Path
 ) -> None:
-    credential = admin.users.create("ci", UserRole.VIEWER, lasts_s=6000, stacks=["site"])
+    credential = admin.users.create("ci", UserRole.VIEWER, ttl_s=6000, stacks=["site"])
     save_credential(cast("Credential", credential), tmp_path / "credential")
     foreign = start_service(admin, "site_db", "foreign", "prod")
     foreign_task = admin.services.tasks("site_db")[0].id

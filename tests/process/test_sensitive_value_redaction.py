@@ -97,7 +97,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[SwarmNode, 
 def test_cli_redacts_sensitive_values_for_role(node: tuple[SwarmNode, str], tmp_path: Path, role: UserRole) -> None:
     credential = tmp_path / "user"
     with node[0].client() as own:
-        credential.write_text(encode_credential(own.users.create(f"a-{role}", role, lasts_s=600)))
+        credential.write_text(encode_credential(own.users.create(f"a-{role}", role, ttl_s=600)))
     outputs = {}
     for args in READS:
         done = run_swarmctl("-s", str(credential), *args)
@@ -127,7 +127,7 @@ def test_http_api_redacts_sensitive_values_without_access_token(node: tuple[Swar
 def test_python_client_redacts_sensitive_values_for_viewer(node: tuple[SwarmNode, str], tmp_path: Path) -> None:
     credential = tmp_path / "user"
     with node[0].client() as own:
-        credential.write_text(encode_credential(own.users.create("reader", UserRole.VIEWER, lasts_s=600)))
+        credential.write_text(encode_credential(own.users.create("reader", UserRole.VIEWER, ttl_s=600)))
     with BlockingClient(credential) as viewer:
         for service in viewer.services.list():
             assert SENSITIVE not in repr(service)

@@ -125,7 +125,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StackCluster]:
         with node.client() as admin:
             outside = build(admin)
             users = {
-                role: admin.users.create(f"ci-{role}", role, lasts_s=6000, stacks=["site"])
+                role: admin.users.create(f"ci-{role}", role, ttl_s=6000, stacks=["site"])
                 for role in (UserRole.OPERATOR, UserRole.VIEWER)
             }
         credentials = {role: directory / role for role in users}
@@ -425,7 +425,7 @@ def test_stack_scoped_user_cannot_read_or_change_other_stacks_through_any_api_me
 def test_leak_check_detects_other_stacks_when_user_is_unrestricted(cluster: StackCluster, tmp_path: Path) -> None:
     """This control test shows that a leak to other users would be detected."""
     with cluster.node.client() as admin:
-        save_credential(cast("Credential", admin.users.create("free", UserRole.VIEWER, lasts_s=600)), tmp_path / "free")
+        save_credential(cast("Credential", admin.users.create("free", UserRole.VIEWER, ttl_s=600)), tmp_path / "free")
     leaking_methods = {name.partition(" ")[0] for name in leaks_to(tmp_path / "free", cluster.outside)}
     assert len(leaking_methods) > 20
 
@@ -620,7 +620,7 @@ def test_operator_role_cannot_see_content_hash_of_system_secret(cluster: StackCl
         for name, mark in marks.items():
             admin.secrets.create(with_fingerprint(SecretSpec(annotations=labeled("site", name), data=b"weak"), mark))
         admin.clusters.update("default", lambda old: replace(old, mail=replace(old.mail, password_secret="site_smtp")))
-        unscoped = admin.users.create("fingerprints", UserRole.OPERATOR, lasts_s=600)
+        unscoped = admin.users.create("fingerprints", UserRole.OPERATOR, ttl_s=600)
     everywhere = cluster.credentials[UserRole.OPERATOR].with_name("unscoped")
     save_credential(cast("Credential", unscoped), everywhere)
 

@@ -203,10 +203,11 @@ def test_driver_that_imports_legacy_package_name_loads_with_warning(site: Path) 
     )
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join((str(site), str(ROOT)))}
     done = subprocess.run(
-        [sys.executable, "-P", "-c", script], env=environment, capture_output=True, text=True, check=False
+        [sys.executable, "-P", "-Wdefault", "-c", script], env=environment, capture_output=True, text=True, check=False
     )
     assert done.stdout == "True paper\n", done.stderr
-    assert "use 'swarmbus'" in done.stderr
+    assert "deprecated package name 'services'; use 'swarmbus'" in done.stderr
+    assert "DeprecationWarning: 'services' is deprecated; use 'swarmbus'" in done.stderr
 
 
 def test_broken_driver_is_disabled_until_reloaded(tmp_path: Path, site: Path) -> None:

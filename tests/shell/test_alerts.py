@@ -361,8 +361,8 @@ def test_alert_does_not_use_user_created_secret_that_has_same_name_as_its_own() 
         ("ops", "mailto:a@example.org\nBcc: b@example.org", {}),
         ("ops", "https://example.org", {"kinds": ["nonsense"]}),
         ("ops", "https://example.org", {"wait_s": -1.0}),
-        ("ops", "https://example.org", {"understands": AlertFormat.MAIL}),
-        ("ops", "mailto:a@example.org", {"understands": AlertFormat.SLACK}),
+        ("ops", "https://example.org", {"payload_format": AlertFormat.MAIL}),
+        ("ops", "mailto:a@example.org", {"payload_format": AlertFormat.SLACK}),
     ],
 )
 def test_alert_creation_rejects_invalid_settings(name: str, to: str, more: dict[str, object]) -> None:

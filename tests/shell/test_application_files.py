@@ -22,7 +22,7 @@ import pytest
 
 from swarmbus.addons.images.archive import load_archive
 from swarmbus.addons.images.store import BlobStore
-from swarmbus.agent.drivers.api import NoRoom, Rejected, Temporary
+from swarmbus.agent.drivers.api import NoSpace, Rejected, Temporary
 from swarmbus.agent.drivers.app_cache import LINKED_BYTES_MIN, UNUSED_S, AppCache, CachedAppDirectories
 from swarmbus.agent.drivers.app_unpack_checks import APP_LIMITS, Limits
 from swarmbus.agent.drivers.standby_copies import StandbyCopies
@@ -181,7 +181,7 @@ def test_download_leaves_no_files_when_disk_fills_up(images: Images, tmp_path: P
     name = images.upload(app)
     with SmallDisk(tmp_path / "programs", 10 << 20) as disk:
         cache = programs(tmp_path)
-        with pytest.raises(NoRoom, match=r"cannot store shop-web:1 in .*: No space left on device"):
+        with pytest.raises(NoSpace, match=r"cannot store shop-web:1 in .*: No space left on device"):
             cache.get(name, lambda _: disk.fill())
         assert not list((tmp_path / "programs/pieces").iterdir())
         disk.spare()
@@ -297,7 +297,9 @@ def test_full_image_store_reports_insufficient_disk_space(images: Images, tmp_pa
     other.store.share = 0.0
     with served(other.for_engine, other.for_nodes):
         elsewhere = f"127.0.0.1:{other.for_engine.server_port}/shop-web:1@{digest}"
-        with pytest.raises(NoRoom, match="not enough disk space on this node for shop-web:1: no room for 0 MB more in"):
+        with pytest.raises(
+            NoSpace, match="not enough disk space on this node for shop-web:1: no room for 0 MB more in"
+        ):
             programs(tmp_path).get(elsewhere, ignore_progress)
 
 
@@ -306,7 +308,7 @@ def test_download_does_not_start_when_application_exceeds_free_space(images: Ima
     (make_app_dir(tmp_path, run="one") / "data").write_bytes(bytes(2_000_000))
     name = images.upload(tmp_path / "app")
     with SmallDisk(tmp_path / "programs", 1 << 20):
-        with pytest.raises(NoRoom, match=r"it needs 2 MB in .*programs, but only 1 MB are free"):
+        with pytest.raises(NoSpace, match=r"it needs 2 MB in .*programs, but only 1 MB are free"):
             programs(tmp_path).get(name, ignore_progress)
         assert not list((tmp_path / "programs/pieces").iterdir())
 

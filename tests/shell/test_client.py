@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from swarmbus import service_spec
 from swarmbus.client.client import Client
-from swarmbus.client.connection import NobodyListens, RetryBudget, WithoutLeader
+from swarmbus.client.connection import RetryBudget, SocketUnavailable, WithoutLeader
 from swarmbus.client.convergence import Progress, Stage
 from swarmbus.kit.errors import (
     AlreadyExists,
@@ -305,7 +305,7 @@ def test_timeout_during_retry_raises_error_of_previous_attempt() -> None:
 def test_missing_socket_fails_immediately() -> None:
     async def main() -> None:
         bus = MemoryBus(MemoryNetwork())
-        with pytest.raises(NobodyListens, match="/nowhere"):
+        with pytest.raises(SocketUnavailable, match="/nowhere"):
             async with Client("/nowhere.sock", bus=bus):
                 pass
         await bus.close()

@@ -99,7 +99,7 @@ class PostgresCluster:
         )
         try:
             with self.machines.first.client() as client:
-                code, stdout, _ = client.inside.run(task_id, arguments)
+                code, stdout, _ = client.exec.run(task_id, arguments)
         except SwarmError:
             return None
         in_recovery, _, result = stdout.decode().partition("\n")

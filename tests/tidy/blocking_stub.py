@@ -97,8 +97,6 @@ def _calls(kind: ast.ClassDef, exported: list[str]) -> Iterator[str]:
             if "property" in decorators:
                 yield "    @property\n"
             yield f"    def {node.name}({ast.unparse(node.args)}) -> {returned}: ...\n"
-        elif isinstance(node, ast.Assign) and isinstance(node.value, ast.Name):  # an alias of a method
-            yield f"    {ast.unparse(node)}\n"
 
 
 def _imports(modules: list[ast.Module], body: str) -> Iterator[str]:

@@ -13,6 +13,7 @@ from importlib import import_module
 from typing import Any
 
 from swarmbus import public
+from swarmbus.kit.deprecation import get_old_names
 from tests.tidy import blocking_stub
 from tests.tidy.reference_pages import RENDERED, WIDTH_MAX, page, table
 
@@ -20,8 +21,8 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
 def python_api_page() -> str:
-    """Return the reference for every public name. Aliases of renamed objects are omitted."""
-    exported = {value.__name__: value for value in (getattr(public, name) for name in public.__all__)}
+    """Return the reference for every public name. Old names are omitted."""
+    exported = {name: getattr(public, name) for name in public.__all__ if name not in get_old_names(public)}
     clients = [exported.pop("Client"), exported.pop("BlockingClient")]
     values = [value for _, value in sorted(exported.items())]
     classes = [value for value in values if inspect.isclass(value)]
@@ -57,8 +58,7 @@ def _client_attributes() -> Iterator[str]:
         if value.__module__ == module.__name__
     }
     for attribute, class_name in public.Client.__annotations__.items():
-        if attribute.capitalize() == class_name:  # skips aliases
-            yield from _class_section(f"client.{attribute}", classes[class_name], fields=False)
+        yield from _class_section(f"client.{attribute}", classes[class_name], fields=False)
     yield from _class_section("ExecSession", classes["ExecSession"])
 
 

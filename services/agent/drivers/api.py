@@ -31,6 +31,7 @@ from swarmbus.agent.core.driver_results import Exit, Handle, Observed
 from swarmbus.agent.core.task_bundle import NodeFacts, TaskBundle
 from swarmbus.agent.core.volume_locks import EngineMounts
 from swarmbus.agent.drivers.task_ports import PortRange
+from swarmbus.kit.deprecation import add_old_module_names
 from swarmbus.kit.errors import Code, SwarmError
 from swarmbus.kit.messages.logs import LogOptions
 from swarmbus.kit.model.ids import ClusterId, NodeId, TaskId
@@ -48,7 +49,6 @@ __all__ = [
     "Capabilities",
     "Command",
     "Controller",
-    "Conversation",
     "Driver",
     "DriverContext",
     "DriverError",
@@ -574,6 +574,4 @@ class TaskGone(DriverError):
     code = Code.NOT_FOUND
 
 
-# Aliases that existing drivers import.
-Conversation = ExecSession
-NoRoom = NoSpace
+add_old_module_names(__name__, Conversation="ExecSession", NoRoom="NoSpace")

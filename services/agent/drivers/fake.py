@@ -48,6 +48,7 @@ from swarmbus.agent.drivers.api import (
 )
 from swarmbus.agent.drivers.local_volumes import make_volumes
 from swarmbus.agent.drivers.options import OptionValue, read_options
+from swarmbus.kit.deprecation import add_old_module_names
 from swarmbus.kit.messages.logs import LogOptions
 from swarmbus.kit.messages.routes import FAKE_CONTAINER_PREFIX
 from swarmbus.kit.model.ids import TaskId
@@ -485,6 +486,4 @@ def _parse_scripted_behavior(given: dict[str, str]) -> _FakeTaskBehavior:
     return msgspec.convert(values, _FakeTaskBehavior)
 
 
-# Aliases that existing drivers may import.
-Conversation = ExecSession
-is_name = is_volume_name
+add_old_module_names(__name__, Conversation="ExecSession", is_name="is_volume_name")

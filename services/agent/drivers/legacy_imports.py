@@ -17,6 +17,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 from types import ModuleType
 
+from swarmbus.kit.deprecation import warn_old_name
 from swarmbus.kit.runtime.log import Log
 
 LEGACY_NAME, CURRENT_NAME = "services", "swarmbus"
@@ -33,6 +34,8 @@ class _LegacyNameFinder(MetaPathFinder, Loader):
         if found is not None and not (found.origin and Path(found.origin).resolve().is_relative_to(_PACKAGE_DIR)):
             return None
         if fullname == LEGACY_NAME:
+            warn_old_name(LEGACY_NAME, CURRENT_NAME)
+            # Python hides that warning by default, and the node's operator reads only the log.
             Log("drivers").warning("a driver imports the deprecated package name 'services'; use 'swarmbus'")
         return ModuleSpec(fullname, self)
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from swarmbus.agent.drivers.api import NoRoom, Temporary
+from swarmbus.agent.drivers.api import NoSpace, Temporary
 from swarmbus.agent.drivers.docker_attach import EngineError
 from swarmbus.agent.drivers.docker_images import (
     REGISTRY_TIMEOUT_S,
@@ -143,4 +143,4 @@ def test_locally_built_image_is_not_pulled_from_docker_hub() -> None:
     ],
 )
 def test_full_disk_error_is_distinguished_from_missing_image(engine_message: str, *, is_disk_full: bool) -> None:
-    assert isinstance(build_prepare_error(engine_message), NoRoom) is is_disk_full
+    assert isinstance(build_prepare_error(engine_message), NoSpace) is is_disk_full

@@ -30,7 +30,7 @@ from swarmbus.agent.core.task import (
     Unassigned,
     next_state_or_operation,
 )
-from swarmbus.agent.drivers.api import NoRoom
+from swarmbus.agent.drivers.api import NoSpace
 from swarmbus.agent.shell.driver_calls import error_to_event
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import PortStatus, TaskStatus
@@ -178,7 +178,7 @@ def test_permanent_error_marks_task_rejected_before_start_and_failed_after_start
 def test_task_reports_lack_of_disk_space() -> None:
     runner = TaskRunner(TaskState.PREPARING)
     runner.step(StartManagingTask())
-    rejection = error_to_event(NoRoom("the disk is full"), DriverOperation.PREPARE)
+    rejection = error_to_event(NoSpace("the disk is full"), DriverOperation.PREPARE)
     assert isinstance(rejection, OperationFailed)
     runner.step(rejection)
     assert runner.machine.status.lacked_room

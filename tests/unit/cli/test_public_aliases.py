@@ -5,6 +5,8 @@ from __future__ import annotations
 import argparse
 import asyncio
 import inspect
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from operator import attrgetter
 from typing import Any
 
@@ -15,9 +17,9 @@ from swarmbus.agent.drivers import api, fake
 from swarmbus.cli.framework.command_registry import GROUPS, build_command_parser
 from swarmbus.cli.framework.completion import _find_candidates
 from swarmbus.cli.supervisor import build_argument_parser
-from swarmbus.client import parsing
-from swarmbus.client.aliases import keyword_aliases
+from swarmbus.client import connection, parsing
 from swarmbus.client.task_exec import ExecSession
+from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.model.languages.flatten import to_json_value
 from swarmbus.kit.model.networking.ingress import apply_labels_to_port
 from swarmbus.kit.model.status.issues import Need
@@ -41,6 +43,14 @@ FLAGS = [
     ("volume restore", "--on", "--node", "n1 data"),
     ("alert create", "--for", "--kind", "node --to mailto:ops@example.org ops"),
 ]
+
+
+@contextmanager
+def expect_warning(old: str, new: str) -> Iterator[None]:
+    """Check that one warning names the replacement and points at this file."""
+    with pytest.warns(DeprecationWarning, match=f"'{old}' is deprecated; use '{new}'") as caught:
+        yield
+    assert [each.filename for each in caught] == [__file__]
 
 
 def find_parser(command: str) -> argparse.ArgumentParser:
@@ -89,30 +99,50 @@ def test_response_timeout_label_is_stored_under_old_name() -> None:
         apply_labels_to_port(port, labels)
 
 
-def test_old_python_names_are_aliases() -> None:
-    client = swarmbus.BlockingClient("/nonexistent.sock")
-    try:
-        for owner, old, new in [
-            (swarmbus, "NobodyListens", "SocketUnavailable"),
-            (api, "Conversation", "ExecSession"),
-            (fake, "Conversation", "ExecSession"),
-            (fake, "is_name", "is_volume_name"),
-            (api, "NoRoom", "NoSpace"),
-            (ExecSession, "end_input", "close_input"),
-            (client._part, "inside", "exec"),
-            (client._part, "needs", "issues"),
-            (client._part, "last_words", "last_log_lines"),
-            (client._part, "who_am_i", "whoami"),
-            (client._part.exec, "measure", "stats"),
-            (client._part.services, "put_back", "put_rollback"),
-            (client._part.volumes, "keep", "pin"),
-            (client._part.volumes, "troubles", "problems"),
-        ]:
+@pytest.mark.parametrize(
+    ("module", "old", "new"),
+    [
+        (swarmbus, "NobodyListens", "SocketUnavailable"),
+        (connection, "NobodyListens", "SocketUnavailable"),
+        (api, "Conversation", "ExecSession"),
+        (api, "NoRoom", "NoSpace"),
+        (fake, "Conversation", "ExecSession"),
+        (fake, "is_name", "is_volume_name"),
+    ],
+)
+def test_old_module_attribute_is_same_object_and_warns(module: Any, old: str, new: str) -> None:
+    with expect_warning(old, new):
+        assert getattr(module, old) is getattr(module, new)
+    assert old not in dir(module)
+    assert old in getattr(module, "__all__", [old]), "`import *` must still provide the old name"
+    assert not hasattr(module, "unknown")
+
+
+@pytest.mark.parametrize("is_blocking", [False, True])
+@pytest.mark.parametrize(
+    ("path", "old", "new"),
+    [
+        ("", "inside", "exec"),
+        ("", "needs", "issues"),
+        ("", "last_words", "last_log_lines"),
+        ("", "who_am_i", "whoami"),
+        ("exec", "measure", "stats"),
+        ("services", "put_back", "put_rollback"),
+        ("volumes", "keep", "pin"),
+        ("volumes", "troubles", "problems"),
+    ],
+)
+def test_old_client_attribute_is_hidden_alias_and_warns(path: str, old: str, new: str, is_blocking: bool) -> None:
+    with closing(swarmbus.BlockingClient("/nonexistent.sock")) as blocking:
+        client = blocking if is_blocking else blocking._part
+        owner = getattr(client, path) if path else client
+        with expect_warning(old, new):
             assert getattr(owner, old) == getattr(owner, new)
-        assert type(client.inside) is type(client.exec)
-        assert inspect.unwrap(client.volumes.keep) is inspect.unwrap(client.volumes.pin)
-    finally:
-        client.close()
+        assert old not in dir(owner)
+
+
+def test_old_method_name_works_on_class() -> None:
+    assert ExecSession.end_input is ExecSession.close_input
 
 
 @pytest.mark.parametrize(
@@ -139,11 +169,21 @@ def test_client_method_accepts_old_keyword_as_hidden_alias(path: str, old: str, 
 
 
 def test_keyword_alias_passes_value_under_new_name() -> None:
-    @keyword_aliases(old="new")
+    @old_names(old="new")
     async def echo(*, new: Any) -> Any:
         return new
 
-    assert asyncio.run(echo(old=1)) == asyncio.run(echo(new=1)) == 1
+    async def call_with_old_keyword() -> Any:
+        return await echo(old=1)
+
+    with expect_warning("old", "new"):
+        assert asyncio.run(call_with_old_keyword()) == asyncio.run(echo(new=1)) == 1
+
+
+def test_blocking_client_attributes_keyword_warning_to_its_caller() -> None:
+    client = swarmbus.BlockingClient("/nonexistent.sock")
+    with closing(client), expect_warning("most", "limit"), pytest.raises(swarmbus.SwarmError):
+        client.history("web", most=1)
 
 
 def test_issue_json_has_old_and_new_keys() -> None:

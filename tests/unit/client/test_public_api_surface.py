@@ -18,7 +18,10 @@ import swarmbus.public
 from swarmbus.client.blocking import BlockingClient
 from swarmbus.client.client import Client
 from swarmbus.client.socket import control_socket
+from swarmbus.kit.deprecation import get_old_names
 from swarmbus.kit.runtime.paths import well_known_socket
+
+EXPORTED = [name for name in swarmbus.__all__ if name not in get_old_names(swarmbus.public)]
 
 
 def calls(kind: type) -> dict[str, list[str]]:
@@ -42,9 +45,10 @@ def test_package_exports_match_all_list() -> None:
     statements = ast.walk(ast.parse(inspect.getsource(swarmbus.public)))
     imports = [each for each in statements if isinstance(each, ast.ImportFrom) and each.module.startswith("swarmbus")]
     sources = {alias.name: importlib.import_module(each.module) for each in imports for alias in each.names}
-    assert set(sources) == set(swarmbus.__all__)
+    del sources["add_old_module_names"]
+    assert set(sources) == set(EXPORTED)
     assert all(getattr(swarmbus, name) is getattr(module, name) for name, module in sources.items())
-    assert swarmbus.__all__ == sorted(swarmbus.__all__)
+    assert sorted(EXPORTED) == EXPORTED
 
 
 def test_importing_client_does_not_import_workflows() -> None:
@@ -55,7 +59,7 @@ def test_importing_client_does_not_import_workflows() -> None:
 
 
 def test_every_public_name_is_documented() -> None:
-    missing = [name for name in swarmbus.__all__ if not inspect.getdoc(getattr(swarmbus, name))]
+    missing = [name for name in EXPORTED if not inspect.getdoc(getattr(swarmbus, name))]
     assert not missing
 
 
