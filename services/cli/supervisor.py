@@ -36,6 +36,7 @@ from swarmbus.kit.lifecycle.exit_codes import ExitCode, exit_code_from_error
 from swarmbus.kit.lifecycle.settings import ENVIRONMENT_PREFIX
 from swarmbus.kit.messages import supervise
 from swarmbus.kit.messages.method import Empty
+from swarmbus.kit.model.languages.flatten import get_wire_fields
 from swarmbus.kit.model.security.tokens import parse_token
 from swarmbus.kit.model.security.unlock_key import parse_unlock_key
 from swarmbus.kit.runtime.clock import SystemClock
@@ -364,7 +365,7 @@ def _run_status_command(parsed: argparse.Namespace) -> tuple[int, str]:
         status = asyncio.run(fetch_status())
     except Unavailable:
         return _node_not_running_result(settings)
-    print(_format_json(msgspec.structs.asdict(status)) if parsed.json else _format_status(status))
+    print(_format_json(get_wire_fields(status)) if parsed.json else _format_status(status))
     return ExitCode.OK, ""
 
 
@@ -378,7 +379,7 @@ def _run_doctor_command(parsed: argparse.Namespace) -> tuple[int, str]:
             return await examine(settings, bus, SystemClock())
 
     findings = asyncio.run(run_checks())
-    records = [msgspec.structs.asdict(each) | {"remedy": each.mend} for each in findings]
+    records = [get_wire_fields(each) | {"remedy": each.mend} for each in findings]
     print(_format_json(records) if parsed.json else "\n".join(format_findings(findings)))
     return ExitCode.CRASH if any(each.level is FindingSeverity.PROBLEM for each in findings) else ExitCode.OK, ""
 

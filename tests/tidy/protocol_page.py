@@ -106,9 +106,8 @@ def _collect(kind: Any, values: dict[type[Value], None]) -> None:
 
 def _value(kind: type[Value]) -> str:
     doc = " ".join((inspect.getdoc(kind) or "").split())
-    fields = [
-        f"`{name}`: {_format_type(hint)}" for name, hint in get_type_hints(kind).items() if not name.startswith("__")
-    ]
+    hints, names = get_type_hints(kind), zip(kind.__struct_fields__, kind.__struct_encode_fields__, strict=True)
+    fields = [f"`{wire_name}`: {_format_type(hints[name])}" for name, wire_name in names]
     listed = "; ".join(fields) or "no fields"
     entry = f"**{kind.__name__}**: {doc} {listed}."
     return textwrap.fill(

@@ -101,11 +101,11 @@ def _get_decoder(kind: type[StructT]) -> msgspec.msgpack.Decoder[StructT]:
 def _find_unknown_fields(raw: object, decoded: object, path: str) -> Iterator[str]:
     """Yield the paths of fields that are in the raw data but not in the decoded value."""
     if isinstance(raw, dict) and isinstance(decoded, msgspec.Struct):
-        known = {*decoded.__struct_fields__, decoded.__struct_config__.tag_field}
+        attributes = dict(zip(decoded.__struct_encode_fields__, decoded.__struct_fields__, strict=True))
         for name, part in raw.items():
-            if name in known:
-                yield from _find_unknown_fields(part, getattr(decoded, name, None), f"{path}.{name}")
-            else:
+            if name in attributes:
+                yield from _find_unknown_fields(part, getattr(decoded, attributes[name]), f"{path}.{name}")
+            elif name != decoded.__struct_config__.tag_field:
                 yield f"{path}.{name}"
     elif isinstance(raw, dict) and isinstance(decoded, dict):
         for (key, part), value in zip(raw.items(), decoded.values(), strict=False):

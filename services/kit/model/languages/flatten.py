@@ -16,16 +16,21 @@ REGISTRY_AUTH = "registry_auth"
 def get_json_key_aliases(fields: dict[str, Any]) -> dict[str, Any]:
     """Return the additional JSON keys of an issue or finding.
 
-    They are the documented aliases of its field names, such as ``remedy`` for ``mend``.
+    They are the documented aliases of its wire names, such as ``remedy`` for ``mend``.
     """
     return {key: fields[name] for name, key in (("mend", "remedy"), ("words", "last_log_lines")) if name in fields}
+
+
+def get_wire_fields(value: msgspec.Struct) -> dict[str, Any]:
+    """Return all fields by their wire names. These are the JSON keys, and don't change when an attribute is renamed."""
+    return dict(zip(value.__struct_encode_fields__, msgspec.structs.astuple(value), strict=True))
 
 
 def to_json_value(value: object) -> Any:
     """Convert a value to dicts, lists, strings, and numbers."""
     match value:
         case msgspec.Struct():
-            fields = {name: to_json_value(getattr(value, name)) for name in value.__struct_fields__}
+            fields = {key: to_json_value(item) for key, item in get_wire_fields(value).items()}
             if fields.get(REGISTRY_AUTH):
                 fields[REGISTRY_AUTH] = REDACTED  # Hide the credentials, which only nodes need.
             if "mend" in fields:
