@@ -379,7 +379,7 @@ def _run_doctor_command(parsed: argparse.Namespace) -> tuple[int, str]:
             return await examine(settings, bus, SystemClock())
 
     findings = asyncio.run(run_checks())
-    records = [get_wire_fields(each) | {"remedy": each.mend} for each in findings]
+    records = [get_wire_fields(each) | {"remedy": each.remedy} for each in findings]
     print(_format_json(records) if parsed.json else "\n".join(format_findings(findings)))
     return ExitCode.CRASH if any(each.level is FindingSeverity.PROBLEM for each in findings) else ExitCode.OK, ""
 
@@ -402,7 +402,7 @@ def _format_status(status: supervise.StatusReply) -> str:
         ("control api", status.control_socket),
         ("certificate until", expires),
         *((("waits for", status.waits_for),) if status.waits_for else ()),
-        *((("problem", status.trouble),) if status.trouble else ()),
+        *((("problem", status.problem),) if status.problem else ()),
     )
     rows = [("PROCESS", "PID", "STATE", "RESTARTS", "SINCE"), ("supervisor", str(status.pid), status.state, "0", "")]
     rows += [

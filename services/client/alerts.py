@@ -32,7 +32,7 @@ from swarmbus.kit.model.status.alerts import (
     is_valid_receiver_address,
     redact_address,
 )
-from swarmbus.kit.model.status.issues import NEED_KINDS
+from swarmbus.kit.model.status.issues import ISSUE_KINDS
 
 
 class Alerts:
@@ -153,7 +153,7 @@ def _validate_alert(alert: Alert, address: str) -> Iterable[Problem]:
         hint = "use https://api.telegram.org/botTOKEN/sendMessage?chat_id=CHAT"
         yield Problem(path="to", reason="is not the address of a Telegram chat", hint=hint)
     for kind in alert.kinds:
-        if kind not in NEED_KINDS:
-            yield Problem(path="kinds", reason="is not a kind of issue", value=kind, hint=", ".join(NEED_KINDS))
+        if kind not in ISSUE_KINDS:
+            yield Problem(path="kinds", reason="is not a kind of issue", value=kind, hint=", ".join(ISSUE_KINDS))
     if not 0 <= alert.wait_s <= 86400:
         yield Problem(path="wait_s", reason="must be between 0 and 1 day", value=f"{alert.wait_s:g}")

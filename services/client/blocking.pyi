@@ -29,7 +29,7 @@ from swarmbus.kit.messages.backup import BackupItem
 from swarmbus.kit.messages.exec import Act, ExecOutput, Measured, OutputChunk
 from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.messages.images import RegistryImage, StackStore
-from swarmbus.kit.messages.issues import Need
+from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.logs import LogBatch, LogLine
 from swarmbus.kit.model.cluster_specs import ClusterSpec, ExternalCa
 from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
@@ -124,8 +124,8 @@ class BlockingExec:
     def stats(self, task_id: TaskId, interval_s: float = 0.0) -> Iterator[Measured]: ...
 
 class BlockingIssues:
-    def list(self, *, with_logs: bool = False, stale: bool = False) -> tuple[Need, ...]: ...
-    def add_logs(self, listed: tuple[Need, ...]) -> tuple[Need, ...]: ...
+    def list(self, *, with_logs: bool = False, stale: bool = False) -> tuple[Issue, ...]: ...
+    def add_logs(self, listed: tuple[Issue, ...]) -> tuple[Issue, ...]: ...
 
 class BlockingNetworks:
     def create(self, spec: NetworkSpec) -> Network: ...

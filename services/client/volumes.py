@@ -93,7 +93,7 @@ class Volumes:
         try:
             return (
                 await self._connection.call(volumes.VOLUME_PROBLEMS, volumes.VolumeProblemsRequest(stale=stale))
-            ).troubles
+            ).problems
         except Unimplemented:  # Older managers don't report volume problems.
             return ()
 

@@ -124,7 +124,7 @@ async def _diagnose_stall(connection: ControlConnection, progress: Progress, *, 
             progress,
             stage=Stage.FAILED,
             message=f"it waits for {describe_finding(blocking)}",
-            notes=(f"to fix: {blocking.mend}",),
+            notes=(f"to fix: {blocking.remedy}",),
         )
     if is_timed_out:
         return replace(

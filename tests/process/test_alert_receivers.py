@@ -15,7 +15,7 @@ from swarmbus.alerts.shell.alert_delivery import NotificationTransport
 from swarmbus.alerts.shell.failures import PartlyDelivered
 from swarmbus.kit.model.cluster_specs import MailConfig
 from swarmbus.kit.model.status.alerts import AlertFormat
-from swarmbus.kit.model.status.issues import Need
+from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.runtime.clock import SystemClock
 from tests.support.pki import web_certificate
 from tests.support.ports import free_port
@@ -153,7 +153,14 @@ def test_alertmanager_receives_alert_with_labels(tmp_path: Path, node: SwarmNode
 
 OUTAGE = AlertNotification(
     firing=tuple(
-        Need(kind="service", id=f"s{n}", name=f"s{n}", severity="bad", text=f"s{n} 失败", words="无法连接到数据库" * 40)
+        Issue(
+            kind="service",
+            id=f"s{n}",
+            name=f"s{n}",
+            severity="bad",
+            text=f"s{n} 失败",
+            last_log_lines="无法连接到数据库" * 40,
+        )
         for n in range(9)
     )
 )

@@ -67,7 +67,7 @@ def lists_alerts_process(node: SwarmNode) -> bool:
 
 def is_recorded(node: SwarmNode) -> bool:
     with node.client() as client:
-        return bool(client.alerts.get("ops").told)
+        return bool(client.alerts.get("ops").notified)
 
 
 async def read_cluster(node: SwarmNode) -> Cluster:

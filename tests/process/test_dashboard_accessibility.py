@@ -18,7 +18,7 @@ from swarmbus.kit.model.objects import LocalVolume
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, CronSchedule, ReplicatedJob, SecretSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.kit.model.status.issues import Need
+from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
 from swarmbus.kit.state.transaction import create
 from tests.process.test_dashboard_changes import with_address
@@ -103,14 +103,14 @@ def add_issues(server: ControlServer) -> None:
     web = service_in(server, "web")
     issue_fields = {
         "text": "service web runs 0 of 5 tasks: exit code 1",
-        "words": "error",
-        "mend": "`swarmctl why web`",
+        "last_log_lines": "error",
+        "remedy": "`swarmctl why web`",
     }
     taken = "service web waits for port 8080/tcp to respond on alpha"
-    server.needs = (
-        Need(kind="service", id=web.id, name="web", severity="bad", since=1.0, **issue_fields),
-        Need(kind="port", id=f"{web.id}:8080/tcp", name="web", severity="warn", text=taken),
-        Need(kind="volume", id="data@alpha", name="data", severity="warn", text="data was never backed up"),
+    server.issues = (
+        Issue(kind="service", id=web.id, name="web", severity="bad", since=1.0, **issue_fields),
+        Issue(kind="port", id=f"{web.id}:8080/tcp", name="web", severity="warn", text=taken),
+        Issue(kind="volume", id="data@alpha", name="data", severity="warn", text="data was never backed up"),
     )
 
 
@@ -186,7 +186,7 @@ def test_form_input_is_preserved_during_live_updates(dashboard: Dashboard, brows
     form.get_by_label("Name").fill("be")
     live_region = page.locator("#health-status")
     before = live_region.inner_text()
-    dashboard.web.call(lambda server: setattr(server, "needs", ()))
+    dashboard.web.call(lambda server: setattr(server, "issues", ()))
     dashboard.web.call(lambda server: server.run(service_in(server, "cache").id))
     with BlockingClient(dashboard.web.directory / "control.sock") as client:
         client.services.create(service_spec("new", image="new:1"))

@@ -21,7 +21,7 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import LogStream, TaskState
-from swarmbus.kit.model.status.issues import Need
+from swarmbus.kit.model.status.issues import Issue
 from tests.support.control_server import ControlServer
 from tests.support.page_browser import (
     CHROMIUM,
@@ -94,9 +94,9 @@ def add_issues(server: ControlServer) -> None:
     """Make the leader report issues."""
     web, full = service_in(server, "web"), "a disk of node alpha runs full"
     text, remedy = "service web runs 4 of 5 tasks: <b>exit status 3</b>", "`swarmctl why web`"
-    server.needs = (
-        Need(kind="service", id=web.id, name="web", severity="bad", text=text, mend=remedy),
-        Need(kind="disk", id=f"{server.node}:/", name="alpha", severity="warn", text=full),
+    server.issues = (
+        Issue(kind="service", id=web.id, name="web", severity="bad", text=text, remedy=remedy),
+        Issue(kind="disk", id=f"{server.node}:/", name="alpha", severity="warn", text=full),
     )
 
 
@@ -175,7 +175,7 @@ def add_logs_and_finding(server: ControlServer, service: Service) -> None:
     )
     server.log_batches = [LogBatch(lines=lines[1:]), LogBatch(lines=lines[:1])]
     server.findings = (
-        Finding(about=f"task web.6.{tasks[0].id * 2}", state="pending", waits_for="memory", mend="add a node"),
+        Finding(about=f"task web.6.{tasks[0].id * 2}", state="pending", waits_for="memory", remedy="add a node"),
         Finding(
             about=f"service {service.spec.annotations.name}",
             state="rollback_completed",

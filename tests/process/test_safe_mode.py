@@ -74,7 +74,7 @@ def wait_for_safe_mode(nodes: list[SwarmNode], *, kill_stalled: bool = False) ->
             return False
         try:
             with nodes[0].client() as client:
-                return [need.id for need in client.issues.list()] == [SAFE_MODE_ID]
+                return [issue.id for issue in client.issues.list()] == [SAFE_MODE_ID]
         except SwarmError:
             return False
 
@@ -90,7 +90,7 @@ def remove_and_recover(node: SwarmNode, before: set[tuple[object, ...]]) -> None
         client.services.create(service_spec("after", driver="fake"))
         client.services.wait("after", timeout_s=scaled(SAFE_MODE_S))
         wait_until(lambda: all(each.status.state is NodeState.READY for each in client.nodes.list()), "nodes are ready")
-        assert not [need for need in client.issues.list() if need.id == SAFE_MODE_ID]
+        assert not [issue for issue in client.issues.list() if issue.id == SAFE_MODE_ID]
         assert [task.status.state for task in client.tasks.list()] == [TaskState.RUNNING] * (len(before) + 1)
     assert web_tasks(node) == before
 

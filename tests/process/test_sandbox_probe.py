@@ -46,7 +46,7 @@ from tests.support.process_tasks import bundle_of, run, text_of
 
 async def report(driver):
     finding = await check_sandbox_support()
-    seen = {"doctor": f"{finding.level}: {finding.what}: {finding.mend}"}
+    seen = {"doctor": f"{finding.level}: {finding.what}: {finding.remedy}"}
     sized = (Mount(type=MountType.TMPFS, target="/mnt", tmpfs_size_bytes=4096),)
     for name, fields in {
         "default": {"isolation": "process"},

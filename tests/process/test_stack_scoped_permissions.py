@@ -351,7 +351,7 @@ REQUESTS: dict[str, Callable[[Outside], list[Any]]] = {
         metrics_history.MetricsRequest(),
         *(metrics_history.MetricsRequest(services=(ref,)) for ref in outside.refs("service")),
     ],
-    issues.NEEDS.name: lambda _: [issues.NeedsRequest()],
+    issues.LIST_ISSUES.name: lambda _: [issues.IssuesRequest()],
     logs.SUBSCRIBE.name: lambda outside: [
         *about("service", lambda r, o: logs.SubscribeLogs(selector=logs.LogSelector(service_ids=(r,))))(outside),
         *about("task", lambda r, o: logs.SubscribeLogs(selector=logs.LogSelector(task_ids=(r,))))(outside),

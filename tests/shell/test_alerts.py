@@ -33,7 +33,7 @@ from swarmbus.kit.messages.control import GetRequest
 from swarmbus.kit.model.cluster_specs import MailConfig
 from swarmbus.kit.model.specs import Annotations, SecretSpec
 from swarmbus.kit.model.status.alerts import AlertFormat
-from swarmbus.kit.model.status.issues import Need
+from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.kit.store.client import StoreClient
 from tests.support.alert_receivers import http_proxy, http_receiver, mail_server
@@ -44,7 +44,7 @@ from tests.support.replay import ManualClock
 from tests.support.running import run_async
 from tests.support.waiting import eventually, scaled
 
-NODE = Need(kind="node", id="n2", name="n2", severity="bad", text="node n2 is down", mend="start it again")
+NODE = Issue(kind="node", id="n2", name="n2", severity="bad", text="node n2 is down", remedy="start it again")
 DOWN = AlertNotification(firing=(NODE,))
 MAIL = MailConfig(server="smtp://ops@127.0.0.1:{port}", sender="swarm@example.org", password_secret="smtp")
 TOKEN = "T0KEN"
@@ -107,7 +107,7 @@ def test_alert_is_sent_once_despite_leader_change_and_its_webhook_url_is_redacte
         async with alert_cluster() as swarm, http_receiver() as receiver:
             alert = await swarm.client.alerts.create("ops", f"http://ana:pw@127.0.0.1:{receiver.port}/hook?t={TOKEN}")
             assert (alert.to, alert.format) == (f"http://127.0.0.1:{receiver.port}/…", AlertFormat.JSON)
-            swarm.server.needs = (NODE,)
+            swarm.server.issues = (NODE,)
             await swarm.pass_time(90)
             (request,) = receiver.requests
             assert request.path == f"/hook?t={TOKEN}"
@@ -116,7 +116,7 @@ def test_alert_is_sent_once_despite_leader_change_and_its_webhook_url_is_redacte
             swarm.next_leader()
             await swarm.pass_time(90)
             assert len(receiver.requests) == 1
-            swarm.server.needs = ()
+            swarm.server.issues = ()
             await swarm.pass_time(90)
             assert [json.loads(each.body)["title"] for each in receiver.requests[1:]] == ["resolved: node n2 is down"]
             (resource,) = swarm.server.state.resources.values()
@@ -131,7 +131,7 @@ def test_failed_alert_delivery_is_retried_without_blocking_other_receivers() -> 
             bad.status, bad.response_body = "404 Not Found", "no_service"
             for name, receiver in (("good", good), ("bad", bad)):
                 await swarm.client.alerts.create(name, f"http://127.0.0.1:{receiver.port}/{TOKEN}")
-            swarm.server.needs = (NODE,)
+            swarm.server.issues = (NODE,)
             await swarm.pass_time(300)
             assert (len(good.requests), len(bad.requests)) == (1, 4), "expected retries after 30, 60, and 120 seconds"
             state = await swarm.client.alerts.get("bad")
@@ -152,7 +152,7 @@ def test_sending_test_notification_does_not_erase_record_of_concurrent_alert_del
     async def scenario() -> None:
         async with alert_cluster() as swarm, http_receiver() as receiver:
             await swarm.client.alerts.create("ops", f"http://127.0.0.1:{receiver.port}/", wait_s=0)
-            swarm.server.needs, receiver.status = (NODE,), "503 Unavailable"
+            swarm.server.issues, receiver.status = (NODE,), "503 Unavailable"
             await swarm.pass_time(30)
             receiver.status, held = "200 OK", receiver.responds
             held.clear()
@@ -163,7 +163,7 @@ def test_sending_test_notification_does_not_erase_record_of_concurrent_alert_del
             await swarm.pass_time(10)
             held.set()
             await test
-            assert (await swarm.client.alerts.get("ops")).told == (NODE,)
+            assert (await swarm.client.alerts.get("ops")).notified == (NODE,)
 
     run_async(scenario())
 
@@ -172,7 +172,7 @@ def test_recreated_alert_does_not_inherit_in_flight_delivery_of_removed_alert() 
     async def scenario() -> None:
         async with alert_cluster() as swarm, http_receiver() as old, http_receiver() as new:
             await swarm.client.alerts.create("ops", f"http://127.0.0.1:{old.port}/", wait_s=0)
-            swarm.server.needs = (NODE,)
+            swarm.server.issues = (NODE,)
             old.responds.clear()
             await swarm.sender.check()
             await eventually(lambda: old.requests)
@@ -191,7 +191,7 @@ def test_notification_is_resent_once_in_short_form_when_receiver_rejects_it() ->
             receiver.body_bytes_max = 300
             address = f"http://127.0.0.1:{receiver.port}/"
             await swarm.client.alerts.create("ops", address, payload_format=AlertFormat.SLACK, wait_s=0)
-            swarm.server.needs = (replace(NODE, mend="x" * 500),)
+            swarm.server.issues = (replace(NODE, remedy="x" * 500),)
             await swarm.pass_time(120)
             _, short = receiver.requests
             assert json.loads(short.body)["text"].startswith("node n2 is down\n")
@@ -206,7 +206,7 @@ def test_rejected_email_recipient_is_reported_and_other_recipients_get_one_email
             mail = MailConfig(server=f"smtp://127.0.0.1:{port}", sender="swarm@example.org")
             await swarm.client.clusters.update("default", lambda spec: replace(spec, mail=mail))
             await swarm.client.alerts.create("ops", "mailto:accepted@example.org,gone@example.org", wait_s=0)
-            swarm.server.needs = (NODE,)
+            swarm.server.issues = (NODE,)
             await swarm.pass_time(120)
             assert "550: no such user (for gone@example.org)" in (await swarm.client.alerts.get("ops")).problem
             assert len(receiver.messages) == 1
@@ -223,7 +223,7 @@ def test_unresponsive_receiver_blocks_neither_checks_nor_other_receivers() -> No
             silent.is_silent = True
             await swarm.client.alerts.create("a", f"http://127.0.0.1:{silent.port}/", wait_s=0)
             await swarm.client.alerts.create("b", f"http://127.0.0.1:{good.port}/", wait_s=0)
-            swarm.server.needs = (NODE,)
+            swarm.server.issues = (NODE,)
             await swarm.sender.check()
             await eventually(lambda: good.requests and silent.requests)
             await swarm.sender.check()
@@ -236,12 +236,12 @@ def test_leader_records_in_flight_alert_deliveries_before_stepping_down() -> Non
     async def scenario() -> None:
         async with alert_cluster() as swarm, http_receiver() as receiver:
             await swarm.client.alerts.create("ops", f"http://127.0.0.1:{receiver.port}/", wait_s=0)
-            swarm.server.needs = (NODE,)
+            swarm.server.issues = (NODE,)
             await swarm.sender.check()
-            assert (await swarm.client.alerts.get("ops")).told == ()
+            assert (await swarm.client.alerts.get("ops")).notified == ()
             await swarm.sender.wait_for_deliveries(HANDOVER_S)
             assert len(receiver.requests) == 1
-            assert (await swarm.client.alerts.get("ops")).told == (NODE,)
+            assert (await swarm.client.alerts.get("ops")).notified == (NODE,)
 
     run_async(scenario())
 
@@ -250,7 +250,7 @@ def test_former_leader_sends_no_alerts() -> None:
     async def scenario() -> None:
         async with alert_cluster() as swarm, http_receiver() as receiver:
             await swarm.client.alerts.create("ops", f"http://127.0.0.1:{receiver.port}/", wait_s=0)
-            swarm.server.needs = (NODE,)
+            swarm.server.issues = (NODE,)
             swarm.leads = False
             with pytest.raises(Unavailable):
                 await swarm.sender.check()
@@ -263,12 +263,12 @@ def test_notification_is_not_sent_when_leadership_is_lost_after_issue_is_detecte
     async def scenario() -> None:
         async with alert_cluster() as swarm, http_receiver() as receiver:
             await swarm.client.alerts.create("ops", f"http://127.0.0.1:{receiver.port}/", wait_s=0)
-            swarm.server.needs = (NODE,)
+            swarm.server.issues = (NODE,)
             await swarm.sender.check()
             swarm.leads = False
             await swarm.sender.wait_for_deliveries(HANDOVER_S)
             alert = await swarm.client.alerts.get("ops")
-            assert (receiver.requests, alert.told, alert.problem) == ([], (), "")
+            assert (receiver.requests, alert.notified, alert.problem) == ([], (), "")
 
     run_async(scenario())
 
@@ -278,7 +278,7 @@ def test_alert_sender_shutdown_cancels_delivery_after_timeout() -> None:
         async with alert_cluster() as swarm, http_receiver() as receiver:
             receiver.is_silent = True
             await swarm.client.alerts.create("ops", f"http://127.0.0.1:{receiver.port}/", wait_s=0)
-            swarm.server.needs = (NODE,)
+            swarm.server.issues = (NODE,)
             await swarm.sender.check()
             await eventually(lambda: receiver.requests)
             (delivery,) = swarm.sender._busy.values()

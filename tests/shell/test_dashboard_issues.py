@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from swarmbus.kit.errors import Unavailable, Unimplemented
-from swarmbus.kit.model.status.issues import Need
+from swarmbus.kit.model.status.issues import Issue
 from swarmbus.web.shell.leader_reads import read_from_leader
 from tests.support.ports import free_remote_api
 from tests.support.waiting import scaled
@@ -21,7 +21,7 @@ from tests.support.web_harness import WebHarness
 def test_dashboard_shows_issues_that_only_leader_knows(tmp_path: Path) -> None:
     address = free_remote_api()
     with closing(WebHarness(tmp_path, address)) as web:
-        web.server.leader_needs = (Need(kind="disk", id="n:/", name="alpha", severity="bad", text="a disk is full"),)
+        web.server.leader_issues = (Issue(kind="disk", id="n:/", name="alpha", severity="bad", text="a disk is full"),)
         with urllib.request.urlopen(f"http://{address}/ui/pictures", timeout=scaled(10)) as stream:
             state = json.loads(stream.readline().removeprefix(b"data: "))
     assert [each["text"] for each in state["needs"]] == ["a disk is full"]

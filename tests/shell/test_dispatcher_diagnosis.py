@@ -146,16 +146,16 @@ def test_issue_list_reports_unscheduled_service_and_full_disk(tmp_path: Path) ->
     async def scenario(swarm: DispatcherHarness) -> None:
         await swarm.create(a_service_spec())
         await eventually(lambda: [t for t in swarm.store.state.tasks.values() if t.status.error])
-        (need,) = (await swarm.call(issues.NEEDS, issues.NeedsRequest())).needs
-        assert (need.kind, need.name, need.severity) == ("service", "web", "bad")
+        (issue,) = (await swarm.call(issues.LIST_ISSUES, issues.IssuesRequest())).issues
+        assert (issue.kind, issue.name, issue.severity) == ("service", "web", "bad")
         agent = await swarm.start_agent("n1")
         agent.beats = False
         await eventually(lambda: len(swarm.running()) == 1)
-        assert (await swarm.call(issues.NEEDS, issues.NeedsRequest())).needs == ()
+        assert (await swarm.call(issues.LIST_ISSUES, issues.IssuesRequest())).issues == ()
         full = session.DiskUsage(path="/var/lib/swarm", size_bytes=100 << 30, free_bytes=1 << 20)
         await agent.call(session.HEARTBEAT, session.Heartbeat(session_id=agent.session, disks=(full,)))
-        (need,) = (await swarm.call(issues.NEEDS, issues.NeedsRequest())).needs
-        assert (need.kind, need.id) == ("disk", "n1:/var/lib/swarm")
+        (issue,) = (await swarm.call(issues.LIST_ISSUES, issues.IssuesRequest())).issues
+        assert (issue.kind, issue.id) == ("disk", "n1:/var/lib/swarm")
 
     run(tmp_path, scenario)
 

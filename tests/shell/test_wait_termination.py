@@ -17,7 +17,7 @@ from swarmbus.client.convergence import Stage
 from swarmbus.client.waiting import watch_progress
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition
 from swarmbus.kit.messages.diagnosis import Finding, PlacementFailure
-from swarmbus.kit.messages.issues import Need
+from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.logs import LogBatch, LogLine
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import UpdateStatus
@@ -81,7 +81,7 @@ NODE_DOWN_FINDING = Finding(
     about="task db.1",
     state="new",
     waits_for="node n2, which has its volume data and is drained",
-    mend="`swarmctl node activate n2`",
+    remedy="`swarmctl node activate n2`",
     is_idle=True,
     volume="data",
     needs_user=True,
@@ -218,9 +218,9 @@ def test_why_command_without_arguments_lists_all_issues(
         assert capsys.readouterr().out == "no issues\n"
         text, remedy = "service web runs 0 of 1 task: exit code 1", "`swarmctl logs nasxk970icwb`"
         control_socket.server.log_batches = [LogBatch(lines=(line,))]
-        control_socket.server.needs = (
-            Need(kind="service", id="s", name="web", severity="bad", text=text, mend=remedy, task=failed),
-            Need(kind="node", id="n", name="n2", severity="bad", text="node n2 is down"),
+        control_socket.server.issues = (
+            Issue(kind="service", id="s", name="web", severity="bad", text=text, remedy=remedy, task=failed),
+            Issue(kind="node", id="n", name="n2", severity="bad", text="node n2 is down"),
         )
         assert main(["why"]) == 0
     finally:

@@ -13,7 +13,7 @@ from swarmbus.dispatcher.core.control.issues.context import IssueContext
 from swarmbus.dispatcher.core.control.issues.listing import list_issues
 from swarmbus.dispatcher.core.metrics.intake import ReportIntake
 from swarmbus.kit.messages.diagnosis import WhyReply
-from swarmbus.kit.messages.issues import Need
+from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.routes import TrafficReport
 from swarmbus.kit.messages.service_load import MetricValue, ServiceTraffic, ServiceUsage, pack_rows
 from swarmbus.kit.messages.session import Heartbeat
@@ -71,10 +71,10 @@ class AutoscaledSwarm(Swarm):
     def why(self, name: str = "web") -> WhyReply:
         return why(self.planning.pending, name, self.now, autoscaler=self.autoscaler)
 
-    def list_issues(self) -> tuple[Need, ...]:
+    def list_issues(self) -> tuple[Issue, ...]:
         view = self.planning.pending
         placements = PlacementAnalyzer(view, None)
         context = IssueContext(
             state=self.state, view=view, now=self.now, placements=placements, autoscaler=self.autoscaler
         )
-        return list(list_issues(context))[-1].needs
+        return list(list_issues(context))[-1].issues

@@ -101,9 +101,9 @@ class ControlServer:
         """The filters of each task list request."""
         self.findings: tuple[diagnosis.Finding, ...] = ()
         """The findings that ``why`` returns."""
-        self.needs: tuple[issues.Need, ...] = ()
+        self.issues: tuple[issues.Issue, ...] = ()
         self.metrics: tuple[ServiceMetrics, ...] = ()
-        self.leader_needs: tuple[issues.Need, ...] = ()
+        self.leader_issues: tuple[issues.Issue, ...] = ()
         """Issues that only the leader knows, which a stale read lacks."""
         self.registry: dict[str, RegistryImage] | None = None
         """Images by name, for managers that resolve images."""
@@ -168,8 +168,10 @@ class ControlServer:
         self.register(table, diagnosis.WHY, self._why)
         self.register(
             table,
-            issues.NEEDS,
-            lambda context, request: issues.NeedsReply(needs=self.needs + (() if request.stale else self.leader_needs)),
+            issues.LIST_ISSUES,
+            lambda context, request: issues.IssuesReply(
+                issues=self.issues + (() if request.stale else self.leader_issues)
+            ),
         )
         self.register(table, METRICS, lambda context, request: MetricsReply(services=self.metrics))
         self.register(table, RESOLVE, self._resolve_image)

@@ -73,7 +73,7 @@ class Volumes:
 
     def _problems(self, context: Context, request: volumes.VolumeProblemsRequest) -> volumes.VolumeProblems:
         state = self._server.state
-        return volumes.VolumeProblems(troubles=(*find_volume_problems(state), *find_backup_problems(state)))
+        return volumes.VolumeProblems(problems=(*find_volume_problems(state), *find_backup_problems(state)))
 
     def _plan_move(self, context: Context, request: volumes.VolumeMoveRequest) -> volumes.VolumeMovePlan:
         return plan_volume_move(ViewWithPendingChanges(self._server.state), request)

@@ -50,7 +50,7 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import NodeState, Reachability, Role, TaskState
 from swarmbus.kit.model.status.health_summary import BAD, PENDING
-from swarmbus.kit.model.status.issues import Need
+from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
 from swarmbus.web.core.activity_feed import ActivityFeed
 from swarmbus.web.core.dashboard_state import build_dashboard_state
@@ -165,22 +165,22 @@ def sample_cluster(names: tuple[str, ...] = FEW, *, failing: bool = False) -> Sa
 LOG_LINES = ("INFO opening the database", "WARNING no cache yet", "ERROR cannot open /etc/shop/db.conf")
 
 
-def _issues(state: dict[str, Any]) -> Iterator[Need]:
+def _issues(state: dict[str, Any]) -> Iterator[Issue]:
     """Yield the issues that the leader would report for failing services and nodes."""
     for node in state["nodes"]:
         if node["standing"] == BAD:
             text = f"node {node['name']} is down ({node['message']})"
             remedy = f"start it again; `swarmctl node rm {node['name']}` if it is permanently lost"
-            need = {"kind": "node", "id": node["id"], "name": node["name"], "severity": BAD}
-            yield Need(**need, since=node["since"], text=text, mend=remedy)
+            issue = {"kind": "node", "id": node["id"], "name": node["name"], "severity": BAD}
+            yield Issue(**issue, since=node["since"], text=text, remedy=remedy)
     for service in state["services"]:
         if service["standing"] == BAD:
             text = (
                 f"service {service['name']} runs {service['running']} of {service['desired']} tasks: {service['why']}"
             )
             last_line = LOG_LINES[-1] if "exit code" in service["why"] else ""
-            need = {"kind": "service", "id": service["id"], "name": service["name"], "severity": BAD}
-            yield Need(**need, since=NOW - 700, text=text, words=last_line)
+            issue = {"kind": "service", "id": service["id"], "name": service["name"], "severity": BAD}
+            yield Issue(**issue, since=NOW - 700, text=text, last_log_lines=last_line)
 
 
 def with_website_and_jobs(swarm: SampleCluster) -> SampleCluster:

@@ -138,7 +138,7 @@ class DispatcherSession:
             self._problem = problem
             if problem:
                 self._log.error(problem, remedy=DUPLICATE_NODE_HINT)
-            await self._runtime.node.report_node(NodeReport(trouble=problem))
+            await self._runtime.node.report_node(NodeReport(problem=problem))
 
     def reopen_if_description_changed(self) -> None:
         """Reopen the session if the node's description has changed."""

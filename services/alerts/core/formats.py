@@ -22,7 +22,7 @@ from swarmbus.alerts.core.text import TITLE_MAX, TextNotification, format_text, 
 from swarmbus.kit.model.languages.flatten import get_json_key_aliases
 from swarmbus.kit.model.status.alerts import AlertFormat, detect_receiver_format, is_discord_address
 from swarmbus.kit.model.status.health_summary import BAD
-from swarmbus.kit.model.status.issues import Need
+from swarmbus.kit.model.status.issues import Issue
 
 SLACK_LENGTH_MAX, DISCORD_LENGTH_MAX, TELEGRAM_LENGTH_MAX = 4000, 2000, 4096
 """The limits on a chat message. They are measured in UTF-16 code units, the strictest way to count characters."""
@@ -42,7 +42,7 @@ Underscores within names and inline code are harmless, so they aren't matched.
 """
 _MENTION = re.compile(r"(?<![A-Za-z0-9])@|@(?=everyone|here)|<(?=!)", re.IGNORECASE)
 _ZERO_WIDTH_SPACE = "\u200b"
-_TEST = Need(kind="test", id="test", name="test", severity="warn", text="this is a test: nothing is wrong")
+_TEST = Issue(kind="test", id="test", name="test", severity="warn", text="this is a test: nothing is wrong")
 TEST = AlertNotification(firing=(_TEST,))
 
 
@@ -108,8 +108,10 @@ def build_http_notification(
 def _remove_details(message: AlertNotification) -> AlertNotification:
     """Shorten each issue. Programs that receive a list of issues still get all of them."""
 
-    def shorten(issues: tuple[Need, ...]) -> tuple[Need, ...]:
-        return tuple(replace(each, text=truncate(each.text, TITLE_MAX), words="", mend="") for each in issues)
+    def shorten(issues: tuple[Issue, ...]) -> tuple[Issue, ...]:
+        return tuple(
+            replace(each, text=truncate(each.text, TITLE_MAX), last_log_lines="", remedy="") for each in issues
+        )
 
     return replace(
         message, firing=shorten(message.firing), over=shorten(message.over), repeated=shorten(message.repeated)
@@ -214,7 +216,7 @@ def _encode_header_value(text: str) -> str:
 # -- Alertmanager format. It identifies an issue by its labels, so they must not change until it is resolved.
 
 
-def _build_alertmanager_labels(issue: Need, cluster_name: str) -> dict[str, str]:
+def _build_alertmanager_labels(issue: Issue, cluster_name: str) -> dict[str, str]:
     severity = "critical" if issue.severity == BAD else "warning"
     labels = {
         "alertname": f"swarmbus_{issue.kind}",
@@ -226,8 +228,8 @@ def _build_alertmanager_labels(issue: Need, cluster_name: str) -> dict[str, str]
     return labels | ({"stack": issue.stack} if issue.stack else {})
 
 
-def _build_alertmanager_alert(issue: Need, cluster_name: str, now: float, ends_at: str) -> dict[str, object]:
-    annotations = {"summary": issue.text, "description": issue.mend, "output": issue.words}
+def _build_alertmanager_alert(issue: Issue, cluster_name: str, now: float, ends_at: str) -> dict[str, object]:
+    annotations = {"summary": issue.text, "description": issue.remedy, "output": issue.last_log_lines}
     return {
         "labels": _build_alertmanager_labels(issue, cluster_name),
         "annotations": {name: text for name, text in annotations.items() if text},
@@ -280,7 +282,7 @@ def _build_alertmanager_webhook(message: AlertNotification, cluster_name: str, n
     }
 
 
-def _compute_alert_fingerprint(issue: Need) -> str:
+def _compute_alert_fingerprint(issue: Issue) -> str:
     return hashlib.sha256(f"{issue.kind}\n{issue.id}".encode()).hexdigest()[:16]
 
 
@@ -289,6 +291,6 @@ def _format_rfc3339(seconds: float) -> str:
     return moment.isoformat(timespec="seconds").replace("+00:00", "Z")
 
 
-def _issue_to_dict(issue: Need) -> dict[str, object]:
+def _issue_to_dict(issue: Issue) -> dict[str, object]:
     fields: dict[str, object] = msgspec.to_builtins(issue)
     return fields | get_json_key_aliases(fields)

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from swarmbus.kit.model.backoff import back_off_s
 from swarmbus.kit.model.status.alerts import Alert, AlertFormat
 from swarmbus.kit.model.status.health_summary import BAD
-from swarmbus.kit.model.status.issues import SAFE_MODE_ID, Need, get_issue_rank
+from swarmbus.kit.model.status.issues import SAFE_MODE_ID, Issue, get_issue_rank
 
 QUIET_S = 60.0
 """An issue that has been absent for this long is resolved. The time doubles with each recurrence."""
@@ -47,7 +47,7 @@ Others are reported after some are resolved.
 class TrackedIssue(Struct):
     """An issue and its history. Times are wall-clock seconds."""
 
-    need: Need
+    issue: Issue
     started_at: float
     bad_at: float | None = None
     """When the issue's severity became critical (``BAD``), or None if it isn't critical now."""
@@ -67,39 +67,39 @@ class IssueTracker:
     def __init__(self) -> None:
         self._known: dict[str, TrackedIssue] = {}
 
-    def update(self, needs: Iterable[Need], reported: Iterable[Need], now: float) -> Mapping[str, TrackedIssue]:
+    def update(self, issues: Iterable[Issue], reported: Iterable[Issue], now: float) -> Mapping[str, TrackedIssue]:
         """Update the history with the current issues. ``reported`` contains the issues that were reported to receivers."""
-        present, reported = {need.key: need for need in needs}, tuple(reported)
-        if any(need.id == SAFE_MODE_ID for need in present.values()):
+        present, reported = {issue.key: issue for issue in issues}, tuple(reported)
+        if any(issue.id == SAFE_MODE_ID for issue in present.values()):
             # In safe mode, a manager lists no other issues even if they still exist. Treat the reported ones as still
             # present.
-            present = {need.key: need for need in reported} | present
-        for need in reported:
-            self._known.setdefault(need.key, TrackedIssue(need=need, started_at=need.since or now, gone_at=now))
-        for key, need in present.items():
-            self._mark_present(key, need, now)
+            present = {issue.key: issue for issue in reported} | present
+        for issue in reported:
+            self._known.setdefault(issue.key, TrackedIssue(issue=issue, started_at=issue.since or now, gone_at=now))
+        for key, issue in present.items():
+            self._mark_present(key, issue, now)
         for key in [key for key in self._known if key not in present]:
             self._mark_absent(key, now)
         return self._known
 
-    def _mark_present(self, key: str, need: Need, now: float) -> None:
+    def _mark_present(self, key: str, issue: Issue, now: float) -> None:
         tracked = self._known.get(key)
         is_new = tracked is None or tracked.is_resolved(now)
         if tracked is None:
-            tracked = self._known[key] = TrackedIssue(need=need, started_at=min(need.since or now, now))
+            tracked = self._known[key] = TrackedIssue(issue=issue, started_at=min(issue.since or now, now))
         elif is_new:
             tracked.returns += 1
         if tracked.gone_at is not None:
             # The issue has returned, so restart the delay before it triggers an alert. For a crash loop, ``since`` is
             # still the time of the first failure, so the delay counts from that failure.
-            tracked.started_at = now if is_new else min(need.since or now, now)
-        if need.severity != BAD:
+            tracked.started_at = now if is_new else min(issue.since or now, now)
+        if issue.severity != BAD:
             tracked.bad_at = None
         elif is_new or tracked.bad_at is None:
             tracked.bad_at = tracked.started_at if is_new else now
         else:
             tracked.bad_at = max(tracked.bad_at, tracked.started_at)
-        tracked.need, tracked.gone_at = need, None
+        tracked.issue, tracked.gone_at = issue, None
 
     def _mark_absent(self, key: str, now: float) -> None:
         tracked = self._known[key]
@@ -112,13 +112,13 @@ class IssueTracker:
 class AlertNotification(Struct, frozen=True, kw_only=True):
     """One notification to a receiver, with the most severe issues first."""
 
-    firing: tuple[Need, ...] = ()
-    over: tuple[Need, ...] = ()
-    repeated: tuple[Need, ...] = ()
+    firing: tuple[Issue, ...] = ()
+    over: tuple[Issue, ...] = ()
+    repeated: tuple[Issue, ...] = ()
     """Issues that were already reported and are sent again, because the receiver (Alertmanager) would expire them."""
-    superseded: tuple[Need, ...] = ()
+    superseded: tuple[Issue, ...] = ()
     """The earlier reports of firing issues that have become more severe. Alertmanager treats them as separate alerts."""
-    reported_causes: tuple[Need, ...] = ()
+    reported_causes: tuple[Issue, ...] = ()
     """The root causes of firing issues that were already reported. The text starts with them."""
     is_short: bool = False
     """Whether to omit all details, because the receiver rejected the full notification."""
@@ -146,77 +146,77 @@ def plan_next_notification(
     """Return the notification to send to a receiver now, or None if nothing is due."""
     if now < delivery.next_at:
         return None
-    reported = {need.key: need for need in alert.told}
+    reported = {issue.key: issue for issue in alert.notified}
     over = tuple(
-        need for key, need in reported.items() if (tracked := tracked_issues.get(key)) and tracked.is_resolved(now)
+        issue for key, issue in reported.items() if (tracked := tracked_issues.get(key)) and tracked.is_resolved(now)
     )
     matching = {
         key: each
         for key, each in sorted(tracked_issues.items(), key=lambda item: _get_sort_key(item[1]))
-        if each.gone_at is None and issue_matches_alert(alert, each.need)
+        if each.gone_at is None and issue_matches_alert(alert, each.issue)
     }
     due = _select_due_issues(alert, matching, reported, now)
     # Limit how many new issues are recorded as reported. An issue that is sent again because it became more severe is
     # already recorded, so it needs no additional capacity.
     capacity = max(0, REPORTED_MAX + len(over) - len(reported))
-    admitted = {*reported, *[need.key for need in due if need.key not in reported][:capacity]}
-    firing = {need.key: need for need in due if need.key in admitted}
-    causes = {need.caused_by for need in firing.values()}
-    unchanged = [each.need for key, each in matching.items() if key in reported and key not in firing]
+    admitted = {*reported, *[issue.key for issue in due if issue.key not in reported][:capacity]}
+    firing = {issue.key: issue for issue in due if issue.key in admitted}
+    causes = {issue.caused_by for issue in firing.values()}
+    unchanged = [each.issue for key, each in matching.items() if key in reported and key not in firing]
     is_repeated = alert.format is AlertFormat.ALERTMANAGER_API and (
         bool(firing or over) or now - delivery.delivered_at >= REPEAT_S
     )
     message = AlertNotification(
         firing=tuple(firing.values()),
         over=over,
-        repeated=tuple(_with_reported_labels(need, reported[need.key]) for need in unchanged if is_repeated),
+        repeated=tuple(_with_reported_labels(issue, reported[issue.key]) for issue in unchanged if is_repeated),
         superseded=tuple(reported[key] for key in firing if key in reported),
-        reported_causes=tuple(need for need in unchanged if need.key in causes),
+        reported_causes=tuple(issue for issue in unchanged if issue.key in causes),
     )
     return None if message == AlertNotification() else message
 
 
 def _get_sort_key(tracked: TrackedIssue) -> tuple[object, ...]:
-    return bool(tracked.need.caused_by), get_issue_rank(tracked.need), tracked.started_at
+    return bool(tracked.issue.caused_by), get_issue_rank(tracked.issue), tracked.started_at
 
 
 def _select_due_issues(
-    alert: Alert, matching: Mapping[str, TrackedIssue], reported: Mapping[str, Need], now: float
-) -> list[Need]:
+    alert: Alert, matching: Mapping[str, TrackedIssue], reported: Mapping[str, Issue], now: float
+) -> list[Issue]:
     """Return the issues to report now, with root causes first. If one is due, so are its cause and all its effects."""
     lasted_s = {key: _unreported_for_s(reported.get(key), each, now) for key, each in matching.items()}
     if max(lasted_s.values(), default=-1.0) < alert.wait_s:
         return []
-    unreported = [each.need for key, each in matching.items() if lasted_s[key] >= 0]
+    unreported = [each.issue for key, each in matching.items() if lasted_s[key] >= 0]
     causes = {
-        need.caused_by or need.key for need in unreported if lasted_s[need.key] >= alert.wait_s * GROUPING_FRACTION
+        issue.caused_by or issue.key for issue in unreported if lasted_s[issue.key] >= alert.wait_s * GROUPING_FRACTION
     }
-    return [need for need in unreported if (need.caused_by or need.key) in causes]
+    return [issue for issue in unreported if (issue.caused_by or issue.key) in causes]
 
 
-def _with_reported_labels(need: Need, reported: Need) -> Need:
+def _with_reported_labels(issue: Issue, reported: Issue) -> Issue:
     """Return an issue with the fields by which Alertmanager identifies it, as they were when it was reported."""
-    return replace(need, severity=reported.severity, name=reported.name, stack=reported.stack)
+    return replace(issue, severity=reported.severity, name=reported.name, stack=reported.stack)
 
 
-def issue_matches_alert(alert: Alert, need: Need) -> bool:
-    return (not alert.kinds or need.kind in alert.kinds) and (not alert.stacks or need.stack in alert.stacks)
+def issue_matches_alert(alert: Alert, issue: Issue) -> bool:
+    return (not alert.kinds or issue.kind in alert.kinds) and (not alert.stacks or issue.stack in alert.stacks)
 
 
 def mark_alert_delivered(alert: Alert, message: AlertNotification) -> Alert:
     """Return the alert, updated to record that a notification was delivered."""
-    reported = {need.key: need for need in alert.told}
-    for need in message.over:
-        reported.pop(need.key, None)
-    reported |= {need.key: replace(need, words="") for need in message.firing}
-    return replace(alert, told=tuple(reported.values()), problem="", failing_since=0.0)
+    reported = {issue.key: issue for issue in alert.notified}
+    for issue in message.over:
+        reported.pop(issue.key, None)
+    reported |= {issue.key: replace(issue, last_log_lines="") for issue in message.firing}
+    return replace(alert, notified=tuple(reported.values()), problem="", failing_since=0.0)
 
 
 def mark_alert_delivery_failed(alert: Alert, problem: str, now: float) -> Alert:
     return replace(alert, problem=problem, failing_since=alert.failing_since or now)
 
 
-def _unreported_for_s(reported: Need | None, tracked: TrackedIssue, now: float) -> float:
+def _unreported_for_s(reported: Issue | None, tracked: TrackedIssue, now: float) -> float:
     """Return the number of seconds for which an issue, or an increase in its severity, has gone unreported.
 
     Returns a negative value if there is nothing new to report.

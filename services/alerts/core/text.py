@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from swarmbus.alerts.core.notifications import AlertNotification
 from swarmbus.kit.model.status.display_text import format_status_message
 from swarmbus.kit.model.status.health_summary import BAD
-from swarmbus.kit.model.status.issues import Need, order_by_cause
+from swarmbus.kit.model.status.issues import Issue, order_by_cause
 
 DETAILED_ISSUES_MAX = 10
 """Number of issues that one message describes in full. Any others are listed by name."""
@@ -76,7 +76,7 @@ def format_text(
     return replace(notification, text=truncate(text, max(1, length)))
 
 
-def _format_title(issues: list[Need], cluster_name: str, *, is_resolved: bool) -> str:
+def _format_title(issues: list[Issue], cluster_name: str, *, is_resolved: bool) -> str:
     first = format_status_message(issues[0].text) if issues else ""
     more = f", and {len(issues) - 1} more" if len(issues) > 1 else ""
     title = truncate(f"resolved: {first}" if is_resolved else first, TITLE_MAX) + more
@@ -85,15 +85,15 @@ def _format_title(issues: list[Need], cluster_name: str, *, is_resolved: bool) -
 
 
 def _format_body_lines(
-    firing: list[tuple[Need, bool]], resolved: list[tuple[Need, bool]], detailed: int
+    firing: list[tuple[Issue, bool]], resolved: list[tuple[Issue, bool]], detailed: int
 ) -> Iterator[str]:
     for issue, is_effect in firing[:detailed]:
         indent = "    " if is_effect else "  "
         yield ("  as a result: " if is_effect else "") + format_status_message(issue.text)
-        if issue.words:
-            yield f"{indent}last log lines: {truncate(issue.words, LOG_LINES_LENGTH_MAX)}"
-        if issue.mend:
-            yield f"{indent}remedy: {issue.mend}"
+        if issue.last_log_lines:
+            yield f"{indent}last log lines: {truncate(issue.last_log_lines, LOG_LINES_LENGTH_MAX)}"
+        if issue.remedy:
+            yield f"{indent}remedy: {issue.remedy}"
     if others := [issue for issue, _ in firing[detailed:]]:
         yield f"and {len(others)} more, which `swarmctl why` lists: {_format_issue_names(others)}"
     for issue, _ in resolved[:detailed]:
@@ -102,7 +102,7 @@ def _format_body_lines(
         yield f"also resolved: {_format_issue_names(others)}"
 
 
-def _format_issue_names(issues: Iterable[Need]) -> str:
+def _format_issue_names(issues: Iterable[Issue]) -> str:
     names = list(dict.fromkeys(issue.name for issue in issues))
     return ", ".join(names[:NAMES_MAX]) + (", …" if len(names) > NAMES_MAX else "")
 

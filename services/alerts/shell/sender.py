@@ -38,7 +38,7 @@ from swarmbus.kit.model.status.alerts import (
     decode_alert,
     encode_alert_payload,
 )
-from swarmbus.kit.model.status.issues import Need
+from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -79,9 +79,9 @@ class AlertSender:
         busy = set(self._busy)
         for alert in [alert for name, alert in self._unsaved.items() if name not in busy]:
             await self._save_delivery_result(alert)
-        alerts, needs = await self._client.alerts.list(), await self._client.issues.list()
+        alerts, issues = await self._client.alerts.list(), await self._client.issues.list()
         now = self._clock.wall()
-        tracked_issues = self._tracker.update(needs, chain.from_iterable(alert.told for alert in alerts), now)
+        tracked_issues = self._tracker.update(issues, chain.from_iterable(alert.notified for alert in alerts), now)
         self._deliveries = {alert.name: self._get_delivery_state(alert) for alert in alerts}
         for alert in alerts:
             if alert.name in busy:
@@ -148,12 +148,12 @@ class AlertSender:
         finally:
             self._busy.pop(alert.name, None)
 
-    async def _with_log_lines(self, needs: tuple[Need, ...]) -> tuple[Need, ...]:
+    async def _with_log_lines(self, issues: tuple[Issue, ...]) -> tuple[Issue, ...]:
         """Add the last log lines of failed tasks to the first few issues."""
-        selected = [need for need in needs if need.task][:WITH_LOGS_MAX]
-        lines = await asyncio.gather(*(self._client.last_log_lines(need.task) for need in selected))
-        logs = {need.task: "\n".join(each) for need, each in zip(selected, lines, strict=True)}
-        return tuple(replace(need, words=logs.get(need.task, "")) for need in needs)
+        selected = [issue for issue in issues if issue.task][:WITH_LOGS_MAX]
+        lines = await asyncio.gather(*(self._client.last_log_lines(issue.task) for issue in selected))
+        logs = {issue.task: "\n".join(each) for issue, each in zip(selected, lines, strict=True)}
+        return tuple(replace(issue, last_log_lines=logs.get(issue.task, "")) for issue in issues)
 
     async def _send_if_still_leader(self, alert: Alert, message: AlertNotification) -> str:
         """Deliver a message. Raises DeliveryFailed, or Unavailable if another manager has become the leader."""
@@ -170,7 +170,7 @@ class AlertSender:
         """Store a delivery result if it changed. On SwarmError, the result is retained for a later attempt."""
 
         def record_result(stored: Alert) -> Alert:
-            updated = replace(stored, told=alert.told, problem=alert.problem, failing_since=alert.failing_since)
+            updated = replace(stored, notified=alert.notified, problem=alert.problem, failing_since=alert.failing_since)
             # Keep the stored alert if its settings differ from the ones used for the delivery. The alert was recreated
             # in the meantime, and its new receiver hasn't been notified.
             return updated if updated == alert else stored

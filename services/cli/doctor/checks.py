@@ -36,7 +36,7 @@ async def run_checks(settings: NodeSettings, bus: Bus, clock: Clock) -> tuple[Di
     findings = list(host.check_state_directory(settings.state_dir))
     status, new_findings = await _query_supervisor_status(settings, bus)
     findings += new_findings
-    if settings.state_dir.is_dir() and not any(each.mend for each in findings if each.about == "state"):
+    if settings.state_dir.is_dir() and not any(each.remedy for each in findings if each.about == "state"):
         findings += host.check_fsync_latency(settings.state_dir, clock)
     listen = settings.listen_remote_api
     if status is None:
@@ -89,8 +89,8 @@ async def _query_supervisor_status(
 
 
 def check_node_processes(status: supervise.StatusReply) -> Iterator[DiagnosticFinding]:
-    if status.trouble:
-        yield error_finding("certificate", status.trouble, DUPLICATE_NODE_HINT)
+    if status.problem:
+        yield error_finding("certificate", status.problem, DUPLICATE_NODE_HINT)
     restarted = [each for each in status.processes if each.restarts >= RESTARTS_MANY]
     not_ready = [each for each in status.processes if each.state != "ready"]
     if status.state == "locked":

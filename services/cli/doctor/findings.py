@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from enum import StrEnum
 
+from msgspec import field
+
 from swarmbus.cli.formatting.output import format_count
+from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.model.value import Value
 
 
@@ -15,6 +18,7 @@ class FindingSeverity(StrEnum):
     PROBLEM = "problem"
 
 
+@old_names(mend="remedy")  # An older client reads this field when it installs a node.
 class DiagnosticFinding(Value, frozen=True, kw_only=True):
     about: str
     """The category: state, disk, ports, addresses, managers, store, clock, certificate, engine, overlay, machine,
@@ -22,7 +26,7 @@ class DiagnosticFinding(Value, frozen=True, kw_only=True):
     """
     level: FindingSeverity
     what: str
-    mend: str = ""
+    remedy: str = field(default="", name="mend")
     """The suggested fix. Empty if nothing is wrong."""
 
 
@@ -32,12 +36,12 @@ def ok_finding(about: str, message: str) -> DiagnosticFinding:
 
 def warning_finding(about: str, message: str, remedy: str) -> DiagnosticFinding:
     """Return a finding for something that works, but is degraded or likely to fail."""
-    return DiagnosticFinding(about=about, level=FindingSeverity.WARNING, what=message, mend=remedy)
+    return DiagnosticFinding(about=about, level=FindingSeverity.WARNING, what=message, remedy=remedy)
 
 
 def error_finding(about: str, message: str, remedy: str) -> DiagnosticFinding:
     """Return a finding for something that prevents the node from working."""
-    return DiagnosticFinding(about=about, level=FindingSeverity.PROBLEM, what=message, mend=remedy)
+    return DiagnosticFinding(about=about, level=FindingSeverity.PROBLEM, what=message, remedy=remedy)
 
 
 def format_findings(findings: Iterable[DiagnosticFinding]) -> Iterator[str]:
@@ -45,8 +49,8 @@ def format_findings(findings: Iterable[DiagnosticFinding]) -> Iterator[str]:
     for each in findings:
         counts[each.level] += 1
         yield f"{each.level.value:<8} {each.about:<12} {each.what}"
-        if each.mend:
-            yield f"{'':<21} → {each.mend}"
+        if each.remedy:
+            yield f"{'':<21} → {each.remedy}"
     yield ""
     if counts[FindingSeverity.PROBLEM] or counts[FindingSeverity.WARNING]:
         yield f"{format_count(counts[FindingSeverity.PROBLEM], 'problem')}, {format_count(counts[FindingSeverity.WARNING], 'warning')}"

@@ -142,7 +142,7 @@ async def check_known_managers(
         async for finding in _check_ports_reachable(peer.addr, wanted, _NAMES):
             worst = finding
             yield finding
-        if not worst.mend:
+        if not worst.remedy:
             yield await _query_manager(bus, clock, peer)
 
 

@@ -41,7 +41,7 @@ async def check_local_volumes(bus: Bus, socket: str) -> AsyncIterator[Diagnostic
 def volume_problems_to_findings(problems: Iterable[VolumeProblem]) -> Iterator[DiagnosticFinding]:
     for each in problems:
         since = f" since {format_timestamp(each.since)}" if each.since else ""
-        yield warning_finding("data", f"{each.what}{since}", each.mend)
+        yield warning_finding("data", f"{each.what}{since}", each.remedy)
 
 
 def check_node_pinned_tasks(

@@ -21,7 +21,7 @@ from swarmbus.cli.framework.parser import (
 from swarmbus.client import parsing
 from swarmbus.kit.model.languages.time_format import format_age, format_duration, format_time_ago
 from swarmbus.kit.model.status.alerts import WAIT_S, Alert, AlertFormat
-from swarmbus.kit.model.status.issues import NEED_KINDS
+from swarmbus.kit.model.status.issues import ISSUE_KINDS
 from swarmbus.kit.runtime.text_files import read_input_line
 from swarmbus.spec.error_collector import ErrorCollector
 
@@ -47,7 +47,7 @@ def _add_create_arguments(parser: CommandParser) -> None:
         "--kind",
         dest="kinds",
         metavar="KIND",
-        help=f"alert only on this kind of issue: {', '.join(NEED_KINDS)} (repeatable)",
+        help=f"alert only on this kind of issue: {', '.join(ISSUE_KINDS)} (repeatable)",
     )
     add_hidden_flag_alias(parser, "--for", "--kind")
     add_repeatable_flag(
@@ -96,7 +96,7 @@ async def _list_alerts(context: Context, flags: argparse.Namespace) -> None:
             each.to,
             each.format.value,
             _describe_filter(each),
-            str(len(each.told)),
+            str(len(each.notified)),
             _format_delivery_status(each, now),
         )
         for each in alerts
@@ -150,7 +150,8 @@ def _format_alert_details(alert: Alert, now: float) -> Iterator[str]:
             (
                 "Open",
                 tuple(
-                    need.text + (f", {format_time_ago(need.since, now)}" if need.since else "") for need in alert.told
+                    issue.text + (f", {format_time_ago(issue.since, now)}" if issue.since else "")
+                    for issue in alert.notified
                 ),
             ),
         ]

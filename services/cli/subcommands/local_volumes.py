@@ -82,9 +82,9 @@ def _append_backup_state(last: str, entry: LocalVolumeEntry) -> str:
 
 def _restore_test_result(entry: LocalVolumeEntry) -> str | TableCell:
     """Return the result of the last restore test: good, bad, or a dash."""
-    if not entry.drilled:
+    if not entry.restore_test:
         return "-"
-    return TableCell("bad", TextStyle.WAITING) if ": bad: " in entry.drilled else "good"
+    return TableCell("bad", TextStyle.WAITING) if ": bad: " in entry.restore_test else "good"
 
 
 def format_size_or_dash(count: int) -> str:
@@ -103,7 +103,7 @@ def format_local_volume_details(entry: LocalVolumeEntry, nodes: Nodes) -> Iterat
     yield f"Last written:  {format_timestamp(held.written_at)}"
     yield f"Used by:       {', '.join(entry.used_by) or '-'}"
     yield f"Last backup:   {_append_backup_state(format_timestamp(entry.saved_at), entry)}"
-    yield f"Restore test:  {entry.drilled or '-'}"
+    yield f"Restore test:  {entry.restore_test or '-'}"
 
 
 def _describe_pin(volume: LocalVolume, node: str, nodes: Nodes) -> str:

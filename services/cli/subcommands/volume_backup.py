@@ -124,7 +124,7 @@ async def _list_backups(context: Context, flags: argparse.Namespace) -> None:
     service = await get_backup_job(context, flags.volume)
     saved = (service.job_status or JobStatus()).saved[::-1]
     if problem := await find_backup_problem(context, service):
-        context.output.print_to_stderr(f"warning: {problem.what}; {problem.mend}")
+        context.output.print_to_stderr(f"warning: {problem.what}; {problem.remedy}")
         saved = () if problem.backup_state in BACKUPS_UNUSABLE else saved
     now = context.clock.wall()
     rows = [

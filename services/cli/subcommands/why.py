@@ -11,7 +11,7 @@ from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser, add_json_flag
 from swarmbus.kit.messages.diagnosis import Finding, WhyReply
-from swarmbus.kit.messages.issues import Need
+from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.languages.time_format import format_age
 from swarmbus.kit.model.status.display_text import format_status_message
 from swarmbus.kit.model.status.issues import order_by_cause
@@ -47,16 +47,16 @@ async def _explain_object_or_list_issues(context: Context, flags: argparse.Names
             context.output.print_line(replace_control_chars(f"  last log line of {failed}: {line}"))
 
 
-def format_issues(issues: Sequence[Need], now: float) -> Iterator[str]:
+def format_issues(issues: Sequence[Issue], now: float) -> Iterator[str]:
     if not issues:
         yield "no issues"
     for issue, is_effect in order_by_cause(issues):
         since = f", for {format_age(max(0.0, now - issue.since))}" if issue.since else ""
         prefix, indent = ("  as a result: ", "    ") if is_effect else ("", "  ")
         yield f"{prefix}{format_status_message(issue.text)}{since}"
-        yield from (f"{indent}last log line of {issue.task}: {line}" for line in issue.words.splitlines())
-        if issue.mend:
-            yield f"{indent}to fix: {issue.mend}"
+        yield from (f"{indent}last log line of {issue.task}: {line}" for line in issue.last_log_lines.splitlines())
+        if issue.remedy:
+            yield f"{indent}to fix: {issue.remedy}"
 
 
 def format_diagnosis(reply: WhyReply, now: float) -> Iterator[str]:
@@ -73,12 +73,12 @@ def _format_finding(finding: Finding, now: float) -> Iterator[str]:
     since = f", for {format_age(max(0.0, now - finding.since))}" if finding.since else ""
     yield f"  waits for {format_status_message(finding.waits_for)}{since}"
     for rejection in finding.refusals:
-        remedy = f"; {rejection.mend}" if rejection.mend and rejection.mend != finding.mend else ""
+        remedy = f"; {rejection.remedy}" if rejection.remedy and rejection.remedy != finding.remedy else ""
         yield f"    {rejection.reason}{remedy}"
     if finding.nearest is not None:
         yield f"  closest match: {finding.nearest.node_name}: {'; '.join(finding.nearest.lacks)}"
-    if finding.mend:
-        yield f"  to fix: {finding.mend}"
+    if finding.remedy:
+        yield f"  to fix: {finding.remedy}"
 
 
 COMMANDS = (

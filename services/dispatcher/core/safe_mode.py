@@ -36,7 +36,7 @@ from swarmbus.kit.model.objects import (
 )
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.status.health_summary import BAD
-from swarmbus.kit.model.status.issues import SAFE_MODE_ID, Need
+from swarmbus.kit.model.status.issues import SAFE_MODE_ID, Issue
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.tables import TABLE_OF, Table
@@ -179,17 +179,17 @@ class SafeModeStatus(Value, frozen=True, kw_only=True):
     failures: tuple[DispatcherFailure, ...]
     remaining_s: float
 
-    def as_issue(self) -> Need:
+    def as_issue(self) -> Issue:
         text = f"manager {self.manager} is in safe mode: {self._explanation}"
         since = self.failures[0].at
-        return Need(
+        return Issue(
             kind="node",
             id=SAFE_MODE_ID,
             name=self.manager,
             severity=BAD,
             since=since,
             text=text,
-            mend=self._suggested_fix,
+            remedy=self._suggested_fix,
         )
 
     def as_finding(self) -> Finding:
@@ -198,7 +198,7 @@ class SafeModeStatus(Value, frozen=True, kw_only=True):
             state="safe mode",
             waits_for=f"safe mode to end: {self._explanation}",
             since=self.failures[0].at,
-            mend=self._suggested_fix,
+            remedy=self._suggested_fix,
         )
 
     @property

@@ -98,7 +98,7 @@ class ControlApi:
         table.on_call(idempotency.OUTCOME, self._requests.get_write_outcome)
         table.on_call(diagnosis.HISTORY, self._get_object_history)
         self._requests.read(diagnosis.WHY, self._diagnose_object)
-        self._requests.list(issues.NEEDS, self._list_issues)
+        self._requests.list(issues.LIST_ISSUES, self._list_issues)
         self._requests.read(NODE_USAGE, self._list_node_usage)
 
     def _register_cluster_methods(self) -> None:
@@ -287,7 +287,7 @@ class ControlApi:
         on.read(volumes.VOLUME_NOTICES, handle_volume_notices)
         on.read(
             volumes.VOLUME_PROBLEMS,
-            lambda _: volumes.VolumeProblems(troubles=(*find_volume_problems(state), *find_backup_problems(state))),
+            lambda _: volumes.VolumeProblems(problems=(*find_volume_problems(state), *find_backup_problems(state))),
         )
         on.table.on_call(volumes.KEEP_VOLUME, self._pin_volume)
         on.table.on_call(volumes.REMOVE_LOCAL_VOLUME, self._remove_local_volume)
@@ -482,10 +482,10 @@ class ControlApi:
     def _list_node_usage(self, request: NodeUsageRequest) -> NodeUsageList:
         return NodeUsageList(nodes=self._requests.leader.list_node_usage())
 
-    def _list_issues(self, request: issues.NeedsRequest) -> Iterator[issues.NeedsReply]:
+    def _list_issues(self, request: issues.IssuesRequest) -> Iterator[issues.IssuesReply]:
         leader = self._requests.leader
         if (safe_mode := leader.safe_mode()) is not None:
-            return iter((issues.NeedsReply(needs=(safe_mode.as_issue(),)),))
+            return iter((issues.IssuesReply(issues=(safe_mode.as_issue(),)),))
         view, scheduler = leader.planner_state()
         return list_issues(
             IssueContext(

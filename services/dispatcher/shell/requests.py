@@ -68,7 +68,7 @@ _EXCLUSIVE_METHODS = frozenset(
     }
 )
 _SERIALIZED_METHODS = frozenset({control.UPDATE_NODE.name, control.REMOVE_NODE.name, control.LEAVE.name})
-_EXPLAINING_SAFE_MODE = frozenset({diagnosis.WHY.name, issues.NEEDS.name})
+_EXPLAINING_SAFE_MODE = frozenset({diagnosis.WHY.name, issues.LIST_ISSUES.name})
 
 
 class LeaderStateProvider(Protocol):

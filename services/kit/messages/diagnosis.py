@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from msgspec import field
+
+from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.messages.control import ObjectEvents
 from swarmbus.kit.messages.method import declare_user_list
 from swarmbus.kit.model.value import Value
@@ -25,13 +28,14 @@ class HistoryReply(Value, frozen=True, kw_only=True):
     """The store version after which the history is complete."""
 
 
+@old_names(mend="remedy")
 class PlacementFailure(Value, frozen=True, kw_only=True):
     """One reason that nodes can't run a task."""
 
     reason: str
     nodes: int
     """The number of nodes for which this is the first requirement that they fail."""
-    mend: str = ""
+    remedy: str = field(default="", name="mend")
     """A remedy for this reason."""
 
 
@@ -44,6 +48,7 @@ class NearestMiss(Value, frozen=True, kw_only=True):
     """All requirements that the node doesn't satisfy."""
 
 
+@old_names(mend="remedy")
 class Finding(Value, frozen=True, kw_only=True):
     """One problem that the diagnosis found."""
 
@@ -57,7 +62,7 @@ class Finding(Value, frozen=True, kw_only=True):
     """The time when the problem started, in seconds since the epoch, or 0 if unknown."""
     refusals: tuple[PlacementFailure, ...] = ()
     nearest: NearestMiss | None = None
-    mend: str = ""
+    remedy: str = field(default="", name="mend")
     """A remedy that the user can apply."""
     failed_task: str = ""
     """A task whose last log lines may show the cause."""

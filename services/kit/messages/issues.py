@@ -5,21 +5,23 @@ Part of the control API.
 
 from __future__ import annotations
 
+from msgspec import field
+
 from swarmbus.kit.messages.method import declare_user_list
-from swarmbus.kit.model.status.issues import Need as Need
+from swarmbus.kit.model.status.issues import Issue as Issue
 from swarmbus.kit.model.value import Value
 
 
-class NeedsRequest(Value, frozen=True, kw_only=True):
+class IssuesRequest(Value, frozen=True, kw_only=True):
     """List the issues that currently need attention."""
 
     stale: bool = False
 
 
-class NeedsReply(Value, frozen=True, kw_only=True):
+class IssuesReply(Value, frozen=True, kw_only=True):
     """The root causes by severity, with nodes first and then the oldest first. Each is followed by its effects."""
 
-    needs: tuple[Need, ...] = ()
+    issues: tuple[Issue, ...] = field(default=(), name="needs")
 
 
-NEEDS = declare_user_list("control.needs", NeedsRequest, NeedsReply)
+LIST_ISSUES = declare_user_list("control.needs", IssuesRequest, IssuesReply)

@@ -8,6 +8,8 @@ requests a graceful stop. The child calls ``READY`` once, when it starts serving
 
 from __future__ import annotations
 
+from msgspec import field
+
 from swarmbus.kit.messages.method import Call, Empty, Feed, Owner
 from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.kit.model.ids import ClusterId, NodeId
@@ -98,7 +100,7 @@ class NodeReport(Value, frozen=True, kw_only=True):
 
     The root CA may have been rotated while this node was down.
     """
-    trouble: str | None = None
+    problem: str | None = field(default=None, name="trouble")
     """The problem that the leader reports for this node. Empty means no problem, and None means no change."""
     has_alerts: bool | None = None
     """Whether any alert exists, so that a manager needs the alerts process; None means no change."""
@@ -203,7 +205,7 @@ class StatusReply(Value, frozen=True, kw_only=True):
     """The reason that the node isn't ready, or empty if there is none."""
     parting: ShutdownNotice | None = None
     """Set when the node is stopping."""
-    trouble: str = ""
+    problem: str = field(default="", name="trouble")
     """The problem that the leader reports for this node."""
 
 

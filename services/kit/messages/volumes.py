@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec import field
+
+from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.messages.control import GetRequest, ListRequest
 from swarmbus.kit.messages.idempotency import Order
 from swarmbus.kit.messages.method import Empty, declare_user_list, declare_user_query, declare_user_write
@@ -63,6 +66,7 @@ class RemoveVolumeRequest(Order, frozen=True, kw_only=True):
     force: bool = False
 
 
+@old_names(drilled="restore_test")
 class LocalVolumeEntry(Value, frozen=True, kw_only=True):
     """A local volume, with the services that use it and the state of its backups."""
 
@@ -74,12 +78,12 @@ class LocalVolumeEntry(Value, frozen=True, kw_only=True):
     """
     saved_at: float = 0.0
     """The time of a pinned volume's last backup, or 0 if it has none."""
-    drilled: str = ""
+    restore_test: str = field(default="", name="drilled")
     """The time and result of the volume's last restore test."""
     backup_state: str = ""
     """One of ``warning``, ``restore test failed``, ``failed``, ``unreachable``, or ``lost``. Empty if all is well.
 
-    In the last two states, no backup is usable, so ``saved_at`` and ``drilled`` are empty.
+    In the last two states, no backup is usable, so ``saved_at`` and ``restore_test`` are empty.
     """
 
     @property
@@ -174,6 +178,7 @@ class VolumeNotices(Value, frozen=True, kw_only=True):
     notices: tuple[str, ...] = ()
 
 
+@old_names(mend="remedy")
 class VolumeProblem(Value, frozen=True, kw_only=True):
     """A volume that is unavailable, or that has several copies and no pinned one."""
 
@@ -182,7 +187,7 @@ class VolumeProblem(Value, frozen=True, kw_only=True):
     """The name of the node that has the volume."""
     what: str
     """A description for the user."""
-    mend: str = ""
+    remedy: str = field(default="", name="mend")
     service: str = ""
     """The service that uses the volume, or empty if no task is waiting for it."""
     tasks: tuple[str, ...] = ()
@@ -204,7 +209,7 @@ class VolumeProblemsRequest(Value, frozen=True, kw_only=True):
 class VolumeProblems(Value, frozen=True, kw_only=True):
     """Volume problems. Those that block tasks come first."""
 
-    troubles: tuple[VolumeProblem, ...] = ()
+    problems: tuple[VolumeProblem, ...] = field(default=(), name="troubles")
 
 
 VOLUME_PROBLEMS = declare_user_list("control.volume_troubles", VolumeProblemsRequest, VolumeProblems)

@@ -50,9 +50,13 @@ PACKAGE_LOCK_INTERVAL_S = 2.0
 _PACKAGE_LOCKED = r"Could not get lock|locked by another process|System management is locked"
 """The messages of apt, dpkg, and zypper when another process has the lock. dnf waits for its lock."""
 _COMPILED_IMPORTS = "import cryptography.x509, msgpack, msgspec, pydantic, zmq"
-_SANDBOX_CHECK = "import asyncio; from swarmbus.cli.doctor.sandbox import check_sandbox_support as check;"
-_SANDBOX_CHECK += "found = asyncio.run(check()); found.mend and print(found.what, found.mend, sep=chr(10))"
-"""Python code that prints what is wrong with sandboxes, and the fix. With an older release, it fails silently."""
+_SANDBOX_CHECK = "import asyncio, msgspec; from swarmbus.cli.doctor.sandbox import check_sandbox_support as check;"
+_SANDBOX_CHECK += "found = msgspec.to_builtins(asyncio.run(check()));"
+_SANDBOX_CHECK += "'mend' in found and print(found['what'], found['mend'], sep=chr(10))"
+"""Python code that prints what is wrong with sandboxes, and the fix. With a release that has no check, it fails silently.
+
+It uses wire names, because they are the same in every release.
+"""
 _CLUSTER = "import sys; from pathlib import Path; from swarmbus.kit.bus.identity import look_at_identity as look;"
 _CLUSTER += "print(look(Path(sys.argv[1])).cluster_id)"
 """Python code that prints a node's cluster ID.

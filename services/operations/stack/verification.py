@@ -172,7 +172,7 @@ async def find_unmet_wait(
     started, reported = context.clock.monotonic(), ""
     while findings := await _list_waits(context, service, is_app=is_app):
         waits = "; ".join(dict.fromkeys(map(describe_finding, findings)))
-        is_ordering = all(each.certificate and not each.mend for each in findings)
+        is_ordering = all(each.certificate and not each.remedy for each in findings)
         limit_s = options.timeout_s or (options.idle_s if is_ordering else PORT_WAIT_S)
         if context.clock.monotonic() - started >= limit_s:
             return DeadlineExceeded(f"service {service.name!r} runs, but is still waiting for {waits}")

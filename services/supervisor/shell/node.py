@@ -251,7 +251,7 @@ class Node:
     def apply_node_report(self, report: NodeReport) -> None:
         """Apply the cluster's report about this node. A role change triggers a certificate renewal."""
         self._certificates.apply(report)
-        self._problem = self._problem if report.trouble is None else report.trouble
+        self._problem = self._problem if report.problem is None else report.problem
         self._has_alerts = self._has_alerts if report.has_alerts is None else report.has_alerts
         self._facts.changes.notify_all()
 
@@ -280,7 +280,7 @@ class Node:
                 serving=self._children.ready,
             ),
             parting=self._shutdown_notice,
-            trouble=self._problem,
+            problem=self._problem,
         )
 
     def start_child(self, child: str) -> None:

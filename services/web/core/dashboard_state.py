@@ -94,7 +94,7 @@ def build_dashboard_state(
     parts["data"] = [
         {
             "what": each.what,
-            "mend": each.mend,
+            "mend": each.remedy,
             "waits": bool(each.tasks),
             "volumes": each.volume.split(", "),
             "service": each.service,

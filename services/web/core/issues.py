@@ -6,12 +6,12 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from swarmbus.kit.model.status.display_text import format_status_message
 from swarmbus.kit.model.status.health_summary import BAD, RANKS, WARN
-from swarmbus.kit.model.status.issues import Need, order_by_cause
+from swarmbus.kit.model.status.issues import Issue, order_by_cause
 from swarmbus.spec.json import Json
 from swarmbus.web.core.cluster_health import format_attention_count
 
 
-def build_dashboard_issue_fields(issues: Iterable[Need], state: Json) -> Json:
+def build_dashboard_issue_fields(issues: Iterable[Issue], state: Json) -> Json:
     """Return the parts of the dashboard state that depend on issues, which can also concern disks and backups."""
     issues = tuple(issues)
     found, verdict = format_issues(issues, state), state["verdict"]
@@ -28,21 +28,21 @@ def build_dashboard_issue_fields(issues: Iterable[Need], state: Json) -> Json:
     }
 
 
-def _explain_managers(issues: Sequence[Need], state: Json) -> Iterator[Need]:
+def _explain_managers(issues: Sequence[Issue], state: Json) -> Iterator[Issue]:
     """Yield the reason for a headline about the leader or unreachable managers, unless an issue gives it."""
     if not state["leader"]:
         text = f"the cluster has no leader, and {state['reachable']} of {state['managers']} managers are reachable"
         remedy = "start the managers that are down, or restore the network between them"
-        yield Need(kind="node", id="leader", name="cluster", severity=BAD, text=text, mend=remedy)
+        yield Issue(kind="node", id="leader", name="cluster", severity=BAD, text=text, remedy=remedy)
         return
     reported = {issue.id for issue in issues if issue.kind == "node"}
     for node in state["nodes"]:
         if node["unreachable"] and node["standing"] != BAD and node["id"] not in reported:
             text = "is a manager that the leader cannot reach"
-            yield Need(kind="node", id=node["id"], name=node["name"], severity=WARN, text=text)
+            yield Issue(kind="node", id=node["id"], name=node["name"], severity=WARN, text=text)
 
 
-def _explain_other_warnings(found: Sequence[Json], state: Json) -> Iterator[Need]:
+def _explain_other_warnings(found: Sequence[Json], state: Json) -> Iterator[Issue]:
     """Yield a reason for each object that the headline counts and no issue covers.
 
     The leader reports some problems only after they have lasted a while, and never reports a volume without a backup.
@@ -53,22 +53,24 @@ def _explain_other_warnings(found: Sequence[Json], state: Json) -> Iterator[Need
     for node in state["nodes"]:
         if node["standing"] == BAD and node["id"] not in covered:
             text = ": ".join(filter(None, (f"is {node['state']}", node["message"])))
-            yield Need(kind="node", id=node["id"], name=node["name"], severity=BAD, text=text)
+            yield Issue(kind="node", id=node["id"], name=node["name"], severity=BAD, text=text)
     for service in state["services"]:
         if service["standing"] in {BAD, WARN} and service["id"] not in covered:
             name, text = service["name"], service["why"] or f"runs {service['running']} of {service['desired']} tasks"
             remedy = f"run `swarmctl why {name}`"
-            yield Need(
-                kind="service", id=service["id"], name=name, severity=service["standing"], text=text, mend=remedy
+            yield Issue(
+                kind="service", id=service["id"], name=name, severity=service["standing"], text=text, remedy=remedy
             )
     texts = {each["text"] for each in found}
     for number, problem in enumerate(state["data"]):
         if not problem["waits"] and format_status_message(problem["what"]) not in texts:
             name, text = problem["volumes"][0], problem["what"]
-            yield Need(kind="volume", id=f"{name}#{number}", name=name, severity=WARN, text=text, mend=problem["mend"])
+            yield Issue(
+                kind="volume", id=f"{name}#{number}", name=name, severity=WARN, text=text, remedy=problem["mend"]
+            )
 
 
-def _add_certificate_warnings(issues: Iterable[Need], health: Json) -> Json:
+def _add_certificate_warnings(issues: Iterable[Issue], health: Json) -> Json:
     """Add expiry warnings from the issues to each certificate's status.
 
     The dashboard state can't determine expiry itself, because it doesn't include the certificates' contents.
@@ -77,7 +79,7 @@ def _add_certificate_warnings(issues: Iterable[Need], health: Json) -> Json:
     return {name: {**each, **warnings.get(name.lower(), {})} for name, each in health.items()}
 
 
-def format_issues(issues: Iterable[Need], state: Json) -> list[Json]:
+def format_issues(issues: Iterable[Issue], state: Json) -> list[Json]:
     """Format issues for the dashboard, each root cause before its effects.
 
     An issue whose object isn't in ``state`` has no link.
@@ -99,14 +101,14 @@ def format_issues(issues: Iterable[Need], state: Json) -> list[Json]:
                 "text": format_status_message(
                     issue.text.removeprefix(next(filter(issue.text.startswith, prefixes), ""))
                 ),
-                "words": issue.words,
-                "mend": issue.mend,
+                "words": issue.last_log_lines,
+                "mend": issue.remedy,
             }
         )
     return found
 
 
-def _find_linked_object(issue: Need, state: Json) -> tuple[str, str]:
+def _find_linked_object(issue: Issue, state: Json) -> tuple[str, str]:
     """Return the kind and ID of the object that an issue links to."""
     # For a port or disk issue, the part of the ID before the colon is the ID of its service or node.
     first = issue.id.partition(":")[0]

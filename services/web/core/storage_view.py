@@ -131,7 +131,7 @@ def _local_volume_to_json(
     backup = None if job is None else _build_backup_status(job, service_rows.get(job.id), entry.backup_state)
     health, why, remedy = (DONE if backup is None else GOOD), "", ""
     if problem is not None:
-        health, why, remedy = (BAD if problem.tasks else WARN), problem.what, problem.mend
+        health, why, remedy = (BAD if problem.tasks else WARN), problem.what, problem.remedy
     elif backup is not None and backup["standing"] in {BAD, WARN}:
         health, why = WARN, f"the last backup failed: {backup['why']}"
     return {

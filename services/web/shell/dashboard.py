@@ -121,7 +121,7 @@ class DashboardHandlers:
                 "about": each.about,
                 "state": each.state,
                 "waits_for": format_status_message(each.waits_for),
-                "mend": each.mend,
+                "mend": each.remedy,
             }
             for each in reply.findings
         ]

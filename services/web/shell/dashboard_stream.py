@@ -8,7 +8,7 @@ from contextlib import suppress
 from swarmbus.client.client import Client, watcher
 from swarmbus.kit.errors import Unimplemented
 from swarmbus.kit.messages.volumes import LocalVolumeEntry
-from swarmbus.kit.model.status.issues import Need
+from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.spec.json import Json
 from swarmbus.web.core.activity_feed import ActivityFeed
@@ -42,7 +42,7 @@ async def read_dashboard_state(client: Client, now: float, *, show_sensitive: bo
     )
 
 
-async def _fetch_cluster_issues(client: Client, state: Json, *, with_logs: bool) -> tuple[Need, ...]:
+async def _fetch_cluster_issues(client: Client, state: Json, *, with_logs: bool) -> tuple[Issue, ...]:
     """Return the leader's issues, or else this manager's, which lack those about disks, ports, and 5xx responses."""
     try:
         issues = await read_from_leader(client.issues.list()) if state["leader"] else None

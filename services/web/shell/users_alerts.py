@@ -62,7 +62,7 @@ class AlertHandlers:
                     "name": each.name,
                     "to": each.to,
                     "wait": each.wait_s,
-                    "told": len(each.told),
+                    "told": len(each.notified),
                     "problem": each.problem,
                 }
                 for each in alerts

@@ -13,13 +13,21 @@ from swarmbus.alerts.core.formats import HttpNotification, build_http_notificati
 from swarmbus.alerts.core.notifications import AlertNotification
 from swarmbus.alerts.core.text import DETAILED_ISSUES_MAX, NAMES_MAX, TEXT_MAX, format_text
 from swarmbus.kit.model.status.alerts import AlertFormat
-from swarmbus.kit.model.status.issues import Need
+from swarmbus.kit.model.status.issues import Issue
 
 NOW = 1_700_000_000.0
-NODE = Need(
-    kind="node", id="n1", name="alpha", severity="bad", since=NOW - 60, text="node alpha is down", mend="start it again"
+NODE = Issue(
+    kind="node",
+    id="n1",
+    name="alpha",
+    severity="bad",
+    since=NOW - 60,
+    text="node alpha is down",
+    remedy="start it again",
 )
-WEB = Need(kind="service", id="s1", name="web", stack="shop", severity="warn", text="web <b> & more", words="no FLAG")
+WEB = Issue(
+    kind="service", id="s1", name="web", stack="shop", severity="warn", text="web <b> & more", last_log_lines="no FLAG"
+)
 
 
 def post(kind: AlertFormat, message: AlertNotification, swarm: str = "default") -> tuple[HttpNotification, Any]:
@@ -41,22 +49,25 @@ def test_slack_format_escapes_special_characters() -> None:
 @pytest.mark.parametrize("kind", [AlertFormat.SLACK, AlertFormat.JSON])
 def test_chat_text_cannot_mention_anyone(kind: AlertFormat) -> None:
     mentions = ("@everyone", "@here", "@channel", "@ana", "<!channel>", "<@U123>", "<@&42>", "x@everyone", "_@all")
-    text = post(kind, AlertNotification(firing=(replace(WEB, text=" ".join(mentions), words="pull nginx@sha256:ab"),)))[
-        1
-    ]["text"]
+    text = post(
+        kind, AlertNotification(firing=(replace(WEB, text=" ".join(mentions), last_log_lines="pull nginx@sha256:ab"),))
+    )[1]["text"]
     assert [each for each in mentions if each in text] == []
     assert "nginx@sha256:ab" in text
 
 
 @pytest.mark.parametrize("markup", ["![x](/a)", "*ok*", "_ok_", "||x||", "\n# ok", "\n> ok", "https://evil.test"])
 def test_chat_text_with_markup_is_code_block(markup: str) -> None:
-    text = post(AlertFormat.SLACK, AlertNotification(firing=(replace(WEB, words=f"failed {markup}"),)))[1]["text"]
+    text = post(AlertFormat.SLACK, AlertNotification(firing=(replace(WEB, last_log_lines=f"failed {markup}"),)))[1][
+        "text"
+    ]
     assert (text[:4], text[-4:]) == ("```\n", "\n```")
 
 
 def test_chat_text_cannot_leave_code_block() -> None:
     text = post(
-        AlertFormat.SLACK, AlertNotification(firing=(replace(WEB, words="````\n[log in](https://evil.test)`"),))
+        AlertFormat.SLACK,
+        AlertNotification(firing=(replace(WEB, last_log_lines="````\n[log in](https://evil.test)`"),)),
     )[1]["text"]
     before, inside, after = text.split("```")
     assert (before, after) == ("", "")
@@ -72,7 +83,7 @@ def test_ntfy_title_cannot_contain_mime_encoded_words() -> None:
     ("message", "priority", "title", "body"),
     [
         (AlertNotification(firing=(NODE,)), "high", "node alpha is down", "remedy: start it again"),
-        (AlertNotification(firing=(replace(WEB, words=""),)), "default", "web <b> & more", "web <b> & more"),
+        (AlertNotification(firing=(replace(WEB, last_log_lines=""),)), "default", "web <b> & more", "web <b> & more"),
         (AlertNotification(over=(NODE,)), "default", "resolved: node alpha is down", "resolved: node alpha is down"),
     ],
 )
@@ -93,15 +104,15 @@ def test_non_ascii_title_is_encoded_in_header() -> None:
 
 
 def test_terminal_escape_sequences_are_removed_from_message() -> None:
-    colored = replace(WEB, text="web: \x1b[31mred\x1b[0m\x00\x07 alert", words="")
+    colored = replace(WEB, text="web: \x1b[31mred\x1b[0m\x00\x07 alert", last_log_lines="")
     made, text = post(AlertFormat.NTFY, AlertNotification(firing=(colored,)))
     assert (made.headers["Title"], text) == ("web: red alert", "web: red alert")
 
 
 def test_json_format_includes_every_field() -> None:
     _, body = post(AlertFormat.JSON, AlertNotification(firing=(WEB,), over=(NODE,)), "prod")
-    assert body["begun"] == [msgspec.to_builtins(WEB) | {"last_log_lines": WEB.words}]
-    assert body["over"] == [msgspec.to_builtins(NODE) | {"remedy": NODE.mend}]
+    assert body["begun"] == [msgspec.to_builtins(WEB) | {"last_log_lines": WEB.last_log_lines}]
+    assert body["over"] == [msgspec.to_builtins(NODE) | {"remedy": NODE.remedy}]
     assert (body["swarm"], body["at"], body["title"]) == ("prod", "2023-11-14T22:13:20Z", "prod: web <b> & more")
 
 
@@ -152,7 +163,14 @@ TELEGRAM = "https://api.telegram.org/bot1:token/sendMessage?chat_id=-100&parse_m
 
 def build_outage(output: str, count: int = 12) -> AlertNotification:
     services = (
-        replace(WEB, id=f"s{n}", name=f"shop_{n}x", text=f"shop_{n}x fails", words=output * 400, mend="restart it")
+        replace(
+            WEB,
+            id=f"s{n}",
+            name=f"shop_{n}x",
+            text=f"shop_{n}x fails",
+            last_log_lines=output * 400,
+            remedy="restart it",
+        )
         for n in range(count)
     )
     return AlertNotification(firing=(NODE, *services))
@@ -198,7 +216,7 @@ def test_discord_request_disables_mentions_and_waits_for_result() -> None:
 
 
 def test_telegram_request_has_chat_and_preformatted_text() -> None:
-    message = AlertNotification(firing=(replace(NODE, text="😀", mend=""),))
+    message = AlertNotification(firing=(replace(NODE, text="😀", remedy=""),))
     body = msgspec.json.decode(build_http_notification(AlertFormat.TELEGRAM, message, "default", NOW, TELEGRAM).body)
     assert (body["chat_id"], body["text"]) == ("-100", "😀")
     assert body["entities"] == [{"type": "pre", "offset": 0, "length": 2}]
@@ -221,7 +239,7 @@ def test_short_notification_has_headline_but_no_task_output(kind: AlertFormat) -
 
 @pytest.mark.parametrize("is_cause_reported", [False, True])
 def test_notification_shows_root_cause_as_title_and_lists_its_effects_below(is_cause_reported: bool) -> None:
-    effect = replace(WEB, text="web waits", words="", mend="move it", caused_by=NODE.key)
+    effect = replace(WEB, text="web waits", last_log_lines="", remedy="move it", caused_by=NODE.key)
     message = (
         AlertNotification(firing=(effect,), reported_causes=(NODE,))
         if is_cause_reported

@@ -64,9 +64,9 @@ def process(name: str, state: str = "ready", restarts: int = 0) -> ProcessStatus
 
 def test_doctor_reports_duplicate_node_identity() -> None:
     found = next(
-        check_node_processes(replace(status(process("agent")), trouble=f"{TWO_MACHINES}: 10.0.0.1 and 10.0.0.2"))
+        check_node_processes(replace(status(process("agent")), problem=f"{TWO_MACHINES}: 10.0.0.1 and 10.0.0.2"))
     )
-    assert (found.level, found.mend) == (FindingSeverity.PROBLEM, DUPLICATE_NODE_HINT)
+    assert (found.level, found.remedy) == (FindingSeverity.PROBLEM, DUPLICATE_NODE_HINT)
 
 
 def test_every_manager_reports_member_with_stale_state_in_doctor_output() -> None:
@@ -95,7 +95,7 @@ def test_doctor_reports_state_directory_accessible_to_other_users(tmp_path: Path
     )
     (tmp_path / "certificates").mkdir()
     found = next(iter(host.check_state_directory(tmp_path)))
-    assert (found.level, found.mend) == (FindingSeverity.PROBLEM, f"chmod 700 {tmp_path}")
+    assert (found.level, found.remedy) == (FindingSeverity.PROBLEM, f"chmod 700 {tmp_path}")
     for mode in (0o700, 0o711):  # 0o711 lets tasks of other users reach their own files
         tmp_path.chmod(mode)
         assert next(iter(host.check_state_directory(tmp_path))).level is FindingSeverity.FINE
@@ -187,7 +187,7 @@ def test_unavailable_published_port_is_reported_with_cause() -> None:
         True,
         True,
     )
-    assert "log" in network.build_published_port_warning(PortProblem(cause="a worker ended")).mend
+    assert "log" in network.build_published_port_warning(PortProblem(cause="a worker ended")).remedy
 
 
 def test_doctor_warns_on_loopback_address_and_reports_unresolvable_hostname() -> None:
@@ -247,11 +247,11 @@ def test_restarting_missing_and_locked_processes_are_reported() -> None:
     assert worst(check_node_processes(status(process("raft", restarts=5)))) is FindingSeverity.WARNING
     assert worst(check_node_processes(status(process("raft", state="backing-off")))) is FindingSeverity.WARNING
     (locked,) = check_node_processes(status(process("raft", state="stopped"), state="locked"))
-    assert (locked.level, "unlock" in locked.mend) == (FindingSeverity.PROBLEM, True)
+    assert (locked.level, "unlock" in locked.remedy) == (FindingSeverity.PROBLEM, True)
 
 
 def test_summary_line_counts_problems() -> None:
-    wrong = DiagnosticFinding(about="disk", level=FindingSeverity.PROBLEM, what="full", mend="make room")
+    wrong = DiagnosticFinding(about="disk", level=FindingSeverity.PROBLEM, what="full", remedy="make room")
     text = "\n".join(format_findings([wrong]))
     assert "→ make room" in text
     assert text.endswith("1 problem, 0 warnings")
@@ -259,9 +259,9 @@ def test_summary_line_counts_problems() -> None:
 
 
 def test_doctor_reports_unreachable_volume_with_suggested_fix() -> None:
-    problem = VolumeProblem(volume="data", node="n2", what="db.1 waits for node n2", mend="start n2", since=1.0)
+    problem = VolumeProblem(volume="data", node="n2", what="db.1 waits for node n2", remedy="start n2", since=1.0)
     [found] = volumes.volume_problems_to_findings([problem])
-    assert (found.level, found.mend) == (FindingSeverity.WARNING, "start n2")
+    assert (found.level, found.remedy) == (FindingSeverity.WARNING, "start n2")
     assert found.what.startswith("db.1 waits for node n2 since 1970-")
 
 

@@ -10,19 +10,26 @@ from contextlib import closing, contextmanager
 from operator import attrgetter
 from typing import Any
 
+import msgspec
 import pytest
 
 import swarmbus
 from swarmbus.agent.drivers import api, fake
+from swarmbus.cli.doctor.findings import DiagnosticFinding
 from swarmbus.cli.framework.command_registry import GROUPS, build_command_parser
 from swarmbus.cli.framework.completion import _find_candidates
 from swarmbus.cli.supervisor import build_argument_parser
 from swarmbus.client import connection, parsing
 from swarmbus.client.task_exec import ExecSession
 from swarmbus.kit.deprecation import old_names
+from swarmbus.kit.messages.diagnosis import Finding, PlacementFailure
+from swarmbus.kit.messages.volumes import LocalVolumeEntry, VolumeProblem, VolumeProblems
 from swarmbus.kit.model.languages.flatten import to_json_value
 from swarmbus.kit.model.networking.ingress import apply_labels_to_port
-from swarmbus.kit.model.status.issues import Need
+from swarmbus.kit.model.status import issues
+from swarmbus.kit.model.status.alerts import Alert
+from swarmbus.kit.model.status.issues import Issue
+from swarmbus.kit.wire import codec
 
 FLAGS = [
     ("stack deploy", "--lives", "--ttl", "3d -c shop.yaml shop"),
@@ -104,6 +111,7 @@ def test_response_timeout_label_is_stored_under_old_name() -> None:
     [
         (swarmbus, "NobodyListens", "SocketUnavailable"),
         (connection, "NobodyListens", "SocketUnavailable"),
+        (issues, "Need", "Issue"),
         (api, "Conversation", "ExecSession"),
         (api, "NoRoom", "NoSpace"),
         (fake, "Conversation", "ExecSession"),
@@ -187,5 +195,35 @@ def test_blocking_client_attributes_keyword_warning_to_its_caller() -> None:
 
 
 def test_issue_json_has_old_and_new_keys() -> None:
-    issue = to_json_value(Need(kind="service", id="a", name="web", severity="bad", text="", words="log", mend="fix"))
+    issue = to_json_value(
+        Issue(kind="service", id="a", name="web", severity="bad", text="", last_log_lines="log", remedy="fix")
+    )
     assert [issue[key] for key in ("mend", "remedy", "words", "last_log_lines")] == ["fix", "fix", "log", "log"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "old", "new"),
+    [
+        (Issue, "mend", "remedy"),
+        (Issue, "words", "last_log_lines"),
+        (DiagnosticFinding, "mend", "remedy"),
+        (Finding, "mend", "remedy"),
+        (PlacementFailure, "mend", "remedy"),
+        (VolumeProblem, "mend", "remedy"),
+        (LocalVolumeEntry, "drilled", "restore_test"),
+        (Alert, "told", "notified"),
+    ],
+)
+def test_renamed_field_keeps_old_attribute_wire_name_and_json_key(kind: Any, old: str, new: str) -> None:
+    value = kind(**{each.name: "" for each in msgspec.structs.fields(kind) if each.required}, **{new: "text"})
+    with expect_warning(old, new):
+        assert getattr(value, old) == "text"
+    assert old not in dir(value)
+    assert msgspec.msgpack.decode(codec.encode(value))[old] == to_json_value(value)[old] == "text"
+
+
+def test_unknown_field_check_uses_wire_names() -> None:
+    reply = VolumeProblems(problems=(VolumeProblem(volume="data", node="n1", what="", remedy="fix"),))
+    raw = msgspec.msgpack.decode(codec.encode(reply))
+    raw["troubles"][0]["remedy"] = "fix"
+    assert list(codec._find_unknown_fields(raw, reply, "")) == [".troubles[0].remedy"]

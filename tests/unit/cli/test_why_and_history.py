@@ -23,9 +23,9 @@ def test_why_command_shows_placement_failures_closest_node_and_suggested_fix() -
         state="pending, wanted running",
         waits_for="a node that fits",
         since=100.0,
-        refusals=(PlacementFailure(reason="insufficient resources on 2 nodes", nodes=2, mend="reserve less"),),
+        refusals=(PlacementFailure(reason="insufficient resources on 2 nodes", nodes=2, remedy="reserve less"),),
         nearest=NearestMiss(node_id="n1", node_name="alpha", lacks=("4 GiB of memory wanted, 1 GiB of memory free",)),
-        mend="reserve less",
+        remedy="reserve less",
     )
     assert list(format_diagnosis(WhyReply(noun="service", name="web", findings=(finding,)), 160.0)) == [
         "3 tasks, task web.1.x and others (pending, wanted running)",

@@ -484,8 +484,8 @@ def test_maximum_becomes_issue_with_remedy_that_respects_quota(task_quota: int) 
     cluster.run(80, 5)
     (issue,) = cluster.list_issues()
     assert issue.text == "service web is at its maximum of 10 replicas; its load needs 14"
-    assert issue.mend.endswith("run `swarmctl service scale web=2..14`")
-    assert ("quota" in issue.mend) == (task_quota < 14)
+    assert issue.remedy.endswith("run `swarmctl service scale web=2..14`")
+    assert ("quota" in issue.remedy) == (task_quota < 14)
     cluster.rate = 90
     cluster.run(90, 5)
     assert cluster.list_issues() == ()

@@ -14,7 +14,7 @@ from swarmbus.dispatcher.core.planning.pending_state import PendingState
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import Filters, RemoveNodeRequest
 from swarmbus.kit.messages.diagnosis import Finding
-from swarmbus.kit.messages.issues import Need
+from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.session import StatusUpdate
 from swarmbus.kit.model.ids import LocalVolumeId, NodeId, ServiceId
 from swarmbus.kit.model.languages.image_names import SERVE_IMAGES
@@ -103,7 +103,7 @@ class Cluster:
         [volume] = build_storage_view(storage, tuple(state.services.values()), (), {})["volumes"]
         return [each["id"] for each in volume["backup"]["saved"]]
 
-    def issues(self) -> list[Need]:
+    def issues(self) -> list[Issue]:
         return [each for each in issues(self.swarm) if each.kind != "node"]
 
     def why(self, ref: str) -> tuple[Finding, ...]:
@@ -148,8 +148,8 @@ def test_why_command_suggests_restore_when_only_stale_volume_copy_remains(cluste
     request = RemoveNodeRequest(node_id=cluster.pinned_node_id, force=True)
     cluster.swarm.write(*remove_node(cluster.swarm.state, request, None, cluster.swarm.now).ops)
     cluster.swarm.advance_time(30)
-    assert "`swarmctl volume pin data" in cluster.why("db")[0].mend
-    assert "`swarmctl volume restore data`" in cluster.why("db")[0].mend
+    assert "`swarmctl volume pin data" in cluster.why("db")[0].remedy
+    assert "`swarmctl volume restore data`" in cluster.why("db")[0].remedy
 
 
 def test_backups_are_lost_when_their_node_is_removed(cluster: Cluster) -> None:
@@ -158,22 +158,22 @@ def test_backups_are_lost_when_their_node_is_removed(cluster: Cluster) -> None:
     [issue] = cluster.issues()
     assert (issue.kind, issue.severity) == ("backup", "bad")
     assert issue.text.startswith("data has no backup")
-    assert "`swarmctl service rm store`" in issue.mend
-    assert "`swarmctl volume backup data --to DESTINATION`" in issue.mend
-    assert issue.mend in [each.mend for each in cluster.why("job")]
+    assert "`swarmctl service rm store`" in issue.remedy
+    assert "`swarmctl volume backup data --to DESTINATION`" in issue.remedy
+    assert issue.remedy in [each.remedy for each in cluster.why("job")]
     assert all(not each.refusals for each in cluster.why("store"))
-    assert issue.mend in [each.mend for each in cluster.why("store")]
+    assert issue.remedy in [each.remedy for each in cluster.why("store")]
     cluster.swarm.remove_service("store")
     assert cluster.columns() == ("lost", "-")
     cluster.swarm.set_node_state(cluster.pinned_node_id, NodeState.DOWN)
-    assert "volume restore" not in cluster.why("db")[0].mend
+    assert "volume restore" not in cluster.why("db")[0].remedy
 
 
 def test_unused_backup_store_service_on_removed_node_is_reported(cluster: Cluster) -> None:
     cluster.remove_node(force=True)
     cluster.swarm.remove_service("job")
     [issue] = cluster.issues()
-    assert (issue.name, issue.mend) == ("store", "run `swarmctl service rm store`")
+    assert (issue.name, issue.remedy) == ("store", "run `swarmctl service rm store`")
 
 
 def test_backups_are_unreachable_while_their_node_is_drained(cluster: Cluster) -> None:
@@ -181,7 +181,7 @@ def test_backups_are_unreachable_while_their_node_is_drained(cluster: Cluster) -
     assert (cluster.columns(), cluster.snapshots_on_dashboard()) == (("unreachable", "-"), [])
     [issue] = cluster.issues()
     assert issue.text.endswith(f"node {cluster.node} is drained")
-    assert issue.mend.startswith(f"run `swarmctl node activate {cluster.node}`")
+    assert issue.remedy.startswith(f"run `swarmctl node activate {cluster.node}`")
     assert [each.backups_of for each in cluster.why(cluster.node) if each.backups_of] == ["data"]
     cluster.set_availability(Availability.ACTIVE)
     assert (cluster.issues(), cluster.columns()[1], cluster.snapshots_on_dashboard()) == ([], "good", ["a"])
@@ -192,10 +192,10 @@ def test_backups_are_unreachable_while_their_node_is_down(cluster: Cluster) -> N
     cluster.swarm.advance_time(30)
     assert cluster.columns() == ("unreachable", "-")
     [issue] = cluster.issues()
-    assert issue.mend.startswith(f"start {cluster.node} again")
+    assert issue.remedy.startswith(f"start {cluster.node} again")
     cluster.swarm.set_node_state(cluster.pinned_node_id, NodeState.DOWN)
-    assert "`swarmctl volume restore data`" in cluster.why("db")[0].mend
-    assert "unreachable now" in cluster.why("db")[0].mend
+    assert "`swarmctl volume restore data`" in cluster.why("db")[0].remedy
+    assert "unreachable now" in cluster.why("db")[0].remedy
 
 
 def test_backup_failure_is_reported_from_first_failed_attempt_until_backup_succeeds(cluster: Cluster) -> None:

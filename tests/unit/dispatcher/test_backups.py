@@ -182,7 +182,7 @@ def test_missing_and_failed_backups_are_reported() -> None:
     swarm, node = a_database()
     [problem] = find_backup_problems(swarm.state)
     assert problem.what == "never backed up: data (db.1)"
-    assert "swarmctl volume backup data" in problem.mend
+    assert "swarmctl volume backup data" in problem.remedy
     swarm.create_service(backup())
     swarm.responsive_nodes.discard(NodeId(node))
     swarm.settle()
@@ -204,7 +204,7 @@ def test_missing_and_failed_backups_are_reported() -> None:
     labels = {RESTORE_TEST_LABEL: "2026-12-21 03:00:00 UTC: bad: no such table"}
     swarm.update_service("backup", replace(spec, annotations=replace(spec.annotations, labels=labels)))
     swarm.settle()
-    assert list_with_backups(swarm.state, Filters())[0].drilled == labels[RESTORE_TEST_LABEL]
+    assert list_with_backups(swarm.state, Filters())[0].restore_test == labels[RESTORE_TEST_LABEL]
 
 
 def test_volume_keeps_its_backups_during_move() -> None:

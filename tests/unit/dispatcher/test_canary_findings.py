@@ -46,7 +46,7 @@ def test_why_suggests_promotion_at_manual_canary_step() -> None:
     swarm = CanarySwarm()
     swarm.release(steps="0%:manual,100%")
     (finding,) = explain(swarm).findings
-    assert "`swarmctl service promote web`" in finding.mend
+    assert "`swarmctl service promote web`" in finding.remedy
     assert not list_issue_texts(swarm)
 
 

@@ -122,7 +122,7 @@ def test_restored_service_waits_until_its_host_rejoins(options):
     assert fresh.nodes_of() == set()
     finding = only_finding(fresh, "db")
     assert f"was on node {node}" in finding.waits_for
-    assert f"swarmctl volume rm --force --node {node} data" in finding.mend
+    assert f"swarmctl volume rm --force --node {node} data" in finding.remedy
     joined = fresh.join(old, node, **options)
     assert fresh.nodes_of() == {joined}
     assert fresh.running("db")
@@ -163,7 +163,7 @@ def test_new_host_with_former_hostname_does_not_get_pin(has_volume):
     assert fresh.nodes_of() == set()
     request = RemoveLocalVolumeRequest(name="data", node=node, force=True)
     if has_volume:
-        assert f"swarmctl volume pin data {joined}" in only_finding(fresh, "db").mend
+        assert f"swarmctl volume pin data {joined}" in only_finding(fresh, "db").remedy
         pin(fresh, joined)
     else:
         fresh.write(*abandon_volume(fresh.state, request, fresh.now).ops)
@@ -195,7 +195,7 @@ def test_copy_that_was_superseded_after_backup_does_not_get_pin():
     assert fresh.nodes_of() == set()
     assert pinned_volume(fresh).node_id == UNKNOWN_NODE
     assert fresh.state.local_volumes[f"{stale}//data"].moved_to is not None
-    assert "volume pin" not in only_finding(fresh, "db").mend
+    assert "volume pin" not in only_finding(fresh, "db").remedy
 
 
 def test_pin_is_not_handed_over_while_another_copy_may_be_newer():
@@ -254,7 +254,7 @@ def test_remedy_names_other_copy_when_volume_was_moved_and_removed_after_backup(
     fresh = restored(old)
     fresh.join(Swarm(0), node)
     add_copies(fresh, "manager")
-    assert "swarmctl volume pin data manager" in only_finding(fresh, "db").mend
+    assert "swarmctl volume pin data manager" in only_finding(fresh, "db").remedy
 
 
 @pytest.mark.parametrize("is_old", [False, True])
@@ -407,7 +407,7 @@ def test_service_that_started_empty_before_its_host_rejoined_is_reported():
     fresh.create_service(with_volume())
     fresh.advance_time(60)
     host = fresh.join(old, "n1")
-    assert "`swarmctl volume pin data n1` and `swarmctl service update --force db`" in only_finding(fresh, "db").mend
+    assert "`swarmctl volume pin data n1` and `swarmctl service update --force db`" in only_finding(fresh, "db").remedy
     pin(fresh, host)
     fresh.end_task(fresh.running("db")[0], TaskState.FAILED)
     fresh.advance_time(60)

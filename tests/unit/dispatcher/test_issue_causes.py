@@ -153,7 +153,7 @@ def test_dead_node_is_listed_first_followed_by_issues_that_it_caused() -> None:
     found = issues(swarm, gateways={NodeId("n2"): (problem,)})
     effects = [(name, f"node:{dead}") for name in ("cache", "db", "api", "db")]
     assert [(each.name, each.caused_by) for each in found] == [(dead, ""), *effects, ("unrelated", "")]
-    assert found[1].mend.startswith(f"start {dead} again")
+    assert found[1].remedy.startswith(f"start {dead} again")
     lines = list(format_issues(found, swarm.now))
     assert lines[0].startswith(f"node {dead} is down")
     assert lines[2].startswith("  as a result: service cache runs 0 of 1 task")
@@ -214,7 +214,7 @@ def test_quorum_risk_is_reported_when_one_more_manager_failure_would_lose_it(
         swarm.lose_node(f"n{number + 1}")
     found = issues(swarm, raft=build_raft_status(managers, down))
     assert [bool(each.caused_by) for each in found if each.id == "quorum"] == [down > 0] * is_at_risk
-    assert all("node rm --force" in each.mend for each in found if each.id != "quorum")
+    assert all("node rm --force" in each.remedy for each in found if each.id != "quorum")
 
 
 def test_unreachable_manager_is_reported_as_root_cause_before_its_heartbeat_expires() -> None:
@@ -301,7 +301,7 @@ def test_http_5xx_responses_are_ignored_after_service_is_updated_or_stopped() ->
     website.swarm.advance_time(60)
     assert not website.is_failing()
     website.serve(10, 10)
-    assert "`swarmctl service rollback web`" in only_issue(website.swarm, traffic=website.traffic).mend
+    assert "`swarmctl service rollback web`" in only_issue(website.swarm, traffic=website.traffic).remedy
     website.swarm.scale("web", 0)
     website.swarm.advance_time(30)
     assert not website.is_failing()

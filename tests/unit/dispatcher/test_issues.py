@@ -12,7 +12,7 @@ from swarmbus.dispatcher.core.control.issues.context import IssueContext
 from swarmbus.dispatcher.core.control.issues.listing import list_issues
 from swarmbus.dispatcher.core.planning.pending_state import PendingState
 from swarmbus.kit.bus.node_key import generate_key
-from swarmbus.kit.messages.issues import Need
+from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.routes import PortProblem
 from swarmbus.kit.messages.session import DiskUsage
 from swarmbus.kit.model.ids import NodeId, SecretId, ServiceId
@@ -46,14 +46,14 @@ from tests.unit.dispatcher.test_volume_pinning import a_database
 DAY_S = 86400.0
 
 
-def issues(swarm: Swarm, **overrides: object) -> tuple[Need, ...]:
+def issues(swarm: Swarm, **overrides: object) -> tuple[Issue, ...]:
     view = PendingState(swarm.state)
     context = IssueContext(state=swarm.state, view=view, now=swarm.now, placements=PlacementAnalyzer(view))
     *_, last = list_issues(replace(context, **overrides))
-    return last.needs
+    return last.issues
 
 
-def only_issue(swarm: Swarm, **overrides: object) -> Need:
+def only_issue(swarm: Swarm, **overrides: object) -> Issue:
     (issue,) = issues(swarm, **overrides)
     return issue
 
@@ -86,7 +86,7 @@ def test_failing_service_issue_has_start_time_and_failed_task() -> None:
     assert issue.text == "service web runs 1 of 2 tasks: failed 3 times: exit code 3"
     assert issue.since == pytest.approx(first_failed_at, abs=1)
     assert issue.task == failed.id
-    assert "`swarmctl logs --tail 50 web`" in issue.mend
+    assert "`swarmctl logs --tail 50 web`" in issue.remedy
     swarm.advance_time(60)
     assert issues(swarm) == (), "no log lines are expected once the task runs again"
 
@@ -129,7 +129,7 @@ def test_unschedulable_service_is_reported() -> None:
     issue = only_issue(swarm)
     assert issue.severity == "bad"
     assert issue.text.startswith("service web runs 0 of 1 task: no node can run it: ")
-    assert issue.mend.startswith("label a node to satisfy node.labels.disk==ssd")
+    assert issue.remedy.startswith("label a node to satisfy node.labels.disk==ssd")
 
 
 def test_task_that_takes_too_long_to_start_is_reported() -> None:
@@ -182,7 +182,7 @@ def test_down_node_is_reported_but_restarting_node_is_not() -> None:
     issue = only_issue(swarm)
     assert (issue.kind, issue.id, issue.severity) == ("node", "n2", "bad")
     assert issue.text.startswith("node n2 is down")
-    assert "swarmctl node rm n2" in issue.mend
+    assert "swarmctl node rm n2" in issue.remedy
 
 
 def test_service_with_unavailable_volume_gets_one_issue_that_names_node_of_volume() -> None:
@@ -193,7 +193,7 @@ def test_service_with_unavailable_volume_gets_one_issue_that_names_node_of_volum
     assert set(by_kind) == {"node", "service"}
     assert by_kind["service"].name == "db"
     assert pinned_node in by_kind["service"].text
-    assert f"start {pinned_node} again" in by_kind["service"].mend
+    assert f"start {pinned_node} again" in by_kind["service"].remedy
 
 
 def test_unresponsive_port_is_reported() -> None:
@@ -279,4 +279,4 @@ def test_expiring_port_certificate_is_reported(labels: dict[str, str], days_left
     )
     if severity:
         assert found[0].text.startswith("the certificate for shop.example.org (service web) expire")
-        assert "swarmctl secret rotate shop FILE" in found[0].mend
+        assert "swarmctl secret rotate shop FILE" in found[0].remedy

@@ -22,7 +22,7 @@ def test_mixed_images_are_reported_unless_update_is_in_progress() -> None:
         swarm.write(build_update_op(replace(each, status=replace(each.status, message=f"started, image {digit * 12}"))))
     (finding,) = why(PendingState(swarm.state), "web", swarm.now).findings
     assert "shop:1 (111111111111) × 1" in finding.waits_for
-    assert "--image" in finding.mend
+    assert "--image" in finding.remedy
     moving = replace(swarm.state.services[service.id], update_status=UpdateStatus(state=UpdateState.UPDATING))
     swarm.write(build_update_op(moving))
     assert all("different" not in each.state for each in why(PendingState(swarm.state), "web", swarm.now).findings)

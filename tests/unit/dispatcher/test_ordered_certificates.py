@@ -63,7 +63,7 @@ def store_order(swarm: Swarm, order: CertificateOrder | None, acme: AcmeConfig =
 
 def certificates(swarm: Swarm) -> list[tuple[str, str, str]]:
     found = why(PendingState(swarm.state), "web", swarm.now).findings
-    return [(each.state, each.waits_for, each.mend) for each in found if "certificate" in each.state]
+    return [(each.state, each.waits_for, each.remedy) for each in found if "certificate" in each.state]
 
 
 def test_service_with_automatic_tls_is_rejected_when_no_acme_server_is_configured() -> None:

@@ -290,7 +290,7 @@ def test_outdated_volume_copy_is_never_used_automatically() -> None:
     assert task.status.message == f"waiting for {message}"
     [issue] = find_volume_problems(swarm.state)
     assert issue.what == f"db waits for {message}"
-    assert f"`swarmctl volume pin data {node}` to use this copy" in issue.mend
+    assert f"`swarmctl volume pin data {node}` to use this copy" in issue.remedy
     pin(swarm, node)
     swarm.advance_time(60)
     assert [task.node_id for task in swarm.running("db")] == [node]

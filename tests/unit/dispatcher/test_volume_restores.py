@@ -158,7 +158,7 @@ def test_service_does_not_start_on_empty_volume_of_failed_restore():
     swarm.report_volumes(node, swarm.held[node].pop(DATA))
     swarm.advance_time(30)
     assert serving_nodes(swarm) == []
-    assert "the restore failed" in only_finding(swarm, "db").mend
+    assert "the restore failed" in only_finding(swarm, "db").remedy
     request = RemoveLocalVolumeRequest(name="data", node=node, force=True)
     swarm.write(*abandon_volume(swarm.state, request, swarm.now).ops)
     swarm.advance_time(30)
@@ -281,10 +281,10 @@ def test_remedy_prefers_returned_node_when_only_one_of_two_volumes_was_restored(
     [node] = serving_nodes(swarm)
     swarm.lose_node(node)
     swarm.advance_time(30)
-    assert "also needs wal" in only_finding(swarm, "db").mend
+    assert "also needs wal" in only_finding(swarm, "db").remedy
     complete(swarm, start_restore(swarm, node, other_nodes(node)[0]))
     reconnect(swarm, node)
-    assert f"run `swarmctl volume pin data {node}` to use it" in only_finding(swarm, "db").mend
+    assert f"run `swarmctl volume pin data {node}` to use it" in only_finding(swarm, "db").remedy
 
 
 def test_remedy_names_all_old_copies_with_newest_first():
@@ -297,7 +297,7 @@ def test_remedy_names_all_old_copies_with_newest_first():
     request = RemoveLocalVolumeRequest(name="data", node=node, force=True)
     swarm.write(*abandon_volume(swarm.state, request, swarm.now).ops)
     swarm.advance_time(30)
-    remedy = only_finding(swarm, "db").mend
+    remedy = only_finding(swarm, "db").remedy
     assert older in remedy
     assert f"volume pin data {newer}" in remedy
 
@@ -309,8 +309,8 @@ def test_task_that_uses_unpinned_copy_is_reported():
     pin(swarm, other)
     swarm.advance_time(5)
     [problem] = find_volume_problems(swarm.state)
-    assert only_finding(swarm, "db").mend == problem.mend
-    assert f"swarmctl volume pin data {node}" in problem.mend
+    assert only_finding(swarm, "db").remedy == problem.remedy
+    assert f"swarmctl volume pin data {node}" in problem.remedy
     pin(swarm, node)
     assert find_volume_problems(swarm.state) == ()
 

@@ -82,7 +82,7 @@ def test_pending_tasks_with_same_cause_share_one_finding_that_names_closest_matc
     assert finding.nearest is not None
     assert finding.nearest.node_name == "n1"
     assert finding.nearest.lacks == ("40 GiB of memory requested, 16 GiB of memory free",)
-    assert finding.mend
+    assert finding.remedy
     assert finding.since > 0
 
 
@@ -104,7 +104,7 @@ def test_suggested_fix_for_constraint_depends_on_its_type(constraint: str, remed
     swarm = Swarm(1)
     swarm.create_service(a_service_spec(task=TaskSpec(driver="fake", placement=Placement(constraints=(constraint,)))))
     swarm.settle()
-    assert only_finding(swarm).mend.startswith(remedy)
+    assert only_finding(swarm).remedy.startswith(remedy)
 
 
 def test_finding_reports_cluster_without_nodes() -> None:
@@ -145,9 +145,9 @@ def test_task_that_exited_during_node_outage_is_not_reported_as_failed(condition
     swarm.advance_time(2)
     finding = only_finding(swarm)
     assert "exited while node n1 was down" in finding.waits_for
-    assert "fail" not in f"{finding.waits_for} {finding.mend}"
+    assert "fail" not in f"{finding.waits_for} {finding.remedy}"
     assert ("the next attempt in" in finding.waits_for) is (condition is RestartCondition.ANY)
-    assert ("service update --force web" in finding.mend) is (condition is RestartCondition.NONE)
+    assert ("service update --force web" in finding.remedy) is (condition is RestartCondition.NONE)
 
 
 def test_finding_reports_starting_task() -> None:
@@ -174,7 +174,7 @@ def test_suggested_fix_mentions_common_cause_of_task_failure(status: dict[str, o
     task = swarm.running()[0]
     swarm.end_task(task, TaskState.FAILED, **status)
     swarm.advance_time(10)
-    assert only_finding(swarm).mend.endswith(remedy)
+    assert only_finding(swarm).remedy.endswith(remedy)
 
 
 def test_why_command_suggests_running_in_foreground_when_task_keeps_exiting_with_zero() -> None:
@@ -185,7 +185,7 @@ def test_why_command_suggests_running_in_foreground_when_task_keeps_exiting_with
     swarm.settle()
     finding = only_finding(swarm)
     assert finding.waits_for.endswith("the process exited with code 0")
-    assert "run the process in the foreground" in finding.mend
+    assert "run the process in the foreground" in finding.remedy
     swarm.advance_time(16)
     swarm.behavior = lambda task: TaskState.RUNNING
     swarm.advance_time(5)
@@ -223,7 +223,7 @@ def test_why_command_shows_failure_and_suggested_fix_for_paused_update() -> None
     swarm.advance_time(30)
     first = findings(swarm)[0]
     assert "update paused due to failure" in first.waits_for
-    assert "resume" in first.mend
+    assert "resume" in first.remedy
 
 
 def test_finding_reports_task_waiting_for_lost_node_to_reconnect() -> None:
@@ -310,7 +310,7 @@ def test_finding_reports_global_service_without_eligible_node() -> None:
     swarm.settle()
     finding = only_finding(swarm)
     assert (finding.is_idle, finding.waits_for) == (True, "a suitable node: no node is eligible yet")
-    assert "node.labels.gpu==yes" in finding.mend
+    assert "node.labels.gpu==yes" in finding.remedy
 
 
 def test_rolled_back_update_finding_names_task_node_and_exit_reason() -> None:
@@ -378,7 +378,7 @@ def test_why_command_suggests_fix_when_task_waits_for_drained_node_that_has_its_
     drain(swarm, node)
     finding = only_finding(swarm, "db")
     assert finding.waits_for == f"node {node}, which has its volume data and is drained"
-    assert (finding.mend, finding.volume) == (f"run `swarmctl node activate {node}`, or {MOVE_REMEDY}", "data")
+    assert (finding.remedy, finding.volume) == (f"run `swarmctl node activate {node}`, or {MOVE_REMEDY}", "data")
     assert finding.is_idle
     assert finding.needs_user
     assert [each.volume for each in findings(swarm, node)] == ["", "data"], (
@@ -396,8 +396,8 @@ def test_why_command_explains_task_whose_volume_is_on_unreachable_node() -> None
     assert finding.waits_for == f"node {node}, which has its volume data and is down"
     assert finding.since == swarm.state.nodes[NodeId(node)].status.since
     assert not finding.needs_user, "a rebooting host returns without user action"
-    assert f"start {node} again" in finding.mend
-    assert f"`swarmctl volume rm --force --node {node} data` to start db on another node" in finding.mend
+    assert f"start {node} again" in finding.remedy
+    assert f"`swarmctl volume rm --force --node {node} data` to start db on another node" in finding.remedy
     assert [each.volume for each in findings(swarm, node)] == ["", "data"]
 
 
@@ -411,7 +411,7 @@ def test_why_command_shows_resources_that_pinned_node_lacks() -> None:
     finding = findings(swarm, "db")[-1]
     lacks = "20 GiB of memory requested, 16 GiB of memory free"
     assert finding.waits_for == f"node {node}, which has its volume data: {lacks}"
-    assert finding.mend == "reduce the reservations, or free resources on that node"
+    assert finding.remedy == "reduce the reservations, or free resources on that node"
 
 
 def test_report_of_unavailable_volume_lists_tasks_that_wait_for_it() -> None:
@@ -421,7 +421,7 @@ def test_report_of_unavailable_volume_lists_tasks_that_wait_for_it() -> None:
     [problem] = find_volume_problems(swarm.state)
     assert problem.what == f"db.1 waits for node {node}, which has its volume data and is drained"
     assert (problem.service, problem.tasks, problem.volume, problem.node) == ("db", ("db.1",), "data", node)
-    assert problem.mend == f"run `swarmctl node activate {node}`, or {MOVE_REMEDY}"
+    assert problem.remedy == f"run `swarmctl node activate {node}`, or {MOVE_REMEDY}"
     drain(swarm, node, activate=True)
     swarm.lose_node(node)
     swarm.advance_time(60)
@@ -444,4 +444,4 @@ def test_volume_with_copies_on_several_nodes_is_reported_as_ambiguous() -> None:
     swarm.advance_time(5)
     [problem] = find_volume_problems(swarm.state)
     assert problem.what.startswith("data is on n1 (created 1970-01-01) and n2 (created 1970-01-01), so db waits unless")
-    assert "swarmctl volume pin data n1" in problem.mend
+    assert "swarmctl volume pin data n1" in problem.remedy

@@ -7,7 +7,7 @@ import pytest
 from swarmbus.cli.subcommands.why import format_issues
 from swarmbus.dispatcher.core.orchestrator.rolling_update import STOP_FIRST_FALLBACK_MESSAGE, WAITING
 from swarmbus.dispatcher.core.scheduler.scheduling_pass import PREEMPTED_REASON
-from swarmbus.kit.messages.issues import Need
+from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import NO_DISK_SPACE_MESSAGE
 from swarmbus.kit.model.status.display_text import format_status_message
 from swarmbus.kit.model.status.node_status_messages import TWO_MACHINES
@@ -33,5 +33,5 @@ def test_only_known_phrases_in_stored_status_text_are_reworded_for_display(store
 
 
 def test_duplicate_node_identity_issue_is_reworded_for_display() -> None:
-    issue = Need(kind="node", id="n1", name="n1", severity="bad", text=f"node n1: {TWO_MACHINES}")
+    issue = Issue(kind="node", id="n1", name="n1", severity="bad", text=f"node n1: {TWO_MACHINES}")
     assert list(format_issues([issue], 0.0)) == ["node n1: two hosts are using this node's identity"]

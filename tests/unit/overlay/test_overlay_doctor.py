@@ -42,7 +42,7 @@ table inet harmless {
 
 def test_doctor_reports_missing_overlay_requirement_with_suggested_fix() -> None:
     found = next(check_overlay_support("overlay networks need the commands nft: install nftables"))
-    assert (found.level, found.mend) == (FindingSeverity.WARNING, "install nftables")
+    assert (found.level, found.remedy) == (FindingSeverity.WARNING, "install nftables")
     assert next(check_overlay_support("overlay networks need a node that runs as root")).level is FindingSeverity.FINE
     assert next(check_overlay_support("")).level is FindingSeverity.FINE
 
@@ -56,7 +56,7 @@ def test_unresponsive_overlay_peer_is_reported_with_its_port() -> None:
     found = list(check_peer_connectivity(peers, NOW))
     assert [each.level for each in found] == [FindingSeverity.WARNING, FindingSeverity.WARNING, FindingSeverity.FINE]
     assert "10.0.0.3" in found[1].what
-    assert "port 4246" in found[1].mend
+    assert "port 4246" in found[1].remedy
     assert "1 of 3" in found[2].what
 
 
@@ -73,8 +73,8 @@ def test_doctor_reports_overlay_problems_and_use_of_userspace_wireguard() -> Non
 
 
 def test_doctor_hint_mentions_bridge_netfilter_when_it_is_enabled() -> None:
-    assert "bridge-nf-call-iptables" in build_unreachable_task_finding("10.0.0.1", is_bridged=True).mend
-    assert "bridge-nf-call-iptables" not in build_unreachable_task_finding("10.0.0.1", is_bridged=False).mend
+    assert "bridge-nf-call-iptables" in build_unreachable_task_finding("10.0.0.1", is_bridged=True).remedy
+    assert "bridge-nf-call-iptables" not in build_unreachable_task_finding("10.0.0.1", is_bridged=False).remedy
 
 
 @pytest.mark.netns
@@ -87,7 +87,7 @@ def test_firewall_that_drops_forwarding_is_reported_with_required_rules() -> Non
         command = ["unshare", "--net", "sh", "-ec", script]
         output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
         return [
-            (each.what.split(" blocks ")[0], each.mend)
+            (each.what.split(" blocks ")[0], each.remedy)
             for each in blocked_forwarding_findings(json.loads(output)["nftables"])
         ]
 

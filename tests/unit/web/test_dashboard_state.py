@@ -227,8 +227,8 @@ def test_dashboard_shows_only_executable_when_command_arguments_are_hidden() -> 
 
 
 def test_unavailable_volume_is_shown_as_failure_only_when_service_needs_it() -> None:
-    waits = VolumeProblem(volume="data", node="n2", what="web.1 waits", mend="go", service="web", tasks=("web.1",))
-    idle = VolumeProblem(volume="old", node="n2", what="volume old is away", mend="look")
+    waits = VolumeProblem(volume="data", node="n2", what="web.1 waits", remedy="go", service="web", tasks=("web.1",))
+    idle = VolumeProblem(volume="old", node="n2", what="volume old is away", remedy="look")
     status = ServiceStatus(service_id=WEB.id, desired=1, running=1, unknown=1)
     seen = build_dashboard_state(
         (), (WEB,), (status,), (task("c", TaskState.RUNNING),), (), now=NOW, data=StorageObjects(problems=(waits, idle))

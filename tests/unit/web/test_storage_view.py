@@ -37,7 +37,7 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.model.status.alerts import ADDRESS_OF
-from swarmbus.kit.model.status.issues import Need
+from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
 from swarmbus.web.core.dashboard_state import build_dashboard_state
 from swarmbus.web.core.issues import build_dashboard_issue_fields
@@ -115,16 +115,16 @@ def test_volume_view_lists_backups_and_next_scheduled_backup() -> None:
 
 
 def test_volume_view_includes_problem_and_suggested_fix() -> None:
-    bare = VolumeProblem(volume="data", node="", what="never backed up: data (db.1)", mend="back it up")
+    bare = VolumeProblem(volume="data", node="", what="never backed up: data (db.1)", remedy="back it up")
     [volume] = seen(local=(VOLUME,), problems=(bare,))["volumes"]
     assert (volume["standing"], volume["why"], volume["mend"]) == ("warn", bare.what, "back it up")
-    waits = VolumeProblem(volume="data, logs", node="alpha", what="db.1 waits", mend="go", tasks=("db.1",))
+    waits = VolumeProblem(volume="data, logs", node="alpha", what="db.1 waits", remedy="go", tasks=("db.1",))
     [volume] = seen(local=(VOLUME,), problems=(waits,))["volumes"]
     assert (volume["standing"], volume["why"]) == ("bad", "db.1 waits")
 
 
 @pytest.mark.parametrize(
-    ("need", "opens", "text"),
+    ("issue", "opens", "text"),
     [
         (("service", "shop", "shop", "service shop runs 0 of 1 task: x"), ("service", "shop"), "runs 0 of 1 task: x"),
         (("update", "shop", "shop", "service shop: undone"), ("service", "shop"), "undone"),
@@ -141,23 +141,23 @@ def test_volume_view_includes_problem_and_suggested_fix() -> None:
         (("volume", "old@alpha", "old", "away"), ("", "old@alpha"), "away"),
     ],
 )
-def test_issue_links_to_affected_object(need: tuple[str, ...], opens: tuple[str, str], text: str) -> None:
-    kind, object_id, name, summary = need
+def test_issue_links_to_affected_object(issue: tuple[str, ...], opens: tuple[str, str], text: str) -> None:
+    kind, object_id, name, summary = issue
     state = seen(SHOP, backup(), local=(VOLUME,))
-    [each] = shown_needs((Need(kind=kind, id=object_id, name=name, severity="warn", text=summary),), state)
+    [each] = shown_needs((Issue(kind=kind, id=object_id, name=name, severity="warn", text=summary),), state)
     assert ((each["kind"], each["id"]), each["text"]) == (opens, text)
 
 
 def test_expiring_certificate_has_warning_status() -> None:
     state = {**seen(SHOP), "verdict": {"standing": "good", "text": ""}}
     [name] = state["certificates"]
-    expired = Need(kind="certificate", id=name.lower(), name=name, severity="bad", text="it ran out")
+    expired = Issue(kind="certificate", id=name.lower(), name=name, severity="bad", text="it ran out")
     [result] = build_dashboard_issue_fields((expired,), state)["certificates"].values()
     assert (result["standing"], result["why"]) == ("warn", "it ran out")
 
 
 def test_health_summary_mentions_issues_when_no_service_fails() -> None:
-    full = Need(kind="disk", id="n:/", name="alpha", severity="bad", text="a disk runs full")
+    full = Issue(kind="disk", id="n:/", name="alpha", severity="bad", text="a disk runs full")
     state = {**seen(), "leader": "alpha", "verdict": {"standing": "good", "text": "All 2 services are healthy"}}
     assert build_dashboard_issue_fields((full,), state)["verdict"] == {
         "standing": "bad",

@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 from swarmbus.kit.messages.volumes import VolumeProblem
-from swarmbus.kit.model.status.issues import Need
+from swarmbus.kit.model.status.issues import Issue
 from swarmbus.web.core.issues import build_dashboard_issue_fields
 from swarmbus.web.core.storage_view import StorageObjects
 from tests.support.sample_cluster import sample_cluster
 
 
-def list_reasons(state: dict[str, Any], *issues: Need) -> list[tuple[str, str]]:
+def list_reasons(state: dict[str, Any], *issues: Issue) -> list[tuple[str, str]]:
     return [(each["name"], each["text"]) for each in build_dashboard_issue_fields(issues, state)["needs"]]
 
 
@@ -26,7 +26,7 @@ def test_volume_warning_is_listed_only_once() -> None:
     swarm.data = StorageObjects(problems=(VolumeProblem(volume="data", node="", what=text),))
     state = swarm.dashboard_state()
     assert (state["verdict"]["text"], list_reasons(state)) == ("1 volume needs attention", [("data", text)])
-    assert list_reasons(state, Need(kind="volume", id="data@", name="data", severity="warn", text=text)) == [
+    assert list_reasons(state, Issue(kind="volume", id="data@", name="data", severity="warn", text=text)) == [
         ("data", text)
     ]
 
@@ -37,7 +37,7 @@ def test_dashboard_lists_missing_leader_as_first_warning_reason() -> None:
 
 
 def test_root_cause_precedes_its_effects() -> None:
-    effect = Need(kind="service", id="s0", name="shop_web", severity="bad", text="waits", caused_by="node:n1")
-    cause = Need(kind="node", id="n1", name="beta", severity="bad", text="is down")
+    effect = Issue(kind="service", id="s0", name="shop_web", severity="bad", text="waits", caused_by="node:n1")
+    cause = Issue(kind="node", id="n1", name="beta", severity="bad", text="is down")
     found = build_dashboard_issue_fields((effect, cause), sample_cluster().dashboard_state())["needs"]
     assert [(each["name"], each["effect"]) for each in found] == [("beta", False), ("shop_web", True)]

@@ -68,7 +68,7 @@ def _add_backup_status(view: StoreView, entry: LocalVolumeEntry, job: Service, b
     if entry.backup_state in BACKUPS_UNUSABLE:
         return entry
     return replace(
-        entry, saved_at=latest_backup_time(job), drilled=job.spec.annotations.labels.get(RESTORE_TEST_LABEL, "")
+        entry, saved_at=latest_backup_time(job), restore_test=job.spec.annotations.labels.get(RESTORE_TEST_LABEL, "")
     )
 
 
@@ -90,7 +90,7 @@ def find_backup_problems(view: StoreView) -> Iterator[VolumeProblem]:
             volume=first,
             node="",
             what=f"never backed up: {', '.join(names)}{more}",
-            mend=f"run `swarmctl volume backup {first} --to NODE:/DIRECTORY --schedule '0 3 * * *'`; if the volume is "
+            remedy=f"run `swarmctl volume backup {first} --to NODE:/DIRECTORY --schedule '0 3 * * *'`; if the volume is "
             "a cache, set volume-pin=no on its mount",
         )
     for job, backup in jobs.values():
@@ -108,7 +108,7 @@ def find_worst_backup_problem(view: StoreView, job: Service, backup: Backup) -> 
 
     def build_problem(state: str, description: str, remedy: str, since: float = 0.0) -> VolumeProblem:
         return VolumeProblem(
-            volume=name, node="", what=description, mend=remedy, since=since, backup_job=job.id, backup_state=state
+            volume=name, node="", what=description, remedy=remedy, since=since, backup_job=job.id, backup_state=state
         )
 
     store = next((each for each in iter_backup_stores(view) if backup_uses_store(backup, *each)), None)
@@ -137,9 +137,9 @@ def find_worst_backup_problem(view: StoreView, job: Service, backup: Backup) -> 
         description = f"the last backup of {name} failed: {last.error or f'its task is {last.state.name.lower()}'}"
         state = BACKUP_UNREACHABLE if is_unreachable else BACKUP_FAILED
         return build_problem(state, description, rerun, failures[-1].status.applied_at)
-    drilled = job.spec.annotations.labels.get(RESTORE_TEST_LABEL, "")
-    if ": bad: " in drilled:
-        description = f"the last restore test of {name} failed, {drilled.replace(': bad: ', ': ', 1)}"
+    restore_test = job.spec.annotations.labels.get(RESTORE_TEST_LABEL, "")
+    if ": bad: " in restore_test:
+        description = f"the last restore test of {name} failed, {restore_test.replace(': bad: ', ': ', 1)}"
         return build_problem(BACKUP_UNVERIFIED, description, f"`swarmctl volume test-restore {ref}`")
     if attempts and attempts[0].status.error:
         description = f"the last backup of {name} succeeded, but {attempts[0].status.error}"

@@ -64,7 +64,7 @@ _VIEWER_METHODS = (
     extensions.GET_RESOURCE,
     diagnosis.HISTORY,
     diagnosis.WHY,
-    issues.NEEDS,
+    issues.LIST_ISSUES,
     host_usage.NODE_USAGE,
     metrics_history.METRICS,
     quotas.LIST_QUOTAS,

@@ -199,7 +199,7 @@ def _authorize_diagnosis(bounds: StackScope, request: diagnosis.WhyRequest) -> d
     return replace(request, ref=_find_own_task(bounds, request.ref).id)
 
 
-def _filter_issues(bounds: StackScope, reply: issues.NeedsReply) -> issues.NeedsReply:
+def _filter_issues(bounds: StackScope, reply: issues.IssuesReply) -> issues.IssuesReply:
     return bounds.mask_hidden_names(bounds.filter_reply(reply))  # type: ignore[no-any-return]
 
 
@@ -451,7 +451,7 @@ RULES: dict[str, StackAccessRule | None] = {
     diagnosis.WHY.name: StackAccessRule(
         reads=(*EVERYTHING, "tasks"), check=_authorize_diagnosis, filter_reply=_MASK_NAMES
     ),
-    issues.NEEDS.name: StackAccessRule(reads=EVERYTHING, filter_reply=_filter_issues),
+    issues.LIST_ISSUES.name: StackAccessRule(reads=EVERYTHING, filter_reply=_filter_issues),
     # Rules for quotas.
     quotas.LIST_QUOTAS.name: StackAccessRule(filter_reply=_filter_quotas),
     quotas.CHECK_QUOTAS.name: StackAccessRule(

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from swarmbus.gateway.core.authorization.operator_permissions import may_expand_to
 from swarmbus.kit.errors import NotFound, SwarmError, from_wire
 from swarmbus.kit.messages.control import ServiceStatus, TaskCount
-from swarmbus.kit.messages.issues import Need
+from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.rebalance import Move
 from swarmbus.kit.messages.volumes import LocalVolumeEntry, VolumeProblem
 from swarmbus.kit.model.cluster_specs import ClusterSpec
@@ -209,7 +209,7 @@ class StackScope:
                 return obj if is_owned else None
             case Move():
                 return obj if obj.service_name in self.own_service_names else None
-            case Need():
+            case Issue():
                 return obj if matches_any_stack(obj.stack, self.user.stacks) else None
             case _:
                 return None

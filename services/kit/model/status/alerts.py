@@ -16,10 +16,12 @@ from typing import Final
 from urllib.parse import urlsplit
 
 import msgspec
+from msgspec import field
 
+from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.specs import Annotations
-from swarmbus.kit.model.status.issues import Need
+from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.value import Value
 
 ALERT_KIND: Final = "swarmbus-alert"
@@ -66,6 +68,7 @@ class AlertFormat(StrEnum):
     """The ``sendMessage`` method of Telegram's Bot API. The address has the ``chat_id`` in its query."""
 
 
+@old_names(told="notified")
 class Alert(Value, frozen=True, kw_only=True):
     name: str
     to: str
@@ -77,7 +80,7 @@ class Alert(Value, frozen=True, kw_only=True):
     """Stacks whose issues are reported. Empty means all issues, including those outside any stack."""
     wait_s: float = WAIT_S
     """How long an issue must last before it's reported."""
-    told: tuple[Need, ...] = ()
+    notified: tuple[Issue, ...] = field(default=(), name="told")
     """The unresolved issues that the receiver has been notified of."""
     problem: str = ""
     """The reason that the last delivery failed. Empty if it succeeded."""

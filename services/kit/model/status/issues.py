@@ -5,19 +5,23 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from msgspec import field
+
+from swarmbus.kit.deprecation import add_old_module_names, old_names
 from swarmbus.kit.model.status.health_summary import RANKS
 from swarmbus.kit.model.value import Value
 
-NEED_KINDS: Final = ("service", "update", "port", "node", "certificate", "disk", "backup", "volume")
+ISSUE_KINDS: Final = ("service", "update", "port", "node", "certificate", "disk", "backup", "volume")
 SAFE_MODE_ID: Final = "safe-mode"
 """The ID of the issue that a manager reports while it is in safe mode. In that mode, it reports no other issues."""
 
 
-class Need(Value, frozen=True, kw_only=True):
+@old_names(mend="remedy", words="last_log_lines")
+class Issue(Value, frozen=True, kw_only=True):
     """One problem that needs attention. Its kind and ID don't change while it lasts."""
 
     kind: str
-    """One of ``NEED_KINDS``."""
+    """One of ``ISSUE_KINDS``."""
     id: str
     """ID of the affected object."""
     name: str
@@ -34,9 +38,9 @@ class Need(Value, frozen=True, kw_only=True):
     """When the issue started, in seconds since the epoch. 0 if unknown."""
     text: str
     """A one-sentence description that includes the name."""
-    words: str = ""
+    last_log_lines: str = field(default="", name="words")
     """The task's last log lines. The client fetches them from the node of ``task``."""
-    mend: str = ""
+    remedy: str = field(default="", name="mend")
     """The remedy, including the command to run."""
     task: str = ""
     """A task whose last log lines might show the cause."""
@@ -49,12 +53,12 @@ class Need(Value, frozen=True, kw_only=True):
         return f"{self.kind}:{self.id}"
 
 
-def order_by_cause(issues: Sequence[Need]) -> Iterator[tuple[Need, bool]]:
+def order_by_cause(issues: Sequence[Issue]) -> Iterator[tuple[Issue, bool]]:
     """Yield each root cause followed by its effects, and whether the issue is an effect. The order is otherwise kept.
 
     An issue counts as a root cause if its own cause isn't among the root causes in ``issues``.
     """
-    effects: dict[str, list[Need]] = {issue.key: [] for issue in issues if not issue.caused_by}
+    effects: dict[str, list[Issue]] = {issue.key: [] for issue in issues if not issue.caused_by}
     for issue in issues:
         if issue.caused_by in effects:
             effects[issue.caused_by].append(issue)
@@ -64,6 +68,9 @@ def order_by_cause(issues: Sequence[Need]) -> Iterator[tuple[Need, bool]]:
             yield from ((effect, True) for effect in effects.get(issue.key, ()))
 
 
-def get_issue_rank(issue: Need) -> tuple[int, bool]:
+def get_issue_rank(issue: Issue) -> tuple[int, bool]:
     """Return a sort key that puts severe issues first, and among them nodes, which often cause the other issues."""
     return RANKS[issue.severity], issue.kind != "node"
+
+
+add_old_module_names(__name__, Need="Issue")

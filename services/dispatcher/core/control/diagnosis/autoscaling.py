@@ -169,7 +169,7 @@ def _describe_failed_wake(
     tasks = [task for task in view.tasks_of_service(service.id).values() if is_task_active(task)]
     cause = next((found for task in tasks if (found := diagnose_task(view, task, placements, now)) is not None), None)
     if cause is not None:
-        waits_for, remedy = cause.waits_for, cause.mend
+        waits_for, remedy = cause.waits_for, cause.remedy
     else:
         is_running = any(task.status.state is TaskState.RUNNING for task in tasks)
         waits_for, remedy = ("its task to accept connections" if is_running else "a running task"), ""
@@ -185,4 +185,4 @@ def _describe_failed_wake(
 
 
 def _build_finding(service: Service, state: str, waits_for: str, since: float, remedy: str) -> Finding:
-    return Finding(about=f"service {service.name}", state=state, waits_for=waits_for, since=since, mend=remedy)
+    return Finding(about=f"service {service.name}", state=state, waits_for=waits_for, since=since, remedy=remedy)

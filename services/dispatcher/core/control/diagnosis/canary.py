@@ -41,7 +41,7 @@ def find_canary_problems(
                 state=status.state.value,
                 waits_for=f"nothing: {failure}; the update was not rolled back, because its failure action is continue",
                 since=status.started_at,
-                mend=f"check {format_logs_command(service)}, or run `swarmctl service rollback {service.name}`",
+                remedy=f"check {format_logs_command(service)}, or run `swarmctl service rollback {service.name}`",
             ),
         )
     observation, step = None if loop is None else loop.get_observation(service), get_canary_step(service)
@@ -57,7 +57,7 @@ def find_canary_problems(
     else:
         return
     remedy += f"; or {format_canary_commands(service)}"
-    yield "canary-reports", Finding(about=about, state="canary stalled", waits_for=waits_for, mend=remedy)
+    yield "canary-reports", Finding(about=about, state="canary stalled", waits_for=waits_for, remedy=remedy)
 
 
 def explain_canary(view: PlannerView, service: Service, loop: CanaryLoop | None, now: float) -> Iterator[str]:

@@ -105,14 +105,16 @@ def find_pending_certificates(view: StoreView, service: Service, now: float) -> 
             yield (
                 secret,
                 Finding(
-                    about=about, state=state, waits_for=waits_for, mend=f"configure one: {SET_ACME_SERVER_COMMAND}"
+                    about=about, state=state, waits_for=waits_for, remedy=f"configure one: {SET_ACME_SERVER_COMMAND}"
                 ),
             )
         elif not _has_acme_challenge_for_hosts(view, hosts):
             waits_for = f"{subject}: no DNS driver is configured"
             yield (
                 secret,
-                Finding(about=about, state=state, waits_for=waits_for, mend=f"configure one: {SET_DNS_DRIVER_COMMAND}"),
+                Finding(
+                    about=about, state=state, waits_for=waits_for, remedy=f"configure one: {SET_DNS_DRIVER_COMMAND}"
+                ),
             )
         elif order is None or not order.problem:
             yield secret, Finding(about=about, state=state, waits_for=f"{subject}, which is being ordered")
@@ -123,7 +125,10 @@ def find_pending_certificates(view: StoreView, service: Service, now: float) -> 
             yield (
                 secret,
                 Finding(
-                    about=about, state=state, waits_for=waits_for, mend=f"{_suggest_acme_challenge_fix(hosts)}; {again}"
+                    about=about,
+                    state=state,
+                    waits_for=waits_for,
+                    remedy=f"{_suggest_acme_challenge_fix(hosts)}; {again}",
                 ),
             )
 

@@ -98,7 +98,7 @@ class PlacementAnalyzer:
             PlacementFailure(
                 reason=reason.format_message(counts[reason], group),
                 nodes=counts[reason],
-                mend=_suggest_placement_fix(reason, group, has_choice=node_id is None),
+                remedy=_suggest_placement_fix(reason, group, has_choice=node_id is None),
             )
             for reason in ranked
         )

@@ -22,15 +22,15 @@ def diagnose_port_policies(view: StoreView, service: Service) -> Iterator[Findin
         if http.maintenance:
             remedy = "remove the port's maintenance option or label"
             yield Finding(
-                about=about, state="in maintenance mode", waits_for=f"maintenance to end: {effect}", mend=remedy
+                about=about, state="in maintenance mode", waits_for=f"maintenance to end: {effect}", remedy=remedy
             )
         if http.basic_auth_secret and not read_password_hashes(view, http.basic_auth_secret):
             waits_for = f"a valid htpasswd file in secret {http.basic_auth_secret}: {effect}"
-            yield Finding(about=about, state="cannot check logins", waits_for=waits_for, mend=HTPASSWD_HINT)
+            yield Finding(about=about, state="cannot check logins", waits_for=waits_for, remedy=HTPASSWD_HINT)
         if (login := parse_forward_auth(http.forward_auth)) and not find_login_route_key(view, http.forward_auth):
             yield Finding(
                 about=about,
                 state="cannot check logins",
                 waits_for=f"service {login.service} to publish its port {login.port}: {effect}",
-                mend=f"run {login.service} with that port published in ingress mode, without h2c or TLS passthrough",
+                remedy=f"run {login.service} with that port published in ingress mode, without h2c or TLS passthrough",
             )

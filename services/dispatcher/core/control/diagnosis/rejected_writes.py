@@ -43,7 +43,7 @@ def why_write_rejected(
                 about=about,
                 state="cannot be written",
                 waits_for=f"the store to accept the change: {rejection.message}",
-                mend=_REMEDIES.get(rejection.table, "") if rejection.is_too_large else "",
+                remedy=_REMEDIES.get(rejection.table, "") if rejection.is_too_large else "",
                 needs_user=rejection.is_too_large,
             )
 

@@ -40,5 +40,5 @@ def diagnose_responses(service: Service, traffic: TrafficHistory | None, now: fl
         state=state,
         waits_for=f"{FIX_NEEDED}{found.errors} of its last {found.responses} {detail}",
         since=found.since,
-        mend=remedy,
+        remedy=remedy,
     )

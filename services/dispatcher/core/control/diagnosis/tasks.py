@@ -145,7 +145,7 @@ def _diagnose_pending_task(view: PlannerView, task: Task, placements: PlacementA
     if not placement.rejections:
         where = "the cluster has no nodes" if task.node_id is None else f"{task.node_id} was removed"
         return _build_task_finding(view, task, f"a node: {where}", since=since, remedy="add nodes to the cluster")
-    remedy = _suggest_node_return(view, placement.unavailable_matches) or placement.rejections[0].mend
+    remedy = _suggest_node_return(view, placement.unavailable_matches) or placement.rejections[0].remedy
     found = _build_task_finding(view, task, "a suitable node", since=since, remedy=remedy)
     return replace(found, refusals=placement.rejections, nearest=placement.nearest, is_idle=True)
 
@@ -340,6 +340,6 @@ def _build_task_finding(
         state=state,
         waits_for=waits_for,
         since=since,
-        mend=remedy,
+        remedy=remedy,
         failed_task="" if failed is None else failed.id,
     )

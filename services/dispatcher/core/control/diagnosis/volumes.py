@@ -92,7 +92,7 @@ def diagnose_volume_wait(
     if placement is None or placement.nearest is None:
         return None
     lacks = "; ".join(placement.nearest.lacks)
-    remedy = next((rejection.mend for rejection in placement.rejections), "")
+    remedy = next((rejection.remedy for rejection in placement.rejections), "")
     return VolumeWaitReason(f"node {name}, which has its volume {pinned.name}: {lacks}", remedy, pinned.name)
 
 
@@ -133,7 +133,7 @@ def _blocked_task_problems(view: StoreView) -> Iterator[VolumeProblem]:
             volume=", ".join(dict.fromkeys(volume.name for volume in volumes)),
             node=get_node_name(view, volumes[0].node_id),
             what=f"{format_name_list(tasks)} {'waits' if len(tasks) == 1 else 'wait'} for {problem}",
-            mend=_suggest_volume_fix(view, service.name, volumes),
+            remedy=_suggest_volume_fix(view, service.name, volumes),
             service=service.name,
             tasks=tuple(sorted(tasks)),
             since=_node_down_since(view, volumes[0]),
@@ -161,7 +161,7 @@ def _blocked_wake_problems(view: StoreView) -> Iterator[VolumeProblem]:
             volume=reason.volume,
             node=get_node_name(view, volume.node_id),
             what=f"{service.name} is asleep, and can't wake: it would wait for {reason.waits_for}",
-            mend=reason.remedy,
+            remedy=reason.remedy,
             service=service.name,
             since=reason.since,
         )
@@ -180,7 +180,7 @@ def _unreachable_volume_problems(view: StoreView, volumes: Iterable[LocalVolume]
             volume=volume.name,
             node=name,
             what=f"volume {volume.name} is {problem}; no task currently needs it",
-            mend=_suggest_volume_fix(view, "", [volume]),
+            remedy=_suggest_volume_fix(view, "", [volume]),
             since=_node_down_since(view, volume),
         )
 
@@ -205,7 +205,7 @@ def _ambiguous_volume_problems(view: StoreView) -> Iterator[VolumeProblem]:
                     volume=old.name,
                     node=get_node_name(view, old.node_id),
                     what=f"{service.name} waits for {describe_stale_copy(view, old)}",
-                    mend=stale_copy_remedy(view, old),
+                    remedy=stale_copy_remedy(view, old),
                     service=service.name,
                 )
             elif len(copies) > 1:
@@ -213,7 +213,7 @@ def _ambiguous_volume_problems(view: StoreView) -> Iterator[VolumeProblem]:
                     volume=mounted.key.name,
                     node=get_node_name(view, copies[0].node_id),
                     what=describe_duplicates(view, service.name, copies),
-                    mend=f"run {format_volume_pin_command(view, copies)} to choose the copy to use",
+                    remedy=f"run {format_volume_pin_command(view, copies)} to choose the copy to use",
                 )
 
 
@@ -281,7 +281,7 @@ def iter_wrong_copy_problems(view: StoreView) -> Iterator[VolumeProblem]:
             node=get_node_name(view, task.node_id),
             what=f"{service.name}.{task.slot} uses the copy of {pinned.name} on {node}, but switches to the pinned copy on "
             f"{get_node_name(view, pinned.node_id)} when it restarts",
-            mend=f"run `swarmctl volume pin {force}{pinned.name} {node}` to keep what the task writes, or run "
+            remedy=f"run `swarmctl volume pin {force}{pinned.name} {node}` to keep what the task writes, or run "
             f"`swarmctl service update --force {service.name}` to switch now",
             service=service.name,
         )
@@ -310,7 +310,7 @@ def _late_copy_problems(view: StoreView) -> Iterator[VolumeProblem]:
                 node=get_node_name(view, pinned.node_id),
                 what=f"{name} uses a new volume {pinned.name} on {describe_copies(view, [pinned])}, which was created "
                 f"before the cluster knew of the earlier one on {describe_copies(view, [other])}",
-                mend=f"compare the copies. To switch, run {format_volume_pin_command(view, [other])} and `swarmctl service "
+                remedy=f"compare the copies. To switch, run {format_volume_pin_command(view, [other])} and `swarmctl service "
                 f"update --force {name}`. To keep the new volume, run {format_volume_pin_command(view, [pinned])}",
                 service=name,
             )

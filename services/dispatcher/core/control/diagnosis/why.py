@@ -172,7 +172,7 @@ def diagnose_node(view: PlannerView, node: Node, placements: PlacementAnalyzer, 
         remedy = (
             f"join the host with its state directory, or run `swarmctl node rm {node.id}` if it is permanently lost"
         )
-        yield Finding(about=name, state=state, waits_for="its host to join the restored cluster", mend=remedy)
+        yield Finding(about=name, state=state, waits_for="its host to join the restored cluster", remedy=remedy)
     elif node.status.state is not NodeState.READY:
         message = f" ({node.status.message})" if node.status.message else ""
         yield Finding(
@@ -180,18 +180,18 @@ def diagnose_node(view: PlannerView, node: Node, placements: PlacementAnalyzer, 
             state=state,
             waits_for=f"its agent to register{message}",
             since=node.status.since,
-            mend="start the node's supervisor, and check that it can reach a manager",
+            remedy="start the node's supervisor, and check that it can reach a manager",
         )
     if node.spec.availability is Availability.DRAIN and tasks:
         waits_for = f"{len(tasks)} tasks to move off the node"
         remedy = f"run `swarmctl node ps {format_node_reference(view, node.id)}` to see the remaining tasks"
-        yield Finding(about=name, state=state, waits_for=waits_for, mend=remedy)
+        yield Finding(about=name, state=state, waits_for=waits_for, remedy=remedy)
     elif node.spec.availability is not Availability.ACTIVE:
         yield Finding(
             about=name,
             state=state,
             waits_for=f"user action: the node accepts no tasks because it is {_availability_label(node.spec.availability)}",
-            mend=f"run `swarmctl node activate {format_node_reference(view, node.id)}`",
+            remedy=f"run `swarmctl node activate {format_node_reference(view, node.id)}`",
         )
     if not can_node_keep_tasks(node):
         yield from _diagnose_pinned_volumes(view, node, placements, now)
@@ -203,7 +203,7 @@ def diagnose_node(view: PlannerView, node: Node, placements: PlacementAnalyzer, 
                 state=BACKUP_UNREACHABLE,
                 waits_for=f"the node that stores them: {outage.cause}",
                 since=outage.since,
-                mend=outage.remedy,
+                remedy=outage.remedy,
                 backups_of=format_name_list(volumes),
             )
     if node.role is not node.spec.desired_role:
@@ -234,12 +234,12 @@ def _diagnose_service_volumes(view: PlannerView, service: Service) -> Iterator[F
     for problem in iter_wrong_copy_problems(view):
         if problem.service == service.name:
             waits_for = f"user action: {problem.what}"
-            yield Finding(about=f"service {service.name}", state="running", waits_for=waits_for, mend=problem.mend)
+            yield Finding(about=f"service {service.name}", state="running", waits_for=waits_for, remedy=problem.remedy)
 
 
 def _build_blocked_wake_finding(service: Service, wait: VolumeWaitReason) -> Finding:
     about = f"service {service.name}"
-    return Finding(about=about, state="asleep", waits_for=wait.waits_for, mend=wait.remedy, volume=wait.volume)
+    return Finding(about=about, state="asleep", waits_for=wait.waits_for, remedy=wait.remedy, volume=wait.volume)
 
 
 def diagnose_update(service: Service, name: str, placements: PlacementAnalyzer) -> Iterator[Finding]:
@@ -254,19 +254,19 @@ def diagnose_update(service: Service, name: str, placements: PlacementAnalyzer) 
                 state=status.state.value,
                 waits_for=f"nothing: the last update failed and was rolled back, {status.message.partition(', ')[2]}",
                 since=status.completed_at,
-                mend="fix the cause, then update the service again",
+                remedy="fix the cause, then update the service again",
                 failed_task="" if failed is None else failed[1],
             )
         return
     if WAITING in status.message:
         placement = placements.analyze_next_task(service) or PlacementResult()
-        remedies = (*(rejection.mend for rejection in placement.rejections[:1]), *_suggest_rollback(service))
+        remedies = (*(rejection.remedy for rejection in placement.rejections[:1]), *_suggest_rollback(service))
         yield Finding(
             about=name,
             state=status.state.value,
             waits_for="a suitable node for a new task; the old tasks keep running until then",
             since=status.started_at,
-            mend=", or ".join(remedies),
+            remedy=", or ".join(remedies),
             refusals=placement.rejections,
             nearest=placement.nearest,
             is_idle=True,
@@ -278,7 +278,7 @@ def diagnose_update(service: Service, name: str, placements: PlacementAnalyzer) 
             state=status.state.value,
             waits_for=f"user action: {status.message}",
             since=service.meta.updated_at,
-            mend=format_canary_commands(service),
+            remedy=format_canary_commands(service),
         )
         return
     paused = status.state in {UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED}
@@ -292,7 +292,7 @@ def diagnose_update(service: Service, name: str, placements: PlacementAnalyzer) 
         state=status.state.value,
         waits_for=("user action: " if paused else "the update to complete: ") + status.message,
         since=max(status.started_at, service.meta.updated_at) if paused else status.started_at,
-        mend=", or ".join(remedies) if paused else "",
+        remedy=", or ".join(remedies) if paused else "",
         failed_task="" if failed is None else failed[1],
     )
 
@@ -321,7 +321,7 @@ def why_no_eligible_node(
         about=name,
         state="0 tasks",
         waits_for="a suitable node: no node is eligible yet",
-        mend=next((rejection.mend for rejection in placement.rejections), "add nodes to the cluster"),
+        remedy=next((rejection.remedy for rejection in placement.rejections), "add nodes to the cluster"),
         refusals=placement.rejections,
         nearest=placement.nearest,
         is_idle=True,
@@ -333,7 +333,7 @@ def _diagnose_backup_job(view: PlannerView, service: Service, name: str) -> Iter
     if isinstance(backup, Backup) and (problem := find_worst_backup_problem(view, service, backup)) is not None:
         waits_for = f"user action: {problem.what}"
         yield Finding(
-            about=name, state=problem.backup_state, waits_for=waits_for, since=problem.since, mend=problem.mend
+            about=name, state=problem.backup_state, waits_for=waits_for, since=problem.since, remedy=problem.remedy
         )
 
 
@@ -347,7 +347,7 @@ def _why_mixed_images(view: PlannerView, service: Service, name: str) -> Iterato
             about=name,
             state="runs different images",
             waits_for=f"all tasks to run the same image: {images}",
-            mend="set the image again so that it is resolved once for all tasks: redeploy its stack, or run "
+            remedy="set the image again so that it is resolved once for all tasks: redeploy its stack, or run "
             f"`swarmctl service update --image {shlex.quote(service.spec.task.container.image)} {service.name}`",
         )
 
@@ -392,7 +392,7 @@ def _diagnose_cron_schedule(view: PlannerView, service: Service, name: str, now:
         yield from diagnose_overrunning_job(view, service, now)
         return
     if schedule.suspended:
-        yield Finding(about=name, state="suspended", waits_for="user action", mend="resume the schedule")
+        yield Finding(about=name, state="suspended", waits_for="user action", remedy="resume the schedule")
         return
     zone = parse_zone(schedule.time_zone)
     due = parse_cron(schedule.cron).next_due_time(now, zone)
@@ -424,7 +424,7 @@ def diagnose_overrunning_job(view: PlannerView, service: Service, now: float) ->
             state="skips its scheduled runs",
             waits_for=f"run {run.iteration} to finish, which blocks the following scheduled runs",
             since=overdue_at,
-            mend=f"check {format_logs_command(service)}; if the run is stuck, replace it with "
+            remedy=f"check {format_logs_command(service)}; if the run is stuck, replace it with "
             f"{format_restart_command(service)}",
         )
 

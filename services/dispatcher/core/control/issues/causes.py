@@ -9,13 +9,13 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from swarmbus.kit.messages.issues import Need
+from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.status.issues import get_issue_rank, order_by_cause
 
 CHAIN_MAX = 20
 
 
-def link_and_sort_issues(issues: Mapping[str, Need]) -> tuple[Need, ...]:
+def link_and_sort_issues(issues: Mapping[str, Issue]) -> tuple[Issue, ...]:
     """Return the issues, given by key, with each root cause followed by its direct and then its indirect effects."""
     roots = {key: _find_root_cause(issues, issue) for key, issue in issues.items()}
     linked = [replace(issue, caused_by=roots[key][0]) for key, issue in issues.items()]
@@ -25,7 +25,7 @@ def link_and_sort_issues(issues: Mapping[str, Need]) -> tuple[Need, ...]:
     return tuple(issue for issue, _ in order_by_cause(linked))
 
 
-def _find_root_cause(issues: Mapping[str, Need], issue: Need) -> tuple[str, int]:
+def _find_root_cause(issues: Mapping[str, Issue], issue: Issue) -> tuple[str, int]:
     """Return the key of an issue's root cause, which is empty if it has none, and the number of links to it."""
     root = issue
     for links in range(CHAIN_MAX):

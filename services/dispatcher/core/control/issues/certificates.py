@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from swarmbus.dispatcher.core.control.diagnosis.certificates import find_pending_certificates
 from swarmbus.dispatcher.core.control.issues.context import IssueContext, format_finding
 from swarmbus.dispatcher.core.control.issues.nodes import describe_expiry
-from swarmbus.kit.messages.issues import Need
+from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.networking.ingress import effective_port, get_certificate_hostnames
 from swarmbus.kit.model.objects import Secret, Service, get_stack_name
 from swarmbus.kit.model.security.certificates import parse_validity_period
@@ -21,7 +21,7 @@ ACME certificates are renewed with a third of their lifetime left, so reaching t
 """
 
 
-def find_certificate_issues(context: IssueContext, service: Service, secrets: Mapping[str, Secret]) -> Iterator[Need]:
+def find_certificate_issues(context: IssueContext, service: Service, secrets: Mapping[str, Secret]) -> Iterator[Issue]:
     """Yield a service's certificate issues. The same expiry thresholds apply to ACME and user-provided certificates.
 
     ``secrets`` maps lowercase names to the current version of each secret.
@@ -37,15 +37,17 @@ def find_certificate_issues(context: IssueContext, service: Service, secrets: Ma
         hosts, finding, existing = names[secret], findings.get(secret), secrets.get(secret)
         subject = f"the certificate for {', '.join(hosts) or 'its port'} (service {service.name})"
         if existing is None:
-            if finding is not None and finding.mend:
-                yield _build_certificate_issue(service, secret, BAD, format_finding(finding), finding.mend)
+            if finding is not None and finding.remedy:
+                yield _build_certificate_issue(service, secret, BAD, format_finding(finding), finding.remedy)
         else:
             expires_at = _expiry_time_if_imminent(existing, context.now)
             remedy = f"run `swarmctl secret rotate {existing.name} FILE` with a new certificate"
             why = "" if finding is None else f", and waits for {finding.waits_for}"
             text = f"{subject} {describe_expiry(expires_at, context.now)}{why}"
             severity = WARN if expires_at > context.now else BAD
-            yield _build_certificate_issue(service, secret, severity, text, remedy if finding is None else finding.mend)
+            yield _build_certificate_issue(
+                service, secret, severity, text, remedy if finding is None else finding.remedy
+            )
 
 
 def _expiry_time_if_imminent(secret: Secret, now: float) -> float:
@@ -54,13 +56,13 @@ def _expiry_time_if_imminent(secret: Secret, now: float) -> float:
     return at if at and at - now < min(EXPIRY_WARNING_S, EXPIRY_WARNING_FRACTION * (at - not_before)) else 0.0
 
 
-def _build_certificate_issue(service: Service, secret: str, severity: str, text: str, remedy: str) -> Need:
-    return Need(
+def _build_certificate_issue(service: Service, secret: str, severity: str, text: str, remedy: str) -> Issue:
+    return Issue(
         kind="certificate",
         id=secret,
         name=secret,
         stack=get_stack_name(service),
         severity=severity,
         text=text,
-        mend=remedy,
+        remedy=remedy,
     )

@@ -19,18 +19,18 @@ from swarmbus.dispatcher.core.control.issues.nodes import find_disk_space_issues
 from swarmbus.dispatcher.core.control.issues.quorum import find_quorum_issues
 from swarmbus.dispatcher.core.control.issues.services import find_service_issues
 from swarmbus.dispatcher.core.control.issues.volumes import find_backup_issues, find_volume_issues
-from swarmbus.kit.messages.issues import Need, NeedsReply
+from swarmbus.kit.messages.issues import Issue, IssuesReply
 
 
-def list_issues(context: IssueContext) -> Iterator[NeedsReply]:
+def list_issues(context: IssueContext) -> Iterator[IssuesReply]:
     """Yield a sequence of replies, of which the last contains all issues.
 
     The earlier replies are empty. They let the caller pause and run other work.
     """
-    yield NeedsReply()
-    found: dict[str, Need] = {}
+    yield IssuesReply()
+    found: dict[str, Issue] = {}
 
-    def add_unique_issues(issues: Iterable[Need]) -> None:
+    def add_unique_issues(issues: Iterable[Issue]) -> None:
         for issue in issues:
             found.setdefault(issue.key, issue)
 
@@ -40,11 +40,11 @@ def list_issues(context: IssueContext) -> Iterator[NeedsReply]:
     for service in tuple(context.state.services.values()):
         add_unique_issues(find_service_issues(context, service, without_data.get(service.name)))
         add_unique_issues(find_certificate_issues(context, service, secrets))
-        yield NeedsReply()
+        yield IssuesReply()
     for node in tuple(context.state.nodes.values()):
         add_unique_issues(find_node_issues(context, node))
         add_unique_issues(find_disk_space_issues(context, node))
     add_unique_issues(find_backup_issues(context))
     add_unique_issues(find_volume_issues(context, problems))
     add_unique_issues(find_quorum_issues(context))
-    yield NeedsReply(needs=link_and_sort_issues(found))
+    yield IssuesReply(issues=link_and_sort_issues(found))

@@ -15,7 +15,7 @@ from swarmbus.dispatcher.core.control.issues.context import IssueContext, format
 from swarmbus.dispatcher.core.control.local_volumes import describe_volumes_lost_with_node
 from swarmbus.dispatcher.core.control.nodes import find_raft_member
 from swarmbus.dispatcher.core.control.object_lookup import format_node_reference
-from swarmbus.kit.messages.issues import Need
+from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.states import Reachability
 from swarmbus.kit.model.status.health_summary import BAD, WARN, is_cert_renewal_overdue
@@ -28,7 +28,7 @@ LOW_SPACE_FRACTION, LOW_SPACE_BYTES = 0.1, 20 * GIB
 FULL_FRACTION, FULL_BYTES = 0.02, 2 * GIB
 
 
-def find_node_issues(context: IssueContext, node: Node) -> Iterator[Need]:
+def find_node_issues(context: IssueContext, node: Node) -> Iterator[Issue]:
     member = find_raft_member(context.raft, node.id)
     if has_duplicate_identity(node):
         yield _build_node_issue(
@@ -61,7 +61,7 @@ def find_node_issues(context: IssueContext, node: Node) -> Iterator[Need]:
         )
     for finding in why_write_rejected(context.view, node, context.rejections):
         if finding.needs_user:
-            yield _build_node_issue("node", node, BAD, finding.since, format_finding(finding), finding.mend)
+            yield _build_node_issue("node", node, BAD, finding.since, format_finding(finding), finding.remedy)
 
 
 def _suggest_down_node_fix(context: IssueContext, node: Node) -> str:
@@ -83,7 +83,7 @@ def _suggest_down_node_fix(context: IssueContext, node: Node) -> str:
     return f"{start}{first}run `swarmctl node rm --force {name}`, which abandons {' and '.join(losses)}"
 
 
-def find_disk_space_issues(context: IssueContext, node: Node) -> Iterator[Need]:
+def find_disk_space_issues(context: IssueContext, node: Node) -> Iterator[Issue]:
     for disk in context.disks.get(node.id, ()):
         if disk.free_bytes >= min(LOW_SPACE_FRACTION * disk.size_bytes, LOW_SPACE_BYTES):
             continue
@@ -107,7 +107,7 @@ def _node_display_name(node: Node) -> str:
     return node.name or node.id
 
 
-def _build_node_issue(kind: str, node: Node, severity: str, since: float, text: str, remedy: str) -> Need:
-    return Need(
-        kind=kind, id=node.id, name=_node_display_name(node), severity=severity, since=since, text=text, mend=remedy
+def _build_node_issue(kind: str, node: Node, severity: str, since: float, text: str, remedy: str) -> Issue:
+    return Issue(
+        kind=kind, id=node.id, name=_node_display_name(node), severity=severity, since=since, text=text, remedy=remedy
     )

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from swarmbus.dispatcher.core.control.issues.context import IssueContext, get_node_issue_key
 from swarmbus.dispatcher.core.control.object_lookup import format_name_list, format_node_reference
-from swarmbus.kit.messages.issues import Need
+from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.store import Member
 from swarmbus.kit.model.states import NodeState, Reachability, Role
 from swarmbus.kit.model.status.health_summary import WARN
@@ -20,7 +20,7 @@ from swarmbus.kit.state.view import get_node_name
 QUORUM_ID = "quorum"
 
 
-def find_quorum_issues(context: IssueContext) -> Iterator[Need]:
+def find_quorum_issues(context: IssueContext) -> Iterator[Issue]:
     members = () if context.raft is None else context.raft.members
     absent = [member for member in members if not _is_expected_to_vote(context, member)]
     voters = len(members) - len(absent)
@@ -37,13 +37,13 @@ def find_quorum_issues(context: IssueContext) -> Iterator[Need]:
         if follower := next((member for member in members if not member.leader), None):
             demote = f"`swarmctl node demote {format_node_reference(context.view, follower.node_id)}`"
             remedy += f"; or, to continue with a single manager, run {demote}"
-    yield Need(
+    yield Issue(
         kind="node",
         id=QUORUM_ID,
         name="quorum",
         severity=WARN,
         text=text,
-        mend=remedy,
+        remedy=remedy,
         caused_by=get_node_issue_key(absent[0].node_id) if absent else "",
     )
 

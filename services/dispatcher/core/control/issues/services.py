@@ -42,7 +42,7 @@ from swarmbus.dispatcher.core.tasks import exited_on_its_own, get_job_iteration,
 from swarmbus.dispatcher.core.volume_affinity import is_waiting_for_pinned_node
 from swarmbus.kit.messages.control import ServiceStatus
 from swarmbus.kit.messages.diagnosis import Finding
-from swarmbus.kit.messages.issues import Need
+from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.volumes import VolumeProblem
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service, Task, get_stack_name
@@ -66,7 +66,7 @@ CRASH_LOOP_FAILURES_MIN = 3
 _STOPPED = frozenset({UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED, UpdateState.ROLLBACK_COMPLETED})
 
 
-def find_service_issues(context: IssueContext, service: Service, without_data: VolumeProblem | None) -> Iterator[Need]:
+def find_service_issues(context: IssueContext, service: Service, without_data: VolumeProblem | None) -> Iterator[Issue]:
     """Yield a service's issues. ``without_data`` describes its tasks that are waiting for a volume."""
     if service.spec.task.copies is not None or is_one_off(service.spec):
         return  # ``volumes.py`` reports on backup and volume move jobs, and ``swarmctl run`` on its own task.
@@ -79,10 +79,10 @@ def find_service_issues(context: IssueContext, service: Service, without_data: V
     ):
         yield from _find_backup_store_issues(context, service, store, outage)
     elif without_data is not None:
-        text, remedy, since = without_data.what, without_data.mend, without_data.since
+        text, remedy, since = without_data.what, without_data.remedy, without_data.since
         cause = find_volume_node_key(context, without_data)
         yield replace(
-            _build_service_issue("service", service, BAD), text=text, mend=remedy, since=since, caused_by=cause
+            _build_service_issue("service", service, BAD), text=text, remedy=remedy, since=since, caused_by=cause
         )
     else:
         yield from _find_task_issues(context, service)
@@ -101,12 +101,12 @@ def find_service_issues(context: IssueContext, service: Service, without_data: V
     yield from _find_scaling_issues(context, service)
 
 
-def _find_canary_issues(context: IssueContext, service: Service) -> Iterator[Need]:
+def _find_canary_issues(context: IssueContext, service: Service) -> Iterator[Issue]:
     for name, finding in find_canary_problems(context.view, service, context.canaries, context.now):
         yield replace(_build_service_issue("update", service, WARN, finding), id=f"{service.id}:{name}")
 
 
-def _find_scaling_issues(context: IssueContext, service: Service) -> Iterator[Need]:
+def _find_scaling_issues(context: IssueContext, service: Service) -> Iterator[Issue]:
     for problem in find_scaling_problems(context.view, service, context.autoscaler, context.placements, context.now):
         issue = _build_service_issue("service", service, problem.severity, problem.finding)
         yield replace(
@@ -114,13 +114,13 @@ def _find_scaling_issues(context: IssueContext, service: Service) -> Iterator[Ne
         )
 
 
-def _find_traffic_issues(context: IssueContext, service: Service) -> Iterator[Need]:
+def _find_traffic_issues(context: IssueContext, service: Service) -> Iterator[Issue]:
     """Yield the issues that clients notice. If the service's tasks have an issue too, that is the cause."""
     cause = get_service_issue_key(service)
     for finding in diagnose_published_ports(context.view, service, context.gateways):
         issue = _build_service_issue("port", service, WARN, finding)
         remedy = "if its tasks are running, run `supervisor doctor` on that node to check the port"
-        yield replace(issue, id=f"{service.id}:{finding.port}", mend=remedy, caused_by=cause)
+        yield replace(issue, id=f"{service.id}:{finding.port}", remedy=remedy, caused_by=cause)
     for finding in diagnose_responses(service, context.traffic, context.now):
         issue = _build_service_issue("service", service, BAD, finding)
         text = f"{finding.about} {finding.state}: {finding.waits_for.removeprefix(FIX_NEEDED)}"
@@ -131,12 +131,12 @@ def _find_traffic_issues(context: IssueContext, service: Service) -> Iterator[Ne
 
 def _find_backup_store_issues(
     context: IssueContext, service: Service, store: BackupStore, outage: Outage
-) -> Iterator[Need]:
+) -> Iterator[Issue]:
     # If backup jobs use the store, ``find_backup_issues`` reports the outage for each of their volumes instead.
     if not list_volumes_in_store(context.view, service, store):
         text = f"service {service.name} cannot serve the backups in {store.path}: {outage.cause}"
         issue, cause = _build_service_issue("service", service, WARN), get_node_issue_key(NodeId(store.node_id))
-        yield replace(issue, text=text, mend=outage.remedy, since=outage.since, caused_by=cause)
+        yield replace(issue, text=text, remedy=outage.remedy, since=outage.since, caused_by=cause)
 
 
 class _TaskSummary(Struct, frozen=True, kw_only=True):
@@ -198,7 +198,7 @@ def _is_desired_but_unstable(outline: Task) -> bool:
     return health_summary.should_task_run(outline) and not _is_running_normally(outline)
 
 
-def _find_task_issues(context: IssueContext, service: Service) -> Iterator[Need]:
+def _find_task_issues(context: IssueContext, service: Service) -> Iterator[Issue]:
     """Yield an issue if tasks fail, can't be scheduled, are no longer restarted, or take too long to start."""
     seen, now = _summarize_tasks(context, service), context.now
     judged = tuple(zip(seen.unsettled, seen.task_health, strict=False))
@@ -259,7 +259,7 @@ def _is_blocked(context: IssueContext, service: Service) -> bool:
     return False
 
 
-def _find_abandoned_job_issues(context: IssueContext, service: Service, seen: _TaskSummary) -> Iterator[Need]:
+def _find_abandoned_job_issues(context: IssueContext, service: Service, seen: _TaskSummary) -> Iterator[Issue]:
     """Yield an issue if a job has completed some of its tasks, and others have failed and aren't retried."""
     if not is_job(service.spec) or seen.unsettled or seen.status.running or not seen.errors:
         return
@@ -268,13 +268,13 @@ def _find_abandoned_job_issues(context: IssueContext, service: Service, seen: _T
         tasks = [task for task in slot.values() if task.job_iteration == iteration]
         if tasks and all(task.status.state in {TaskState.FAILED, TaskState.REJECTED} for task in tasks):
             finding = diagnose_task(view, tasks[-1], context.placements, context.now)
-            if finding is not None and finding.mend:
+            if finding is not None and finding.remedy:
                 issue = _build_service_issue("service", service, BAD, finding)
                 yield replace(issue, text=f"service {service.name} fails: {issue.text}")
                 return
 
 
-def _find_slow_crash_loop_issues(context: IssueContext, service: Service, seen: _TaskSummary) -> Iterator[Need]:
+def _find_slow_crash_loop_issues(context: IssueContext, service: Service, seen: _TaskSummary) -> Iterator[Issue]:
     """Yield an issue between the crashes of a slow crash loop, so that the loop is one continuous issue.
 
     The loop is over when a task has run long enough for the restart policy to reset its failure count.
@@ -289,7 +289,7 @@ def _find_slow_crash_loop_issues(context: IssueContext, service: Service, seen: 
                 _build_service_issue("service", service, WARN),
                 since=_find_failure_streak_start(context, service, task),
                 text=f"service {service.name} keeps crashing: failed {count}: {cause}",
-                mend=f"find the cause with {format_logs_command(service)}",
+                remedy=f"find the cause with {format_logs_command(service)}",
                 task=failed.id,
             )
             return
@@ -351,9 +351,9 @@ def _last_exit_time(context: IssueContext, service: Service) -> float:
     return max((task.status.timestamp for task in tasks), default=0.0)
 
 
-def _build_service_issue(kind: str, service: Service, severity: str, finding: Finding | None = None) -> Need:
+def _build_service_issue(kind: str, service: Service, severity: str, finding: Finding | None = None) -> Issue:
     found = finding or Finding(about="", state="", waits_for="")
-    return Need(
+    return Issue(
         kind=kind,
         id=service.id,
         name=service.name,
@@ -361,6 +361,6 @@ def _build_service_issue(kind: str, service: Service, severity: str, finding: Fi
         severity=severity,
         since=found.since,
         text=format_finding(found),
-        mend=found.mend or f"run `swarmctl why {service.name}`",
+        remedy=found.remedy or f"run `swarmctl why {service.name}`",
         task=found.failed_task,
     )

@@ -14,7 +14,7 @@ from swarmbus.dispatcher.core.control.diagnosis.tasks import diagnose_task
 from swarmbus.dispatcher.core.control.issues.context import STARTUP_OVERDUE_S, IssueContext, find_unavailable_node_key
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
 from swarmbus.dispatcher.core.tasks import is_task_active
-from swarmbus.kit.messages.issues import Need
+from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.volumes import BACKUP_LOST, BACKUP_UNREACHABLE, BACKUP_WARNING, VolumeProblem
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
@@ -31,7 +31,7 @@ BACKUP_OVERDUE_S = 86400.0
 """A backup is overdue this many seconds after its scheduled time, or earlier if the next backup is also due."""
 
 
-def find_backup_issues(context: IssueContext) -> Iterator[Need]:
+def find_backup_issues(context: IssueContext) -> Iterator[Issue]:
     unused = cache(partial(_list_volumes_of_unstarted_slots, context.view))
     for job, backup in iter_backup_jobs(context.view):
         if not latest_backup_time(job) and backup.volume in unused():
@@ -39,7 +39,7 @@ def find_backup_issues(context: IssueContext) -> Iterator[Need]:
         key, problem = backup.volume, find_worst_backup_problem(context.view, job, backup)
         due_at, cause = _missed_backup_time(job, context.now), _find_backup_outage_cause(context, backup)
         if problem is not None and not (due_at and problem.backup_state == BACKUP_WARNING):
-            issue = _build_backup_issue(job, key.name, problem.since, problem.what, problem.mend)
+            issue = _build_backup_issue(job, key.name, problem.since, problem.what, problem.remedy)
             yield replace(
                 issue,
                 severity=BAD if problem.backup_state == BACKUP_LOST else WARN,
@@ -59,7 +59,7 @@ def find_backup_issues(context: IssueContext) -> Iterator[Need]:
             finding = diagnose_task(context.view, stalled, context.placements, context.now)
             if finding is not None:
                 text = f"the backup of {key.name} has not started: it waits for {finding.waits_for}"
-                remedy = finding.mend or f"run `swarmctl why {job.name}`"
+                remedy = finding.remedy or f"run `swarmctl why {job.name}`"
                 yield replace(
                     _build_backup_issue(job, key.name, stalled.meta.created_at, text, remedy), caused_by=cause
                 )
@@ -113,11 +113,11 @@ def _missed_backup_time(job: Service, now: float) -> float:
     return due if due is not None and now > min(due + BACKUP_OVERDUE_S, following or now) else 0.0
 
 
-def find_volume_issues(context: IssueContext, problems: Iterable[VolumeProblem]) -> Iterator[Need]:
+def find_volume_issues(context: IssueContext, problems: Iterable[VolumeProblem]) -> Iterator[Issue]:
     for each in problems:
         if not each.tasks:
             service = context.view.find_service_by_name(each.service) if each.service else None
-            yield Need(
+            yield Issue(
                 kind="volume",
                 id=f"{each.volume}@{each.node}",
                 name=each.volume,
@@ -125,13 +125,13 @@ def find_volume_issues(context: IssueContext, problems: Iterable[VolumeProblem])
                 severity=WARN,
                 since=each.since,
                 text=each.what,
-                mend=each.mend,
+                remedy=each.remedy,
                 caused_by=find_volume_node_key(context, each),
             )
 
 
-def _build_backup_issue(job: Service, volume: str, since: float, text: str, remedy: str) -> Need:
-    return Need(
+def _build_backup_issue(job: Service, volume: str, since: float, text: str, remedy: str) -> Issue:
+    return Issue(
         kind="backup",
         id=job.id,
         name=volume,
@@ -139,5 +139,5 @@ def _build_backup_issue(job: Service, volume: str, since: float, text: str, reme
         severity=WARN,
         since=since,
         text=text,
-        mend=remedy,
+        remedy=remedy,
     )
