@@ -180,7 +180,7 @@ def _service_to_json(
     container = spec.task.container
     update = service.update_status
     argv = (*container.command, *container.args) if show_arguments else container.command[:1]
-    own = [health_summary.Stand(each["wanted"], each["standing"], each["why"]) for _, each in tasks]
+    own = [health_summary.TaskHealth(each["wanted"], each["standing"], each["why"]) for _, each in tasks]
     health, why = health_summary.compute_service_health(service, status, own, errors, without_data)
     unsteady = sum(each["state"] == "running" and each["standing"] == health_summary.BAD for _, each in tasks)
     return {

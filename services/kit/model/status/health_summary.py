@@ -47,11 +47,11 @@ SlotKey = tuple[ServiceId, int, NodeId | None]
 """Identifies a slot, which a task shares with the earlier tasks that it replaces."""
 
 
-class Stand(NamedTuple):
+class TaskHealth(NamedTuple):
     """The health of one task."""
 
     is_wanted: bool
-    standing: str
+    health: str
     why: str
 
 
@@ -123,7 +123,7 @@ def compute_task_health(task: Task, reason: str, now: float) -> str:
 
 
 def compute_service_health(
-    service: Service, status: Counts, tasks: Sequence[Stand], errors: Mapping[SlotKey, str], without_data: str = ""
+    service: Service, status: Counts, tasks: Sequence[TaskHealth], errors: Mapping[SlotKey, str], without_data: str = ""
 ) -> tuple[str, str]:
     """Return a service's health level and the reason. ``tasks`` are the service's tasks.
 
@@ -133,8 +133,8 @@ def compute_service_health(
     if without_data and status.running - status.unknown < status.desired:
         return BAD, without_data
     wanted = [task for task in tasks if task.is_wanted]
-    failing = [task for task in wanted if task.standing == BAD]
-    steady = sum(task.standing == GOOD for task in wanted)
+    failing = [task for task in wanted if task.health == BAD]
+    steady = sum(task.health == GOOD for task in wanted)
     is_job = isinstance(service.spec.mode, ReplicatedJob | GlobalJob)
     reason = _most_common_reason(task.why for task in failing)
     if failing and (is_job or steady < status.desired):

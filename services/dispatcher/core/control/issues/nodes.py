@@ -18,8 +18,7 @@ from swarmbus.dispatcher.core.control.object_lookup import format_node_reference
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.states import Reachability
-from swarmbus.kit.model.status.health_summary import BAD, WARN, is_cert_renewal_overdue
-from swarmbus.kit.model.status.health_summary import compute_node_health as standing_of
+from swarmbus.kit.model.status.health_summary import BAD, WARN, compute_node_health, is_cert_renewal_overdue
 from swarmbus.kit.model.status.node_status_messages import DUPLICATE_NODE_HINT, expected_by, has_duplicate_identity
 
 GIB = 1 << 30
@@ -39,7 +38,7 @@ def find_node_issues(context: IssueContext, node: Node) -> Iterator[Issue]:
             f"node {_node_display_name(node)}: {node.status.message}",
             DUPLICATE_NODE_HINT,
         )
-    elif standing_of(node) == BAD:
+    elif compute_node_health(node) == BAD:
         message = f" ({node.status.message})" if node.status.message else ""
         remedy = _suggest_down_node_fix(context, node)
         state = node.status.state.name.lower()

@@ -48,7 +48,7 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service, Task, get_stack_name
 from swarmbus.kit.model.states import TaskState, UpdateState
 from swarmbus.kit.model.status import health_summary
-from swarmbus.kit.model.status.health_summary import BAD, GOOD, WAIT, WARN, Stand
+from swarmbus.kit.model.status.health_summary import BAD, GOOD, WAIT, WARN, TaskHealth
 from swarmbus.kit.model.status.volume_waits import get_volume_wait
 from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 from swarmbus.kit.model.workloads.system_tasks import BackupStore, classify_system_task
@@ -144,7 +144,7 @@ class _TaskSummary(Struct, frozen=True, kw_only=True):
 
     status: ServiceStatus
     unsettled: tuple[Task, ...]
-    task_health: tuple[Stand, ...]
+    task_health: tuple[TaskHealth, ...]
     """The health of each task in ``unsettled``, followed by that of all other tasks that should be running."""
     errors: Mapping[health_summary.SlotKey, str]
 
@@ -164,15 +164,15 @@ def _summarize_tasks(context: IssueContext, service: Service) -> _TaskSummary:
     errors = health_summary.latest_errors_by_slot(ended)
     whys = [health_summary.get_task_failure_reason(task, errors, context.now) for task in unsettled]
     task_health = [
-        Stand(True, health_summary.compute_task_health(task, why, context.now), why)
+        TaskHealth(True, health_summary.compute_task_health(task, why, context.now), why)
         for task, why in zip(unsettled, whys, strict=True)
     ]
     if tasks and not wanted:
-        task_health = [Stand(False, health_summary.DONE, "")]
+        task_health = [TaskHealth(False, health_summary.DONE, "")]
     return _TaskSummary(
         status=compute_service_status(context.state, service),
         unsettled=unsettled,
-        task_health=(*task_health, *([Stand(True, GOOD, "")] * settled)),
+        task_health=(*task_health, *([TaskHealth(True, GOOD, "")] * settled)),
         errors=errors,
     )
 
@@ -205,7 +205,7 @@ def _find_task_issues(context: IssueContext, service: Service) -> Iterator[Issue
     severity, why = health_summary.compute_service_health(
         replace(service, update_status=None), seen.status, seen.task_health, seen.errors
     )
-    task = next((task for task, health in judged if health.standing == BAD), None)
+    task = next((task for task, each in judged if each.health == BAD), None)
     if severity == WAIT:
         task = next((task for task in seen.unsettled if _is_start_overdue(context, service, task)), None)
         severity = WAIT if task is None else WARN
@@ -216,7 +216,7 @@ def _find_task_issues(context: IssueContext, service: Service) -> Iterator[Issue
     finding = None if task is None else diagnose_task(context.view, task, context.placements, now)
     if task is not None and finding is not None and (not why or get_volume_wait(task.status)):
         why = f"{format_full_task_name(context.view, task)} waits for {finding.waits_for}"
-    unsteady = sum(health.standing == BAD and task.status.state is TaskState.RUNNING for task, health in judged)
+    unsteady = sum(each.health == BAD and task.status.state is TaskState.RUNNING for task, each in judged)
     running = max(0, seen.status.running - unsteady)
     how = (
         ("fails" if task is None or task.attempt or task.status.state.terminal else "is stuck")
