@@ -8,7 +8,7 @@ from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.volumes import LocalVolumeEntry
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.languages.time_format import format_time_ago, size
+from swarmbus.kit.model.languages.time_format import format_size, format_time_ago
 from swarmbus.kit.model.objects import LocalVolume, Node
 from swarmbus.kit.model.status.volume_availability import describe_unavailability
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, get_volume_reference_names
@@ -56,7 +56,7 @@ def format_unavailable_suffix(volume: LocalVolume, nodes: Nodes) -> str:
 def format_removal_prompt(entry: LocalVolumeEntry, nodes: Nodes, now: float) -> str:
     """Return the confirmation prompt for removing a volume, which describes the data that will be lost."""
     held, moved_to = entry.volume.held, entry.volume.moved_to
-    details = [size(held.size_bytes)] if held.size_bytes else []
+    details = [format_size(held.size_bytes)] if held.size_bytes else []
     details += [f"last written {format_time_ago(held.written_at, now)}"] if held.written_at else []
     details += [f"created {format_time_ago(held.made_at, now)}"] if held.made_at and not held.written_at else []
     details += [f"an old copy: the data was moved to {get_node_display_name(moved_to, nodes)}"] if moved_to else []

@@ -14,7 +14,7 @@ from typing import Any
 from msgspec import Struct
 
 from swarmbus.client import parsing
-from swarmbus.kit.model.languages.value_parsing import NUMBER_MAX, format_duration, size
+from swarmbus.kit.model.languages.value_parsing import NUMBER_MAX, format_duration, format_size
 from swarmbus.spec.json import JsonObjectReader, seconds_to_nanoseconds
 
 
@@ -109,10 +109,10 @@ SECONDS = SettingValueType(
     read=JsonObjectReader.get_duration_s,
     write=seconds_to_nanoseconds,
 )
-BYTES = SettingValueType(parse=parsing.parse_size_bytes, show=size, read=JsonObjectReader.get_int, write=int)
+BYTES = SettingValueType(parse=parsing.parse_size_bytes, show=format_size, read=JsonObjectReader.get_int, write=int)
 SWAP = SettingValueType(
     parse=_parse_swap_size,
-    show=lambda count: "-1" if count < 0 else size(count),
+    show=lambda count: "-1" if count < 0 else format_size(count),
     read=JsonObjectReader.get_int,
     write=int,
 )

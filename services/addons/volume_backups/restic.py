@@ -40,7 +40,7 @@ from swarmbus.addons.volume_backups.restic_process import ResticProcess, parse_j
 from swarmbus.addons.volume_backups.restic_rest_server import USERNAME
 from swarmbus.addons.volume_backups.unread_files import list_unreadable_files
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, SwarmError, Unavailable
-from swarmbus.kit.model.languages.time_format import size
+from swarmbus.kit.model.languages.time_format import format_size
 from swarmbus.kit.model.objects import SavedVolume
 from swarmbus.kit.model.storage.volume_backups import (
     BACKUP_SERVER_SECRET,
@@ -389,7 +389,7 @@ def back_up_volume(
         saved_volume = msgspec.structs.replace(pending, id=snapshot.id[:8], at=snapshot.created_at)
         _write_backup_result(listing.backups, saved_volume)
         print(
-            f"snapshot {saved_volume.id}: {size(saved_volume.size_bytes)}, of which {size(saved_volume.stored_bytes)} are new",
+            f"snapshot {saved_volume.id}: {format_size(saved_volume.size_bytes)}, of which {format_size(saved_volume.stored_bytes)} are new",
             flush=True,
         )
         warnings = list(_check_and_prune_repository(repository, listing, saved_volume, keep, now))

@@ -16,7 +16,7 @@ from swarmbus.addons.volume_migration.protocol import STREAM_BYTES
 from swarmbus.addons.volume_migration.receiver import VolumeReceiver
 from swarmbus.addons.volume_migration.sender import TransferPassStats, VolumeSender
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
-from swarmbus.kit.model.languages.time_format import size
+from swarmbus.kit.model.languages.time_format import format_size
 from swarmbus.kit.model.storage.volume_backups import MOVE_SECRET, VOLUME_PATH_VARIABLE
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
@@ -67,7 +67,8 @@ def send_volume(top: str, port: int, secret: str, *, is_last: bool) -> None:
     def report_progress(sent: TransferPassStats) -> None:
         took = clock.monotonic() - started_at
         print(
-            f"sent {size(sent.sent_bytes)} of {size(sent.read_bytes)} in changed files after {took:.1f} s", flush=True
+            f"sent {format_size(sent.sent_bytes)} of {format_size(sent.read_bytes)} in changed files after {took:.1f} s",
+            flush=True,
         )
 
     deadline, reconnects = started_at + (LAST_PASS_TIMEOUT_S if is_last else CONNECT_TIMEOUT_S), 0

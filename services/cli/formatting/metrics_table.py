@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 
 from swarmbus.kit.messages.metrics_history import MetricsMark, MetricsPoint
-from swarmbus.kit.model.languages.time_format import size
+from swarmbus.kit.model.languages.time_format import format_size
 
 HEADER = ("TIME", "REPLICAS", "REQ/S", "ERRORS", "P50", "P95", "P99", "CPU", "MEMORY")
 GAP = "-"
@@ -60,7 +60,7 @@ def _format_values(point: MetricsPoint) -> tuple[str, ...]:
         format_error_ratio((point.errors_per_s or 0) / requests) if requests else GAP,
         *(_format_or_gap(format_latency, each) for each in (point.p50_s, point.p95_s, point.p99_s)),
         _format_or_gap(lambda cores: f"{cores:.2f}", point.cpu_cores),
-        _format_or_gap(lambda count: size(round(count)), point.memory_bytes),
+        _format_or_gap(lambda count: format_size(round(count)), point.memory_bytes),
     )
 
 

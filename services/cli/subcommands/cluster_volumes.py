@@ -14,7 +14,7 @@ from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.parser import CommandParser, add_repeatable_flag
 from swarmbus.cli.subcommands.common_subcommands import ObjectTypeCommands
 from swarmbus.client import parsing
-from swarmbus.kit.model.languages.time_format import format_timestamp, size
+from swarmbus.kit.model.languages.time_format import format_size, format_timestamp
 from swarmbus.kit.model.objects import Volume
 from swarmbus.kit.model.specs import Annotations, DriverConfig
 from swarmbus.kit.model.storage.volumes import (
@@ -148,7 +148,7 @@ def _format_volume_details(volume: Volume) -> list[str]:
         f"Created:       {format_timestamp(volume.meta.created_at)}",
     ]
     lines += [f"Group:         {spec.group}"] if spec.group else []
-    lines += [f"Capacity:      {size(info.capacity_bytes)}"] if info is not None and info.capacity_bytes else []
+    lines += [f"Capacity:      {format_size(info.capacity_bytes)}"] if info is not None and info.capacity_bytes else []
     lines += [
         f"On node:       {each.node_id}  {each.state.name.lower()}" + (f"  {each.message}" if each.message else "")
         for each in volume.publications

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from swarmbus.cli.formatting.filters import Keys, list_name_suffixes
 from swarmbus.cli.formatting.output import Row, TableCell, TextStyle
 from swarmbus.kit.messages.volumes import BACKUP_UNVERIFIED, BACKUPS_UNUSABLE, LocalVolumeEntry
-from swarmbus.kit.model.languages.time_format import format_time_ago, format_timestamp, size
+from swarmbus.kit.model.languages.time_format import format_size, format_time_ago, format_timestamp
 from swarmbus.kit.model.objects import LocalVolume
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, get_volume_reference_names
 from swarmbus.operations.local_volumes import (
@@ -88,7 +88,7 @@ def _restore_test_result(entry: LocalVolumeEntry) -> str | TableCell:
 
 
 def format_size_or_dash(count: int) -> str:
-    return size(count) if count else "-"
+    return format_size(count) if count else "-"
 
 
 def format_local_volume_details(entry: LocalVolumeEntry, nodes: Nodes) -> Iterator[str]:

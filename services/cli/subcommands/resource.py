@@ -13,7 +13,7 @@ from swarmbus.cli.framework.parser import CommandParser, UsageError, add_repeata
 from swarmbus.cli.subcommands.common_subcommands import ObjectTypeCommands, parse_labels
 from swarmbus.cli.subcommands.secrets_configs import add_label_update_flags, build_label_updater, read_file_or_stdin
 from swarmbus.kit.model.extensions import ResourceSpec
-from swarmbus.kit.model.languages.time_format import format_timestamp, size
+from swarmbus.kit.model.languages.time_format import format_size, format_timestamp
 from swarmbus.kit.model.objects import Resource
 from swarmbus.kit.model.specs import Annotations
 
@@ -77,7 +77,7 @@ RESOURCE = ObjectTypeCommands[Resource](
     objects=lambda client: client.resources,
     columns={
         "KIND": lambda resource: resource.spec.kind,
-        "SIZE": lambda resource: size(len(resource.spec.payload)),
+        "SIZE": lambda resource: format_size(len(resource.spec.payload)),
     },
     times=("CREATED", "UPDATED"),
     page=format_resource_details,

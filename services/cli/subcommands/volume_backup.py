@@ -18,7 +18,7 @@ from swarmbus.cli.framework.parser import (
 from swarmbus.cli.subcommands.local_volumes import format_size_or_dash
 from swarmbus.client import parsing
 from swarmbus.kit.messages.volumes import BACKUPS_UNUSABLE
-from swarmbus.kit.model.languages.time_format import format_time_ago, format_timestamp, size
+from swarmbus.kit.model.languages.time_format import format_size, format_time_ago, format_timestamp
 from swarmbus.kit.model.objects import JobStatus
 from swarmbus.kit.model.specs import ReplicatedJob
 from swarmbus.spec.backup_destinations import HINT
@@ -99,7 +99,7 @@ async def _back_up_volume(context: Context, flags: argparse.Namespace) -> None:
     if saved is None:
         context.output.print_line(result.job.name)
         return
-    sizes = f"{size(saved.size_bytes)}, of which {size(saved.stored_bytes)} are new"
+    sizes = f"{format_size(saved.size_bytes)}, of which {format_size(saved.stored_bytes)} are new"
     context.output.print_line(f"{flags.volume}: backed up, {sizes} (snapshot {saved.id})")
     if result.warning:
         context.output.print_to_stderr(f"warning: {result.warning}")

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from swarmbus.cli.formatting.metrics_table import format_amount, format_error_ratio, format_latency
 from swarmbus.cli.formatting.output import format_table_lines
-from swarmbus.kit.model.languages.time_format import size
+from swarmbus.kit.model.languages.time_format import format_size
 from swarmbus.kit.model.status.health_summary import RANKS
 
 DashboardState = Mapping[str, Any]
@@ -62,11 +62,11 @@ def format_node_line(dashboard: DashboardState, node: Mapping[str, Any], *, widt
 
 def _format_node_load(dashboard: DashboardState, node: Mapping[str, Any]) -> str:
     if host := dashboard.get("use", {}).get("hosts", {}).get(node["id"]):
-        return f"host cpu {host['cpus_used'] / host['cpus']:.0%} mem {size(host['memory_used'])}"
+        return f"host cpu {host['cpus_used'] / host['cpus']:.0%} mem {format_size(host['memory_used'])}"
     history = dashboard.get("use", {}).get("nodes", {}).get(node["id"])
     if history and node["cpus"]:
         cpus, memory = history[-1]
-        return f"tasks cpu {cpus / node['cpus']:.0%} mem {size(memory)}"
+        return f"tasks cpu {cpus / node['cpus']:.0%} mem {format_size(memory)}"
     if node["cpus_reserved"] or node["memory_reserved"]:
         return f"reserved cpu {node['cpus_reserved']:.0%} mem {node['memory_reserved']:.0%}"
     return ""
@@ -143,7 +143,7 @@ def build_service_rows(
             StyledTextSegment(service["name"], "bad" if service["standing"] == "bad" else "plain"),
             StyledTextSegment(_format_task_counts(service), service["standing"]),
             StyledTextSegment(f"{cpus[service['name']] / 1000:.0%}" if service["name"] in cpus else "", "faint"),
-            StyledTextSegment(size(memory[service["name"]]) if service["name"] in memory else "", "faint"),
+            StyledTextSegment(format_size(memory[service["name"]]) if service["name"] in memory else "", "faint"),
             *_format_traffic(dashboard.get("use", {}).get("services", {}).get(service["id"], {})),
             StyledTextSegment(
                 " ".join(

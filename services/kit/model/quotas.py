@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from swarmbus.kit.model.languages.value_parsing import size
+from swarmbus.kit.model.languages.value_parsing import format_size
 from swarmbus.kit.model.value import Value
 
 RESOURCES: Final = {
@@ -69,4 +69,4 @@ def format_amount(resource: str, amount: int) -> str:
     """Format an amount of a resource, given as a key of ``RESOURCES``: ``0.5``, ``64MiB``, ``3``."""
     if resource == "nano_cpus":
         return f"{amount / 1e9:.9f}".rstrip("0").rstrip(".")
-    return size(amount) if resource == "memory_bytes" else str(amount)
+    return format_size(amount) if resource == "memory_bytes" else str(amount)

@@ -13,7 +13,7 @@ from swarmbus.client.client import Client
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError, Unavailable, Unimplemented
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.volumes import VolumeMovePlan, VolumeMoveRequest
-from swarmbus.kit.model.languages.time_format import size
+from swarmbus.kit.model.languages.time_format import format_size
 from swarmbus.kit.model.objects import Node, Task
 from swarmbus.kit.model.states import Availability, NodeState
 from swarmbus.kit.model.status.node_status_messages import format_node_state
@@ -166,7 +166,7 @@ def _announce_move(context: Context, plan: VolumeMovePlan, source: Node, target:
     elif names:
         note = f", while {names} {_conjugate_verb(plan.services, 'keep')} running"
     for volume in plan.volumes:
-        size_prefix = f"{size(volume.held.size_bytes)} " if volume.held.size_bytes else ""
+        size_prefix = f"{format_size(volume.held.size_bytes)} " if volume.held.size_bytes else ""
         context.output.print_to_stderr(f"{volume.name}: {size_prefix}from {source.name} to {target.name}{note}")
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from swarmbus.client import parsing
 from swarmbus.kit.errors import InvalidArgument
-from swarmbus.kit.model.languages.time_format import format_age, format_duration, format_timestamp, size
+from swarmbus.kit.model.languages.time_format import format_age, format_duration, format_size, format_timestamp
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig, Mount, PortConfig
 from swarmbus.kit.model.states import BalanceAlgorithm, MountType, Protocol, PublishMode
 
@@ -250,4 +250,4 @@ def test_formatted_duration_round_trips(written: str) -> None:
 
 
 def test_formatted_size_round_trips() -> None:
-    assert parsing.parse_size_bytes(size(64 << 20), "x") == 64 << 20
+    assert parsing.parse_size_bytes(format_size(64 << 20), "x") == 64 << 20

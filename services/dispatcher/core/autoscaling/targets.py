@@ -9,7 +9,7 @@ from typing import Final
 from swarmbus.dispatcher.core.autoscaling.measurements import UNIT, ServiceLoad
 from swarmbus.kit.messages.service_load import ServiceUsage
 from swarmbus.kit.model.languages.scaling_syntax import format_target_value
-from swarmbus.kit.model.languages.value_parsing import size
+from swarmbus.kit.model.languages.value_parsing import format_size
 from swarmbus.kit.model.scaling_specs import ScaleTarget
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.scaling import CPU, MEMORY, REQUEST_RATE, REQUESTS
@@ -77,7 +77,7 @@ def describe_load(target: ScaleTarget, load: float) -> str:
     elif target.metric == CPU:
         amount = f"{load:.2f} cores of CPU"
     elif target.metric == MEMORY:
-        amount = f"{size(int(load))} of memory"
+        amount = f"{format_size(int(load))} of memory"
     else:
         amount = f"{target.metric} is {number}"
     return f"{amount}, target {format_target_value(target)} per task"

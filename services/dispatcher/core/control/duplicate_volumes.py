@@ -12,7 +12,7 @@ from swarmbus.dispatcher.core.control.backup_status import (
 )
 from swarmbus.dispatcher.core.control.object_lookup import format_node_reference
 from swarmbus.kit.messages.volumes import BACKUP_LOST
-from swarmbus.kit.model.languages.value_parsing import size
+from swarmbus.kit.model.languages.value_parsing import format_size
 from swarmbus.kit.model.objects import LocalVolume
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key
 from swarmbus.kit.state.view import StoreView, get_node_name
@@ -60,6 +60,6 @@ def describe_size_and_age(volume: LocalVolume) -> str:
     """Return a volume's size and age, if its node has reported them."""
     held = volume.held
     verb, at = ("written", held.written_at) if held.written_at else ("created", held.made_at)
-    sized = size(held.size_bytes) if held.size_bytes else ""
+    sized = format_size(held.size_bytes) if held.size_bytes else ""
     dated = f"{verb} {datetime.fromtimestamp(at, UTC):%Y-%m-%d}" if at else ""
     return ", ".join(filter(None, (sized, dated))) or "new"

@@ -36,7 +36,7 @@ from swarmbus.kit.messages.volumes import (
 )
 from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
 from swarmbus.kit.model.ids import LocalVolumeId, NodeId
-from swarmbus.kit.model.languages.value_parsing import size
+from swarmbus.kit.model.languages.value_parsing import format_size
 from swarmbus.kit.model.objects import LocalVolume, Node, Object, Service, Task
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.status.volume_availability import describe_unavailability
@@ -252,7 +252,7 @@ def describe_volumes_lost_with_node(view: StoreView, node_id: NodeId) -> str:
 
 
 def _format_volume_size(volume: LocalVolume) -> tuple[str, ...]:
-    return (size(volume.held.size_bytes),) if volume.held.size_bytes else ()
+    return (format_size(volume.held.size_bytes),) if volume.held.size_bytes else ()
 
 
 def volume_exists(view: StoreView, volume: LocalVolume) -> bool:

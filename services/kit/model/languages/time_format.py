@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 
 from swarmbus.kit.model.languages.value_parsing import format_duration as format_duration
-from swarmbus.kit.model.languages.value_parsing import size as size
+from swarmbus.kit.model.languages.value_parsing import format_size as format_size
 
 _STEPS = ((60.0, 1.0, "second"), (3600.0, 60.0, "minute"), (86400.0, 3600.0, "hour"), (14 * 86400.0, 86400.0, "day"))
 _WEEK_S = 7 * 86400.0

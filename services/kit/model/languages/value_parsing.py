@@ -72,7 +72,7 @@ def format_duration(seconds: float) -> str:
     return "".join(parts)
 
 
-def size(count: int) -> str:
+def format_size(count: int) -> str:
     """Format a byte count in the largest suitable unit, such as ``64MiB``."""
     amount = float(count)
     for unit in ("B", "KiB", "MiB", "GiB"):
