@@ -20,7 +20,7 @@ from msgspec import Struct
 
 from swarmbus.client import watch
 from swarmbus.client.connection import ControlConnection, OrderT, RetryBudget
-from swarmbus.kit.errors import Conflict, NotFound, SwarmError, told_late
+from swarmbus.kit.errors import Conflict, NotFound, SwarmError, with_maybe_executed
 from swarmbus.kit.messages.control import GetRequest, WatchObjects
 from swarmbus.kit.messages.idempotency import OutcomeReply
 from swarmbus.kit.messages.method import Call, Empty
@@ -40,9 +40,11 @@ class Kind(Struct, Generic[ObjectT, ReplyT], frozen=True):
     of: Callable[[ReplyT], ObjectT]
     """Extracts the object from a reply."""
 
-    async def get(self, ref: str, *, stale: bool = False, patience: RetryBudget | None = None) -> ObjectT:
+    async def get(self, ref: str, *, stale: bool = False, retry_budget: RetryBudget | None = None) -> ObjectT:
         """Return one object. Raises NotFound."""
-        return self.of(await self.connection.call(self.read, GetRequest(ref=ref, stale=stale), patience=patience))
+        return self.of(
+            await self.connection.call(self.read, GetRequest(ref=ref, stale=stale), retry_budget=retry_budget)
+        )
 
     async def update(
         self,
@@ -56,39 +58,39 @@ class Kind(Struct, Generic[ObjectT, ReplyT], frozen=True):
 
         Retries after a concurrent write. Raises Conflict if every attempt conflicts.
         """
-        patience = RetryBudget(self.connection)
+        retry_budget = RetryBudget(self.connection)
         while True:
-            obj = await self.get(ref, patience=patience)
+            obj = await self.get(ref, retry_budget=retry_budget)
             try:
-                return await self.put(obj.id, method, order(obj), patience=patience)
+                return await self.put(obj.id, method, order(obj), retry_budget=retry_budget)
             except Conflict:
                 conflicts_max -= 1
-                if conflicts_max <= 0 or patience.is_over:
+                if conflicts_max <= 0 or retry_budget.is_over:
                     raise
 
     async def put(
-        self, object_id: str, method: Call[OrderT, ReplyT], order: OrderT, *, patience: RetryBudget | None = None
+        self, object_id: str, method: Call[OrderT, ReplyT], order: OrderT, *, retry_budget: RetryBudget | None = None
     ) -> ObjectT:
         """Send a write request that is applied exactly once, and return the object's state right after that write."""
-        patience = patience or RetryBudget(self.connection)
-        reply = await self.connection.order(method, order, patience=patience)
+        retry_budget = retry_budget or RetryBudget(self.connection)
+        reply = await self.connection.order(method, order, retry_budget=retry_budget)
         if not isinstance(reply, OutcomeReply):
             return self.of(reply)
         if reply.version:
             with suppress(SwarmError, TimeoutError):
-                return await self._get_at_version(object_id, reply.version, patience)
+                return await self._get_at_version(object_id, reply.version, retry_budget)
         try:
-            return await self.get(object_id, patience=patience)
+            return await self.get(object_id, retry_budget=retry_budget)
         except SwarmError as error:
-            raise told_late(error) from error
+            raise with_maybe_executed(error) from error
 
-    async def _get_at_version(self, object_id: str, version: int, patience: RetryBudget) -> ObjectT:
+    async def _get_at_version(self, object_id: str, version: int, retry_budget: RetryBudget) -> ObjectT:
         """Return an object's state right after the transaction with this version, ignoring later changes.
 
         Raises NotFound if the transaction is too old to be available.
         """
         request = WatchObjects(version=version - 1, ids=(object_id,))
-        async with asyncio.timeout(patience.left_s), aclosing(watch.watch(self.connection, request)) as changes:
+        async with asyncio.timeout(retry_budget.left_s), aclosing(watch.watch(self.connection, request)) as changes:
             change = await anext(changes)
         if change.version != version:
             raise NotFound("the write was applied, but its result is no longer available")
@@ -96,7 +98,7 @@ class Kind(Struct, Generic[ObjectT, ReplyT], frozen=True):
 
     async def remove(self, ref: str, method: Call[OrderT, Empty], order: Callable[[ObjectT], OrderT]) -> ObjectT:
         """Remove an object and return its last state. Raises NotFound."""
-        patience = RetryBudget(self.connection)
-        obj = await self.get(ref, patience=patience)
-        await self.connection.order(method, order(obj), patience=patience)
+        retry_budget = RetryBudget(self.connection)
+        obj = await self.get(ref, retry_budget=retry_budget)
+        await self.connection.order(method, order(obj), retry_budget=retry_budget)
         return obj

@@ -231,7 +231,7 @@ def from_wire(code: int, message: str, details: Details = NO_DETAILS) -> SwarmEr
     return error
 
 
-def told_late(error: SwarmError) -> SwarmError:
+def with_maybe_executed(error: SwarmError) -> SwarmError:
     """Return a copy of an error with ``maybe_executed`` set.
 
     Use it when an earlier attempt of the same request had an unknown outcome.

@@ -449,7 +449,9 @@ def test_long_idle_stream_resumes_after_disconnect() -> None:
             retry_budget, started_at = RetryBudget(quiet._connection), clock.monotonic()
             clock.advance(3600.0)
             assert retry_budget.is_over
-            retry_budget.broke(started_at)  # like a log stream, on which a manager sends nothing until there are lines
+            retry_budget.record_stream_closed(
+                started_at
+            )  # like a log stream, on which a manager sends nothing until there are lines
             assert not retry_budget.is_over
         await bus.close()
 

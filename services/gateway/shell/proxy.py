@@ -32,7 +32,7 @@ from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.flow_control import Inbox
 from swarmbus.kit.bus.ports import parse_address
 from swarmbus.kit.bus.reconnect import SharedConnection
-from swarmbus.kit.errors import NO_DETAILS, Details, SwarmError, Unavailable, told_late
+from swarmbus.kit.errors import NO_DETAILS, Details, SwarmError, Unavailable, with_maybe_executed
 from swarmbus.kit.messages.method import Owner
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import ManagerPeer
@@ -366,7 +366,7 @@ class _RequestState:
         self._attempts += 1
         self._maybe_executed = self._maybe_executed or error.details.maybe_executed
         if self._maybe_executed:
-            error = told_late(error)
+            error = with_maybe_executed(error)
         attempt = FailedAttempt(number=self._attempts, forwarded_to=self._destination_node, error=error)
         leader, self._attempts = await self._proxy.choose_retry_target(self._request, attempt)
         self._leader = leader or self._proxy.get_leader_if_local_hung(self._request)
