@@ -106,7 +106,7 @@ class Machine:
             port=end.port,
             plain_port=end.plain_port,
             room=overlay_namespace_address(self.id),
-            is_room_plain=bool(end.plain_port),
+            is_namespace_unencrypted=bool(end.plain_port),
         )
 
     def take(self, table: OverlayTable) -> None:

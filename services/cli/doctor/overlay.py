@@ -100,14 +100,14 @@ def check_overlay_status(status: OverlayStatus) -> Iterator[DiagnosticFinding]:
 
 def check_peer_connectivity(peers: tuple[OverlayPeer, ...], now: float) -> Iterator[DiagnosticFinding]:
     for peer in peers:
-        if now - peer.heard_at > PEER_TIMEOUT_S:
+        if now - peer.last_handshake_at > PEER_TIMEOUT_S:
             yield warning_finding(
                 "overlay",
                 f"no packets from the node at {peer.addr} for minutes: its tasks are unreachable from this node",
                 f"allow UDP between both nodes in firewalls, to port {peer.port} on that node; if it has just "
                 "started, wait a moment",
             )
-    reachable = sum(now - peer.heard_at <= PEER_TIMEOUT_S for peer in peers)
+    reachable = sum(now - peer.last_handshake_at <= PEER_TIMEOUT_S for peer in peers)
     if reachable:
         yield ok_finding("overlay", f"{reachable} of {len(peers)} other nodes are reachable")
 

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from ipaddress import ip_network
 
+from msgspec import field
+
 from swarmbus.kit.messages.method import NODES, Call, Empty, Owner, Part, declare_leader_stream, declare_node_report
 from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from swarmbus.kit.model.networking.network_rules import ROUTER
@@ -100,7 +102,7 @@ class OverlayNode(Value, frozen=True, kw_only=True):
     The node's gateway connects to remote tasks from this address, and other gateways reach the node's tasks at it.
     Empty if the tunnel runs in user space, because relaying through the node's gateway is then faster.
     """
-    is_room_plain: bool = False
+    is_namespace_unencrypted: bool = field(default=False, name="is_room_plain")
     """Whether the traffic between gateways and this node's tasks may be unencrypted when task traffic is unencrypted."""
 
 
@@ -272,7 +274,7 @@ class OverlayPeer(Value, frozen=True, kw_only=True):
 
     addr: str
     port: int
-    heard_at: float = 0.0
+    last_handshake_at: float = field(default=0.0, name="heard_at")
     """The time of the last WireGuard handshake, which occurs every two minutes. 0 if there has been none."""
 
 

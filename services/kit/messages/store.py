@@ -6,6 +6,8 @@ sent as encoded bytes. The raft process decodes them only once, when it applies 
 
 from __future__ import annotations
 
+from msgspec import field
+
 from swarmbus.kit.errors import NO_DETAILS, Details
 from swarmbus.kit.messages.method import MANAGERS, Call, Cast, Empty, Feed, Owner, Part, declare_leader_call
 from swarmbus.kit.model.ids import NodeId
@@ -212,7 +214,7 @@ class JoinReply(Value, frozen=True, kw_only=True):
     """The members to connect to."""
 
     members: tuple[Member, ...]
-    begin_anew: bool = False
+    must_rejoin: bool = field(default=False, name="begin_anew")
     """Whether the member must join again with a new log directory ID (``incarnation``).
 
     If set, this join wasn't accepted, and the member with the previous ID has been removed.

@@ -207,7 +207,7 @@ def wanted(
         held, ends, [each for each in (*remote, *namespace_addresses.items()) if each[0] not in {node_id, *ends}]
     )
     plain = _unencrypted_routes_by_node(node_id, nodes)
-    unencrypted_namespaces = {node.id for node in nodes if node.is_room_plain}
+    unencrypted_namespaces = {node.id for node in nodes if node.is_namespace_unencrypted}
     targets = [(node, address, plain.get(node, TUNNEL)) for node, address in remote]
     targets += [
         (node, address, plain.get(node, TUNNEL) if node in unencrypted_namespaces else TUNNEL)

@@ -65,7 +65,7 @@ class WireGuardTunnel(Protocol):
 
 def list_device_peers(device: WireGuardDeviceState, keys: frozenset[bytes]) -> tuple[OverlayPeer, ...]:
     return tuple(
-        OverlayPeer(addr=host, port=port, heard_at=device.last_handshake.get(key, 0.0))
+        OverlayPeer(addr=host, port=port, last_handshake_at=device.last_handshake.get(key, 0.0))
         for key, (host, port) in device.ends.items()
         if key in keys
     )

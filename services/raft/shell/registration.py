@@ -196,6 +196,6 @@ class MemberRegistration:
             await link.report(connection, error)
             raise
         link.record_success()
-        if not reply.begin_anew:
+        if not reply.must_rejoin:
             self._log.info("joined the Raft group", members=len(reply.members))
-        return not reply.begin_anew
+        return not reply.must_rejoin

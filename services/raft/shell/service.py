@@ -150,7 +150,7 @@ class StoreService:
             certificate=request.certificate,
         )
         is_accepted = await self._roster.add_or_update_member(record, is_older=request.is_older)
-        return store.JoinReply(members=self.status().members, begin_anew=not is_accepted)
+        return store.JoinReply(members=self.status().members, must_rejoin=not is_accepted)
 
     async def _handle_member_leave(self, _context: Context, request: store.LeaveRequest) -> Empty:
         await self._roster.remove_member(request.node_id)

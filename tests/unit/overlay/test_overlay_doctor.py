@@ -49,8 +49,8 @@ def test_doctor_reports_missing_overlay_requirement_with_suggested_fix() -> None
 
 def test_unresponsive_overlay_peer_is_reported_with_its_port() -> None:
     peers = (
-        OverlayPeer(addr="10.0.0.1", port=4245, heard_at=NOW - 100),
-        OverlayPeer(addr="10.0.0.2", port=4245, heard_at=NOW - PEER_TIMEOUT_S - 1),
+        OverlayPeer(addr="10.0.0.1", port=4245, last_handshake_at=NOW - 100),
+        OverlayPeer(addr="10.0.0.2", port=4245, last_handshake_at=NOW - PEER_TIMEOUT_S - 1),
         OverlayPeer(addr="10.0.0.3", port=4246),
     )
     found = list(check_peer_connectivity(peers, NOW))

@@ -53,7 +53,7 @@ def node(
         port=4245,
         plain_port=plain_port,
         room=namespace_address,
-        is_room_plain=bool(plain_port),
+        is_namespace_unencrypted=bool(plain_port),
     )
 
 
@@ -464,7 +464,7 @@ def test_gateway_traffic_stays_encrypted_when_task_networks_are_not() -> None:
         node(name, plain_port=4246, namespace_address=namespace_address)
         for name, namespace_address in NAMESPACE_ADDRESSES.items()
     ]
-    known.apply(table(*NETWORKS, far, *(replace(each, is_room_plain=False) for each in nodes)))
+    known.apply(table(*NETWORKS, far, *(replace(each, is_namespace_unencrypted=False) for each in nodes)))
     routes = known.compute_desired_kernel_state(KernelState()).routes
     assert (routes["10.0.0.11"], routes[NAMESPACE_ADDRESSES[FAR]]) == (format_unencrypted_route("addr-far"), TUNNEL)
     known.apply(table(*NETWORKS, far, *nodes))

@@ -262,7 +262,7 @@ class OverlayTableBuilder:
             port=tunnel_endpoint.port,
             plain_port=0 if _is_overlay_encrypted(view.cluster) else tunnel_endpoint.plain_port,
             room=overlay_namespace_address(node_id) if node_id in self._gateway_network_nodes else "",
-            is_room_plain=_is_gateway_network_unencrypted(view),
+            is_namespace_unencrypted=_is_gateway_network_unencrypted(view),
         )
         return _OverlayTableEntry(networks, row)
 
