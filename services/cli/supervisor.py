@@ -297,13 +297,13 @@ def _run_node(get_settings: Callable[[], NodeSettings]) -> tuple[int, str]:
     from swarmbus.supervisor.shell.run import run_node  # noqa: PLC0415
 
     # Start the fork server before loading the settings, so that it doesn't inherit their secrets.
-    template = start_fork_server()
+    fork_server = start_fork_server()
     try:
         settings = get_settings()
     except BaseException:
-        template.stop()
+        fork_server.stop()
         raise
-    return run_node(settings, template=template)
+    return run_node(settings, fork_server=fork_server)
 
 
 def _run_down_command(parsed: argparse.Namespace) -> tuple[int, str]:

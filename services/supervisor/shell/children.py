@@ -66,11 +66,11 @@ class ChildProcesses:
         changed: Callable[[], None],
         on_fatal: Callable[[ExitCode, str], None],
         command: Command | None = None,
-        template: ForkServerProcess | None = None,
+        fork_server: ForkServerProcess | None = None,
     ) -> None:
         """If ``command`` is given, it returns the command line that starts a child.
 
-        Otherwise, children are forked from a fork server. ``template`` is that fork server, if one is already running.
+        Otherwise, children are forked from a fork server. ``fork_server`` is that fork server, if one is already running.
         """
         self._clock = clock
         self._wall_offset_s = clock.wall() - clock.monotonic()
@@ -81,7 +81,9 @@ class ChildProcesses:
         self._changed = changed
         self._on_fatal = on_fatal
         self._command = command or build_child_command
-        self._template = None if command else ForkServerClient(run_dir, self._environment, self._on_forked, template)
+        self._fork_server = (
+            None if command else ForkServerClient(run_dir, self._environment, self._on_forked, fork_server)
+        )
         self._log = Log("children")
         self._children: dict[str, ChildStateMachine] = {}
         self._processes: dict[str, subprocess.Popen[bytes] | ForkedProcess] = {}
@@ -129,8 +131,8 @@ class ChildProcesses:
 
     def close(self) -> None:
         """Stop the fork server. No more children can be started afterward."""
-        if self._template is not None:
-            self._template.close()
+        if self._fork_server is not None:
+            self._fork_server.close()
 
     def kill(self) -> None:
         for name in self._children:
@@ -179,18 +181,18 @@ class ChildProcesses:
     def _spawn(self, name: str) -> None:
         # Discard any pending signal, which was meant for an earlier process that failed to start.
         self._signalled_early.pop(name, None)
-        if self._template is None:
+        if self._fork_server is None:
             self._spawn_without_fork_server(name)
         else:
-            self._template.start_process(name, self._lock.descriptor)
+            self._fork_server.start_process(name, self._lock.descriptor)
 
     def _on_forked(self, name: str, process: ForkedProcess | None) -> None:
         if process is None:
             self._spawn_without_fork_server(name)
         else:
             self._watch_for_exit(name, process)
-        if self._template is not None:
-            self._template.reap_orphans([running.pid for running in self._processes.values()])
+        if self._fork_server is not None:
+            self._fork_server.reap_orphans([running.pid for running in self._processes.values()])
 
     def _spawn_without_fork_server(self, name: str) -> None:
         try:
@@ -222,7 +224,7 @@ class ChildProcesses:
     def _send_signal(self, name: str, number: signal.Signals) -> None:
         if name in self._processes:
             self._processes[name].send_signal(number)
-        elif self._template is not None:
+        elif self._fork_server is not None:
             self._signalled_early[name] = number
 
     def _schedule_deadline_timer(self, name: str, child: ChildStateMachine) -> None:

@@ -121,7 +121,7 @@ class Node:
         ids: IdSource,
         rng: random.Random,
         command: Command | None = None,
-        template: ForkServerProcess | None = None,
+        fork_server: ForkServerProcess | None = None,
     ) -> None:
         self.stage = NodeStage.CREATED
         self._settings = settings
@@ -176,7 +176,7 @@ class Node:
             changed=self._facts.changes.notify_all,
             on_fatal=self._on_child_fatal,
             command=command,
-            template=template,
+            fork_server=fork_server,
         )
 
     # -- public interface

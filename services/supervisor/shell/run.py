@@ -26,7 +26,7 @@ from swarmbus.supervisor.shell.node import FatalChildError, Node
 
 
 def run_node(
-    settings: NodeSettings, command: Command | None = None, template: ForkServerProcess | None = None
+    settings: NodeSettings, command: Command | None = None, fork_server: ForkServerProcess | None = None
 ) -> tuple[ExitCode, str]:
     """Run a node until a signal, a stop request, or a failure. Return the exit code and a human-readable reason."""
     try:
@@ -37,11 +37,11 @@ def run_node(
     faulthandler.enable()
     if settings.no_fork:
         command = command or build_child_command
-    if command and template:
-        template.stop()
-        template = None
+    if command and fork_server:
+        fork_server.stop()
+        fork_server = None
     try:
-        return asyncio.run(_run_node_until_stopped(settings, command, template, writer))
+        return asyncio.run(_run_node_until_stopped(settings, command, fork_server, writer))
     finally:
         if writer is not None:
             writer.close()
@@ -67,12 +67,17 @@ def _load_settings_from_environment() -> NodeSettings:
 
 
 async def _run_node_until_stopped(
-    settings: NodeSettings, command: Command | None, template: ForkServerProcess | None, writer: LogWriter | None
+    settings: NodeSettings, command: Command | None, fork_server: ForkServerProcess | None, writer: LogWriter | None
 ) -> tuple[ExitCode, str]:
     if writer is not None:
         writer.start()
     node = Node(
-        settings, clock=SystemClock(), ids=SystemIds(), rng=create_system_rng(), command=command, template=template
+        settings,
+        clock=SystemClock(),
+        ids=SystemIds(),
+        rng=create_system_rng(),
+        command=command,
+        fork_server=fork_server,
     )
     log = Log("supervisor")
     signals = 0
