@@ -65,7 +65,7 @@ Probe = CommandProbe | TcpProbe | HttpProbe
 
 
 def parse_probe(container: ContainerSpec) -> Probe | None:
-    """Return the probe for a container's health check, or None if the check is absent or disabled. Raises BadCheck."""
+    """Return the probe for a container's health check, or None if the check is absent or disabled. Raises InvalidHealthCheck."""
     check = container.health_check
     match () if check is None else check.test:
         case () | ("NONE",):
@@ -114,7 +114,7 @@ class TaskPort(NamedTuple):
 
 
 def find_port(port: str, observed: Observed, node_addr: str) -> TaskPort:
-    """Return a task's TCP port by name or number, or its first one. Raises BadCheck if there is no such port."""
+    """Return a task's TCP port by name or number, or its first one. Raises InvalidHealthCheck if there is no such port."""
     if not observed.has_network:
         missing = f"port {port!r}" if port else "ports"
         raise InvalidHealthCheck(f"the task has no {missing}: it has no network")

@@ -187,7 +187,7 @@ def files_by_index(bundle: TaskBundle, numbers: Mapping[str, int]) -> Iterator[T
 
 
 def encode_secret_env_vars(bundle: TaskBundle, numbers: Mapping[str, int]) -> bytes:
-    """Return the variables that reference secrets or configs, in the format of ``FileStore.write``. Raises Rejected."""
+    """Return the variables that reference secrets or configs, in the format of ``TaskFileStore.write``. Raises Rejected."""
     entries = [substitute_ports_in_bytes(entry, numbers) for entry in bundle.secret_env]
     for entry in entries:
         name = entry.partition(b"=")[0].decode()

@@ -48,7 +48,7 @@ class HealthCheckRunner:
         self._starting_tasks = 0
 
     def validate_health_check(self, controller: Controller, driver: str, container: ContainerSpec) -> None:
-        """Verify that the task's health check can be run. Raises BadCheck or Unsupported."""
+        """Verify that the task's health check can be run. Raises InvalidHealthCheck or Unsupported."""
         probe_spec = parse_probe(container)
         if isinstance(probe_spec, health.CommandProbe) and not isinstance(controller, SupportsExec):
             raise Unsupported(driver, ("container.health_check.test",))

@@ -33,7 +33,7 @@ class PortLocator:
         """
 
     async def locate(self, port: str, observed: Observed) -> tuple[str, int]:
-        """Return the host and number of a port, given by name or number. Raises BadCheck if it isn't the task's."""
+        """Return the host and number of a port, given by name or number. Raises InvalidHealthCheck if it isn't the task's."""
         host, number, is_assigned = find_port(port, observed, self._node_addr)
         # Check that the task itself listens on the port, unless the driver reports no PID (which is optional). Skipping
         # the check is safe, because only admins can use drivers that put tasks on the host's network.

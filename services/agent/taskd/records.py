@@ -122,7 +122,7 @@ def spec_to_json(spec: TaskSpec) -> Json:
 
 
 def spec_from_json(value: object) -> TaskSpec:
-    """Parse a spec. Raises BadRecord if no task could run with it."""
+    """Parse a spec. Raises MalformedRecord if no task could run with it."""
     fields = _require_json_object(value)
     unknown = fields.keys() - set(TaskSpec._fields)
     if unknown:
@@ -152,7 +152,7 @@ def spec_from_json(value: object) -> TaskSpec:
 
 
 def validate_task_id(task_id: object) -> str:
-    """Return the ID if it is a valid directory name, and otherwise raise BadRecord."""
+    """Return the ID if it is a valid directory name, and otherwise raise MalformedRecord."""
     if not isinstance(task_id, str) or not _ID.fullmatch(task_id):
         raise MalformedRecord(f"{task_id!r} is not a task id")
     return task_id
@@ -192,7 +192,7 @@ def usage_from_json(value: object) -> TaskResourceUsage:
 
 
 def parse_json_object(text: str | bytes) -> Json:
-    """Parse one JSON object. Raises BadRecord."""
+    """Parse one JSON object. Raises MalformedRecord."""
     try:
         return _require_json_object(json.loads(text))
     except ValueError as error:

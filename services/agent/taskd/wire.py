@@ -57,7 +57,7 @@ class FrameDecoder:
         self._buffer = bytearray()
 
     def feed(self, data: bytes) -> list[Json]:
-        """Add bytes, and return the messages that they complete. After BadRecord, the stream is unusable."""
+        """Add bytes, and return the messages that they complete. After MalformedRecord, the stream is unusable."""
         self._buffer += data
         messages: list[Json] = []
         while len(self._buffer) >= _LENGTH.size:

@@ -93,7 +93,7 @@ class TransparentProxyRules:
             await asyncio.sleep(REFRESH_S)
 
     async def _verify_and_install_rules(self) -> None:
-        """Verify the rules, and install them if they are missing or changed. Raises ProgramFailed."""
+        """Verify the rules, and install them if they are missing or changed. Raises SystemCommandFailed."""
         if os.geteuid() != 0:
             raise SystemCommandFailed("transparent proxying needs root")
         with contextlib.suppress(SystemCommandFailed):
@@ -121,7 +121,7 @@ class TransparentProxyRules:
 async def add_local_routing(mark: int) -> None:
     """Deliver packets with this firewall mark locally, regardless of their destination.
 
-    Safe to call more than once. Raises ProgramFailed.
+    Safe to call more than once. Raises SystemCommandFailed.
     """
     for family in _supported_ip_family_flags():
         if not await _list_fwmark_ip_rules(family, mark):
@@ -130,7 +130,7 @@ async def add_local_routing(mark: int) -> None:
 
 
 async def remove_local_routing(mark: int) -> None:
-    """Undo ``add_local_routing``. Idempotent. Raises ProgramFailed."""
+    """Undo ``add_local_routing``. Idempotent. Raises SystemCommandFailed."""
     for family in _supported_ip_family_flags():
         if await _list_fwmark_ip_rules(family, mark):
             await system_commands.run("ip", family, "rule", "del", "fwmark", hex(mark), "lookup", str(mark))
@@ -138,7 +138,7 @@ async def remove_local_routing(mark: int) -> None:
 
 
 async def list_local_routing(mark: int) -> str:
-    """Return the listing of the rules and routes from ``add_local_routing``. Raises ProgramFailed if some are missing."""
+    """Return the listing of the rules and routes from ``add_local_routing``. Raises SystemCommandFailed if some are missing."""
     listings = [await _list_fwmark_ip_rules(family, mark) for family in _supported_ip_family_flags()]
     listings += [
         await system_commands.run("ip", family, "route", "show", "table", str(mark))

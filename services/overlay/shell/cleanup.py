@@ -11,7 +11,7 @@ from swarmbus.overlay.shell.kernel import KernelNetworking
 
 
 async def remove_node_networking(node: NodeId) -> None:
-    """Remove all of a node's network resources from this host. Idempotent. Raises ProgramFailed if any remain."""
+    """Remove all of a node's network resources from this host. Idempotent. Raises SystemCommandFailed if any remain."""
     if missing_overlay_requirement():
         return  # A host that doesn't meet the requirements can't have had overlay networks.
     kernel = KernelNetworking(node, 0)

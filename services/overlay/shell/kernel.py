@@ -113,7 +113,7 @@ class KernelNetworking:
     # -- the overlay namespace
 
     async def start(self) -> None:
-        """Set up the overlay namespace and its tunnel. Raises ProgramFailed or OSError on failure."""
+        """Set up the overlay namespace and its tunnel. Raises SystemCommandFailed or OSError on failure."""
         path = await namespaces.ensure_namespace(self.netns)
         self.mtu = max(MTU_MIN, min(MTU_MAX, await _detect_underlay_mtu() - HEADERS_BYTES))
         if self._tunnel_name not in await self._run_in_namespace("ip", "-o", "link", "show"):
@@ -548,7 +548,7 @@ def _write_sysctl(sysctl: str, value: str) -> None:
 
 
 async def _check_default_gateway_overlap(network: OverlayNetwork) -> None:
-    """Raise ProgramFailed if a network's subnet would hide the host's default gateway and its neighbors."""
+    """Raise SystemCommandFailed if a network's subnet would hide the host's default gateway and its neighbors."""
     for route in json.loads(await run("ip", "-j", "route", "show", "default")):
         router = route.get("gateway", "")
         if router and (

@@ -100,7 +100,7 @@ class SnapshotAssembler:
         self._sessions: list[ClientSession] = []
 
     def add_payload(self, payload: bytes) -> None:
-        """Add the next payload; raises BrokenSnapshot, or Outdated when a newer version wrote it."""
+        """Add the next payload; raises CorruptSnapshotError, or Outdated when a newer version wrote it."""
         try:
             part = _decoder.decode(payload)
         except msgspec.MsgspecError as error:

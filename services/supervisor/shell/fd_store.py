@@ -1,6 +1,6 @@
 """Holds duplicates of the user-facing listening sockets, so that they stay open while their process restarts.
 
-The restarted process fetches them through ``kit.bus.socket_keeper``. Under systemd, the sockets also outlive the
+The restarted process fetches them through ``kit.bus.fd_store_client``. Under systemd, the sockets also outlive the
 supervisor if the unit sets ``FileDescriptorStoreMax``. See sd_notify(3).
 """
 

@@ -77,7 +77,7 @@ class StackAccessRule(Struct, frozen=True, kw_only=True):
     """Defines how a method is handled for a stack-scoped user."""
 
     reads: tuple[str, ...] = _SERVICES
-    """The fields of ``Inventory`` to load."""
+    """The fields of ``ClusterObjectSnapshot`` to load."""
     check: Callable[[StackScope, Any], Any] = _pass_request_through
     """Returns the request to forward, or raises an error to deny it."""
     filter_reply: Callable[[StackScope, Any], Any] = StackScope.filter_reply

@@ -1,8 +1,8 @@
 """The state machine for the sequential HTTP requests and responses on one client connection.
 
 It does no I/O. Its caller, ``plane/http/flow``, puts the data from the client and the backend task in
-``HttpPeer.reader``. The caller then sends the data in ``HttpPeer.outbox``, performs the actions in ``acts`` in order,
-and reports their results.
+``HttpPeerBuffers.reader``. The caller then sends the data in ``HttpPeerBuffers.outbox``, performs the actions in
+``acts`` in order, and reports their results.
 
 ``state`` tracks the response. The request may still be arriving at the same time, which the client's reader tracks.
 

@@ -32,7 +32,7 @@ def find_service(
 ) -> PublishedPort:
     """Return the route of the service that handles a request.
 
-    Raises LocalResponse if the gateway sends the response itself, which includes the case that no service matches.
+    Raises GatewayResponse if the gateway sends the response itself, which includes the case that no service matches.
     """
     host = request.known.get(b"host", b"")
     if not (is_plain and connections.static_responses):
@@ -67,7 +67,7 @@ def require_https(service: PublishedPort, request: Request) -> None:
 
 
 def check_rate_limit(connections: ConnectionTracker, service: PublishedPort, client: str) -> None:
-    """Count a request toward a client's rate limit. Raises LocalResponse if the client exceeds the limit."""
+    """Count a request toward a client's rate limit. Raises GatewayResponse if the client exceeds the limit."""
     settings = service.settings
     if connections.client_rates is None:
         connections.client_rates = _open_rate_limit_table(connections.files.client_rates)

@@ -22,7 +22,7 @@ def find_command_path(program: str) -> str | None:
 async def run(program: str, *arguments: str, input_text: str = "", namespace: str = "") -> str:
     """Run a command and return its output.
 
-    ``namespace`` is the path of a network namespace to run it in. Raises ProgramFailed.
+    ``namespace`` is the path of a network namespace to run it in. Raises SystemCommandFailed.
     """
     path = find_command_path(program)
     if path is None:

@@ -58,7 +58,7 @@ DEPENDENCIES_MAX = 20
 INSPECTED_TASKS_MAX = 100
 """The maximum number of tasks to inspect per service. If more tasks are affected, they are assumed to share a cause."""
 BLOCKED_S = 15.0
-"""The same, for a task that waits for something that won't happen on its own. A deployment needs some of this time."""
+"""How long a task can be blocked before that counts as an issue. A normal deployment needs some of this time."""
 RECOVERED_S = 60.0
 """A task that ran for this long ended a series of failures, unless that keeps happening in a slow crash loop."""
 CRASH_LOOP_FAILURES_MIN = 3
