@@ -31,6 +31,8 @@ def python_api_page() -> str:
         "# Python client API",
         f"{RENDERED} For examples, see [Python workflows](../guides/python-workflows.md).",
         "Import the clients, functions, exceptions, and data types from `swarmbus`, as in `from swarmbus import Client`.",
+        "A name that was renamed still works, and emits a `DeprecationWarning` that names its replacement. Type checkers"
+        " know only the new names.",
         "## Clients",
         *(part for client in clients for part in _class_section(client.__name__, client, fields=False)),
         "## Client attributes",
