@@ -28,7 +28,7 @@ from swarmbus.kit.model.languages.time_format import format_timestamp
 from swarmbus.kit.model.objects import SavedVolume
 from swarmbus.kit.model.storage.volume_backups import RESTORING_PREFIX, RESULT, VOLUME_PATH_VARIABLE
 from swarmbus.kit.model.workloads.system_tasks import TESTED_VOLUME
-from swarmbus.kit.runtime.files import make_directory, sync_directory, write_atomic
+from swarmbus.kit.runtime.files import make_directory, sync_directory, sync_file_system, write_atomic
 
 _KEEPS_ATTRIBUTES: Final = (0, 18)
 """The first restic version that is known to restore the extended attributes of read-only files without root."""
@@ -154,7 +154,7 @@ def _swap_in_restored_directory(restored: Path, directory: Path, aside: Path | N
     mode = stat.S_IMODE(restored.stat().st_mode)
     # Make the directory writable, because a non-root user can't otherwise move it to another parent directory.
     restored.chmod(mode | stat.S_IWUSR)
-    os.sync()
+    sync_file_system(directory.parent)
     if aside is not None:
         directory.rename(aside)
     try:

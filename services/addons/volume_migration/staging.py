@@ -60,7 +60,7 @@ from swarmbus.addons.volume_migration.scanning import (
     walk,
 )
 from swarmbus.kit.errors import DataLoss
-from swarmbus.kit.runtime.files import make_directory
+from swarmbus.kit.runtime.files import make_directory, sync_file_system
 
 PAGE_BYTES: Final = 4096
 """The smallest hole in a sparse file that the copy preserves."""
@@ -89,12 +89,7 @@ class Staging:
             os.close(self._descriptor)
 
     def sync(self) -> None:
-        """Flush the whole file system with syncfs.
-
-        Unlike fsync, this also covers links and device nodes, and needs only one journal commit.
-        """
-        if _LIBC.syncfs(self._descriptor):
-            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        sync_file_system(self._descriptor)
 
     def available_bytes(self) -> int:
         """Return the free disk space plus the space that the received content already takes."""

@@ -55,7 +55,7 @@ from swarmbus.agent.taskd.records import User
 from swarmbus.kit.model.languages.image_names import find_image_stack, split_image
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.kit.runtime.clock import Clock
-from swarmbus.kit.runtime.files import make_directory, remove_atomically, sync_directory
+from swarmbus.kit.runtime.files import make_directory, remove_atomically, sync_directory, sync_file_system
 from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
 from swarmbus.kit.runtime.untrusted_tar import LimitedTarInfo, iter_members
 
@@ -325,7 +325,7 @@ class AppCache:
             (self._trees / tree).with_suffix(".json").write_text(json.dumps(list(map(source.get_cache_key, layers))))
             # Flush before the rename, so that an unpacked directory that has its final name is complete even after a
             # power failure.
-            os.sync()
+            sync_file_system(self._trees)
             partial_dir.rename(self._trees / tree)
             sync_directory(self._trees)
         except OSError as error:

@@ -131,6 +131,22 @@ def sync_directory(path: Path) -> None:
         os.close(descriptor)
 
 
+def sync_file_system(directory: Path | int) -> None:
+    """Flush the one file system that contains a directory, given by path or descriptor. Linux only. Raises OSError.
+
+    Unlike fsync, syncfs also covers links, device nodes, and unreadable files, and needs only one journal commit for a
+    whole tree. Linux reports write errors to syncfs since version 5.8.
+    """
+    import ctypes  # noqa: PLC0415 - most commands don't need it
+
+    descriptor = os.dup(directory) if isinstance(directory, int) else os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        if ctypes.CDLL(None, use_errno=True).syncfs(descriptor):
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    finally:
+        os.close(descriptor)
+
+
 def remove_atomically(path: Path) -> None:
     """Remove a directory atomically, so that it is either complete or absent after a crash.
 

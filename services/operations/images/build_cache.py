@@ -10,15 +10,15 @@ import json
 import os
 import shutil
 import stat
+import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from itertools import islice
 from pathlib import Path
 from tempfile import mkdtemp
 from typing import Final
 
 from swarmbus.kit.runtime.clock import Clock
-from swarmbus.kit.runtime.files import remove_atomically
+from swarmbus.kit.runtime.files import remove_atomically, sync_file_system
 
 UNUSED_S: Final = 30 * 86400.0
 """Entries that haven't been used for this long are removed."""
@@ -77,10 +77,10 @@ def get_or_build_directory(
 
 
 def _flush_directory(directory: Path) -> None:
-    """Write a directory's contents to disk. Flushing all file systems is faster only if there are many files."""
-    paths = [directory, *islice(directory.rglob("*"), _FLUSHED_FILES_MAX)]
-    if len(paths) > _FLUSHED_FILES_MAX:
-        os.sync()
+    """Write a directory's contents to disk. Flushing the whole file system is faster only if there are many files."""
+    paths = [directory, *directory.rglob("*")]
+    if len(paths) > _FLUSHED_FILES_MAX and sys.platform == "linux":
+        sync_file_system(directory)
         return
     for path in paths:
         if not path.is_symlink() and (path.is_file() or path.is_dir()):

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import ctypes
+import errno
 import os
+import sys
 from pathlib import Path
 from threading import Event
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -139,3 +143,32 @@ def test_cache_evicts_old_and_surplus_entries_unless_in_use(tmp_path: Path) -> N
     assert sorted(os.listdir(tmp_path)) == ["new", "recent", "surplus"]
     get_or_build_directory(tmp_path, "new", clock, print, entries_max=1)
     assert sorted(os.listdir(tmp_path)) == ["new", "recent"]
+
+
+def _write_many_files(directory: Path) -> None:
+    for number in range(150):
+        (directory / str(number)).touch()
+
+
+def test_build_cache_flushes_every_file_before_rename_when_syncfs_is_missing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    flushed: list[Path] = []
+    monkeypatch.setattr(sys, "platform", "darwin")
+    monkeypatch.setattr(os, "fsync", lambda descriptor: flushed.append(Path(f"/proc/self/fd/{descriptor}").readlink()))
+    entry = get_or_build_directory(tmp_path, "key", SystemClock(), _write_many_files)
+    assert len(set(flushed)) == 151
+    assert not any(path.is_relative_to(entry) for path in flushed)
+
+
+def test_build_cache_stores_no_entry_when_syncfs_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(descriptor: int) -> int:
+        ctypes.set_errno(errno.EIO)
+        return -1
+
+    with monkeypatch.context() as patch:
+        patch.setattr(ctypes, "CDLL", lambda *_, **__: SimpleNamespace(syncfs=fail))
+        with pytest.raises(OSError, match="Input/output error"):
+            get_or_build_directory(tmp_path, "key", SystemClock(), _write_many_files)
+    assert not list(tmp_path.iterdir())
+    assert len(list(get_or_build_directory(tmp_path, "key", SystemClock(), _write_many_files).iterdir())) == 150
