@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import resource
 from pathlib import Path
 
 import pytest
@@ -38,3 +39,16 @@ def test_node_joins_during_flood_of_junk_and_idle_connections(tmp_path: Path) ->
             assert hostile_peers.payloads_sent, "the hostile peers must have sent data"
         assert {each.restarts for each in node.status().processes} == {0}
         assert node.swarmctl("node", "ls").count("\n") == 3
+
+
+@pytest.mark.parametrize("flags", [(), ("--no-fork",)], ids=["fork", "no-fork"])
+def test_only_listening_processes_raise_open_file_limit(tmp_path: Path, flags: tuple[str, ...]) -> None:
+    """Tasks inherit the agent's limit, and some applications fail with a descriptor above 1,023."""
+    with Swarm(tmp_path) as swarm:
+        node = swarm.node("n1", *flags)
+        node.wrapper = FEW_FILES
+        node.start()
+        status = node.status()
+        pids = {"supervisor": status.pid} | {each.process: each.pid for each in status.processes}
+        limits = {name: resource.prlimit(pid, resource.RLIMIT_NOFILE)[0] for name, pid in pids.items()}
+        assert limits == dict.fromkeys(("supervisor", "raft", "ca", "dispatcher", "gateway"), 8192) | {"agent": 1024}

@@ -58,7 +58,7 @@ template.load()
 bus = ZmqBus(clock=SystemClock())
 assert len(os.listdir("/proc/self/task")) == 1, "a thread was started before the fork"
 async def main():
-    resource.setrlimit(resource.RLIMIT_NOFILE, (64, 64))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (64, 256))
     await bus.listen_local(sys.argv[1], Handlers().table(trusted=True), keeper=sys.argv[2])
     print(flush=True)
     await asyncio.Event().wait()
@@ -466,29 +466,9 @@ def test_dialer_disconnects_from_unresponsive_listener(tmp_path: Path) -> None:
     run_async(check())
 
 
-def test_listener_accepts_again_after_descriptor_exhaustion(tmp_path: Path) -> None:
-    async def check() -> None:
-        path = tmp_path / "a.sock"
-        Log("test").debug("a process has loaded its log before it lacks descriptors")
-        async with listening(path):
-            peer = RawPeer(path)
-            soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-            resource.setrlimit(resource.RLIMIT_NOFILE, (peer.socket.fileno() + 1, hard))
-            try:
-                with pytest.raises(TimeoutError):
-                    async with asyncio.timeout(0.05):
-                        await asyncio.get_running_loop().sock_recv(peer.socket, 1)
-            finally:
-                resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-            await peer.greet()
-            peer.socket.close()
-
-    run_async(check())
-
-
 @asynccontextmanager
 async def server_process(path: Path) -> AsyncIterator[subprocess.Popen[bytes]]:
-    """Run a listener in a process that can open only 64 descriptors."""
+    """Run a listener in a process with a soft limit of 64 descriptors and a hard limit of 256."""
     command = (sys.executable, "-c", SERVER, str(path), str(path.with_name("keeper")))
     with await asyncio.to_thread(
         subprocess.Popen, command, stdout=subprocess.PIPE, cwd=Path(__file__).parents[2]
@@ -501,37 +481,63 @@ async def server_process(path: Path) -> AsyncIterator[subprocess.Popen[bytes]]:
             server.kill()
 
 
-def test_listener_survives_descriptor_exhaustion_and_restart(tmp_path: Path) -> None:
+def test_listener_closes_connections_near_descriptor_limit_and_recovers(tmp_path: Path) -> None:
+    async def check() -> None:
+        path, peers = tmp_path / "a.sock", []
+        async with aclosing_bus() as bus, server_process(path) as server:
+            connection = await bus.dial(LocalAddress(path=str(path)))
+            for _ in range(300):
+                peers.append(RawPeer(path))
+                with contextlib.suppress(AssertionError, ConnectionError):
+                    await peers[-1].greet()
+            await eventually(lambda: 128 < len(os.listdir(f"/proc/{server.pid}/fd")) < 224)
+            assert await connection.call(ECHO, Word(number=1)) == Word(number=1)
+            for peer in peers:
+                peer.socket.close()
+            await eventually(lambda: len(os.listdir(f"/proc/{server.pid}/fd")) < 64)
+            assert await (await bus.dial(LocalAddress(path=str(path)))).call(ECHO, Word()) == Word()
+
+    run_async(check())
+
+
+def test_listener_closes_idle_connection_immediately_near_descriptor_limit(tmp_path: Path) -> None:
+    async def check() -> None:
+        path = tmp_path / "a.sock"
+        Log("test").debug("a process has loaded its log before it lacks descriptors")
+        async with listening(path, Limits(hello_timeout_s=3600)):
+            with descriptors_left(4):
+                rejected = RawPeer(path)
+                await rejected.wait_closed()
+            rejected.socket.close()
+            peer = RawPeer(path)
+            await peer.greet()
+            peer.socket.close()
+
+    run_async(check())
+
+
+def test_listener_survives_idle_flood_and_restart(tmp_path: Path) -> None:
     async def check() -> None:
         path, keeper = tmp_path / "a.sock", SocketStore()
         address = LocalAddress(path=str(path))
         keeper.open(tmp_path / "keeper")
         async with aclosing_bus() as bus:
-            async with server_process(path) as server:
-                connection = await bus.dial(address)
-                flood = [connect(str(path)) for _ in range(200)]
-                await eventually(lambda: len(os.listdir(f"/proc/{server.pid}/fd")) > 64 - SPARE_DESCRIPTORS)
+            async with server_process(path):
+                connection, flood = await bus.dial(address), []
+                for _ in range(10):
+                    flood += [connect(str(path)) for _ in range(40)]
+                    assert await (await bus.dial(address)).call(ECHO, Word()) == Word()
                 assert await connection.call(ECHO, Word(number=1)) == Word(number=1)
             # The heartbeat timeout would give a different error.
             assert "closed by the other end" in str(await connection.wait_lost())
+            flood += [connect(str(path)) for _ in range(150)]
             waiting = asyncio.ensure_future(bus.dial(address, timeout_s=scaled(DEADLINE_S)))
-            async with server_process(path) as server:  # starts with more waiting connections than descriptors
-                await eventually(lambda: len(os.listdir(f"/proc/{server.pid}/fd")) > 64 - SPARE_DESCRIPTORS)
-                for each in flood:
-                    each.close()
+            async with server_process(path):  # starts with more waiting connections than its soft limit
                 assert await (await waiting).call(ECHO, Word(number=2)) == Word(number=2)
+            for each in flood:
+                each.close()
         keeper.close()
 
-    run_async(check())
-
-
-def test_listener_works_when_kernel_lists_no_epoll_entries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def check() -> None:
-        async with listening(tmp_path / "a.sock"), aclosing_bus() as bus:
-            connection = await bus.dial(LocalAddress(path=f"{tmp_path}/a.sock"))
-            assert await connection.call(ECHO, Word(number=1)) == Word(number=1)
-
-    monkeypatch.setattr(Path, "read_text", lambda *_, **__: "")
     run_async(check())
 
 

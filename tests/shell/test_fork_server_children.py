@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import random
+import resource
 import signal
 import subprocess
 import sys
@@ -197,6 +198,24 @@ def test_fork_server_is_restarted_without_affecting_children(tmp_path: Path) -> 
         await family.end()
 
     run_async(scenario())
+
+
+@pytest.mark.parametrize("command", [None, build_child_command], ids=["fork", "no-fork"])
+def test_child_does_not_inherit_raised_open_file_limit(tmp_path: Path, command: Command | None) -> None:
+    async def scenario() -> None:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard - 1, hard))
+        family = ProbeChildren(tmp_path, command)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+        await family.start()
+        await family.seen("one")
+        assert resource.prlimit(family.pids()["one"], resource.RLIMIT_NOFILE) == (hard - 1, hard)
+        await family.end()
+
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    try:
+        run_async(scenario())
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
 def test_supervisor_acts_on_exit_code_of_forked_child(tmp_path: Path) -> None:

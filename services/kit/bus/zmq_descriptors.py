@@ -8,17 +8,20 @@ from __future__ import annotations
 
 import asyncio
 import os
+import resource
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
 from swarmbus.kit.bus.local_connect import get_peer_uid
 from swarmbus.kit.errors import Unavailable
+from swarmbus.kit.runtime.log import Log
 
 SPARE_DESCRIPTORS = 10
 """The number of free descriptors required before libzmq opens any: 5 for a new context and 4 for a connection, rounded
 up.
 """
+_WARNING_INTERVAL_S = 10.0
 
 
 def require_spare_descriptors() -> None:
@@ -32,6 +35,12 @@ def require_spare_descriptors() -> None:
                 opened.callback(os.close, os.eventfd(0))
         except OSError as error:
             raise Unavailable(f"cannot open a connection: {error.strerror}; raise the open file limit") from None
+
+
+def is_near_file_limit(descriptor: int) -> bool:
+    """Return whether the process used three quarters of its open file limit when it opened a descriptor."""
+    # The kernel allocates the lowest free number, so all lower descriptors were in use.
+    return descriptor >= resource.getrlimit(resource.RLIMIT_NOFILE)[0] * 3 // 4
 
 
 def get_inode(descriptor: int) -> int | None:
@@ -75,7 +84,11 @@ class PendingConnections:
     """Tracks accepted connections that have a time limit, oldest first.
 
     A connection that isn't removed from this set is closed when its timeout expires. If the set is full, the oldest
-    connection is closed to make space.
+    connection is closed to make space. The set holds at most a quarter of the open file limit, so that idle peers can't
+    lock others out.
+
+    While the process uses three quarters of its open file limit, each new connection is closed immediately. The last
+    quarter is for files, outgoing connections, and the connections that libzmq accepts while the event loop is busy.
     """
 
     def __init__(self, catch_up: Callable[[], None], *, timeout_s: float, limit: int) -> None:
@@ -84,6 +97,7 @@ class PendingConnections:
         self._timeout_s = timeout_s
         self._limit = limit
         self._loop = asyncio.get_running_loop()
+        self._next_warning_at = 0.0
         self._known: dict[int, tuple[int | None, asyncio.TimerHandle]] = {}
 
     def __len__(self) -> int:
@@ -94,9 +108,14 @@ class PendingConnections:
 
     def add(self, descriptor: int) -> None:
         self.remove(descriptor)
-        if len(self._known) >= self._limit:
+        files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        is_over_limit = is_near_file_limit(descriptor)
+        if is_over_limit:
+            self._warn_of_file_limit(files_max)
+        elif len(self._known) >= min(self._limit, files_max // 4):
             self._evict(next(iter(self._known)))
-        timer = self._loop.call_later(self._timeout_s, self._expire, descriptor)
+        # Use the timer for an immediate close too, because ``_expire`` first checks whether the descriptor was reused.
+        timer = self._loop.call_later(0 if is_over_limit else self._timeout_s, self._expire, descriptor)
         self._known[descriptor] = (get_inode(descriptor), timer)
 
     def remove(self, descriptor: int) -> None:
@@ -106,6 +125,11 @@ class PendingConnections:
     def clear(self) -> None:
         for descriptor in list(self._known):
             self.remove(descriptor)
+
+    def _warn_of_file_limit(self, files_max: int) -> None:
+        if self._loop.time() >= self._next_warning_at:
+            self._next_warning_at = self._loop.time() + _WARNING_INTERVAL_S
+            Log("bus").warning("closing new connections: the process is near its open file limit", limit=files_max)
 
     def _expire(self, descriptor: int) -> None:
         entry = self._known[descriptor]

@@ -32,9 +32,8 @@ from swarmbus.kit.bus.local_socket import ClaimedSocket
 from swarmbus.kit.bus.ports import format_address
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.bus.server_connection import ServerConnection, get_peer_limits
-from swarmbus.kit.bus.zmq_accept_gate import AcceptGate
 from swarmbus.kit.bus.zmq_admission import Authenticator, CurveAuthenticator, ZapHandler
-from swarmbus.kit.bus.zmq_descriptors import PendingConnections, disconnect, get_inode, peer_uid
+from swarmbus.kit.bus.zmq_descriptors import PendingConnections, disconnect, get_inode, is_near_file_limit, peer_uid
 from swarmbus.kit.bus.zmq_socket import (
     DONTWAIT,
     DRAIN_ALL,
@@ -51,10 +50,12 @@ from swarmbus.kit.errors import (
     FailedPrecondition,
     InvalidArgument,
     PermissionDenied,
+    ResourceExhausted,
     SwarmError,
     Unauthenticated,
     Unavailable,
 )
+from swarmbus.kit.runtime.host.processes import raise_descriptor_limit
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.wire import frames
 
@@ -82,11 +83,17 @@ class ListenerDependencies(NamedTuple):
 
 
 class RouterSocket(ABC):
-    """A ROUTER socket that limits its pending connections. Subclasses read its messages."""
+    """A ROUTER socket that limits its connections. Subclasses read its messages.
+
+    libzmq accepts connections in its own thread, can't be paused, and aborts the process if ``accept(2)`` on a Unix
+    socket fails with EMFILE. A process that listens therefore raises its open file limit, and ``PendingConnections``
+    closes new connections well before that limit. See design note 0021.
+    """
 
     EVENTS = zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CLOSED
 
     def __init__(self, socket: Socket, *, pending_s: float, pending_max: int) -> None:
+        raise_descriptor_limit()
         self.endpoint = ""
         self.on_closed: Callable[[], None]
         """Called after the listener has closed. The bus sets this callback to stop tracking the listener."""
@@ -281,6 +288,8 @@ class ZmqListener(RouterSocket):
         hello = read_hello(first.bytes)
         if self._closing:
             raise Unavailable("connection rejected: the listener is closing")
+        if is_near_file_limit(_get_source_descriptor(first)):  # HELLO arrived before the connection was closed.
+            raise ResourceExhausted("connection rejected: the process is near its open file limit")
         caller, certificate = self._authenticate(first, hello)
         self.connections.check_capacity(caller)
         return caller, certificate
@@ -351,11 +360,11 @@ class LocalListener(ZmqListener):
             self._release_resources()
             raise
         self.endpoint = path
-        self._gate = AcceptGate(self._socket, self._monitor, self._claimed.socket)
+        self._socket.setsockopt(zmq.USE_FD, os.dup(self._claimed.socket.fileno()))  # libzmq closes the duplicate.
+        self._socket.bind("ipc://inherited")  # With USE_FD, libzmq ignores this path.
 
     async def close(self, *, drain_s: float = 0.0) -> None:
         if not self._closing:
-            self._gate.close()
             self._claimed.close()
         await super().close(drain_s=drain_s)
 

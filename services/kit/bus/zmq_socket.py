@@ -158,11 +158,6 @@ class SocketEventMonitor:
         """Process all pending events."""
         self._reader.drain(DRAIN_ALL)
 
-    def wait(self, timeout_ms: int) -> None:
-        """Block until there is an event or the timeout expires, and then process all events."""
-        self._socket.poll(timeout_ms)
-        self.catch_up()
-
     def close(self) -> None:
         """Stop monitoring. Idempotent."""
         if not self._watched.closed:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import resource
 import signal
 import subprocess
 import sys
@@ -21,7 +22,7 @@ from swarmbus.kit.lifecycle.exit_codes import ExitCode
 from swarmbus.kit.lifecycle.settings import ENVIRONMENT_PREFIX
 from swarmbus.kit.messages.supervise import ProcessStatus
 from swarmbus.kit.runtime.clock import Clock
-from swarmbus.kit.runtime.host.processes import watch_exit
+from swarmbus.kit.runtime.host.processes import set_descriptor_limits, watch_exit
 from swarmbus.kit.runtime.log import Log
 from swarmbus.supervisor.core.child import (
     ChildDisconnected,
@@ -81,8 +82,12 @@ class ChildProcesses:
         self._changed = changed
         self._on_fatal = on_fatal
         self._command = command or build_child_command
+        self._file_limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+        """The limits from before the supervisor raised its own. Children get these, because tasks inherit the agent's."""
         self._fork_server = (
-            None if command else ForkServerClient(run_dir, self._environment, self._on_forked, fork_server)
+            None
+            if command
+            else ForkServerClient(run_dir, self._environment, self._file_limits, self._on_forked, fork_server)
         )
         self._log = Log("children")
         self._children: dict[str, ChildStateMachine] = {}
@@ -209,6 +214,7 @@ class ChildProcesses:
             self._log.error("failed to start process", child=name, cause=str(error))
             asyncio.get_running_loop().call_soon(self._dispatch_event, name, ChildExited(code=ExitCode.CRASH))
             return
+        set_descriptor_limits(process.pid, self._file_limits)
         self._watch_for_exit(name, process)
 
     def _watch_for_exit(self, name: str, process: subprocess.Popen[bytes] | ForkedProcess) -> None:

@@ -18,7 +18,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from swarmbus.kit.runtime.host.processes import hide_from_oom_killer, watch_exit
+from swarmbus.kit.runtime.host.processes import hide_from_oom_killer, set_descriptor_limits, watch_exit
 from swarmbus.kit.runtime.log import Log
 from swarmbus.supervisor import fork_server
 
@@ -100,11 +100,13 @@ class ForkServerClient:
         self,
         run_dir: Path,
         environment: Mapping[str, str],
+        file_limits: tuple[int, int],
         on_started: Callable[[str, ForkedProcess | None], None],
         first: ForkServerProcess | None,
     ) -> None:
         self._run_dir = run_dir
         self._environment = environment
+        self._file_limits = file_limits
         self._on_started = on_started
         self._log = Log("template")
         self._first = first
@@ -161,6 +163,7 @@ class ForkServerClient:
         process.connection.setblocking(False)
         setup = {"directory": str(self._run_dir), "environment": self._environment}
         try:
+            set_descriptor_limits(process.pid, self._file_limits)
             socket.send_fds(process.connection, [json.dumps(setup).encode()], [lock, sys.stderr.fileno()])
         except OSError:
             process.stop()

@@ -67,6 +67,12 @@ def raise_descriptor_limit() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
+def set_descriptor_limits(pid: int, limits: tuple[int, int]) -> None:
+    """Set the soft and hard open file limits of a child process, unless it has already exited."""
+    with suppress(ProcessLookupError):
+        resource.prlimit(pid, resource.RLIMIT_NOFILE, limits)
+
+
 async def wait_for_exit(pid: int, *, timeout_s: float) -> bool:
     """Wait for a process to exit. Return False if it's still running after the timeout."""
     exited: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
