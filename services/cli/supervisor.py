@@ -40,6 +40,7 @@ from swarmbus.kit.model.languages.flatten import get_wire_fields
 from swarmbus.kit.model.security.tokens import parse_token
 from swarmbus.kit.model.security.unlock_key import parse_unlock_key
 from swarmbus.kit.runtime.clock import SystemClock
+from swarmbus.kit.runtime.host.processes import hide_from_oom_killer
 from swarmbus.kit.runtime.text_files import read_input_line
 from swarmbus.spec.flags.checking_parser import CheckingParser
 from swarmbus.supervisor.config import OPTIONS, SECRETS, NodeSettings, parse_grace_period_s
@@ -47,6 +48,8 @@ from swarmbus.supervisor.config import OPTIONS, SECRETS, NodeSettings, parse_gra
 _EPILOG = f'You can also set each option as an environment variable {ENVIRONMENT_PREFIX}<NAME>, such as {ENVIRONMENT_PREFIX}STATE_DIR, or as\na key in a TOML settings file, such as state_dir = "/var/lib/swarmbus". Flags override the environment, which overrides the file.'
 
 RAFT_TOOL = "swarmbus.raft.tool"
+_GARBAGE_OBJECTS = 700
+"""Python's default garbage collection threshold, which commands raise while they import modules."""
 
 
 class _Parser(CheckingParser):
@@ -293,12 +296,17 @@ def _run_up_command(parsed: argparse.Namespace) -> tuple[int, str]:
 
 
 def _run_node(get_settings: Callable[[], NodeSettings]) -> tuple[int, str]:
-    from swarmbus.supervisor.shell.fork_server_client import start_fork_server  # noqa: PLC0415 - keeps --help fast
-    from swarmbus.supervisor.shell.run import run_node  # noqa: PLC0415
+    from swarmbus.supervisor.shell.children import child_environment  # noqa: PLC0415 - keeps --help fast
+    from swarmbus.supervisor.shell.fork_server_client import start_fork_server  # noqa: PLC0415
 
-    # Start the fork server before loading the settings, so that it doesn't inherit their secrets.
-    fork_server = start_fork_server()
+    hide_from_oom_killer()
+    # Start the fork server first, so that it loads its code while this process loads its own.
+    fork_server = start_fork_server(child_environment({}))
     try:
+        from swarmbus.supervisor.shell.run import run_node  # noqa: PLC0415
+
+        gc.freeze()  # Imported objects are never freed.
+        gc.set_threshold(_GARBAGE_OBJECTS)
         settings = get_settings()
     except BaseException:
         fork_server.stop()

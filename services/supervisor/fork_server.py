@@ -1,14 +1,14 @@
 """The fork server, which loads the code of a node's processes once and starts each process as a fork of itself.
 
-The first fork server is a fork of the supervisor (``run_in_fork``). It is created before the supervisor reads any
-secret or opens any file. A replacement fork server is a new interpreter,
-``python -P -m swarmbus.supervisor.fork_server``, whose standard input is a socket connected to the supervisor.
+The fork server is a new interpreter, ``python -P -m swarmbus.supervisor.fork_server``, whose standard input is a socket
+connected to the supervisor. Its arguments and environment contain no secret. Forked processes keep that command line,
+and differ in their process name (``set_process_name``).
 
 The supervisor (``shell/fork_server_client.py``) first sends the environment, working directory, and lock that the
 processes use. It then sends the name of each process to start.
 
-Invariants: a forked process is a direct child of the supervisor. It inherits only loaded modules from the fork server
-and the supervisor: no threads, sockets, random state, or secrets.
+Invariants: a forked process is a direct child of the supervisor. It inherits only loaded modules from the fork
+server: no threads, sockets, random state, or secrets.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from swarmbus.kit.messages.store import WatchItem
 from swarmbus.kit.messages.supervise import Order
 from swarmbus.kit.model.objects import Cluster, Node
 from swarmbus.kit.model.security.credential_text import redact_credentials
-from swarmbus.kit.runtime.host.processes import close_inherited_descriptors
+from swarmbus.kit.runtime.host.processes import close_inherited_descriptors, set_process_name
 from swarmbus.kit.runtime.log import load_logger, set_up
 from swarmbus.supervisor.release_snapshot import redirect_imports_to
 
@@ -89,29 +89,6 @@ def _warm_up_certificate_code() -> None:
     )
     (read,) = x509.load_pem_x509_certificates(certificate.public_bytes(Encoding.PEM))
     read.verify_directly_issued_by(certificate)
-
-
-def run_in_fork(supervisor: socket.socket, parent: int) -> NoReturn:
-    """Run the fork server in a fork of the supervisor."""
-    os.setpgid(0, 0)
-    os.dup2(supervisor.fileno(), 0)
-    os.dup2(2, 1)
-    close_inherited_descriptors()
-    _wipe_environment()
-    _set_process_title("swarmbus.supervisor.fork_server")
-    sys.argv[1:] = []
-    if not sys.flags.safe_path:
-        del sys.path[0]
-    code = 1
-    try:
-        _die_with_parent()
-        if os.getppid() == parent:
-            serve(socket.socket(fileno=os.dup(0)))
-        code = 0
-    except BaseException:  # noqa: BLE001 - the supervisor detects the exit and starts a new fork server
-        traceback.print_exc()
-    finally:
-        os._exit(code)
 
 
 def serve(supervisor: socket.socket) -> None:
@@ -207,7 +184,6 @@ def _run_process_as_main(name: str) -> NoReturn:
     devnull = os.open(os.devnull, os.O_RDONLY)
     os.dup2(devnull, 0)
     os.close(devnull)
-    _set_process_title(f"swarmbus.{name}")
     random.seed()
     gc.enable()
     del sys.modules[f"swarmbus.{name}.__main__"]
@@ -226,45 +202,8 @@ def _run_process_as_main(name: str) -> NoReturn:
         os._exit(code)
 
 
-def _set_process_title(module: str) -> None:
-    """Make ``ps`` show this module's command line, by overwriting the process's original arguments and environment.
-
-    setproctitle isn't used, because it first copies the environment to memory that is never overwritten.
-    """
-    start, end, end_of_variables = _get_argv_memory_range()
-    argv = (sys.executable.encode(), b"-P", b"-m", module.encode())
-    line = b"\0".join(argv)
-    if len(line) >= end - start:
-        # Join the arguments with spaces. If the title is longer than the original arguments, the kernel shows it only
-        # up to the first NUL.
-        line = b" ".join(argv)
-    if len(line) < end_of_variables - start:
-        ctypes.memmove(start, line.ljust(end_of_variables - start, b"\0"), end_of_variables - start)
-
-
-def _get_argv_memory_range() -> tuple[int, int, int]:
-    """Return the memory addresses of the start of the arguments, the start of the environment, and its end."""
-    with open("/proc/self/stat", encoding="utf-8") as file:
-        fields = file.read().rpartition(")")[2].split()
-    return int(fields[45]), int(fields[46]), int(fields[48])
-
-
-def _wipe_environment() -> None:
-    """Erase the environment inherited from the supervisor from memory, because it can contain a join token or an unlock
-    key.
-    """
-    for value in os.environ._data.values():  # type: ignore[attr-defined]
-        if len(value) > 1:  # Don't overwrite empty or one-byte values, because Python shares those objects globally.
-            ctypes.memset(value, 0, len(value))
-    os.environ.clear()
-    _, start, end = _get_argv_memory_range()
-    ctypes.memset(start, 0, end - start)
-
-
-def _die_with_parent() -> None:
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-
-
 if __name__ == "__main__":
-    _die_with_parent()
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+    set_process_name("fork-server")
+    close_inherited_descriptors()  # The supervisor may have inherited descriptors from systemd or a shell.
     serve(socket.socket(fileno=os.dup(0)))

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
-import gc
 import json
 import os
+import re
 import signal
 import socket
 import sys
@@ -18,17 +18,12 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from swarmbus.kit.runtime.host.processes import hide_from_oom_killer, set_descriptor_limits, watch_exit
+from swarmbus.kit.runtime.host.processes import set_descriptor_limits, watch_exit
 from swarmbus.kit.runtime.log import Log
-from swarmbus.supervisor import fork_server
 
 _PR_SET_CHILD_SUBREAPER = 36
 _REPLY_BYTES_MAX = 4096
-_GARBAGE_OBJECTS = 700
-"""Python's default garbage collection threshold.
-
-It is restored here, because CLI commands raise it while they import modules.
-"""
+_INTERPRETER_VARIABLE = re.compile("PYTHON[A-Z]+|LD_LIBRARY_PATH|LD_PRELOAD")
 
 
 class ForkedProcess:
@@ -56,31 +51,21 @@ class ForkServerProcess:
         os.waitpid(self.pid, 0)
 
 
-def start_fork_server() -> ForkServerProcess:
-    """Start the fork server as a fork of this process, which must not have read any secret or opened any file yet."""
-    hide_from_oom_killer()
-    fork_server.load()
-    # Exclude existing objects from garbage collection, so that their memory pages stay shared with forked processes.
-    gc.freeze()
-    gc.set_threshold(_GARBAGE_OBJECTS)
-    parent = os.getpid()
-    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    with theirs:
-        pid = os.fork()
-        if pid == 0:
-            fork_server.run_in_fork(theirs, parent)
-    return ForkServerProcess(pid, ours)
+def start_fork_server(environment: Mapping[str, str]) -> ForkServerProcess:
+    """Start the fork server as a new interpreter, because a fork would inherit this process's secrets. Raises OSError.
 
-
-def _spawn_fork_server(environment: Mapping[str, str]) -> ForkServerProcess:
-    """Start the fork server as a new interpreter, because this process now holds secrets that a fork must not inherit."""
+    ``environment`` must contain no secret. The variables that configure the interpreter are added to it, so that the
+    fork server finds the same libraries as this process.
+    """
+    interpreter = {name: value for name, value in os.environ.items() if _INTERPRETER_VARIABLE.fullmatch(name)}
+    python_path = os.pathsep.join(filter(None, (environment["PYTHONPATH"], interpreter.get("PYTHONPATH"))))
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with theirs:
         try:
             pid = os.posix_spawn(
                 sys.executable,
                 (sys.executable, "-P", "-m", "swarmbus.supervisor.fork_server"),
-                environment,
+                {**interpreter, **environment, "PYTHONPATH": python_path},
                 file_actions=(
                     (os.POSIX_SPAWN_DUP2, theirs.fileno(), 0),
                     (os.POSIX_SPAWN_DUP2, sys.stderr.fileno(), 1),
@@ -159,7 +144,7 @@ class ForkServerClient:
         os.waitpid(pid, os.WNOHANG)
 
     def _start_server(self, lock: int) -> None:
-        process, self._first = self._first or _spawn_fork_server(self._environment), None
+        process, self._first = self._first or start_fork_server(self._environment), None
         process.connection.setblocking(False)
         setup = {"directory": str(self._run_dir), "environment": self._environment}
         try:

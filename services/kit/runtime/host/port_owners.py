@@ -23,7 +23,7 @@ def describe_port_owner(port: int, protocol: str = "tcp") -> str:
 
 
 def _get_process_name(process: Path) -> str:
-    """Return a process's name. For ``python -m``, which the nodes of other clusters use, return the module name."""
+    """Return a process's name. For ``python -m``, which the data planes of other nodes use, return the module name."""
     name, arguments = (
         _read_text_or_empty(process / "comm").strip(),
         _read_text_or_empty(process / "cmdline").split("\0"),

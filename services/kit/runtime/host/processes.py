@@ -17,6 +17,7 @@ OOM_SCORE: Final = -900
 It isn't -1000, because that would protect even a process that leaks memory.
 """
 _OOM_SCORE_FILE: Final = Path("/proc/self/oom_score_adj")
+_PR_SET_NAME: Final = 15
 
 
 def watch_exit(pid: int, exited: Callable[[], None]) -> Callable[[], None]:
@@ -53,8 +54,15 @@ def hide_from_oom_killer() -> None:
             _OOM_SCORE_FILE.write_text(str(OOM_SCORE))
 
 
+def set_process_name(name: str) -> None:
+    """Name this process ``sb-NAME`` for ``ps``, ``top``, and ``pgrep``. The kernel stores at most 15 bytes."""
+    import ctypes  # noqa: PLC0415 - commands don't need it
+
+    ctypes.CDLL(None).prctl(_PR_SET_NAME, f"sb-{name}".encode(), 0, 0, 0)
+
+
 def close_inherited_descriptors() -> None:
-    """Close all descriptors except the standard streams, in a fork that doesn't execute another program."""
+    """Close all descriptors except the standard streams."""
     for descriptor in map(int, os.listdir("/proc/self/fd")):
         if descriptor > 2:
             with suppress(OSError):  # Ignore the error for the descriptor that listdir used, which is already closed.

@@ -1,0 +1,28 @@
+"""Tests the fork server of a real node: its processes have their own names, and none of the supervisor's secrets."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.shell.test_fork_server_children import memory_contains
+from tests.support.swarm import Swarm, command_of, processes_of
+
+pytestmark = pytest.mark.process
+
+
+def test_fork_server_and_children_have_own_names_and_no_supervisor_secrets(tmp_path: Path) -> None:
+    with Swarm(tmp_path) as swarm:
+        swarm.start("m1")
+        token, password = swarm.token("worker"), "a password in the user's shell"
+        worker = swarm.joining("w1")
+        worker.environment |= {"SWARMBUS_JOIN_TOKEN": token, "DOCKER_PASSWORD": password, "LD_API_KEY": password}
+        worker.start()
+        status = worker.status()
+        pids = {command_of(pid).split(" ")[1]: pid for pid in processes_of(worker.state_dir)}
+        assert (pids["sb-agent"], pids["sb-gateway"]) == (status.pid_of("agent"), status.pid_of("gateway"))
+        for secret in (token.encode(), password.encode()):
+            assert memory_contains(status.pid, secret), "the memory search must find the secret in the supervisor"
+            for name in ("sb-fork-server", "sb-agent", "sb-gateway"):
+                assert not memory_contains(pids[name], secret), name
