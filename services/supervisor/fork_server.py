@@ -1,8 +1,7 @@
 """The fork server, which loads the code of a node's processes once and starts each process as a fork of itself.
 
 The fork server is a new interpreter, ``python -P -m swarmbus.supervisor.fork_server``, whose standard input is a socket
-connected to the supervisor. Its arguments and environment contain no secret. Forked processes keep that command line,
-and differ in their process name (``set_process_name``).
+connected to the supervisor. Its arguments and environment contain no secret.
 
 The supervisor (``shell/fork_server_client.py``) first sends the environment, working directory, and lock that the
 processes use. It then sends the name of each process to start.
@@ -34,6 +33,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.msgpack import Decoder
+from setproctitle import setproctitle, setthreadtitle
 
 from swarmbus.kit.bus.node_key import generate_key
 from swarmbus.kit.lifecycle.settings import ProcessSettings, load_settings
@@ -42,7 +42,7 @@ from swarmbus.kit.messages.store import WatchItem
 from swarmbus.kit.messages.supervise import Order
 from swarmbus.kit.model.objects import Cluster, Node
 from swarmbus.kit.model.security.credential_text import redact_credentials
-from swarmbus.kit.runtime.host.processes import close_inherited_descriptors, set_process_name
+from swarmbus.kit.runtime.host.processes import close_inherited_descriptors
 from swarmbus.kit.runtime.log import load_logger, set_up
 from swarmbus.supervisor.release_snapshot import redirect_imports_to
 
@@ -110,7 +110,7 @@ def serve(supervisor: socket.socket) -> None:
     os.environ.update(setup["environment"])
     redirect_imports_to(os.environ["PYTHONPATH"].split(os.pathsep)[0])
     settings = load_settings(ProcessSettings)
-    set_up("template", settings.log_level, settings.log_format)
+    set_up("fork-server", settings.log_level, settings.log_format)
     while names := _receive_process_names(supervisor):
         # Import the code of all requested processes before the first fork, so that they all share it.
         results = [(name, _import_process_module(name)) for name in names]
@@ -184,6 +184,7 @@ def _run_process_as_main(name: str) -> NoReturn:
     devnull = os.open(os.devnull, os.O_RDONLY)
     os.dup2(devnull, 0)
     os.close(devnull)
+    _set_process_title(f"swarmbus.{name}")
     random.seed()
     gc.enable()
     del sys.modules[f"swarmbus.{name}.__main__"]
@@ -202,8 +203,15 @@ def _run_process_as_main(name: str) -> NoReturn:
         os._exit(code)
 
 
+def _set_process_title(module: str) -> None:
+    """Show this module's command line in ``ps``. Every release's ``node upgrade`` finds an agent by its command line."""
+    setproctitle(f"{sys.executable} -P -m {module}")
+    setthreadtitle(module)
+
+
 if __name__ == "__main__":
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-    set_process_name("fork-server")
+    # setproctitle locates the arguments on first use, which fails after a child has replaced its environment.
+    _set_process_title("swarmbus.supervisor.fork_server")
     close_inherited_descriptors()  # The supervisor may have inherited descriptors from systemd or a shell.
     serve(socket.socket(fileno=os.dup(0)))

@@ -171,8 +171,8 @@ def measure_exact_cpu_time_s(pid: int) -> float:
 
 def _process_name(pid: int) -> str:
     arguments = command_of(pid).split()
-    module = next((argument for argument in arguments if argument.startswith(("sb-", "swarmbus."))), arguments[1])
-    return module.removeprefix("sb-").removeprefix("swarmbus.").replace("cli.", "")
+    module = next((argument for argument in arguments if argument.startswith("swarmbus.")), arguments[1])
+    return module.removeprefix("swarmbus.").replace("cli.", "")
 
 
 def weight_mib(node: SwarmNode) -> float:

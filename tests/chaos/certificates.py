@@ -35,7 +35,7 @@ CERTIFICATE_LIFETIME_S = 90
 """Certificates are renewed after two thirds of this lifetime, which leaves 30 seconds for a failover and queued orders."""
 MOMENT_MAX_S = 4.0
 """The approximate duration of an order."""
-KILLED = ("sb-raft", "sb-ca", "sb-dispatcher")
+KILLED = ("swarmbus.raft", "swarmbus.ca", "swarmbus.dispatcher")
 """The processes that are active on the leader."""
 QUIET_ROUNDS = 3
 """Number of sites that are published before the first kill, as a baseline."""
@@ -103,7 +103,7 @@ def kill_leader(swarm: Swarm, visitors: HandshakeProber, site: str, moment_s: fl
         wait_until(has_started, f"the certificate for {site} is ordered")
     select.select([], [], [], moment_s)
     leader.was_killed = True
-    killed = [pid for pid in processes_of(leader.state_dir) if set(command_of(pid).split()) & set(KILLED)]
+    killed = [pid for pid in processes_of(leader.state_dir) if command_of(pid).rstrip().endswith(KILLED)]
     assert len(killed) == len(KILLED), f"{leader.name} runs {len(killed)} of {KILLED}"
     for pid in killed:
         send(pid, signal.SIGKILL)

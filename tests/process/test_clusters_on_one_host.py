@@ -48,7 +48,7 @@ def test_clusters_on_one_host_never_receive_traffic_meant_for_each_other(
         )
         publish(other, port)
         wait_until(
-            lambda: "another program listens there: sb-gateway" in why_output(other),
+            lambda: "another program listens there: swarmbus.gateway" in why_output(other),
             "the other cluster reports the port conflict",
         )
         assert "another program" not in why_output(first)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import pytest
 
+from swarmbus.operations.upgrade.discovery import discover_local_nodes
 from tests.shell.test_fork_server_children import memory_contains
 from tests.support.swarm import Swarm, command_of, processes_of
 
@@ -20,9 +22,11 @@ def test_fork_server_and_children_have_own_names_and_no_supervisor_secrets(tmp_p
         worker.environment |= {"SWARMBUS_JOIN_TOKEN": token, "DOCKER_PASSWORD": password, "LD_API_KEY": password}
         worker.start()
         status = worker.status()
-        pids = {command_of(pid).split(" ")[1]: pid for pid in processes_of(worker.state_dir)}
-        assert (pids["sb-agent"], pids["sb-gateway"]) == (status.pid_of("agent"), status.pid_of("gateway"))
+        pids = {command_of(pid).split()[-1]: pid for pid in processes_of(worker.state_dir)}
+        assert (pids["swarmbus.agent"], pids["swarmbus.gateway"]) == (status.pid_of("agent"), status.pid_of("gateway"))
+        found = [node for node in discover_local_nodes() if node.state_dir == worker.state_dir]
+        assert [node.python for node in found] == [sys.executable], "node upgrade must find a forked agent"
         for secret in (token.encode(), password.encode()):
             assert memory_contains(status.pid, secret), "the memory search must find the secret in the supervisor"
-            for name in ("sb-fork-server", "sb-agent", "sb-gateway"):
+            for name in ("swarmbus.supervisor.fork_server", "swarmbus.agent", "swarmbus.gateway"):
                 assert not memory_contains(pids[name], secret), name

@@ -189,7 +189,7 @@ def test_manager_demoted_while_down_becomes_worker_on_return(cluster: RoleCluste
     victim = next(cluster.node(name) for name in ("n2", "n3") if name != survivor.name)
     victim.kill_process("supervisor")
     wait_until(
-        lambda: not any("sb-raft" in line for line in victim.left_behind()),
+        lambda: not any("swarmbus.raft" in line for line in victim.left_behind()),
         "the demoted node's raft process has exited",
     )
     survivor.swarmctl("node", "demote", victim.name)
@@ -204,7 +204,9 @@ def test_absent_worker_rejoins_by_address_after_all_managers_changed(cluster: Ro
     cluster.set_managers("n1")
     lost = cluster.node("n4")
     lost.kill_process("supervisor")
-    wait_until(lambda: not any("sb-agent" in line for line in lost.left_behind()), "the lost node's agent has exited")
+    wait_until(
+        lambda: not any("swarmbus.agent" in line for line in lost.left_behind()), "the lost node's agent has exited"
+    )
     cluster.set_managers("n2")
     lost.start("--join-addr", cluster.node("n2").remote_api)
     cluster.set_managers("n1")

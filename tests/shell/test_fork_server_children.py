@@ -36,7 +36,7 @@ if __name__ == "__main__":
         "collects": gc.isenabled(),
         "word": os.environ.get("SWARMBUS_WORD"),
         "secret": os.environ.get("SWARMBUS_JOIN_TOKEN"),
-        "line": open("/proc/self/cmdline").read().rstrip("\\0").split("\\0")[1:],
+        "line": open("/proc/self/cmdline").read().replace("\\0", " ").split()[-3:],
         "is_main": sys.modules["__main__"].__dict__ is globals(),
         "signal": signal.getsignal(signal.SIGTERM) is signal.SIG_DFL,
     }
@@ -110,10 +110,10 @@ def memory_contains(pid: int, needle: bytes) -> bool:
     return False
 
 
-def template(family: ProbeChildren) -> int:
+def fork_server_pid(family: ProbeChildren) -> int:
     """Return the fork server's PID."""
     children = set(map(int, Path(f"/proc/self/task/{os.getpid()}/children").read_text().split()))
-    return next(pid for pid in children - set(family.pids().values()) if " sb-fork-server " in command_of(pid))
+    return next(pid for pid in children - set(family.pids().values()) if "supervisor.fork_server" in command_of(pid))
 
 
 @pytest.mark.parametrize("command", [None, build_child_command], ids=["fork", "no-fork"])
@@ -139,7 +139,7 @@ def test_forked_child_has_its_own_environment_and_inherits_no_state_from_fork_se
             "collects": True,
             "word": "said",
             "secret": None,
-            "line": ["-P", "-m", "swarmbus.one" if command else "swarmbus.supervisor.fork_server"],
+            "line": ["-P", "-m", "swarmbus.one"],
             "is_main": True,
             "signal": True,
         }
@@ -154,7 +154,7 @@ def test_fork_server_is_restarted_without_affecting_children(tmp_path: Path) -> 
         family = ProbeChildren(tmp_path)
         await family.start()
         await family.seen("one")
-        before, first = await family.seen("two"), template(family)
+        before, first = await family.seen("two"), fork_server_pid(family)
         os.kill(first, signal.SIGKILL)
         os.kill(family.pids()["one"], signal.SIGKILL)
         await eventually(lambda: family.pids().get("one", before["pid"]) != before["pid"])

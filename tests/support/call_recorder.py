@@ -29,9 +29,6 @@ def _record(call: str) -> None:
     with open("/proc/self/cmdline", encoding="utf-8") as file:
         arguments = file.read().replace("\0", " ").split()
     process = next((each.removeprefix("swarmbus.") for each in arguments if each.startswith("swarmbus.")), "other")
-    with open("/proc/self/comm", encoding="utf-8") as file:
-        name = file.read().strip()
-    process = name.removeprefix("sb-") if name.startswith("sb-") else process
     with open(_CALLS, "a", encoding="utf-8") as file:
         file.write(f"{process} {call}\n")
 

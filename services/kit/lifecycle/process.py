@@ -30,7 +30,7 @@ from swarmbus.kit.lifecycle.settings import ProcessSettings, load_settings
 from swarmbus.kit.lifecycle.supervisor_client import SupervisorClient
 from swarmbus.kit.messages.supervise import Facts
 from swarmbus.kit.runtime.clock import SystemClock
-from swarmbus.kit.runtime.host.processes import raise_descriptor_limit, set_process_name
+from swarmbus.kit.runtime.host.processes import raise_descriptor_limit
 from swarmbus.kit.runtime.ids import SystemIds, create_system_rng
 from swarmbus.kit.runtime.log import Log, set_node, set_up
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -58,7 +58,6 @@ def run_process(
     Set ``is_public`` for a process that listens on the network. Its open file limit is then raised, so that unknown
     peers can't easily exhaust it.
     """
-    set_process_name(name)
     settings = load_settings(settings_class)
     set_up(name, settings.log_level, settings.log_format)
     tracing.configure_tracing(name, settings.trace_endpoint)

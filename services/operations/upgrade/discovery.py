@@ -1,8 +1,8 @@
 """Finds the nodes that run on a host, for ``swarmctl node upgrade``. Uses only the standard library.
 
-This code usually runs as root, and any container or local user can start a process with an agent's name, arguments,
-and working directory. A process that looks like an agent is therefore only a candidate. This module executes nothing,
-and it accepts a candidate only if all of the following are true:
+This code usually runs as root, and any container or local user can start a process with an agent's arguments and
+working directory. A process that looks like an agent is therefore only a candidate. This module executes nothing, and
+it accepts a candidate only if all of the following are true:
 
 - The candidate and its parent share this process's PID namespace, user namespace, and root directory, so neither is in
   a container or sandbox.
@@ -26,8 +26,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 AGENT_ARGUMENTS = ["-m", "swarmbus.agent"]
-"""The arguments of an agent that wasn't forked, and of any agent of a release that doesn't set process names."""
-AGENT_NAME = b"sb-agent\n"
 FILE_BYTES_MAX = 64 * 1024
 CONNECT_TIMEOUT_S = 5.0
 SEALED_KEY_PREFIX = b"SWARMKEY1"
@@ -46,10 +44,9 @@ def discover_local_nodes() -> Iterator[LocalNode]:
     """Yield the nodes on this host that we have permission to inspect."""
     for process in Path("/proc").glob("[0-9]*"):
         arguments = read_process_cmdline(process)
+        if arguments[1:] not in (AGENT_ARGUMENTS, ["-P", *AGENT_ARGUMENTS]):
+            continue
         try:
-            has_agent_arguments = arguments[1:] in (AGENT_ARGUMENTS, ["-P", *AGENT_ARGUMENTS])
-            if not (has_agent_arguments or (arguments and (process / "comm").read_bytes() == AGENT_NAME)):
-                continue
             node = _verify_node_process(process, arguments[0])
         except OSError:  # Skip a process that has exited, belongs to another user, or has no state directory.
             continue
@@ -138,7 +135,10 @@ def read_process_cmdline(process: Path) -> list[str]:
         line = (process / "cmdline").read_bytes().rstrip(b"\0 ").decode(errors="replace")
     except OSError:
         return []
-    return line.split("\0") if "\0" in line else line.split()
+    if "\0" in line:
+        return line.split("\0")
+    python, found, module = line.rpartition(" -P -m ")  # A forked process has a title instead of separate arguments.
+    return [python, "-P", "-m", *module.split()] if found else line.split()
 
 
 def certificate_has_node_id(certificate: str, node_id: str) -> bool:

@@ -93,7 +93,7 @@ class ForkServerClient:
         self._environment = environment
         self._file_limits = file_limits
         self._on_started = on_started
-        self._log = Log("template")
+        self._log = Log("fork-server")
         self._first = first
         self._process: ForkServerProcess | None = None
         self._pending: list[str] = []

@@ -23,12 +23,16 @@ def describe_port_owner(port: int, protocol: str = "tcp") -> str:
 
 
 def _get_process_name(process: Path) -> str:
-    """Return a process's name. For ``python -m``, which the data planes of other nodes use, return the module name."""
+    """Return a process's name. For ``python -m``, which the nodes of other clusters use, return the module name."""
     name, arguments = (
         _read_text_or_empty(process / "comm").strip(),
-        _read_text_or_empty(process / "cmdline").split("\0"),
+        _read_text_or_empty(process / "cmdline").replace("\0", " ").split(),
     )
-    name = arguments[arguments.index("-m") + 1] if name.startswith("python") and "-m" in arguments[:-1] else name
+    name = (
+        arguments[arguments.index("-m") + 1]
+        if name.startswith(("python", "swarmbus.")) and "-m" in arguments[:-1]
+        else name
+    )
     # Sanitize the name, because the process chose it and it appears in logs and terminals.
     return "".join(each if each.isprintable() else "?" for each in name[:_NAME_CHARACTERS_MAX])
 

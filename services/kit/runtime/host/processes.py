@@ -17,7 +17,6 @@ OOM_SCORE: Final = -900
 It isn't -1000, because that would protect even a process that leaks memory.
 """
 _OOM_SCORE_FILE: Final = Path("/proc/self/oom_score_adj")
-_PR_SET_NAME: Final = 15
 
 
 def watch_exit(pid: int, exited: Callable[[], None]) -> Callable[[], None]:
@@ -52,13 +51,6 @@ def hide_from_oom_killer() -> None:
     with suppress(OSError):
         if int(_OOM_SCORE_FILE.read_text()) == 0:
             _OOM_SCORE_FILE.write_text(str(OOM_SCORE))
-
-
-def set_process_name(name: str) -> None:
-    """Name this process ``sb-NAME`` for ``ps``, ``top``, and ``pgrep``. The kernel stores at most 15 bytes."""
-    import ctypes  # noqa: PLC0415 - commands don't need it
-
-    ctypes.CDLL(None).prctl(_PR_SET_NAME, f"sb-{name}".encode(), 0, 0, 0)
 
 
 def close_inherited_descriptors() -> None:
