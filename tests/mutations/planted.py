@@ -657,6 +657,13 @@ PLANTED = (
         after="unapproved=() if is_admin else changes))",
         units=("tests/shell/test_app_variables.py",),
     ),
+    Planted(
+        description="`swarmctl run` doesn't wait for the removal of its one-off service",
+        file="services/operations/apps/one_off.py",
+        before="await client.services.remove(service.id)",
+        after="client.services.remove(service.id)",
+        units=("tests/shell/test_swarmctl_runner.py",),
+    ),
     # -- bus
     _bus(
         "bus/flow_control.py",
