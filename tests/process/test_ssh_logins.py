@@ -20,8 +20,7 @@ from swarmbus.operations.provision.add_node import HostInfo, verify_connection
 from swarmbus.operations.provision.remote_host import RemoteHost
 from swarmbus.operations.ssh.addresses import NodeLogin
 from swarmbus.operations.ssh.command import read_ssh_config
-from swarmbus.operations.ssh.link import SshLink
-from swarmbus.operations.ssh.tunnel import open_tunnel
+from swarmbus.operations.ssh.tunnel import SshLink, open_tunnel
 from tests.support.control_server import ServedSocket
 from tests.support.running import run_async
 from tests.support.ssh_machine import MISSING, SshMachine

@@ -19,9 +19,8 @@ from msgspec.structs import replace
 from swarmbus.alerts.core.notifications import AlertNotification
 from swarmbus.alerts.core.proxies import ProxySettings
 from swarmbus.alerts.shell.alert_delivery import NotificationTransport
-from swarmbus.alerts.shell.app import HANDOVER_S
+from swarmbus.alerts.shell.app import HANDOVER_S, AlertSender
 from swarmbus.alerts.shell.failures import DeliveryFailed
-from swarmbus.alerts.shell.sender import AlertSender
 from swarmbus.client.client import Client
 from swarmbus.dispatcher.core.control.alerts import find_destination
 from swarmbus.kit.bus.api import Context

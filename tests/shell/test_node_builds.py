@@ -13,8 +13,7 @@ from pathlib import Path
 import pytest
 
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
-from swarmbus.operations.images.node.language import check_native_modules, prepare_node
-from swarmbus.operations.images.node.package_managers import choose_package_manager
+from swarmbus.operations.images.node.language import check_native_modules, choose_package_manager, prepare_node
 from swarmbus.operations.images.node.version_ranges import parse_version, satisfies_range
 from swarmbus.operations.images.packaging import build_app_files
 from swarmbus.spec.apps.node import read_node_package

@@ -48,7 +48,6 @@ from swarmbus.agent.drivers.docker_state import (
     LocalImage,
     LocalVolume,
 )
-from swarmbus.agent.drivers.docker_stream import AsyncStreamAdapter
 from swarmbus.kit.errors import AlreadyExists, NotFound
 from swarmbus.kit.messages.images import RegistryImage
 from swarmbus.kit.model.ids import NodeId
@@ -60,6 +59,57 @@ from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.notifier import ChangeNotifier
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.kit.runtime.threads import await_completion
+
+# Adapts the blocking streams of the docker package to asyncio.
+
+STREAM_ITEMS_MAX = 16
+
+
+class AsyncStreamAdapter:
+    """Reads a blocking stream in a dedicated thread and passes its items to the event loop, with bounded read-ahead."""
+
+    def __init__(self, stream: CancellableStream) -> None:
+        self._stream = stream
+        self._loop = asyncio.get_running_loop()
+        self._queue: asyncio.Queue[object] = asyncio.Queue()
+        self._free_slots = threading.Semaphore(STREAM_ITEMS_MAX)
+        self._closed = False
+        threading.Thread(target=self._read_stream_in_thread, name="docker-stream", daemon=True).start()
+
+    async def items(self) -> AsyncGenerator[Any]:
+        while (item := await self._queue.get()) is not None:
+            self._free_slots.release()
+            yield item
+
+    def close(self) -> None:
+        self._closed = True
+        self._free_slots.release()
+        try:
+            self._stream.close()
+        except (OSError, AttributeError):
+            # The stream has already ended, so the docker package has no socket to shut down.
+            return
+
+    def _read_stream_in_thread(self) -> None:
+        try:
+            for item in self._stream:
+                self._free_slots.acquire()
+                if self._closed:
+                    return
+                self._enqueue_threadsafe(item)
+        except (requests.RequestException, DockerException, OSError, ValueError, AttributeError):
+            # The stream failed or was closed during a read. Treat both as a normal end of the stream, because the
+            # consumer checks the engine's state itself.
+            self._enqueue_threadsafe(None)
+        else:
+            self._enqueue_threadsafe(None)
+
+    def _enqueue_threadsafe(self, item: object) -> None:
+        try:
+            self._loop.call_soon_threadsafe(self._queue.put_nowait, item)
+        except RuntimeError:
+            self._closed = True  # The event loop is closed, so nothing can consume further items.
+
 
 CALL_TIMEOUT_S = 60
 CORES = os.cpu_count() or 1

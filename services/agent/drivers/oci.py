@@ -16,17 +16,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ctypes
 import itertools
 import os
+import re
+import shutil
 import signal
 import stat
 import zlib
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import ClassVar, Final
 
 import msgspec
+from msgspec import Struct
 
 from swarmbus.agent.core.driver_results import exit_from_code
 from swarmbus.agent.drivers.api import (
@@ -48,7 +52,6 @@ from swarmbus.agent.drivers.api import (
     UsageSource,
 )
 from swarmbus.agent.drivers.isolation import IsolationSettings
-from swarmbus.agent.drivers.oci_runtime import OciRuntime, find_runtime, is_root, mount_overlay, unmount
 from swarmbus.agent.drivers.oci_spec import (
     DRIVER,
     OPTIONS,
@@ -66,12 +69,162 @@ from swarmbus.agent.drivers.task_files import files_by_index
 from swarmbus.agent.drivers.task_logs import LogReader
 from swarmbus.agent.drivers.task_ports import ChosenPort, port_numbers_by_name
 from swarmbus.agent.drivers.taskd_client import wait_until_readable
+from swarmbus.agent.taskd.cgroups import CgroupUsageFiles
 from swarmbus.agent.taskd.records import TaskSpec
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.specs import Mount
 from swarmbus.kit.model.states import LogStream, MountType
 from swarmbus.kit.runtime.files import make_directory, write_atomic
+from swarmbus.kit.runtime.host.process_capabilities import MOUNTS, find_missing_capabilities
 from swarmbus.kit.runtime.tasks import TaskOwner
+
+# Locates and runs an OCI runtime (runc or crun), and reads its containers' cgroups.
+
+_LIBC = ctypes.CDLL(None, use_errno=True)
+_MNT_DETACH: Final = 2
+PROGRAMS: Final = ("runc", "crun")
+SYSTEM_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+CALL_TIMEOUT_S: Final = 30.0
+CALLS_MAX: Final = 4
+CGROUP_ROOT: Final = Path("/sys/fs/cgroup")
+
+
+def find_runtime() -> str | None:
+    return next((path for name in PROGRAMS if (path := shutil.which(name, path=SYSTEM_PATH)) is not None), None)
+
+
+class CommandResult(Struct, frozen=True, kw_only=True):
+    """The result of a runtime command."""
+
+    code: int
+    output: str
+    stderr: str
+
+
+class OciRuntime:
+    """A runtime and the containers of one node."""
+
+    def __init__(self, program: str, root: Path, cgroup: str) -> None:
+        self.program = program
+        self.root = root
+        self._cgroup = cgroup
+        self._calls = asyncio.Semaphore(CALLS_MAX)
+
+    def command(self, *arguments: str) -> tuple[str, ...]:
+        return (self.program, "--root", str(self.root), *arguments)
+
+    def get_cgroup_path(self, task_id: str) -> str:
+        """Return the path of a container's cgroup, relative to the root of each hierarchy."""
+        return f"{self._cgroup}/{task_id}"
+
+    async def version(self) -> str:
+        result = await self.run_command("--version")
+        if result.code != 0:
+            raise Failed(result.stderr)
+        found = re.search(r"version (\S+)", result.output)
+        return f"{Path(self.program).name} {found[1] if found else 'unknown'}"
+
+    async def kill(self, task_id: str, number: int) -> bool:
+        """Send a signal to a container's main process. Return False if there is no such process."""
+        return (await self.run_command("kill", task_id, str(int(number)))).code == 0
+
+    async def delete(self, task_id: str) -> None:
+        """Delete a container, killing it if necessary. Succeeds if it doesn't exist. Raises Temporary."""
+        result = await self.run_command("delete", "--force", task_id)
+        if result.code != 0 and "does not exist" not in result.stderr:
+            raise Temporary(result.stderr)
+        for base in _list_cgroup_roots():
+            # Try to remove the parent cgroup. This fails harmlessly while other containers are still in it.
+            with contextlib.suppress(OSError):
+                (base / self._cgroup.lstrip("/")).rmdir()
+
+    async def run_command(self, *arguments: str) -> CommandResult:
+        async with self._calls:
+            process = await asyncio.create_subprocess_exec(
+                *self.command(*arguments),
+                stdin=asyncio.subprocess.DEVNULL,
+                stdout=asyncio.subprocess.PIPE,
+                stderr=asyncio.subprocess.PIPE,
+                env={"PATH": SYSTEM_PATH},
+            )
+            try:
+                async with asyncio.timeout(CALL_TIMEOUT_S):
+                    output, stderr = await process.communicate()
+            except TimeoutError:
+                raise Temporary(f"{self.program} {arguments[0]} timed out") from None
+            finally:
+                if process.returncode is None:
+                    process.kill()
+                    await process.wait()
+        return CommandResult(
+            code=process.returncode or 0,
+            output=output.decode(errors="replace"),
+            stderr=stderr.decode(errors="replace").strip(),
+        )
+
+    def ran_out_of_memory(self, task_id: str) -> bool:
+        """Return whether the OOM killer killed a process in the container. Must be called before ``delete``."""
+        for group in _find_cgroup_directories(self.get_cgroup_path(task_id)):
+            for name in ("memory.oom_control", "memory.events"):
+                if int(_read_key_value_file(group / name).get("oom_kill", "0")):
+                    return True
+        return False
+
+    def list_cgroups(self, task_id: str) -> tuple[str, ...]:
+        return tuple(map(str, _find_cgroup_directories(self.get_cgroup_path(task_id))))
+
+    def stats(self, task_id: str) -> Stats:
+        groups = self.list_cgroups(task_id)
+        files = CgroupUsageFiles.find(groups)
+        pids = max((int(_read_text_or_empty(Path(group, "pids.current")) or 0) for group in groups), default=0)
+        try:
+            return Stats(cpu_s=files.read_cpu_seconds() or 0.0, memory_bytes=files.read_memory_bytes() or 0, pids=pids)
+        except (OSError, ValueError):
+            return Stats()  # The container was deleted in the meantime.
+
+
+def _list_cgroup_roots() -> Iterator[Path]:
+    """Yield the possible cgroup roots: the unified v2 hierarchy, and each v1 controller's hierarchy."""
+    yield CGROUP_ROOT
+    yield from sorted(path for path in CGROUP_ROOT.iterdir() if path.is_dir())
+
+
+def _find_cgroup_directories(cgroup: str) -> Iterator[Path]:
+    """Yield a container's directories in all hierarchies, v2 or v1."""
+    for base in _list_cgroup_roots():
+        path = base / cgroup.lstrip("/")
+        if path.is_dir():
+            yield path
+
+
+def _read_text_or_empty(path: Path) -> str:
+    try:
+        return path.read_text(encoding="ascii").strip()
+    except OSError:
+        return ""
+
+
+def _read_key_value_file(path: Path) -> dict[str, str]:
+    return dict(line.split(" ", 1) for line in _read_text_or_empty(path).splitlines() if " " in line)
+
+
+def mount_overlay(target: Path, options: str) -> None:
+    if _LIBC.mount(b"overlay", os.fsencode(target), b"overlay", 0, options.encode()) != 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number), str(target))
+
+
+def unmount(target: Path) -> None:
+    """Unmount the target, even if it is busy. Does nothing if it isn't mounted."""
+    while os.path.ismount(target):
+        if _LIBC.umount2(os.fsencode(target), _MNT_DETACH) != 0:
+            return
+
+
+def is_root() -> bool:
+    """Return whether this process is root and may create the mounts that containers need."""
+    return os.geteuid() == 0 and not find_missing_capabilities(MOUNTS)
+
 
 STARTED: Final = "started.fifo"
 """The FIFO to which the runtime's poststart hook writes when the container is running."""

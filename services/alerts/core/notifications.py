@@ -1,6 +1,6 @@
 """Decides which notifications are due for each alert's receiver, such as a webhook or an email address.
 
-An issue is a cluster problem that needs attention. On the leader, ``shell/sender.py`` periodically passes the list of
+An issue is a cluster problem that needs attention. On the leader, ``shell/app.py`` periodically passes the list of
 all current issues to this module.
 
 Invariants:

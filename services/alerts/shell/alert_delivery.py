@@ -1,4 +1,4 @@
-"""Delivers notifications to alert receivers over HTTP or by email. Used by ``sender``.
+"""Delivers notifications to alert receivers over HTTP or by email.
 
 Invariants: every attempt has a timeout, and error messages never contain the secret parts of a receiver's address.
 """

@@ -39,7 +39,7 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.validation.validate import validate_service_spec
 from swarmbus.kit.model.workloads.confinement import is_confined
-from swarmbus.operations.stack.confinement import check_nodes_can_confine, with_confinement
+from swarmbus.operations.stack.planner import check_nodes_can_confine, with_confinement
 from swarmbus.spec.stack.file import StackFile, parse_stack_files
 from tests.support.process_tasks import bundle_of
 

@@ -14,7 +14,6 @@ import pytest
 from swarmbus.agent.core.task_bundle import NodeFacts, TaskBundle, build_bundle
 from swarmbus.agent.drivers.api import Exit, Rejected, Unsupported
 from swarmbus.agent.drivers.docker_devices import security_options
-from swarmbus.agent.drivers.docker_logs import CHUNK_BYTES, LINE_BYTES_MAX, LogReader
 from swarmbus.agent.drivers.docker_pull import PullProgress
 from swarmbus.agent.drivers.docker_spec import EngineFeatures, build_container_config, check, ignored_log_options_note
 from swarmbus.agent.drivers.docker_state import (
@@ -24,6 +23,7 @@ from swarmbus.agent.drivers.docker_state import (
     exit_status,
     parse_engine_timestamp,
 )
+from swarmbus.agent.drivers.docker_task import CHUNK_BYTES, LINE_BYTES_MAX, LogReader
 from swarmbus.kit.model.ids import ConfigId
 from swarmbus.kit.model.objects import PortStatus
 from swarmbus.kit.model.specs import (

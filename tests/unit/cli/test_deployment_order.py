@@ -9,9 +9,9 @@ from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Endpoint, NodeStatus, Service
 from swarmbus.kit.model.states import NodeState
 from swarmbus.operations.stack.addresses import describe_address, list_published_addresses
-from swarmbus.operations.stack.host_names import find_unresolvable_names
 from swarmbus.operations.stack.order import move_steps_early, order_steps
 from swarmbus.operations.stack.plan import ServiceStep, plan_services
+from swarmbus.operations.stack.planner import find_unresolvable_names
 from swarmbus.spec.stack.file import StackFile, parse_stack_files
 from swarmbus.spec.stack.local_files import LOCAL_FILES
 from tests.support.convergence import a_node

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.operations.images.sensitive_files import contains_credentials
+from swarmbus.operations.images.source_files import contains_credentials
 
 PEM_TEMPLATE = "-----BEGIN {} KEY-----\nMIIB\n"
 KEY = PEM_TEMPLATE.format("RSA PRIVATE")

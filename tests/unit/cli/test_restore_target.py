@@ -11,7 +11,7 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume, Node, NodeDescription, NodeStatus
 from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.model.storage.local_volumes import HeldVolume, VolumeKey, build_local_volume_id, get_volume_key
-from swarmbus.operations.volume_backups.restore_target import RestoreTarget, check_volume_replaceable, choose_target
+from swarmbus.operations.volume_backups.restore import RestoreTarget, check_volume_replaceable, choose_target
 
 DATA = VolumeKey(engine="", name="data")
 

@@ -31,7 +31,7 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, expires_with_stack, expiry_label_value
-from swarmbus.operations.apps.one_off_spec import build_one_off_command, build_one_off_spec
+from swarmbus.operations.apps.one_off import build_one_off_command, build_one_off_spec
 from swarmbus.spec.stack.procfile import parse_procfile_command
 from tests.support.convergence import Swarm
 

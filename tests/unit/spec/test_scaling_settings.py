@@ -26,7 +26,7 @@ from swarmbus.kit.model.specs import NetworkAttachmentConfig, Replicated, Servic
 from swarmbus.kit.model.states import UpdateState
 from swarmbus.kit.model.validation.validate import find_service_errors
 from swarmbus.kit.model.workloads.scaling import with_fixed_replicas
-from swarmbus.operations.apps.one_off_spec import build_one_off_spec
+from swarmbus.operations.apps.one_off import build_one_off_spec
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.scaling import build_no_task_error
 from swarmbus.operations.stack.directory_deploy import _get_current_scaling

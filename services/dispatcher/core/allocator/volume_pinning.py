@@ -23,7 +23,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.allocator.repinned_tasks import replace_repinned_task
-from swarmbus.dispatcher.core.allocator.volume_placement import UNPINNED, VolumePlacement, get_move_task_placement
 from swarmbus.dispatcher.core.autoscaling.volume_hooks import find_service_to_await
 from swarmbus.dispatcher.core.orchestrator.task_replacement import build_replacement_task, is_node_lost
 from swarmbus.dispatcher.core.planning.control_loop import (
@@ -32,6 +31,7 @@ from swarmbus.dispatcher.core.planning.control_loop import (
     PlannerView,
     ReconcilePlan,
     can_node_keep_tasks,
+    is_node_up,
 )
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.tasks import NewId, is_global, is_task_active, with_desired_state
@@ -57,7 +57,7 @@ from swarmbus.kit.messages.session import ReportVolumes
 from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Cluster, LocalVolume, Node, Object, Service, SpecVersion, Task
-from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.specs import ServiceSpec, VolumeCopy
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.storage.local_volumes import (
     NAME_MAX,
@@ -69,10 +69,56 @@ from swarmbus.kit.model.storage.local_volumes import (
     get_requested_pinning,
     get_volume_key,
 )
+from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.system_tasks import find_unapplied_restore
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.view import StoreView
+
+# The placement that a new task's local volumes require, which the allocator applies.
+
+
+class VolumePlacement(Value, frozen=True, kw_only=True):
+    """The node that a task's volumes require."""
+
+    node_id: NodeId | None = None
+    """None if the task isn't pinned."""
+    is_assigned: bool = False
+    """Whether the task is assigned directly, bypassing the scheduler, which would reject a drained node."""
+    waits_for: str = ""
+    """The reason that the task can't run on that node yet."""
+    is_brief: bool = False
+    """Whether the wait is expected to be short.
+
+    The allocator polls during a short wait, because the wait can finish without any change to a node or volume.
+    """
+    awaited: Service | None = None
+    """The service that must be awake first, because the task's hooks run in one of its tasks."""
+
+
+UNPINNED = VolumePlacement()
+
+
+def get_move_task_placement(
+    view: PlannerView, service: Service, copied: VolumeCopy, volumes: list[LocalVolume]
+) -> VolumePlacement:
+    """Place a task that copies data for a volume move on the volume's current node, even if that node is drained.
+
+    The task for the final copy waits until the tasks that use the volume have stopped (see
+    ``orchestrator/volume_moves.py``).
+    """
+    for volume in volumes:
+        is_still = volume.move is not None and volume.move.service == service.id and volume.move.is_still
+        if copied.stop and not is_still:
+            return VolumePlacement(waits_for="the tasks that use the volume to stop")
+        is_available = is_node_up(view.nodes.get(volume.node_id)) and not volume.missing
+        return VolumePlacement(
+            node_id=volume.node_id,
+            is_assigned=True,
+            waits_for="" if is_available else describe_volume_wait_reason(view, volumes),
+        )
+    return VolumePlacement(waits_for=f"volume {copied.name}, which is not pinned to any node")
+
 
 WRITES_MAX = 256
 """The maximum number of one node's volumes to write to the store at a time. The rest are written later."""

@@ -1,6 +1,6 @@
 """The interface through which a route's policy inspects, rewrites, delays, or rejects HTTP requests.
 
-``plane/http/admission`` creates one ``Admission`` for each request on a route that has a policy, for HTTP/1.1 and
+``plane/http/flow`` creates one ``Admission`` for each request on a route that has a policy, for HTTP/1.1 and
 HTTP/2 alike.
 
 Invariants:

@@ -1,6 +1,6 @@
 """Holds the clients of services that can scale to zero until a task accepts connections, and requests a wake.
 
-``backend_wait_queue`` passes on the clients of routes that have ``hold_s``. A client is held whenever no task accepts
+``BackendWaitQueue`` passes on the clients of routes that have ``hold_s``. A client is held whenever no task accepts
 it, and not only if its route is asleep, so that it survives a race with a service that is being scaled to zero.
 
 Invariants:

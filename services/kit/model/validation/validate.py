@@ -59,7 +59,6 @@ from swarmbus.kit.model.storage.volume_backups import check_volume_copy_settings
 from swarmbus.kit.model.storage.volumes import GROUP
 from swarmbus.kit.model.validation.secret_variables import secret_variable_problems
 from swarmbus.kit.model.validation.spec_size_limits import spec_size_problems
-from swarmbus.kit.model.validation.template_fields import check_container_templates
 from swarmbus.kit.model.validation.template_limits import PATH_LENGTH_MAX, payload_size_problems, template_size_problems
 from swarmbus.kit.model.validation.validate_external_servers import check_external_servers
 from swarmbus.kit.model.validation.validate_ingress import check_ingress_config
@@ -70,6 +69,60 @@ from swarmbus.kit.model.workloads.confinement import find_confinement_problems
 from swarmbus.kit.model.workloads.constraints import KEYS, is_known_key, parse_constraint
 from swarmbus.kit.model.workloads.driver_fields import find_unsupported_fields
 from swarmbus.kit.model.workloads.stack_expiry import check_volumes_label
+
+# Detects template errors in a spec before any task is created.
+
+FIELDS = (
+    ".Service.ID",
+    ".Service.Name",
+    ".Service.Labels",
+    ".Node.ID",
+    ".Node.Hostname",
+    ".Node.Platform.Architecture",
+    ".Node.Platform.OS",
+    ".Task.ID",
+    ".Task.Name",
+    ".Task.Slot",
+    ".Task.Port",
+    ".Task.Volume",
+)
+"""The fields that a template can use."""
+HINT = f"""templates can use {", ".join(FIELDS)}; write {{{{"{{{{"}}}} for two braces"""
+_FIELD = re.compile(r"\{\{-?\s*(\.[\w.]*)")
+
+
+def check_container_templates(problems: Problems, path: str, container: ContainerSpec) -> None:
+    """Validate a container's templates."""
+    for name, text in _list_templated_fields(path, container):
+        error = find_template_error(text)
+        if error:
+            problems.add(name, error, text, HINT)
+
+
+def _list_templated_fields(path: str, container: ContainerSpec) -> Iterable[tuple[str, str]]:
+    """Yield the path and text of each field to validate as a template.
+
+    The command and arguments are skipped, because any braces in them may be meant for the application.
+    """
+    yield f"{path}.hostname", container.hostname
+    for index, value in enumerate(container.env):
+        yield f"{path}.env[{index}]", value
+    for index, mount in enumerate(container.mounts):
+        yield f"{path}.mounts[{index}].source", mount.source
+        yield f"{path}.mounts[{index}].target", mount.target
+
+
+def find_template_error(text: str) -> str:
+    """Return the error in a text that can contain templates, or an empty string. A lone ``}}`` is literal text."""
+    if "{{" not in text:
+        return ""
+    if "}}" not in text[text.rindex("{{") :]:
+        return "has an unclosed template: every {{ needs a matching }}"
+    for name in _FIELD.findall(text):
+        if name not in FIELDS and not name.startswith(".Service.Labels."):
+            return f"uses the unknown template field {name}"
+    return ""
+
 
 NAME_LENGTH_MAX = 63
 FILE_NAME_LENGTH_MAX = 64

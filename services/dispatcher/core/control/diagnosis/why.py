@@ -30,7 +30,6 @@ from swarmbus.dispatcher.core.control.diagnosis.canary import (
 )
 from swarmbus.dispatcher.core.control.diagnosis.certificates import diagnose_certificates
 from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyzer, PlacementResult
-from swarmbus.dispatcher.core.control.diagnosis.port_policies import diagnose_port_policies
 from swarmbus.dispatcher.core.control.diagnosis.rejected_writes import why_write_rejected
 from swarmbus.dispatcher.core.control.diagnosis.remedies import format_logs_command, format_restart_command
 from swarmbus.dispatcher.core.control.diagnosis.responses import diagnose_responses
@@ -56,6 +55,7 @@ from swarmbus.dispatcher.core.planning.control_loop import Key, PlannerView, can
 from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
+from swarmbus.dispatcher.core.sessions.route_policies import find_login_route_key, read_password_hashes
 from swarmbus.dispatcher.core.sessions.traffic import TrafficHistory
 from swarmbus.dispatcher.core.tasks import (
     CANARY_ENDED_REASON,
@@ -71,6 +71,8 @@ from swarmbus.kit.messages.routes import PortProblem
 from swarmbus.kit.messages.volumes import BACKUP_UNREACHABLE
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.languages.cron import parse_cron, parse_zone
+from swarmbus.kit.model.networking.ingress import effective_port
+from swarmbus.kit.model.networking.port_policies import HTPASSWD_HINT, parse_forward_auth
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.specs import Global, GlobalJob
 from swarmbus.kit.model.states import Availability, NodeState, Overlap, TaskState, UpdateState
@@ -80,6 +82,33 @@ from swarmbus.kit.model.workloads.constraints import parse_constraints
 from swarmbus.kit.model.workloads.images_in_use import describe_running_images
 from swarmbus.kit.model.workloads.system_tasks import Backup, classify_system_task
 from swarmbus.kit.state.view import StoreView
+
+# Explains that a port responds with status 503 because of maintenance mode, or because its login can't be checked.
+
+
+def diagnose_port_policies(view: StoreView, service: Service) -> Iterator[Finding]:
+    about = f"service {service.name}"
+    for port in () if service.endpoint is None else service.endpoint.ports:
+        http = effective_port(port, service.spec.annotations.labels).ingress.http
+        if http is None:
+            continue
+        effect = f"port {port.published_port} responds to every request with status 503"
+        if http.maintenance:
+            remedy = "remove the port's maintenance option or label"
+            yield Finding(
+                about=about, state="in maintenance mode", waits_for=f"maintenance to end: {effect}", remedy=remedy
+            )
+        if http.basic_auth_secret and not read_password_hashes(view, http.basic_auth_secret):
+            waits_for = f"a valid htpasswd file in secret {http.basic_auth_secret}: {effect}"
+            yield Finding(about=about, state="cannot check logins", waits_for=waits_for, remedy=HTPASSWD_HINT)
+        if (login := parse_forward_auth(http.forward_auth)) and not find_login_route_key(view, http.forward_auth):
+            yield Finding(
+                about=about,
+                state="cannot check logins",
+                waits_for=f"service {login.service} to publish its port {login.port}: {effect}",
+                remedy=f"run {login.service} with that port published in ingress mode, without h2c or TLS passthrough",
+            )
+
 
 _FAILED_TASK_PATTERN = re.compile(r"termination of task (\w+)")
 """Matches the task ID in the status message of a failed update (``orchestrator/rolling_update.py``)."""
