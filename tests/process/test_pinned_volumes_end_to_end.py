@@ -14,7 +14,8 @@ from tests.support.swarm import CLOCK, Swarm, SwarmNode, run_supervisor
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(240)]
-WRITE = "echo {{.Service.Name}} >>{{.Task.Volume}}/lives; exec sleep 1000000"
+WRITE = "echo {{.Service.Name}} >>{{.Task.Volume}}/lives; trap 'sleep 2; exit' TERM; sleep 1000000 & wait"
+"""Stops slowly, so that `volume rm` arrives while the task of a removed service has the volume mounted."""
 VOLUME_REPORT_TIMEOUT_S = 15.0
 """How long the leader waits for a node that hasn't reported its volumes."""
 

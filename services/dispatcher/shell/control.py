@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from typing import cast
 
@@ -70,6 +71,7 @@ from swarmbus.kit.state.redaction import redact_cluster, without_payload
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import TABLE_OF
 
+VOLUME_REMOVAL_RETRY_S = 1.0
 VOLUME_REMOVAL_TIMEOUT_S = 9.0
 """How long a request waits for a node to remove a volume."""
 
@@ -397,12 +399,17 @@ class ControlApi:
             node_id=volume.node_id,
             actor=describe_caller(context.caller),
         )
-        requests.leader.request_volume_removal(volume)
         try:
             async with asyncio.timeout(
                 min(VOLUME_REMOVAL_TIMEOUT_S, (context.remaining_s or VOLUME_REMOVAL_TIMEOUT_S) * 0.9)
             ):
-                await self._watches.wait_until(lambda: not local_volumes.volume_exists(state, volume))
+                # The node rejects the removal while a task of a removed service is still stopping, so repeat it.
+                while local_volumes.volume_exists(state, volume):
+                    local_volumes.volume_to_remove(state, request)  # The volume may have a new user or pin by now.
+                    requests.leader.request_volume_removal(volume)
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(VOLUME_REMOVAL_RETRY_S):
+                            await self._watches.wait_until(lambda: not local_volumes.volume_exists(state, volume))
         except TimeoutError:
             raise FailedPrecondition(local_volumes.removal_pending_message(state, volume)) from None
         return Empty()

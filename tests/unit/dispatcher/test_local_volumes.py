@@ -44,6 +44,20 @@ def add_copies(swarm: Swarm, *nodes: str, key: VolumeKey = DATA) -> None:
     swarm.settle()
 
 
+def test_ordinary_pin_stores_no_field_that_earlier_releases_lack() -> None:
+    swarm, node = a_database()
+    other = next(str(each) for each in swarm.state.nodes if each != node)
+    add_copies(swarm, other)
+    assert not pin(swarm, node).volume.is_chosen
+    assert not pin(swarm, other).volume.is_chosen
+
+
+def test_request_for_empty_replacement_is_recorded() -> None:
+    swarm, node = a_database()
+    other = next(str(each) for each in swarm.state.nodes if each != node)
+    assert pin(swarm, other, force=True).volume.is_chosen
+
+
 def test_pinned_volume_is_listed_as_in_use_even_when_its_task_is_not_running() -> None:
     swarm, node = a_database()
     assert users_by_node(swarm) == {node: ("db.1",)}

@@ -48,11 +48,20 @@ from swarmbus.kit.model.storage.local_volumes import (
     get_volume_reference_names,
 )
 from swarmbus.kit.model.workloads.scaling import is_asleep
-from swarmbus.kit.model.workloads.system_tasks import MoveReceive, MoveSend, classify_system_task, find_system_volume
+from swarmbus.kit.model.workloads.system_tasks import (
+    MoveReceive,
+    MoveSend,
+    Restore,
+    classify_system_task,
+    find_system_volume,
+)
 from swarmbus.kit.state.transaction import OPS_MAX, Op, build_remove_op, build_update_op, create
 from swarmbus.kit.state.view import StoreView, get_node_name
 
 VOLUME_ABANDONED_ERROR = "the task's volume was abandoned"
+
+CLOCK_SKEW_S = 60.0
+"""The tolerance for comparing a time from a node with a time from the leader."""
 
 
 class _TaskVolumeMount(Struct, frozen=True):
@@ -118,7 +127,8 @@ def pin_volume(view: StoreView, request: KeepVolumeRequest) -> tuple[RequestResu
             "newer data"
         )
     uses = [use for use in _iter_volume_mounts(view) if use.mounted.key == key]
-    pinned = replace(volume, kept=True, is_chosen=True, slot=_find_owning_slot(old, node, uses), moved_to=None)
+    is_chosen = volume.is_chosen or _must_record_choice(view, volume, old)
+    pinned = replace(volume, kept=True, is_chosen=is_chosen, slot=_find_owning_slot(old, node, uses), moved_to=None)
     ops: list[Op] = []
     if old is not None and old.id != pinned.id:
         ops.append(build_update_op(replace(old, kept=False, slot=0)))
@@ -139,6 +149,27 @@ def pin_volume(view: StoreView, request: KeepVolumeRequest) -> tuple[RequestResu
     ]
     reply = KeepVolumeReply(volume=pinned, others=tuple(sorted(others, key=lambda each: (each.service, each.slot))))
     return RequestResult(ops=tuple(ops), obj=pinned), reply
+
+
+def _must_record_choice(view: StoreView, volume: LocalVolume, old: LocalVolume | None) -> bool:
+    """Return whether a pin confirms a copy despite a late one, or requests an empty replacement.
+
+    Other pins omit ``is_chosen``, because a manager of an earlier release can't store that field.
+    """
+    key = get_volume_key(volume.held)
+    if volume.held.made_at:
+        copies = (each for each in view.local_volumes.values() if get_volume_key(each.held) == key)
+        return any(is_late_copy(each, volume) for each in copies)
+    jobs = (classify_system_task(service.spec) for service in view.services.values())
+    return old is not None and not any(isinstance(job, Restore) and job.volume == key for job in jobs)
+
+
+def is_late_copy(copy: LocalVolume, pinned: LocalVolume) -> bool:
+    """Return whether a copy has older data than the pinned one, but was reported only after that one was created."""
+    return (
+        0 < copy.held.made_at < pinned.meta.created_at - CLOCK_SKEW_S <= pinned.held.made_at
+        and copy.meta.created_at > pinned.meta.created_at
+    )
 
 
 def _list_move_services(view: StoreView, key: VolumeKey) -> Iterator[Service]:

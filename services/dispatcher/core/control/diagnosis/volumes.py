@@ -22,7 +22,7 @@ from swarmbus.dispatcher.core.control.duplicate_volumes import (
     list_volume_copies,
     stale_copy_remedy,
 )
-from swarmbus.dispatcher.core.control.local_volumes import iter_tasks_on_other_copies
+from swarmbus.dispatcher.core.control.local_volumes import is_late_copy, iter_tasks_on_other_copies
 from swarmbus.dispatcher.core.control.object_lookup import format_name_list, format_node_reference
 from swarmbus.dispatcher.core.orchestrator.global_mode import is_node_eligible
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView, can_node_keep_tasks, is_node_up
@@ -56,8 +56,6 @@ from swarmbus.kit.model.workloads.scaling import is_asleep
 from swarmbus.kit.state.view import StoreView, get_node_name
 
 PROBLEMS_MAX = 100
-CLOCK_SKEW_S = 60.0
-"""The tolerance for comparing a time from a node with a time from the leader."""
 
 
 class VolumeWaitReason(Struct, frozen=True):
@@ -296,8 +294,7 @@ def _late_copy_problems(view: StoreView) -> Iterator[VolumeProblem]:
         if (
             pinned is not None
             and not pinned.is_chosen
-            and 0 < copy.held.made_at < pinned.meta.created_at - CLOCK_SKEW_S <= pinned.held.made_at
-            and copy.meta.created_at > pinned.meta.created_at
+            and is_late_copy(copy, pinned)
             and not is_on_former_node(view, copy)
             and not any(find_tasks_using_volume(view, copy.node_id, key))
         ):
