@@ -206,6 +206,7 @@ class VolumeProblemsRequest(Value, frozen=True, kw_only=True):
     stale: bool = False
 
 
+@old_names(troubles="problems")
 class VolumeProblems(Value, frozen=True, kw_only=True):
     """Volume problems. Those that block tasks come first."""
 
