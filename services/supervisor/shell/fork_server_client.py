@@ -68,7 +68,7 @@ def start_fork_server(environment: Mapping[str, str]) -> ForkServerProcess:
                 {**interpreter, **environment, "PYTHONPATH": python_path},
                 file_actions=(
                     (os.POSIX_SPAWN_DUP2, theirs.fileno(), 0),
-                    (os.POSIX_SPAWN_DUP2, sys.stderr.fileno(), 1),
+                    (os.POSIX_SPAWN_DUP2, 2, 1),
                 ),
                 setpgroup=0,
             )
