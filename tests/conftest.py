@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, core, settings
 from hypothesis.internal.conjecture import providers
+from xdist.remote import Producer
 from xdist.scheduler import LoadFileScheduling
 
 from tests import scheduling
@@ -59,8 +60,8 @@ class UnitScheduling(LoadFileScheduling):
         return scheduling.unit_of(nodeid)
 
 
-def pytest_xdist_make_scheduler(config: pytest.Config) -> UnitScheduling | None:
-    return UnitScheduling(config) if config.getoption("--dist") == "loadfile" else None
+def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> UnitScheduling | None:
+    return UnitScheduling(config, log) if config.getoption("--dist") == "loadfile" else None
 
 
 def pytest_sessionstart() -> None:

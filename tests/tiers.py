@@ -27,6 +27,7 @@ PINNED_FILES = (
     "process/test_volume_moves.py",
     # Permissions
     "process/test_addon_privileges.py",
+    "process/test_fork_server.py",
     "process/test_host_isolation.py",
     "process/test_join_tokens.py",
     "process/test_operator_deployments.py",

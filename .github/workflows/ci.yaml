@@ -49,6 +49,8 @@ jobs:
     steps:
       - run: apt-get update && apt-get install -y bzip2 ca-certificates curl git make python3-venv
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # The upgrade tests run earlier releases from the history.
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba

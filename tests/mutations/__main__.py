@@ -61,6 +61,7 @@ SIMULATE = [
     "    if result.failure is not None:\n"
     "        print(f'FAILED simulator:{result.promise.replace(chr(32), chr(45))}'); sys.exit(1)\n",
 ]
+_controls: dict[tuple[str, ...], bool] = {}
 
 
 def main() -> int:
@@ -148,9 +149,16 @@ def _try(tree: Path, bug: Planted, number: int, tests: tuple[str, ...], *, simul
     if detection is None:
         return "SURVIVED"
     command, found = detection
-    # A parameter can contain any character, so the whole test function runs again.
-    control = _pytest((f"tests/{found.partition('[')[0]}",)) if ".py" in found else command
-    return f"BROKEN {found}" if _run(tree, control) else found
+    # A failure can depend on earlier tests, so those run again too.
+    failed_file = f"tests/{found.partition('::')[0]}"
+    control = _pytest(files[: files.index(failed_file) + 1]) if failed_file in files else command
+    return f"BROKEN {found}" if _fails_without_bug(tree, control) else found
+
+
+def _fails_without_bug(tree: Path, command: list[str]) -> bool:
+    if (key := tuple(command)) not in _controls:
+        _controls[key] = bool(_run(tree, command))
+    return _controls[key]
 
 
 def _related_first(tree: Path, bug: Planted, tests: tuple[str, ...]) -> tuple[str, ...]:
@@ -173,7 +181,20 @@ def _related_first(tree: Path, bug: Planted, tests: tuple[str, ...]) -> tuple[st
 
 def _pytest(tests: tuple[str, ...]) -> list[str]:
     # Disable per-test timeouts, because a slow test on a busy host isn't a detection. Only the whole run has a timeout.
-    return [sys.executable, "-m", "pytest", "-x", "-q", "-p", "no:cacheprovider", "-o", "timeout=0", *tests]
+    return [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-x",
+        "-q",
+        "-p",
+        "no:cacheprovider",
+        "-o",
+        "timeout=0",
+        "-m",
+        "not slow",
+        *tests,
+    ]
 
 
 def _run(tree: Path, command: list[str]) -> str:

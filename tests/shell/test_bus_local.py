@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import os
 import resource
 import socket
@@ -560,6 +561,7 @@ def test_dial_fails_cleanly_when_descriptors_are_exhausted(has_context: bool, tm
 
 @contextlib.contextmanager
 def descriptors_left(count: int) -> Iterator[None]:
+    gc.collect()  # A collection during the test would free more descriptors.
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(map(int, os.listdir("/proc/self/fd"))) + 32, hard))
     used: list[int] = []

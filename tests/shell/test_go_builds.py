@@ -6,6 +6,7 @@ import os
 import platform
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,7 @@ from tests.support.source_apps import create_build_request, write_files
 
 MAIN = 'package main\nfunc main() { println("hello") }\n'
 FILES = {"go.mod": "module example.org/shop\n", "main.go": MAIN, "cmd/jobs/main.go": MAIN}
+GO_PATH = f"{sys.prefix}/go/bin{os.pathsep}{os.environ['PATH']}"
 FAKE_GO = """#!/bin/sh
 [ "$1" != env ] || exec echo '{"GOVERSION": "go1.0", "GOROOT": "/missing", "GOPROXY": "off"}'
 mkdir -p bin && printf '#!/bin/sh\\necho %s "$@"\\n' "$GOOS $GOARCH $CGO_ENABLED $GOPROXY $4" > "$3" && chmod +x "$3"
@@ -46,8 +48,9 @@ def test_go_compiler_is_required_only_when_start_command_needs_binary_built_from
         prepare_go(create_build_request(tmp_path, {}, "gunicorn app", "bin/jobs"))
 
 
-@pytest.mark.skipif(not shutil.which("go"), reason="needs Go")
-def test_go_compiler_builds_runnable_program(tmp_path: Path) -> None:
+@pytest.mark.skipif(not shutil.which("go", path=GO_PATH), reason="needs Go: run `make test-deps`")
+def test_go_compiler_builds_runnable_program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", GO_PATH)
     request = create_build_request(tmp_path, FILES, "shop", architectures=(platform.machine(),))
     built, _ = build_app_files(request, [prepare_go(request)])
     assert subprocess.check_output(built / "bin/shop", stderr=subprocess.STDOUT) == b"hello\n"

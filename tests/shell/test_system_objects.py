@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+import swarmbus
 from swarmbus.gateway.core.authorization import reserved_labels
 from swarmbus.gateway.core.forwarding import RequestOrigin
 from swarmbus.gateway.shell.proxy import ProxiedApiRequest
@@ -356,7 +357,7 @@ def test_every_reserved_label_in_source_code_has_permission_rule() -> None:
     }
     found = {
         text
-        for file in Path(reserved_labels.__file__).parents[2].rglob("*.py")
+        for file in Path(swarmbus.__file__).parent.rglob("*.py")
         if file.name != "reserved_labels.py"
         for text in re.findall(r'"(swarmbus\.[a-z][a-z0-9._-]*)"', file.read_text())
     }

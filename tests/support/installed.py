@@ -64,6 +64,7 @@ def export_previous_release(directory: Path) -> str:
     """Export the previous release from Git history. Returns why that failed, or an empty string."""
     command = ("git", "-c", f"safe.directory={ROOT}", "archive", PREVIOUS_COMMIT, "services", "swarmbus", "packaging")
     archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
+    assert not (archive.returncode and os.environ.get("CI")), f"CI needs the whole Git history: {archive.stderr!r}"
     if not archive.returncode:
         subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
     return archive.stderr.decode().strip() if archive.returncode else ""

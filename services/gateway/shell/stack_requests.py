@@ -1,6 +1,6 @@
 """Handles requests from users whose access is limited to certain stacks.
 
-``user_requests`` calls this module. ``core.stack_permissions`` has the rules, and this module loads the cluster state
+``user_requests`` calls this module. ``core.authorization.stack_permissions`` has the rules, and this module loads the cluster state
 that they need.
 
 Invariants:

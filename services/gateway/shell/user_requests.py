@@ -4,9 +4,9 @@ The API listeners call this module after they have verified that the user's role
 
 Invariants:
 
-- The forwarded request is exactly the request that ``core.operator_permissions`` checked. To ensure this, the checked
+- The forwarded request is exactly the request that ``core.authorization.operator_permissions`` checked. To ensure this, the checked
   request is encoded again instead of forwarding the original bytes.
-- Every response that contains objects passes through ``core.redaction``.
+- Every response that contains objects passes through ``core.authorization.redaction``.
 """
 
 from __future__ import annotations
