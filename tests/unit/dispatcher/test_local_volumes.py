@@ -47,9 +47,15 @@ def add_copies(swarm: Swarm, *nodes: str, key: VolumeKey = DATA) -> None:
 def test_ordinary_pin_stores_no_field_that_earlier_releases_lack() -> None:
     swarm, node = a_database()
     other = next(str(each) for each in swarm.state.nodes if each != node)
-    add_copies(swarm, other)
     assert not pin(swarm, node).volume.is_chosen
+    add_copies(swarm, other)
     assert not pin(swarm, other).volume.is_chosen
+
+
+def test_pin_that_confirms_copy_despite_older_one_is_recorded() -> None:
+    swarm, node = a_database()
+    add_copies(swarm, next(str(each) for each in swarm.state.nodes if each != node))
+    assert pin(swarm, node).volume.is_chosen
 
 
 def test_request_for_empty_replacement_is_recorded() -> None:
