@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.cli.formatting.metrics_table import build_history_table
 from swarmbus.cli.swarmctl import main
 from swarmbus.kit.errors import NotFound, Unimplemented
 from swarmbus.kit.messages.metrics_history import METRICS, MetricsMark, MetricsPoint, ServiceMetrics
@@ -39,6 +40,13 @@ def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ServedSo
     monkeypatch.setenv("SWARM_SOCKET", server.path)
     yield server
     server.close()
+
+
+def test_shortened_list_of_changes_includes_rollback() -> None:
+    changes = (("deploy", "deployed 3"), ("canary", "canary"), ("rollback", "rolled back"), ("deploy", "deployed 4"))
+    marks = [MetricsMark(at=POINT.at, kind=kind, text=text) for kind, text in changes]
+    _, (row,) = build_history_table([POINT], 10.0, marks)
+    assert row[-1] == "deployed 3, rolled back, 1 more, deployed 4"
 
 
 def test_stats_since_prints_values_gaps_and_marks(served: ServedSocket, capsys: Capture) -> None:

@@ -37,17 +37,17 @@ def build_history_table(
     time_format = ("%m-%d " if points[-1].at - points[0].at >= 86_400 else "") + (
         "%H:%M" if row_s >= 60 else "%H:%M:%S"
     )
-    changes: list[list[str]] = [[] for _ in points]
+    changes: list[list[MetricsMark]] = [[] for _ in points]
     for mark in marks:  # A mark can precede the first point, or be newer than the last one.
-        changes[min(max(int((mark.at - points[0].at) // row_s), 0), len(points) - 1)].append(mark.text)
+        changes[min(max(int((mark.at - points[0].at) // row_s), 0), len(points) - 1)].append(mark)
     rows = [
         (
             datetime.fromtimestamp(point.at, UTC).strftime(time_format),
             *_format_values(point),
             *(_format_or_gap(format_amount, point.metrics.get(name)) for name in names),
-            *([_join_changes(texts)] if marks else []),
+            *([_join_changes(row_marks)] if marks else []),
         )
-        for point, texts in zip(points, changes, strict=True)
+        for point, row_marks in zip(points, changes, strict=True)
     ]
     return (*HEADER, *(name.upper() for name in names), *(["CHANGES"] if marks else [])), rows
 
@@ -68,5 +68,9 @@ def _format_or_gap(format_value: Callable[[float], str], value: float | None) ->
     return GAP if value is None else format_value(value)
 
 
-def _join_changes(texts: Sequence[str]) -> str:
-    return ", ".join(texts if len(texts) <= 3 else (texts[0], f"{len(texts) - 2} more", texts[-1]))
+def _join_changes(marks: Sequence[MetricsMark]) -> str:
+    """Shorten a long list to its first and last change, and the last rollback between them."""
+    if len(marks) <= 3:
+        return ", ".join(mark.text for mark in marks)
+    rollback = [mark.text for mark in marks[1:-1] if mark.kind == "rollback"][-1:]
+    return ", ".join((marks[0].text, *rollback, f"{len(marks) - 2 - len(rollback)} more", marks[-1].text))
