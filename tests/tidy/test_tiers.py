@@ -104,6 +104,7 @@ def test_pinned_files_exist() -> None:
 
 def test_recorded_cost_of_gate_fits_its_budget() -> None:
     costs = read_costs()
+    assert {run for run, _ in costs} >= {"quick", "check", "gate", "rest"}, "record a full run with TEST_COSTS"
     assert (
         0 < sum(cpu_s for (run, _), (_, cpu_s) in costs.items() if run in ("quick", "check", "gate")) < GATE_CPU_MAX_S
     )
