@@ -21,7 +21,7 @@ import pytest
 from swarmbus import BlockingClient, Client, service_spec
 from swarmbus.cli.swarmctl import main
 from swarmbus.kit.bus.api import Limits
-from swarmbus.kit.errors import AlreadyExists, Details, Unavailable
+from swarmbus.kit.errors import AlreadyExists, Details, NotFound, Unavailable
 from swarmbus.kit.messages import control
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import TaskState
@@ -169,3 +169,9 @@ def test_main_leaves_interpreter_state_unchanged(served: ServedSocket) -> None:
 def test_main_runs_outside_main_thread(served: ServedSocket) -> None:
     with ThreadPoolExecutor(1) as thread:
         assert thread.submit(main, ["service", "ls"]).result() == 0
+
+
+def test_service_ls_succeeds_when_service_is_removed_between_its_calls(served: ServedSocket, capsys: Text) -> None:
+    served.server.fail_before[control.SERVICE_STATUSES.name] = deque([NotFound("there is no service 'gone'")])
+    assert main(("service", "ls")) == 0
+    assert "0/1" in capsys.readouterr().out

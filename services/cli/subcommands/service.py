@@ -42,6 +42,7 @@ from swarmbus.cli.framework.parser import (
 )
 from swarmbus.client import parsing
 from swarmbus.client.failure_details import newest_failure
+from swarmbus.client.services import fetch_listed_statuses
 from swarmbus.kit.errors import NotFound, SwarmError
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import ServiceId
@@ -161,7 +162,7 @@ async def print_services(context: Context, services: tuple[Service, ...], flags:
     services = apply_filters(services, flags.filter, SERVICE_KEYS)
     ids = tuple(service.id for service in services)
     needed = ids and not (flags.json or flags.quiet)
-    statuses = await context.client.services.statuses(ids) if needed else ()
+    statuses = await fetch_listed_statuses(context.client.services, ids) if needed else ()
     rows = build_service_rows(services, statuses, no_trunc=flags.no_trunc, is_plain=bool(flags.format))
     show_list(context, flags, services, SERVICE_HEADER, rows)
 

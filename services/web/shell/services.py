@@ -8,6 +8,7 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from swarmbus.client.random_name import ENTROPY_BYTES, random_name
+from swarmbus.client.services import fetch_listed_statuses
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import build_spec_version_id
@@ -73,7 +74,7 @@ class ServiceHandlers:
         networks = await self._context.networks()
         if not parse_bool_query_param(request, "status") or not found:
             return json_response([to_docker.service_to_json(service, networks) for service in found])
-        statuses = await self._context.client.services.statuses(tuple(service.id for service in found))
+        statuses = await fetch_listed_statuses(self._context.client.services, tuple(service.id for service in found))
         counts = {status.service_id: status for status in statuses}
         return json_response(
             [to_docker.service_to_json(service, networks, counts.get(service.id)) for service in found]
