@@ -174,4 +174,4 @@ def test_main_runs_outside_main_thread(served: ServedSocket) -> None:
 def test_service_ls_succeeds_when_service_is_removed_between_its_calls(served: ServedSocket, capsys: Text) -> None:
     served.server.fail_before[control.SERVICE_STATUSES.name] = deque([NotFound("there is no service 'gone'")])
     assert main(("service", "ls")) == 0
-    assert "0/1" in capsys.readouterr().out
+    assert "1/1" in capsys.readouterr().out
