@@ -94,7 +94,8 @@ def _scaling(file: str, description: str, before: str, after: str, test: str) ->
 
 
 def _volumes(file: str, description: str, before: str, after: str) -> Planted:
-    path, units = f"services/dispatcher/core/{file}", ("tests/sim/test_saved_seeds.py",)
+    path = f"services/dispatcher/core/{file}"
+    units = ("tests/unit/dispatcher/test_cluster_restores.py", "tests/sim/test_saved_seeds.py")
     return Planted(description=description, file=path, before=before, after=after, units=units)
 
 
