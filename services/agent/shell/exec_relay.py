@@ -67,7 +67,7 @@ async def open_exec_session(controller: Controller, action: messages.Act, node_a
         case messages.ForwardPort(port=port):
             return await PortForwardSession.open(*await PortLocator(node_addr).locate(port, await controller.inspect()))
         case messages.Measure():
-            raise AssertionError("cannot open an exec session for a request that asks only for task statistics")
+            raise AssertionError("cannot open an exec session for a task statistics request")
 
 
 def _build_exec_command(action: messages.RunCommand) -> Command:

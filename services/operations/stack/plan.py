@@ -49,7 +49,7 @@ from swarmbus.operations.stack.versions import build_version_labels, format_shor
 from swarmbus.spec.stack.networks import DEFAULT, StackNetwork, with_network_ids
 from swarmbus.spec.stack.secrets_configs import ObjectDeployStep, resolve_secret_and_config_ids
 
-# Detects when a list in a service spec differs only in order or spelling from what ``docker stack deploy`` produced.
+# Detects when a list in a service spec differs only in order or spelling from the one of ``docker stack deploy``.
 # Migrating from Docker Swarm doesn't replace tasks: if a service's list is equivalent to the one in the file, it is
 # left unchanged.
 

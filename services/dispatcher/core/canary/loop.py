@@ -318,8 +318,8 @@ class CanaryObservation:
     def may_have_started_too_early(self) -> bool:
         """Whether the failure could come from tasks that got requests before they were listening."""
         canary = self.analysis.canary
-        refused = min(canary.errors, canary.total - sum(canary.latencies))  # Only an HTTP response has a latency.
-        return self._has_early_errors and refused >= 0.9 * canary.total
+        rejected = min(canary.errors, canary.total - sum(canary.latencies))  # Only an HTTP response has a latency.
+        return self._has_early_errors and rejected >= 0.9 * canary.total
 
     def _get_oldest_contact(self, seen_at: Mapping[NodeId, float]) -> float:
         times = (max(seen_at.get(node, 0.0), self._created_at) for node in self.slots.running.values())
