@@ -78,7 +78,9 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         update = ("--update-order", "start-first", "--update-parallelism", "0", "--update-monitor", "0.1s")
         publish = f"published={port},target=80,node=node.hostname==n1,tls-secret=site"
         web = (sys.executable, str(SUPPORT / "web_task.py"), "{{.Task.Port}}", "v1")
-        first.swarmctl(*create, *update, "--name", "web", "--publish", f"{publish},http", "--", *web)
+        # Without a health check, an update finishes before its tasks listen, and the next one already replaces them.
+        health = ("--health-tcp", "80", "--health-start-period", "5m", "--health-start-interval", "50ms")
+        first.swarmctl(*create, *update, *health, "--name", "web", "--publish", f"{publish},http", "--", *web)
         api = (sys.executable, str(SUPPORT / "grpc_task.py"), "{{.Task.Port}}")
         first.swarmctl(*create, "--name", "api", "--publish", f"{publish},path=/test.Echo,h2c", "--", *api)
         found = Site(swarm, port, pem)
