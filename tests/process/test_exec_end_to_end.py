@@ -51,6 +51,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SwarmNode]:
             ContainerSpec(command=("python3", "-c", SERVER), env=("COLOUR=red",), isolation="none"),
             port,
         )
+        wait_until(lambda: "serving" in node.swarmctl("service", "logs", "box"), "the task listens")
         yield node
 
 

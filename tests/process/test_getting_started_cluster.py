@@ -322,7 +322,7 @@ def test_write_succeeds_after_manager_loss_and_manager_rejoins(
     wait_until(cluster.settled, "the lost manager is back")
     after = lost.status()
     assert (after.node_id, after.cluster_id, after.role) == (before.node_id, before.cluster_id, before.role)
-    assert lost.swarmctl("node", "ls").count("Reachable") == 2, "the manager must be a voter again"
+    wait_until(lambda: lost.swarmctl("node", "ls").count("Reachable") == 2, "the manager is a voter again")
 
 
 def test_node_keeps_identity_after_graceful_restart(cluster: SharedCluster) -> None:

@@ -121,6 +121,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MoveCluster]:
 def create_database(node: SwarmNode) -> None:
     args = ("--isolation", "sandbox", "--driver", "process", "--mount", "type=volume,source=data,target=/data")
     node.swarmctl("service", "create", "--name", "db", *args, "--", "sh", "-c", COUNT)
+    wait_until(lambda: "yes" in node.swarmctl("volume", "ls", "--local").split(), "the volume is pinned")
 
 
 @contextmanager

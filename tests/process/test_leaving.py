@@ -109,10 +109,11 @@ def test_tasks_get_stop_signal_and_grace_period_when_node_shuts_down_with_its_ta
 ) -> None:
     """A database flushes its data when it receives the stop signal."""
     node = swarm.start("n1")
-    script = f"trap 'sleep 0.3; echo saved >{tmp_path}/$0; exit' TERM; while :; do sleep 0.1; done"
+    script = f"trap 'sleep 0.3; echo saved >{tmp_path}/$0; exit' TERM; echo ready; while :; do sleep 0.1; done"
     for name in ("one", "two"):
         program = ("--driver", "process", "--isolation", "none", "--", "sh", "-c", script, name)
         node.swarmctl("service", "create", "--name", name, *program)
+        wait_until(lambda name=name: "ready" in node.swarmctl("service", "logs", name), "the task handles SIGTERM")
     done = run_supervisor("down", "--tasks", "--state-dir", str(node.state_dir), timeout_s=60.0)
     assert done.returncode == 0, done.stderr
     assert node.wait_exit() == 0

@@ -169,6 +169,7 @@ def test_running_cluster_can_lock_unlock_and_rotate_unlock_key(swarm: Swarm) -> 
     third.start()
     first.swarmctl("node", "promote", "n3")
     wait_until(lambda: is_encrypted(node_key(third)), "the promoted node's key is encrypted again")
+    wait_until((third.state_dir / "raft" / "data.key").exists, "the promoted node has a data key")
 
     first.swarmctl("cluster", "update", "--autolock", "false")
     wait_until(

@@ -166,6 +166,14 @@ def with_three_managers(swarm: Swarm, first: SwarmNode) -> tuple[SwarmNode, Swar
     return others
 
 
+def demote(manager: SwarmNode, name: str) -> None:
+    """Demote one of three managers. A stopped manager is listed as unreachable before it loses its vote."""
+    manager.swarmctl("node", "demote", name)
+    with manager.client() as client:
+        wait_until(lambda: client.nodes.get(name).manager_status is None, "the node is no longer a Raft voter")
+    wait_until(lambda: manager.swarmctl("node", "ls").count("Reachable") == 1, "one follower remains")
+
+
 def test_listeners_reject_invalid_identities_and_disconnect_removed_node(swarm: Swarm) -> None:
     authority = Authority("our own root")
     first = start_with(authority, swarm, "n1")
@@ -177,8 +185,7 @@ def test_listeners_reject_invalid_identities_and_disconnect_removed_node(swarm: 
     assert me.role == MANAGER, "the test must remove a node with a manager certificate"
     run_async(check_rejections(authority, me.cluster_id, first, second), timeout_s=60)
     gone.stop()
-    first.swarmctl("node", "demote", "n3")
-    wait_until(lambda: first.swarmctl("node", "ls").count("Reachable") == 1, "the node is no longer a Raft voter")
+    demote(first, "n3")
     run_async(check_removal(me, lambda: first.swarmctl("node", "rm", "--force", "n3"), first, second), timeout_s=60)
     assert first.swarmctl("node", "ls").count("Ready") == 2
 
@@ -187,8 +194,7 @@ def test_removed_manager_exits_with_reason_when_restarted_with_old_certificate(s
     first = swarm.start("n1")
     _, gone = with_three_managers(swarm, first)
     gone.stop()
-    first.swarmctl("node", "demote", "n3")
-    wait_until(lambda: first.swarmctl("node", "ls").count("Reachable") == 1, "the node is no longer a Raft voter")
+    demote(first, "n3")
     first.swarmctl("node", "rm", "--force", "n3")
     gone.start(wait=False)
     gone.wait_log("this node is not a member of the cluster anymore", 60)

@@ -150,7 +150,7 @@ def test_promoted_worker_votes_and_demoted_manager_becomes_worker(cluster: RoleC
         cluster.leader_node.swarmctl("node", "promote", "n2")
         cluster.node("n2").wait_log("cannot listen")  # the node continues as a worker until it can listen
     wait_until(lambda: cluster.is_manager("n2"), "n2 is a voter and serves its control socket")
-    assert "Reachable" in cluster.node("n2").swarmctl("node", "ls")
+    wait_until(lambda: "Reachable" in cluster.node("n2").swarmctl("node", "ls"), "n2 is listed as reachable")
     cluster.leader_node.swarmctl("node", "demote", "n2")
     wait_until(lambda: cluster.is_worker("n2"), "n2 is a worker, both locally and in the cluster store")
     output = cluster.node("n2").swarmctl("node", "ls", code=1)

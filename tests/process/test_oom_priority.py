@@ -45,7 +45,7 @@ def test_node_processes_get_low_oom_score_and_tasks_get_their_configured_oom_sco
         for name, args in (("usual", ()), ("first", ("--oom-score-adj", "600"))):
             command = ("--driver", "process", "--", "sh", "-c", f"{SCORE}; {FOREVER}")
             node.swarmctl("service", "create", "--name", name, *args, *command)
-            score = int(node.swarmctl("service", "logs", "--raw", name))
+            score = int(wait_until(partial(node.swarmctl, "service", "logs", "--raw", name), "the score is logged"))
             assert score == 600 if args else own < score < 600
             assert int(node.swarmctl("exec", f"{name}.1", "sh", "-c", SCORE)) == score
 

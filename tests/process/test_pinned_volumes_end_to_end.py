@@ -14,7 +14,7 @@ from tests.support.swarm import CLOCK, Swarm, SwarmNode, run_supervisor
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(240)]
-WRITE = "echo {{.Service.Name}} >>{{.Task.Volume}}/lives; trap 'sleep 2; exit' TERM; sleep 1000000 & wait"
+WRITE = "trap 'sleep 2; exit' TERM; echo {{.Service.Name}} >>{{.Task.Volume}}/lives; sleep 1000000 & wait"
 """Stops slowly, so that `volume rm` arrives while the task of a removed service has the volume mounted."""
 VOLUME_REPORT_TIMEOUT_S = 15.0
 """How long the leader waits for a node that hasn't reported its volumes."""
@@ -48,7 +48,8 @@ def test_service_waits_for_node_that_has_its_volume(tmp_path: Path) -> None:
 
         def lives() -> list[str]:
             assert not data[other.name].exists(), "the task started without its data"
-            return (data[pinned_node.name] / "lives").read_text().split()
+            file = data[pinned_node.name] / "lives"
+            return file.read_text().split() if file.exists() else []
 
         def row(name: str) -> list[str]:
             """Return a volume's row in `volume ls`."""

@@ -16,6 +16,7 @@ from tests.support.scaled_website import (
     wait_for_responses,
 )
 from tests.support.swarm import ROOT, SWARMCTL, Swarm, SwarmNode, run_swarmctl
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
 
@@ -86,7 +87,13 @@ def test_manager_of_previous_release_makes_scaling_flags_fail(tmp_path: Path, pr
 
         old.stop()
         start_release(old, ROOT)
-        old.swarmctl("service", "update", *NEW_FLAGS[0], "web")
+
+        def is_update_accepted() -> bool:
+            done = run_swarmctl("-s", old.control_socket, "service", "update", *NEW_FLAGS[0], "web")
+            assert done.returncode == 0 or "runs an older version" in done.stderr, done.stderr
+            return done.returncode == 0
+
+        wait_until(is_update_accepted, "the upgraded manager has registered its version")
         assert "(auto 1..3)" in old.swarmctl("service", "ls")
 
 

@@ -117,7 +117,7 @@ def test_secret_variable_survives_restarts_and_rotations(tmp_path: Path) -> None
         assert "it has no secret; add it with --secret pw" in node.swarmctl(*args, "true", code=2)
         check = ("--health-cmd", f'test "$({HASH})" = "$(cat hash)" && date +%s.%N >beat', "--health-interval", "200ms")
         node.swarmctl(*args[:-3], "--secret", "pw", *check, *args[-3:], f"{HASH} | tee hash; {FOREVER}")
-        assert hash_of("hunter2-old") in logs(node)
+        wait_until(lambda: hash_of("hunter2-old") in logs(node), "the task has logged the hash of its variable")
         assert hash_of("hunter2-old") in node.swarmctl("exec", "web.1", "sh", "-c", HASH)
 
         node.kill_process("agent")

@@ -25,7 +25,7 @@ pytestmark = [
     pytest.mark.skipif(shutil.which("restic") is None, reason="restic is not installed"),
     pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
 ]
-WRITER = "echo begins >> /data/log; trap 'echo ends >> /data/log; exit' TERM; while :; do sleep 0.1; done"
+WRITER = "trap 'echo ends >> /data/log; exit' TERM; echo begins >> /data/log; while :; do sleep 0.1; done"
 
 
 @pytest.fixture(scope="module")
@@ -36,6 +36,8 @@ def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[SwarmNode,
         arguments = ("--isolation", "sandbox", "--constraint", "node.hostname==n2", "--driver", "process")
         mount = ("--mount", "type=volume,source=data,target=/data")
         manager.swarmctl("service", "create", "--name", "db", *arguments, *mount, "--", "sh", "-c", WRITER)
+        log = worker.state_dir / "worker/volumes/data/log"
+        wait_until(lambda: log.exists() and log.read_text(), "the task has written to its volume")
         manager.swarmctl("volume", "keep", "--force", "data", "n2")
         yield manager, worker
 

@@ -32,6 +32,8 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, SwarmN
         arguments = ("--isolation", "sandbox", "--constraint", "node.role==worker", "--driver", "process")
         mount = ("--mount", "type=volume,source=data,target=/data")
         found["n1"].swarmctl("service", "create", "--name", "db", *arguments, *mount, "--", "sh", "-c", COUNT)
+        source = found[wait_until(lambda: pinned_node(found), "the volume is pinned")]
+        wait_until((source.state_dir / "worker/volumes/data/log").exists, "the task has written to its volume")
         yield found
 
 
@@ -144,10 +146,16 @@ def test_drain_moves_all_volumes_of_task_and_move_fails_if_task_does_not_start(n
         filters = ("--filter", "kept=yes", "--filter", f"name={volume}")
         return manager.swarmctl("volume", "ls", "--local", *filters, "--format", "{{.On}}").strip()
 
-    source = locate("two")
+    def read_logs(node: str) -> list[str]:
+        files = [nodes[node].state_dir / "worker/volumes" / name / "log" for name in ("two", "wal")]
+        return [file.read_text() for file in files if file.exists()]
+
+    source = wait_until(lambda: locate("two"), "the volume is pinned")
+    wait_until(lambda: read_logs(source) == ["started\n"] * 2, "the task has written to both volumes")
     move(nodes, "node", "drain", "--move-volumes", source)
-    volumes = nodes[locate("two")].state_dir / "worker/volumes"
-    assert [(volumes / name / "log").read_text() for name in ("two", "wal")] == ["started\nstarted\n"] * 2
+    target = locate("two")
+    volumes = nodes[target].state_dir / "worker/volumes"
+    wait_until(lambda: read_logs(target) == ["started\nstarted\n"] * 2, "the moved task has appended to both volumes")
     records = nodes[source].state_dir / "worker/volumes.json"
     wait_until(
         lambda: (

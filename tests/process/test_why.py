@@ -83,7 +83,7 @@ def test_manager_failure_triggers_one_alert_and_suggested_commands_repair_cluste
         node.swarmctl("node", "activate", "m1")
         node.swarmctl("volume", "mv", "--force", "data", "m1")
         node.swarmctl("alert", "create", "ops", "--to", f"http://{address}/ops", "--format", "ntfy")
-        assert node.swarmctl("why") == "no issues\n"
+        wait_until(lambda: node.swarmctl("why") == "no issues\n", "the earlier issues are resolved")
 
         first.kill()
         wait_until(list_alerts, "the alert has arrived", timeout_s=150)
