@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from msgspec.structs import replace
 
 from swarmbus.agent.drivers.api import EngineVolume, EngineVolumes, Rejected
 from swarmbus.agent.drivers.local_volumes import make_volumes
@@ -21,6 +22,7 @@ from swarmbus.kit.runtime.tasks import TaskOwner
 from tests.shell.test_agent_foreign_writers import SPEC
 from tests.support.agents import make_task, one_world, task_id
 from tests.support.running import run_async
+from tests.support.waiting import eventually
 
 DATA = VolumeKey(engine="docker", name="data")
 
@@ -40,6 +42,39 @@ def test_task_is_rejected_when_required_volume_is_gone(tmp_path: Path, required,
             world.dispatcher.required_volumes = required
             world.dispatcher.assign(make_task(), specs=(SPEC,))
             await world.dispatcher.saw(task_id(1), state)
+
+    run_async(scenario())
+
+
+@pytest.mark.parametrize("read_only", [False, True])
+@pytest.mark.parametrize(
+    ("state", "restarts"), [(TaskState.READY, False), (TaskState.READY, True), (TaskState.PREPARING, True)]
+)
+def test_task_does_not_start_when_volume_is_replaced_after_first_check(tmp_path: Path, state, restarts, read_only):
+    volume = tmp_path / "worker" / "volumes" / "data"
+    volume.mkdir(parents=True)
+    (volume / "rows").touch()
+    container = replace(SPEC.task.container, mounts=(replace(SPEC.task.container.mounts[0], read_only=read_only),))
+    options = {"prepare_delay": "1"} if state is TaskState.PREPARING else {}
+    spec = replace(SPEC, task=replace(SPEC.task, container=container, driver_options=options))
+
+    async def scenario() -> None:
+        async with one_world(tmp_path) as world, AsyncExitStack() as agent:
+            dispatcher = world.dispatcher
+            dispatcher.required_volumes = dispatcher.pinned_volumes = ("data",)
+            await agent.enter_async_context(world.agent())
+            await eventually((tmp_path / "worker" / "volumes.json").exists)
+            dispatcher.assign(replace(make_task(), desired_state=TaskState.READY), specs=(spec,))
+            await eventually(lambda: (dispatcher.state(task_id(1)) or TaskState.NEW) >= state)
+            if restarts:
+                await agent.aclose()
+            volume.rename(tmp_path / "detached")
+            volume.mkdir()
+            dispatcher.assign(make_task(), specs=(spec,))
+            if restarts:
+                await agent.enter_async_context(world.agent())
+            await eventually(lambda: dispatcher.state(task_id(1)) >= TaskState.RUNNING)
+            assert "its volume data is missing" in dispatcher.status(task_id(1)).error
 
     run_async(scenario())
 

@@ -37,6 +37,8 @@ from swarmbus.kit.model.validation.template_limits import mount_source_template_
 SWARM_RESTART_S = 10.0
 """How long an exited container of a Docker Swarm service counts as a writer, because Swarm may be replacing it."""
 
+NO_ASSIGNMENT_MESSAGE = "blocked until the leader has sent the task's assignment"
+
 
 class WritableLocation(NamedTuple):
     """A volume or host directory that a task writes to and that the task's replacement also uses."""
@@ -127,7 +129,7 @@ def reason_to_wait(
         )
     if unrecovered_driver:
         return f"blocked until the {unrecovered_driver} driver has reported its running tasks"
-    return "" if has_assignment else "blocked until the leader has sent the task's assignment"
+    return "" if has_assignment else NO_ASSIGNMENT_MESSAGE
 
 
 # -- foreign writers

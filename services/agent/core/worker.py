@@ -129,8 +129,9 @@ class AssignmentTracker:
         """Return the names of a task's pinned volumes, or None if the task hasn't arrived since the agent started."""
         return self._assigned[task_id].pinned_volumes if task_id in self._assigned else None
 
-    def get_required_volumes(self, task_id: TaskId) -> tuple[str, ...]:
-        return self._assigned[task_id].required_volumes if task_id in self._assigned else ()
+    def get_required_volumes(self, task_id: TaskId) -> tuple[str, ...] | None:
+        """Like ``get_pinned_volumes``, for the volumes that the task must not create."""
+        return self._assigned[task_id].required_volumes if task_id in self._assigned else None
 
     def secret_values_by_id(self) -> Mapping[str, bytes]:
         return {secret_id: secret.spec.data for secret_id, secret in self._secrets.items()}

@@ -589,7 +589,7 @@ class TaskRunner:
                 await self._volume_gate.check(entry, controller)
                 self._check_resources_released(entry)
             elif operation is DriverOperation.PREPARE:
-                await self._volume_gate.check_volumes_exist(entry)
+                await self._volume_gate.check_before_prepare(entry)
             elif operation is DriverOperation.REMOVE:
                 await entry.retain_log(controller, self.log_archive)
             started = entry.machine.status.state >= TaskState.STARTING

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 
-from swarmbus.agent.core.volume_locks import VolumeWriterTask, reason_to_wait
+from swarmbus.agent.core.volume_locks import NO_ASSIGNMENT_MESSAGE, VolumeWriterTask, reason_to_wait
 from swarmbus.agent.core.worker import AssignmentTracker
 from swarmbus.agent.drivers.api import Controller, Rejected, Temporary
 from swarmbus.agent.shell.backup_tasks import VolumeCopyContext
@@ -16,7 +16,7 @@ from swarmbus.agent.shell.orphans import OrphanTaskTracker
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_engine
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, find_local_volume_mounts, get_volume_engine
 
 
 class VolumeGate:
@@ -37,8 +37,11 @@ class VolumeGate:
         """Tasks that are waiting for other tasks of this node to exit."""
 
     async def check(self, entry: ManagedTask, controller: Controller) -> None:
-        """Verify that a task may start now. Raises Temporary."""
-        if not entry.write_targets or entry.was_running:
+        """Verify that a task may start now. Raises Temporary or Rejected."""
+        if entry.was_running:
+            return
+        if not entry.write_targets:
+            await self._check_volumes_exist(entry, controller)
             return
         entry.is_held_back = entry.is_held_back or not entry.was_released
         self._check_own_tasks(entry)
@@ -48,19 +51,30 @@ class VolumeGate:
             if wait is not None and not await _has_started(controller):
                 entry.is_held_back = True
                 raise Blocked(wait.task_error, retry_after_s=POLL_INTERVAL_S)
+        await self._check_volumes_exist(entry, controller)
         self._check_own_tasks(entry)  # A backup may have started while the host was inspected.
         entry.is_held_back, entry.was_released = False, True
 
-    async def check_volumes_exist(self, entry: ManagedTask) -> None:
-        """Raise Rejected if a pinned volume has just disappeared, because the task would start with an empty one."""
-        spec, volumes = entry.spec.task, self._copies.volumes
+    async def check_before_prepare(self, entry: ManagedTask) -> None:
+        """Verify that a task's required volumes exist, and let it create the others. Raises Temporary or Rejected."""
+        await self._check_volumes_exist(entry)
         required = self._assignments().get_required_volumes(entry.task.id)
-        for name in required:
-            if await volumes.is_absent(VolumeKey(engine=get_volume_engine(spec.driver), name=name)):
+        for each in entry.write_targets if entry.spec.task.copies is None else ():
+            if required is not None and each.name not in required:
+                self._copies.volumes.allow_empty(VolumeKey(engine=each.engine, name=each.name))
+
+    async def _check_volumes_exist(self, entry: ManagedTask, prepared: Controller | None = None) -> None:
+        """Raise Rejected if a pinned volume has just disappeared, because the task would start with an empty one."""
+        spec, required = entry.spec.task, self._assignments().get_required_volumes(entry.task.id)
+        if required is None and any(find_local_volume_mounts(spec)):
+            self._blocked.add(entry.task.id)
+            raise Temporary(NO_ASSIGNMENT_MESSAGE)
+        for name in required or ():
+            is_absent = await self._copies.volumes.is_absent(
+                VolumeKey(engine=get_volume_engine(spec.driver), name=name)
+            )
+            if is_absent and (prepared is None or not await _has_started(prepared)):
                 raise Rejected(f"its volume {name} is missing on this node")
-        for each in entry.write_targets if spec.copies is None else ():
-            if each.name not in required:
-                volumes.allow_empty(VolumeKey(engine=each.engine, name=each.name))
 
     def take_unblocked_tasks(self) -> Iterator[ManagedTask]:
         """Yield the tasks that no longer wait for another task of this node."""
