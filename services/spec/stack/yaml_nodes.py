@@ -213,6 +213,9 @@ class YamlElement(Struct, frozen=True, kw_only=True):
         without the path.
         """
         file = self.node.start_mark.name
+        if "\0" in name:
+            self.add_error("must not contain a null character", name)
+            return None
         try:
             return self.stack.reader.resolve_path(self.stack.files[0] if file in self.stack.files else file, name)
         except PermissionDenied as error:
