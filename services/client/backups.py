@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
+
+from msgspec import DecodeError
 
 from swarmbus.client.connection import ControlConnection, RetryBudget
 from swarmbus.client.volumes import Volumes
@@ -13,8 +16,11 @@ from swarmbus.kit.messages.backup import (
     BackupItem,
     BackupRequest,
     RestoreRequest,
+    StoredObject,
 )
-from swarmbus.kit.state.tables import Table
+from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.storage.local_volumes import find_local_volume_mounts
+from swarmbus.kit.state.tables import Table, decode_object
 
 
 class Backups:
@@ -49,12 +55,22 @@ class Backups:
         invalid object, or FailedPrecondition if the leader runs a release that would lose the backup's volume pins.
         """
         written, parts = 0, tuple(parts)
-        has_pins = any(each.table == Table.LOCAL_VOLUME for part in parts for each in part.objects)
-        if has_pins and await Volumes(self._connection).is_leader_older():
+        needs_pins = any(_needs_pin(each) for part in parts for each in part.objects)
+        if needs_pins and await Volumes(self._connection).is_leader_older():
             raise FailedPrecondition(
-                "the backup has volume pins, which the leader's release cannot restore: upgrade the managers"
+                "the leader's release would start the backup's services with empty volumes: upgrade the managers"
             )
         for part in parts:
             request = RestoreRequest(objects=part.objects, at=part.at, has_local_volumes=part.has_local_volumes)
             written += (await self._connection.call(RESTORE, request)).written
         return written
+
+
+def _needs_pin(stored: StoredObject) -> bool:
+    """Return whether an object is a local volume or mounts one. Backups from earlier releases have only the latter."""
+    with suppress(DecodeError):  # The leader reports an invalid object.
+        if stored.table == Table.SERVICE and isinstance(
+            service := decode_object(Table.SERVICE, stored.object), Service
+        ):
+            return any(find_local_volume_mounts(service.spec.task))
+    return stored.table == Table.LOCAL_VOLUME

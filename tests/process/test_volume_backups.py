@@ -106,6 +106,28 @@ def test_backup_with_stop_flag_stops_tasks_and_restarts_them_afterward(
     assert (restored(manager, backups, tmp_path / "back") / "log").read_text().split() == [*before, "ends"]
 
 
+def test_backup_with_stop_flag_fails_when_service_does_not_start_again(
+    swarm: tuple[SwarmNode, SwarmNode], tmp_path: Path
+) -> None:
+    manager, _ = swarm
+    options = ("--mount", "type=volume,source=once,target=/data", "--restart-condition", "none", "--driver", "process")
+    manager.swarmctl(
+        "service",
+        "create",
+        "--name",
+        "once",
+        *options,
+        "--",
+        "sh",
+        "-c",
+        "mkdir {{.Task.Volume}}/lock && exec sleep 9999",
+    )
+    wait_until(lambda: any((each.state_dir / "worker/volumes/once/lock").exists() for each in swarm), "the task starts")
+    output = manager.swarmctl("volume", "backup", "once", "--to", f"n1:{tmp_path}/backups", "--stop", code=1)
+    assert "once was backed up, but once did not start again" in output
+    manager.swarmctl("service", "rm", "once")
+
+
 def test_failed_backup_is_not_listed_and_task_keeps_running(swarm: tuple[SwarmNode, SwarmNode], tmp_path: Path) -> None:
     manager, worker = swarm
     back_up(manager, "--to", f"n1:{tmp_path}/backups", "--no-stop")

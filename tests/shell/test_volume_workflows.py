@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
+from contextlib import nullcontext
+from itertools import count
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -17,11 +21,17 @@ from swarmbus import (
     move_volume,
     restore_volume,
 )
+from swarmbus.cli.subcommands.import_docker import _fetch_volume_placement_state
+from swarmbus.client.volumes import Volumes
+from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition
 from swarmbus.kit.model.specs import Annotations, SecretSpec
-from swarmbus.kit.state.transaction import build_update_op
+from swarmbus.kit.state.transaction import OPS_MAX, build_update_op
 from swarmbus.operations.volume_backups.settings import format_settings, get_job_settings
+from swarmbus.operations.volume_migration.replacements import wait_until_replaced
 from tests.shell.test_swarmctl_volumes import add
 from tests.support.control_server import ServedSocket
+from tests.support.convergence import a_node
+from tests.unit.dispatcher.test_volume_pinning import a_database, drain
 
 
 @pytest.fixture
@@ -82,3 +92,34 @@ def test_calling_blocking_client_from_its_own_callback_raises_instead_of_deadloc
     with pytest.raises(RuntimeError, match="create another client"):
         move_volume(client, "data", "beta", progress=lambda _: client.nodes.list())
     assert not client.services.list()
+
+
+@pytest.mark.parametrize("is_pinned", [False, True])
+def test_client_checks_pin_before_removal_when_leader_is_older(is_pinned) -> None:
+    class OlderLeaderVolumes(Volumes):
+        is_leader_older = AsyncMock(return_value=True)
+        list_local = AsyncMock(return_value=[Mock(volume=Mock(kept=is_pinned))])
+
+    connection = AsyncMock()
+    removal = OlderLeaderVolumes(connection).remove_local("data", "alpha", unless_pinned=True)
+    with pytest.raises(FailedPrecondition, match="now pinned") if is_pinned else nullcontext():
+        asyncio.run(removal)
+    assert [each.args[1].unless_pinned for each in connection.order.await_args_list] == ([] if is_pinned else [False])
+
+
+def test_wait_for_replacements_ends_at_deadline() -> None:
+    swarm, node = a_database()
+    stopped = swarm.running("db")
+    drain(swarm, node)
+    services = Mock(get=AsyncMock(return_value=swarm.service("db")), tasks=AsyncMock(return_value=swarm.tasks("db")))
+    context = Mock(client=Mock(services=services), clock=Mock(monotonic=count().__next__))
+    with pytest.raises(DeadlineExceeded, match="waiting for db"):
+        asyncio.run(wait_until_replaced(context, stopped, deadline=2))
+
+
+def test_import_reads_more_objects_than_fit_in_one_transaction(served: ServedSocket) -> None:
+    client = AsyncMock()
+    client.clusters.get.return_value = served.server.state.cluster
+    client.nodes.list.return_value = [a_node(f"n{number}") for number in range(OPS_MAX)]
+    client.volumes.list_local.return_value = []
+    assert len(asyncio.run(_fetch_volume_placement_state(Mock(client=client))).nodes) == OPS_MAX

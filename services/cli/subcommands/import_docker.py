@@ -115,8 +115,9 @@ async def _fetch_volume_placement_state(context: Context) -> StoreState:
     client, state = context.client, StoreState()
     volumes = (each.volume for each in await client.volumes.list_local())
     objects: tuple[Object, ...] = (await client.clusters.get(), *await client.nodes.list(), *volumes)
-    result, _ = state.apply(Transaction(client="import", sequence=1, at=0.0, ops=tuple(map(create, objects))))
-    assert result.conflict is None, "objects from one store don't conflict"
+    for sequence, each in enumerate(objects, start=1):
+        result, _ = state.apply(Transaction(client="import", sequence=sequence, at=0.0, ops=(create(each),)))
+        assert result.conflict is None, "objects from one store don't conflict"
     return state
 
 

@@ -219,8 +219,8 @@ def volume_pins_slot(
     preference = get_volume_pin_setting(spec, mounted)
     if preference is not None:
         return preference
-    # If a service was scaled up from one replica, only the original slot is pinned to the volume. The new slots get
-    # their own volumes on other nodes.
+    # If a service was scaled up from one replica, only the original slot is pinned to the volume. The new slots use
+    # the copy on whichever node they run.
     is_one_of_many = isinstance(spec.mode, Replicated) and spec.mode.replicas > 1 and not mounted.is_slots_own
     return not is_one_of_many or volume.slot in {0, slot}
 

@@ -20,6 +20,7 @@ from swarmbus.kit.model.workloads.system_tasks import is_same_repository
 from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, Workflow
 from swarmbus.operations.local_volumes import get_pinned_volume_key
 from swarmbus.operations.volume_backups.jobs import create_or_update_backup_job, find_backup_job, list_backup_jobs
+from swarmbus.operations.volume_migration.replacements import list_serving_tasks, wait_until_replaced
 from swarmbus.spec.backup_destinations import parse_destination, parse_retention
 from swarmbus.spec.backup_options import (
     NO_TASK_FOR_COMMAND,
@@ -102,6 +103,9 @@ async def run_backup(context: Context, volume: str, options: BackupOptions, *, d
     """Apply a validated request to a volume's backup job, and run the job now regardless of its schedule."""
     key = await get_pinned_volume_key(context, volume)
     known = find_backup_job(await context.client.services.list(), key)
+    copied = None if known is None else known.spec.task.copies
+    stops = copied is not None and copied.stop if options.stop is None else options.stop
+    serving = await list_serving_tasks(context, (), (key,)) if stops and not detach else []
     job = (
         known
         if known is not None and options == BackupOptions()
@@ -129,6 +133,11 @@ async def run_backup(context: Context, volume: str, options: BackupOptions, *, d
     is_later_run = task.job_iteration != (job.job_status or JobStatus()).iteration
     if is_later_run and not is_same_repository(job.spec.task, (await context.client.services.get(job.id)).spec.task):
         raise FailedPrecondition(f"another command changed the destination of {job.name} before the backup finished")
+    unaffected = {each.id for each in await list_serving_tasks(context, (), (key,))} if serving else set()
+    if failed := (await wait_until_replaced(context, [each for each in serving if each.id not in unaffected]))[0]:
+        error = FailedPrecondition(f"{key.name} was backed up, but {', '.join(failed)} did not start again")
+        error.add_note(f"run `swarmctl why {failed[0]}` to see the reason")
+        raise error
     return BackupResult(job=job, snapshot=task.status.saved[-1], warning=task.status.error)
 
 

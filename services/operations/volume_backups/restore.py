@@ -24,7 +24,7 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.languages.time_format import format_time_ago, format_timestamp
 from swarmbus.kit.model.objects import JobStatus, LocalVolume, Node, SavedVolume, Service
 from swarmbus.kit.model.states import Availability, NodeState
-from swarmbus.kit.model.status.volume_availability import find_available_copy
+from swarmbus.kit.model.status.volume_availability import find_available_copy, is_restarting
 from swarmbus.kit.model.storage.local_volumes import (
     DOCKER,
     NAME_MAX,
@@ -74,6 +74,10 @@ def check_volume_replaceable(copies: Sequence[LocalVolumeEntry], nodes: Nodes) -
     if available is not None:
         name, location = available.name, get_volume_node_name(available, nodes)
         error = FailedPrecondition(f"{name} exists on {location}: a restore never overwrites available data")
+        if is_restarting(available, nodes):
+            error.add_note(
+                f"{location} is restarting, and its tasks keep running; if it is lost, wait until it is Down"
+            )
         error.add_note(f"use `--as {name}-2` to restore to a new volume")
         error.add_note(f"or stop using the current volume and remove it: `swarmctl volume rm --node {location} {name}`")
         raise error
@@ -261,7 +265,7 @@ async def _explain_removed_job(context: Context, key: VolumeKey, replaced: str) 
     context.output.on_interrupt = ""
     nodes: Nodes = {node.id: node for node in await context.client.nodes.list(Filters(archived=True))}
     pinned = next((each.volume for each in await list_volume_copies(context, key) if each.volume.kept), None)
-    text = "was canceled: the volume became available again, another restore started, or the job was removed"
+    text = "was canceled: the volume became available again, a task still uses it, another restore started, or the job was removed"
     if pinned is not None and pinned.node_id != replaced:
         # The leader removes an applied job too, which a suspended or disconnected client can miss.
         text = "has an unknown result: it finished, or was canceled by another restore or a pin; check the data"

@@ -1,4 +1,4 @@
-"""Verifies that the tasks that a volume move or a drain stopped are running again."""
+"""Verifies that the tasks that a volume move, a backup, or a drain stopped are running again."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import Final
 
-from swarmbus.kit.errors import NotFound
+from swarmbus.kit.errors import DeadlineExceeded, NotFound
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId, TaskId
@@ -44,8 +44,13 @@ async def list_serving_tasks(
     ]
 
 
-async def wait_until_replaced(context: Context, stopped: Sequence[Task]) -> tuple[list[str], float]:
-    """Wait for tasks' replacements. Return the services that lack one, and the time since which all others have run."""
+async def wait_until_replaced(
+    context: Context, stopped: Sequence[Task], deadline: float | None = None
+) -> tuple[list[str], float]:
+    """Wait for tasks' replacements. Return the services that lack one, and the time since which all others have run.
+
+    Raises DeadlineExceeded if a replacement isn't running at ``deadline``, which is a monotonic time.
+    """
     clock, seen = context.clock, dict[TaskId, float]()
     started_at = clock.monotonic()
     while True:
@@ -55,6 +60,8 @@ async def wait_until_replaced(context: Context, stopped: Sequence[Task]) -> tupl
         lacking = [slot for slot, task in zip(slots, running, strict=True) if task is None]
         if lacking and now > started_at + min(_get_timeout_s(tasks) for _, tasks in lacking):
             return sorted({name for name, _ in lacking}), since
+        if lacking and deadline is not None and now >= deadline:
+            raise DeadlineExceeded(f"timed out waiting for {lacking[0][0]} to start on another node")
         if not slots or (not lacking and now >= since + STABLE_S):
             return [], since
         await asyncio.sleep(CHECK_INTERVAL_S)

@@ -12,14 +12,18 @@ from msgspec.structs import replace
 from swarmbus.ca.core.rotation import find_nodes_pending_rotation
 from swarmbus.cli.backup.file import decrypt_backup
 from swarmbus.client.backups import Backups
+from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
 from swarmbus.dispatcher.core.control.backup import objects_to_back_up, plan_backup_restore, split_into_batches
 from swarmbus.dispatcher.core.control.backup_status import find_backup_problems, latest_backup_time
 from swarmbus.dispatcher.core.control.diagnosis.volumes import find_volume_problems
 from swarmbus.dispatcher.core.control.local_volumes import abandon_volume
+from swarmbus.dispatcher.core.control.nodes import update_node
 from swarmbus.dispatcher.core.control_loops import apply_volume_report
+from swarmbus.dispatcher.core.sessions.volume_pins import list_pins_for_node
 from swarmbus.dispatcher.core.volume_affinity import UNKNOWN_NODE
 from swarmbus.kit.errors import FailedPrecondition, Unimplemented
 from swarmbus.kit.messages.backup import BackupItem
+from swarmbus.kit.messages.control import UpdateNodeRequest
 from swarmbus.kit.messages.session import ReportVolumes
 from swarmbus.kit.messages.volumes import BACKUP_LOST, BACKUP_UNREACHABLE, RemoveLocalVolumeRequest
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
@@ -38,7 +42,7 @@ from swarmbus.kit.model.specs import (
     UpdateConfig,
     VolumeCopy,
 )
-from swarmbus.kit.model.states import Availability, RestartCondition, TaskState, UpdateOrder, UpdateState
+from swarmbus.kit.model.states import Availability, RestartCondition, Role, TaskState, UpdateOrder, UpdateState
 from swarmbus.kit.model.storage.local_volumes import DOCKER
 from swarmbus.kit.model.storage.volume_backups import SAVE, STORE
 from swarmbus.kit.model.workloads.restored_services import restores_previous_spec
@@ -47,7 +51,7 @@ from tests.support.convergence import Swarm, a_node, a_service_spec
 from tests.unit.dispatcher.test_local_volumes import add_copies, pin
 from tests.unit.dispatcher.test_volume_moves import start_migration
 from tests.unit.dispatcher.test_volume_pinning import DATA, a_database, drain, pinned_volume, with_volume
-from tests.unit.dispatcher.test_volume_restores import complete, start_restore
+from tests.unit.dispatcher.test_volume_restores import complete, other_nodes, start_restore
 from tests.unit.dispatcher.test_why_findings import only_finding
 
 SAMPLES = sorted((Path(__file__).parents[2] / "samples").iterdir())
@@ -182,7 +186,7 @@ def test_rejoined_host_without_its_volume_reports_it_as_missing():
 def test_old_copy_stays_old_when_its_host_rejoins_first_under_pinned_hostname():
     old, source, target = moved_database()
     fresh = restored(old)
-    stale = fresh.join(old, source, hostname=target)
+    stale = fresh.join(old, source, hostname=target, superseded=(DATA,))
     assert fresh.nodes_of() == set()
     assert {fresh.join(old, target, hostname="other")} == fresh.nodes_of()
     assert fresh.state.local_volumes[f"{stale}//data"].moved_to is not None
@@ -283,7 +287,7 @@ def test_old_copy_stays_old_after_new_host_joins_with_its_hostname():
     old, source, _ = moved_database()
     fresh = restored(old)
     fresh.join(Swarm(0), "other", hostname=source)
-    stale = fresh.join(old, source, hostname="renamed")
+    stale = fresh.join(old, source, hostname="renamed", superseded=(DATA,))
     assert fresh.state.local_volumes[f"{stale}//data"].moved_to is not None
 
 
@@ -390,10 +394,11 @@ def test_restore_does_not_resume_volume_move():
     assert {fresh.join(old, source)} == fresh.nodes_of()
 
 
-def test_client_does_not_send_pins_to_leader_of_earlier_release():
+@pytest.mark.parametrize("is_old", [False, True])
+def test_client_does_not_restore_volumes_through_leader_of_earlier_release(is_old):
     connection = AsyncMock(**{"call.side_effect": Unimplemented("unknown method")})
     with pytest.raises(FailedPrecondition, match="upgrade the managers"):
-        asyncio.run(Backups(connection).restore(back_up(a_database()[0])))
+        asyncio.run(Backups(connection).restore(back_up(a_database()[0], is_old=is_old)))
     assert connection.call.await_count == 1
 
 
@@ -421,3 +426,49 @@ def test_service_does_not_wait_for_unknown_volume_if_pinning_is_disabled():
     fresh.advance_time(30)
     assert UNKNOWN_NODE not in fresh.state.nodes
     assert fresh.running("db")
+
+
+@pytest.mark.parametrize("switches", [False, True])
+def test_current_copy_is_reported_when_host_with_outdated_copy_rejoined_first(switches):
+    old, lost = a_database()
+    target, parts = other_nodes(lost)[0], back_up(old)
+    old.lose_node(lost)
+    old.advance_time(300)
+    complete(old, start_restore(old, lost, target))
+    fresh = NewCluster()
+    fresh.restore(parts)
+    outdated, current = fresh.join(old, lost), fresh.join(old, target)
+    assert f"To switch, run `swarmctl volume pin data {target}`" in only_finding(fresh, "db").remedy
+    chosen = current if switches else outdated
+    pin(fresh, chosen)
+    fresh.end_task(fresh.running("db")[0], TaskState.FAILED)
+    fresh.advance_time(60)
+    assert ([task.node_id for task in fresh.running("db")], find_volume_problems(fresh.state)) == ([chosen], ())
+
+
+@pytest.mark.parametrize(("keep", "image"), [("yes", "v2"), ("no", "v1")])
+def test_restore_does_not_downgrade_replica_that_was_updated_on_pinned_volume(keep, image):
+    old = Swarm(3)
+    old.create_service(with_volume(source="pg-{{.Task.Slot}}", keep=keep, replicas=3, update=UpdateConfig(delay_s=100)))
+    old.advance_time(10)
+    old.set_image("db", "v2")
+    old.advance_time(50)
+    assert set(old.images(old.running("db"))) == {"v1", "v2"}
+    assert restored(old).service("db").spec.task.container.image == image
+
+
+def test_former_node_cannot_be_promoted():
+    fresh = restored(Swarm(1))
+    node = fresh.state.nodes["n1"]
+    request = UpdateNodeRequest(node_id=node.id, version=node.meta.version, spec=NodeSpec(desired_role=Role.MANAGER))
+    with pytest.raises(FailedPrecondition, match="first join its host"):
+        update_node(fresh.state, request, None)
+
+
+def test_copy_is_not_marked_as_old_when_data_moved_back_after_backup():
+    old, source, target = moved_database()
+    fresh = restored(old)
+    fresh.join(Swarm(0), target)
+    current = fresh.join(old, source)
+    assert f"swarmctl volume pin data {source}" in only_finding(fresh, "db").remedy
+    assert list_pins_for_node(fresh.state, fresh.planning.loop(VolumePinningLoop), current) == []

@@ -115,7 +115,8 @@ def test_notice_lists_size_and_age_of_each_copy_when_volume_is_on_several_nodes(
 def test_scale_up_notice_warns_that_only_one_replica_has_volume_data() -> None:
     swarm, _ = a_database()
     assert notices_for(swarm, replace(with_volume(), mode=Replicated(replicas=3))) == (
-        "only db.1 has the data in data: the other tasks start with empty volumes of that name. For a replicated"
+        "only db.1 is pinned to data: other tasks on its node use the same copy concurrently, which corrupts a database,"
+        " and tasks on other nodes use empty or outdated copies. For a replicated"
         " database, use data-{{.Task.Slot}}",
     )
 

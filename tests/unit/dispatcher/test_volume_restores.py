@@ -21,6 +21,7 @@ from swarmbus.kit.messages.volumes import RemoveLocalVolumeRequest
 from swarmbus.kit.model.objects import SavedVolume
 from swarmbus.kit.model.specs import Global, Mount, UpdateConfig
 from swarmbus.kit.model.states import MountType, NodeState, TaskState, UpdateOrder
+from swarmbus.kit.model.status.node_status_messages import format_restarting_message
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL, HeldVolume, VolumeKey
 from swarmbus.kit.model.workloads.system_tasks import REPLACED_NODE, RESTORE_APPLIED_LABEL
 from swarmbus.kit.state.transaction import build_remove_op
@@ -44,11 +45,15 @@ def other_nodes(node):
     return [each for each in ("n1", "n2", "n3") if each != node]
 
 
-def start_restore(swarm, replaced, target):
+def create_restore_job(swarm, replaced, target):
     env = {REPLACED_NODE: replaced, SELECTION: msgspec.json.encode(SnapshotSelector(id="abcd", until=0.0)).decode()}
     repository = BackupRepository("data", ("s3://host/bucket",), ())
     swarm.create_service(build_restore_job_spec("restore", DATA, repository, (), (f"node.id=={target}",), env))
     swarm.advance_time(1)
+
+
+def start_restore(swarm, replaced, target):
+    create_restore_job(swarm, replaced, target)
     [task] = swarm.tasks("restore")
     assert task.status.state is TaskState.RUNNING
     return task
@@ -369,3 +374,32 @@ def test_leaving_node_abandons_volume_only_with_force():
     with pytest.raises(FailedPrecondition, match="last copy of data"):
         remove_stopped_node(swarm.state, node, DepartRequest(is_stopped=True, keeps_volumes=True), None, swarm.now)
     assert remove_stopped_node(swarm.state, node, DepartRequest(is_stopped=True), None, swarm.now)[1] == "data (db.1)"
+
+
+@pytest.mark.parametrize("cause", ["restarting", "missing"])
+def test_restore_is_canceled_while_task_still_writes_to_unavailable_volume(cause):
+    swarm, node = a_database()
+    if cause == "restarting":
+        status, message = swarm.state.nodes[node].status, format_restarting_message(swarm.now + 60)
+        swarm.change_node(node, status=replace(status, state=NodeState.DISCONNECTED, message=message))
+    else:
+        swarm.held[node] = {}
+        swarm.report_volumes(node)
+    swarm.advance_time(1)
+    create_restore_job(swarm, node, other_nodes(node)[0])
+    assert swarm.state.find_service_by_name("restore") is None
+    assert [task.node_id for task in active_tasks(swarm)] == [pinned_volume(swarm).node_id] == [node]
+
+
+@pytest.mark.parametrize(("name", "fields"), [("db", {"replicas": 6}), ("logs", {"mode": Global()})])
+def test_tasks_that_ignore_pin_are_guarded_on_pinned_copy_and_reported_on_others(name, fields):
+    swarm, node = a_database()
+    spec = with_volume(name, **fields)
+    swarm.update_service(name, spec) if name == "db" else swarm.create_service(spec)
+    swarm.advance_time(30)
+    guards = {(task.node_id == node, assignment(swarm, task).pinned_volumes) for task in swarm.running(name)}
+    assert guards == {(True, ("data",)), (False, ())}
+    assert "writes to a separate copy of data" in only_finding(swarm, name).waits_for
+    swarm.update_service(name, with_volume(name, keep="no", **fields))
+    swarm.advance_time(60)
+    assert find_volume_problems(swarm.state) == ()

@@ -34,6 +34,7 @@ from swarmbus.dispatcher.core.volume_affinity import (
     UNKNOWN_NODE,
     build_former_node,
     build_unknown_node,
+    find_slot_pinned_volumes,
     get_or_build_copy,
     get_owning_slot,
     get_volume_pin_setting,
@@ -138,7 +139,15 @@ def _with_serving_version(state: StoreState, service: Service) -> Service:
     }
     templates = [each for version in sorted(versions) if (each := state.spec(service.id, version)) is not None]
     outdated = [each for each in templates if not is_same_work(each, service.spec)]
-    if not outdated:
+    # The new version may have converted the data in its volumes, which the old version then must not open.
+    has_new_data = status.state is UpdateState.UPDATING and any(
+        task.status.state is TaskState.RUNNING and find_slot_pinned_volumes(state, service, task.slot, template)
+        for template in templates
+        if template not in outdated
+        for task in active
+        if task.spec_version == template.version
+    )
+    if not outdated or has_new_data:
         return replace(service, update_status=None)
     if status.state is UpdateState.ROLLBACK_STARTED or (
         status.state is UpdateState.ROLLBACK_PAUSED and outdated != templates

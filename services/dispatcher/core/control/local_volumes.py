@@ -18,6 +18,7 @@ from swarmbus.dispatcher.core.planning.control_loop import is_node_up
 from swarmbus.dispatcher.core.tasks import is_job, is_task_active, with_task_state
 from swarmbus.dispatcher.core.volume_affinity import (
     find_restore_job,
+    get_volume_pin_setting,
     has_job_failed,
     is_pinning_enabled,
     iter_local_volume_mounts,
@@ -159,16 +160,21 @@ def _must_record_choice(view: StoreView, volume: LocalVolume, old: LocalVolume |
     key = get_volume_key(volume.held)
     if volume.held.made_at:
         copies = (each for each in view.local_volumes.values() if get_volume_key(each.held) == key)
-        return any(is_late_copy(each, volume) for each in copies)
+        return any(is_late_copy(view, each, volume) for each in copies)
     jobs = (classify_system_task(service.spec) for service in view.services.values())
     return old is not None and not any(isinstance(job, Restore) and job.volume == key for job in jobs)
 
 
-def is_late_copy(copy: LocalVolume, pinned: LocalVolume) -> bool:
-    """Return whether a copy has older data than the pinned one, but was reported only after that one was created."""
+def is_late_copy(view: StoreView, copy: LocalVolume, pinned: LocalVolume) -> bool:
+    """Return whether a copy already existed, unknown to the cluster, when the pinned one was recorded.
+
+    The pinned copy may then be an empty replacement, or the outdated copy of a host that rejoined a restored cluster.
+    """
+    recorded_at, node = pinned.meta.created_at, view.nodes.get(copy.node_id)
+    if node is not None and 0 < copy.held.made_at < recorded_at < node.meta.created_at:
+        return True
     return (
-        0 < copy.held.made_at < pinned.meta.created_at - CLOCK_SKEW_S <= pinned.held.made_at
-        and copy.meta.created_at > pinned.meta.created_at
+        0 < copy.held.made_at < recorded_at - CLOCK_SKEW_S <= pinned.held.made_at and copy.meta.created_at > recorded_at
     )
 
 
@@ -327,15 +333,20 @@ def _iter_pinned_volume_slots(view: StoreView) -> Iterator[tuple[LocalVolume, st
     return ((volume, f"{service.name}.{slot}") for volume, service, slot in iter_pinned_volume_slots(view))
 
 
-def iter_tasks_on_other_copies(view: StoreView) -> Iterator[tuple[Service, Task, LocalVolume]]:
-    """Yield each running task that must use a pinned volume, but uses the copy on its own node instead."""
-    for use in _iter_volume_mounts(view):
+def iter_tasks_on_other_copies(view: StoreView) -> Iterator[tuple[Service, Task, LocalVolume, bool]]:
+    """Yield each running task that uses an unpinned copy of a pinned volume, and whether its slot follows the pin.
+
+    A task that doesn't follow the pin counts if it can write to the copy, unless its mount turns pinning off.
+    """
+    for use in _iter_volume_mounts(view) if is_pinning_enabled(view) else ():
         pinned, task = view.find_pinned_volume(use.mounted.key), use.task
         is_running = is_task_active(task) and task.status.state is TaskState.RUNNING and is_node_up(use.node)
-        if pinned is None or pinned.node_id == use.node.id or not task.slot or not is_running:
+        if pinned is None or pinned.node_id == use.node.id or not is_running:
             continue
-        if volume_pins_slot(view, use.service.spec, use.mounted, pinned, task.slot):
-            yield use.service, task, pinned
+        spec, mounted = use.service.spec, use.mounted
+        follows = bool(task.slot) and volume_pins_slot(view, spec, mounted, pinned, task.slot)
+        if follows or not (mounted.mount.read_only or get_volume_pin_setting(spec, mounted) is False):
+            yield use.service, task, pinned, follows
 
 
 # -- resolving volume references

@@ -112,6 +112,8 @@ def update_node(view: StoreView, request: UpdateNodeRequest, raft: RaftStatus | 
     node = find_node(view, request.node_id)
     check_version("node", node, request.version)
     reject(validate_node_spec(request.spec))
+    if node.backed_up_at is not None and request.spec.desired_role is Role.MANAGER:
+        raise FailedPrecondition(f"cannot promote node {node.name or node.id}: first join its host to this cluster")
     if node.spec.desired_role is Role.MANAGER and request.spec.desired_role is Role.WORKER:
         check_demotion(node, raft, _count_managers(view))
     is_being_drained = (

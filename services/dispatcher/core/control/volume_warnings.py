@@ -115,14 +115,15 @@ def _unpinned_volume_warnings(view: StoreView, spec: ServiceSpec, mounted: DataM
         return
     name, volume, pinned = spec.annotations.name, _get_mount_source(mounted), view.find_pinned_volume(mounted.key)
     if max_concurrent_tasks(spec) == 1 or mounted.is_slots_own:
+        unpinned = "" if pinned else ", and tasks are not pinned to it"
+        yield f"{name}: start-first lets two tasks write to {volume} concurrently{unpinned}: use stop-first for a database"
+    elif pinned is not None and (is_job(spec) or not pinned.slot):
+        yield f"all tasks of {name} use the same copy of {volume} concurrently, which corrupts a database"
+    elif pinned is not None:
         yield (
-            f"{name}: start-first lets two tasks write to {volume} concurrently, and tasks are not pinned to it: "
-            "use stop-first for a database"
-        )
-    elif pinned is not None and pinned.slot:
-        yield (
-            f"only {name}.{pinned.slot} has the data in {volume}: the other tasks start with empty volumes of that "
-            f"name. For a replicated database, use {volume}-{{{{.Task.Slot}}}}"
+            f"only {name}.{pinned.slot} is pinned to {volume}: other tasks on its node use the same copy concurrently, "
+            "which corrupts a database, and tasks on other nodes use empty or outdated copies. "
+            f"For a replicated database, use {volume}-{{{{.Task.Slot}}}}"
         )
 
 

@@ -124,8 +124,9 @@ class RejoinLoop:
             if record.moved_to and held is None and not host.has_former_id:
                 continue  # The host that has the old copy may still join under another hostname.
             if not record.kept:
-                # A different creation time on the same host means that the data was moved back after the backup.
-                if record.moved_to and copy and not copy.kept and (is_unchanged or not host.has_former_id):
+                # The data may have moved back after the backup, and a move can preserve the creation time.
+                is_old = (is_unchanged and key in host.report.superseded) or not host.has_former_id
+                if record.moved_to and copy and not copy.kept and is_old:
                     puts = (replace(copy, moved_to=record.moved_to),)
             elif not (host.has_former_id or is_unchanged):
                 continue

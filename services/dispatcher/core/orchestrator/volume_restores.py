@@ -122,6 +122,13 @@ class VolumeRestoreLoop:
             return True
         if any(is_task_active(task) for node in targets for task, _ in find_tasks_using_volume(view, node, key)):
             return True
+        # A task keeps writing to a volume that went missing after the task started, as when its directory was renamed.
+        source = None if pinned is None else view.nodes.get(pinned.node_id)
+        users = (
+            find_tasks_using_volume(view, source.id, key) if source and source.status.state is NodeState.READY else ()
+        )
+        if any(is_task_active(task) and task.status.state is TaskState.RUNNING for task, _ in users):
+            return True
         # The copy that the job is creating doesn't count as available, unless it is the pinned one.
         copies = [each for each in self._pinning.list_copies(view, key) if each.kept or each.node_id not in targets]
         if pinned is not None and is_on_former_node(view, pinned):

@@ -25,6 +25,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.planning.transactions import estimate_write_bytes
 from swarmbus.dispatcher.core.volume_affinity import (
     find_slot_pinned_volumes,
+    get_volume_pin_setting,
     is_pinning_enabled,
     is_volume_unpinned,
     iter_local_volume_mounts,
@@ -347,13 +348,15 @@ def _build_assigned_task(view: StoreView, task: Task, spec: SpecVersion | None) 
 
 
 def _list_pinned_volumes(view: StoreView, service: Service, task: Task, spec: SpecVersion) -> tuple[str, ...]:
-    """Return the volumes that are pinned for a task's slot, or are about to be."""
+    """Return the volumes that are pinned for a task's slot or to its node, or are about to be."""
     if not spec.task.container.mounts:
         return ()
     pinned = {each.name for each in find_slot_pinned_volumes(view, service, task.slot, spec)}
+    pinned.update(_list_required_volumes(view, task, spec))
     return tuple(
         each.key.name
         for each in list_slot_volume_mounts(spec, service.id, task.slot)
+        if get_volume_pin_setting(service.spec, each) is not False
         if each.key.name in pinned or not is_volume_unpinned(view, service.spec, each)
     )
 

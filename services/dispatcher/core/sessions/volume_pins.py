@@ -1,7 +1,7 @@
 """Selects the reports that inform nodes whether their copies of volumes are the pinned ones.
 
-Only stored pins are reported. A pin on a former node isn't, because the cluster backup may be outdated, and the report
-would erase what the node knows (``orchestrator/rejoined_nodes.py``).
+Only stored pins are reported. A pin on a former node or a missing volume isn't, because it may come from an outdated
+cluster backup, and the report would erase what the node knows (``orchestrator/rejoined_nodes.py``).
 """
 
 from __future__ import annotations
@@ -35,6 +35,6 @@ def list_changed_pins(
 
 def _build_volume_pin(stored: StoreView, copy: LocalVolume) -> VolumePin | None:
     pinned = stored.find_pinned_volume(get_volume_key(copy.held))
-    if pinned is None or is_on_former_node(stored, pinned):
+    if pinned is None or pinned.missing or is_on_former_node(stored, pinned):
         return None
     return VolumePin(volume=get_volume_key(copy.held), is_elsewhere=pinned.id != copy.id)

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume, Node
 from swarmbus.kit.model.states import Availability, NodeState
+from swarmbus.kit.model.status.node_status_messages import expected_by
 
 
 def describe_unavailability(volume: LocalVolume, nodes: Mapping[NodeId, Node]) -> str:
@@ -24,6 +25,15 @@ def describe_unavailability(volume: LocalVolume, nodes: Mapping[NodeId, Node]) -
 
 
 def find_available_copy(copies: Sequence[LocalVolume], nodes: Mapping[NodeId, Node]) -> LocalVolume | None:
-    """Return a copy that tasks can use and that contains, or may contain, the volume's current data."""
+    """Return a copy that tasks can use and that contains, or may contain, the volume's current data.
+
+    A copy on a restarting node counts, because that node's tasks keep writing to it.
+    """
     current = [each for each in copies if each.kept] or [each for each in copies if each.moved_to is None]
-    return next((each for each in current if not describe_unavailability(each, nodes)), None)
+    usable = (each for each in current if not describe_unavailability(each, nodes) or is_restarting(each, nodes))
+    return next(usable, None)
+
+
+def is_restarting(volume: LocalVolume, nodes: Mapping[NodeId, Node]) -> bool:
+    """Return whether a copy's node has announced a restart."""
+    return volume.node_id in nodes and expected_by(nodes[volume.node_id]) > 0

@@ -269,8 +269,14 @@ def _suggest_restore_fix(view: StoreView, job: Service) -> str:
 def iter_wrong_copy_problems(view: StoreView) -> Iterator[VolumeProblem]:
     """Yield a problem for each task that doesn't use the pinned copy of a volume, or whose pin may be wrong."""
     yield from _late_copy_problems(view)
-    for service, task, pinned in iter_tasks_on_other_copies(view):
+    reported: set[tuple[str, LocalVolumeId]] = set()
+    for service, task, pinned, follows in iter_tasks_on_other_copies(view):
         assert task.node_id is not None, "a running task has a node"
+        if not follows:
+            if (service.id, pinned.id) not in reported:
+                reported.add((service.id, pinned.id))
+                yield _build_separate_copy_problem(view, service, get_node_name(view, task.node_id), pinned)
+            continue
         node, force = format_node_reference(view, task.node_id), ""
         if get_or_build_copy(view, task.node_id, get_volume_key(pinned.held)).moved_to is not None:
             force = "--force "
@@ -285,16 +291,29 @@ def iter_wrong_copy_problems(view: StoreView) -> Iterator[VolumeProblem]:
         )
 
 
+def _build_separate_copy_problem(view: StoreView, service: Service, node: str, pinned: LocalVolume) -> VolumeProblem:
+    """Return the problem for a global task, or an added replica, that doesn't run on a pinned volume's node."""
+    pinned_node = get_node_name(view, pinned.node_id)
+    fix = f"constrain {service.name} to {pinned_node}" if is_global(service.spec) else f"scale {service.name} to 1"
+    return VolumeProblem(
+        volume=pinned.name,
+        node=node,
+        what=f"{service.name} writes to a separate copy of {pinned.name} on {node}, while the pinned copy is on {pinned_node}",
+        remedy=f"{fix}, or set volume-pin=no on its mount if each node needs its own copy",
+        service=service.name,
+    )
+
+
 def _late_copy_problems(view: StoreView) -> Iterator[VolumeProblem]:
-    """Yield the services that started with an empty volume before the node that already had the volume joined."""
+    """Yield the services that started before a node with another copy of their volume joined."""
     late: dict[LocalVolumeId, LocalVolume] = {}
     for copy in view.local_volumes.values():
         key = get_volume_key(copy.held)
         pinned = None if copy.kept or copy.moved_to else view.find_pinned_volume(key)
         if (
             pinned is not None
-            and not pinned.is_chosen
-            and is_late_copy(copy, pinned)
+            and not (pinned.is_chosen or pinned.missing)
+            and is_late_copy(view, copy, pinned)
             and not is_on_former_node(view, copy)
             and not any(find_tasks_using_volume(view, copy.node_id, key))
         ):
@@ -305,10 +324,10 @@ def _late_copy_problems(view: StoreView) -> Iterator[VolumeProblem]:
             yield VolumeProblem(
                 volume=pinned.name,
                 node=get_node_name(view, pinned.node_id),
-                what=f"{name} uses a new volume {pinned.name} on {describe_copies(view, [pinned])}, which was created "
-                f"before the cluster knew of the earlier one on {describe_copies(view, [other])}",
+                what=f"{name} uses volume {pinned.name} on {describe_copies(view, [pinned])}, which was selected "
+                f"before the cluster knew of the copy on {describe_copies(view, [other])}",
                 remedy=f"compare the copies. To switch, run {format_volume_pin_command(view, [other])} and `swarmctl service "
-                f"update --force {name}`. To keep the new volume, run {format_volume_pin_command(view, [pinned])}",
+                f"update --force {name}`. To keep the copy in use, run {format_volume_pin_command(view, [pinned])}",
                 service=name,
             )
 
