@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from swarmbus.dispatcher.core.canary.analysis import CanaryAnalysis, Check
+from swarmbus.kit.messages.service_load import CanaryCounts, ResponseCounts, ServiceTraffic
+from swarmbus.kit.model.ids import ServiceId
 from tests.bench.scaling_canary import run_release
 from tests.support.seeds import SEED
 
@@ -33,6 +36,18 @@ def test_canary_analysis_promotes_good_release(scenario: str) -> None:
 
 def test_canary_analysis_tolerates_failing_client_that_moves_to_canary_in_later_step() -> None:
     assert not run_release("sticky failing client", 10, SEED, "0.1%:60s,89%:30s").is_rolled_back
+
+
+@pytest.mark.parametrize(("errors", "failure"), [(2, None), (8, Check.ERRORS)])
+def test_canary_analysis_uses_share_of_current_step_when_clients_are_sticky(errors: int, failure: Check | None) -> None:
+    analysis, stable = CanaryAnalysis(is_sticky=True), ResponseCounts(total=4, errors=1)
+    verdict = None
+    for percent, canary in [(0.1, ResponseCounts())] * 200 + [(60, ResponseCounts(total=8, errors=errors))] * 10:
+        versions = CanaryCounts(version=1, percent=percent, stable=stable, canary=canary)
+        analysis.add_row(ServiceTraffic(service_id=ServiceId("id-web"), versions=versions))
+        verdict = verdict or analysis.evaluate(warm_s=0)
+    assert verdict is failure
+    assert analysis.is_in_doubt == (failure is not None)
 
 
 def test_canary_analysis_rolls_back_5_percent_errors_within_10_seconds_and_50_errors() -> None:

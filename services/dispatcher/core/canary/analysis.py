@@ -122,6 +122,8 @@ class CanaryAnalysis:
         assert versions is not None, "the caller passes only rows of this canary"
         if versions.percent != self._percent:
             self._percent, self._stable_at_share = versions.percent, ResponseTotals()
+            # The responses at a lower share would make the canary's normal part of the bad responses look excessive.
+            self._recent_total = self._recent_canary = self._recent_expected = 0.0
         if self.is_sticky:
             self._stable_at_share.add_counts(versions.stable)
         if versions.percent == 0:
