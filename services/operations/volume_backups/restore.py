@@ -274,6 +274,8 @@ async def _explain_removed_job(context: Context, key: VolumeKey, replaced: str) 
         error.add_note(
             f"{key.name} is pinned to {get_volume_node_name(pinned, nodes)}{format_unavailable_suffix(pinned, nodes)}"
         )
+        if pinned.missing:
+            error.add_note(f"first stop any running task that mounts {key.name}: `swarmctl volume ls` lists its users")
     error.add_note(f"to restore the backup to a new volume, use `--as {key.name}-2`")
     return error
 

@@ -186,7 +186,7 @@ def test_rejoined_host_without_its_volume_reports_it_as_missing():
 def test_old_copy_stays_old_when_its_host_rejoins_first_under_pinned_hostname():
     old, source, target = moved_database()
     fresh = restored(old)
-    stale = fresh.join(old, source, hostname=target, superseded=(DATA,))
+    stale = fresh.join(old, source, hostname=target)
     assert fresh.nodes_of() == set()
     assert {fresh.join(old, target, hostname="other")} == fresh.nodes_of()
     assert fresh.state.local_volumes[f"{stale}//data"].moved_to is not None
@@ -287,7 +287,7 @@ def test_old_copy_stays_old_after_new_host_joins_with_its_hostname():
     old, source, _ = moved_database()
     fresh = restored(old)
     fresh.join(Swarm(0), "other", hostname=source)
-    stale = fresh.join(old, source, hostname="renamed", superseded=(DATA,))
+    stale = fresh.join(old, source, hostname="renamed")
     assert fresh.state.local_volumes[f"{stale}//data"].moved_to is not None
 
 
@@ -439,6 +439,7 @@ def test_current_copy_is_reported_when_host_with_outdated_copy_rejoined_first(sw
     fresh.restore(parts)
     outdated, current = fresh.join(old, lost), fresh.join(old, target)
     assert f"To switch, run `swarmctl volume pin data {target}`" in only_finding(fresh, "db").remedy
+    assert list_pins_for_node(fresh.state, fresh.planning.loop(VolumePinningLoop), current) == []
     chosen = current if switches else outdated
     pin(fresh, chosen)
     fresh.end_task(fresh.running("db")[0], TaskState.FAILED)
@@ -465,10 +466,40 @@ def test_former_node_cannot_be_promoted():
         update_node(fresh.state, request, None)
 
 
-def test_copy_is_not_marked_as_old_when_data_moved_back_after_backup():
+def test_remedy_names_old_copy_when_data_moved_back_after_backup():
     old, source, target = moved_database()
     fresh = restored(old)
     fresh.join(Swarm(0), target)
-    current = fresh.join(old, source)
-    assert f"swarmctl volume pin data {source}" in only_finding(fresh, "db").remedy
+    current = fresh.join(old, source, written_at=old.now + 60)
+    assert f"swarmctl volume pin --force data {source}" in only_finding(fresh, "db").remedy
     assert list_pins_for_node(fresh.state, fresh.planning.loop(VolumePinningLoop), current) == []
+
+
+def test_copy_that_is_known_to_be_outdated_is_no_issue_when_its_host_rejoins_last():
+    old, lost = a_database()
+    target = other_nodes(lost)[0]
+    old.lose_node(lost)
+    old.advance_time(300)
+    complete(old, start_restore(old, lost, target))
+    fresh = restored(old)
+    current = fresh.join(old, target)
+    fresh.join(old, lost, superseded=(DATA,))
+    assert (fresh.nodes_of(), find_volume_problems(fresh.state)) == ({current}, ())
+
+
+def test_waiting_service_is_not_reported_as_using_volume_on_former_node():
+    old, node = a_database()
+    fresh = restored(old, is_old=True)
+    fresh.join(old, node)
+    assert "not known" in only_finding(fresh, "db").waits_for
+
+
+def test_restore_does_not_downgrade_replica_that_is_starting_on_pinned_volume():
+    old = Swarm(3)
+    old.create_service(with_volume(source="pg-{{.Task.Slot}}", replicas=3))
+    old.advance_time(10)
+    old.behavior = lambda task: TaskState.STARTING if old.images([task]) == ["v2"] else None
+    old.set_image("db", "v2")
+    old.advance_time(10)
+    assert set(old.images(old.running("db"))) == {"v1"}
+    assert restored(old).service("db").spec.task.container.image == "v2"

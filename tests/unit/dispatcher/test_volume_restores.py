@@ -74,6 +74,11 @@ def lost_database():
     return swarm, node, other_nodes(node)[0]
 
 
+def announce_restart(swarm, node):
+    status, message = swarm.state.nodes[node].status, format_restarting_message(swarm.now + 60)
+    swarm.change_node(node, status=replace(status, state=NodeState.DISCONNECTED, message=message))
+
+
 def serving_nodes(swarm):
     return [task.node_id for task in swarm.running("db")]
 
@@ -380,8 +385,7 @@ def test_leaving_node_abandons_volume_only_with_force():
 def test_restore_is_canceled_while_task_still_writes_to_unavailable_volume(cause):
     swarm, node = a_database()
     if cause == "restarting":
-        status, message = swarm.state.nodes[node].status, format_restarting_message(swarm.now + 60)
-        swarm.change_node(node, status=replace(status, state=NodeState.DISCONNECTED, message=message))
+        announce_restart(swarm, node)
     else:
         swarm.held[node] = {}
         swarm.report_volumes(node)
@@ -403,3 +407,12 @@ def test_tasks_that_ignore_pin_are_guarded_on_pinned_copy_and_reported_on_others
     swarm.update_service(name, with_volume(name, keep="no", **fields))
     swarm.advance_time(60)
     assert find_volume_problems(swarm.state) == ()
+
+
+def test_restore_continues_when_drained_node_restarts():
+    swarm, node = a_database()
+    drain(swarm, node)
+    task = start_restore(swarm, node, other_nodes(node)[0])
+    announce_restart(swarm, node)
+    complete(swarm, task)
+    assert serving_nodes(swarm) == [task.node_id]

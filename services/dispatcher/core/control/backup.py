@@ -141,11 +141,10 @@ def _with_serving_version(state: StoreState, service: Service) -> Service:
     outdated = [each for each in templates if not is_same_work(each, service.spec)]
     # The new version may have converted the data in its volumes, which the old version then must not open.
     has_new_data = status.state is UpdateState.UPDATING and any(
-        task.status.state is TaskState.RUNNING and find_slot_pinned_volumes(state, service, task.slot, template)
-        for template in templates
-        if template not in outdated
-        for task in active
-        if task.spec_version == template.version
+        is_same_work(template, service.spec) and find_slot_pinned_volumes(state, service, task.slot, template)
+        for task in tasks
+        if TaskState.STARTING <= task.status.state <= TaskState.FAILED
+        if (template := state.spec(service.id, task.spec_version)) is not None
     )
     if not outdated or has_new_data:
         return replace(service, update_status=None)

@@ -124,10 +124,12 @@ class RejoinLoop:
             if record.moved_to and held is None and not host.has_former_id:
                 continue  # The host that has the old copy may still join under another hostname.
             if not record.kept:
-                # The data may have moved back after the backup, and a move can preserve the creation time.
-                is_old = (is_unchanged and key in host.report.superseded) or not host.has_former_id
-                if record.moved_to and copy and not copy.kept and is_old:
-                    puts = (replace(copy, moved_to=record.moved_to),)
+                moved_to, current = record.moved_to, view.find_pinned_volume(key)
+                if current and key in host.report.superseded and copy in self._list_joined_copies(view, key):
+                    moved_to = moved_to or current.node_id
+                # A different creation time on the same host means that the data was moved back after the backup.
+                if moved_to and copy and not copy.kept and (is_unchanged or not host.has_former_id):
+                    puts = (replace(copy, moved_to=moved_to),)
             elif not (host.has_former_id or is_unchanged):
                 continue
             elif key in host.report.superseded:

@@ -35,6 +35,7 @@ from swarmbus.dispatcher.core.volume_affinity import (
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import LocalVolume, Service, Task
 from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.status.node_status_messages import expected_by
 from swarmbus.kit.model.status.volume_availability import find_available_copy
 from swarmbus.kit.model.workloads.system_tasks import (
     RESTORE_APPLIED_LABEL,
@@ -124,11 +125,10 @@ class VolumeRestoreLoop:
             return True
         # A task keeps writing to a volume that went missing after the task started, as when its directory was renamed.
         source = None if pinned is None else view.nodes.get(pinned.node_id)
-        users = (
-            find_tasks_using_volume(view, source.id, key) if source and source.status.state is NodeState.READY else ()
-        )
-        if any(is_task_active(task) and task.status.state is TaskState.RUNNING for task, _ in users):
-            return True
+        if source is not None and (source.status.state is NodeState.READY or expected_by(source)):
+            users = find_tasks_using_volume(view, source.id, key)
+            if any(is_task_active(task) and task.status.state is TaskState.RUNNING for task, _ in users):
+                return True
         # The copy that the job is creating doesn't count as available, unless it is the pinned one.
         copies = [each for each in self._pinning.list_copies(view, key) if each.kept or each.node_id not in targets]
         if pinned is not None and is_on_former_node(view, pinned):

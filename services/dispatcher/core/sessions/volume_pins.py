@@ -7,6 +7,7 @@ cluster backup, and the report would erase what the node knows (``orchestrator/r
 from __future__ import annotations
 
 from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
+from swarmbus.dispatcher.core.control.local_volumes import is_late_copy
 from swarmbus.dispatcher.core.volume_affinity import is_on_former_node
 from swarmbus.kit.messages.session import VolumePin
 from swarmbus.kit.model.ids import NodeId
@@ -28,7 +29,7 @@ def list_changed_pins(
     old, new = event.old, event.new
     if not isinstance(new, LocalVolume):
         return []
-    is_newly_pinned = new.kept and not (isinstance(old, LocalVolume) and old.kept)
+    is_newly_pinned = new.kept and not (isinstance(old, LocalVolume) and old.kept and old.is_chosen == new.is_chosen)
     copies = index.list_copies(stored, get_volume_key(new.held)) if is_newly_pinned else [new]
     return [(each.node_id, pin) for each in copies if (pin := _build_volume_pin(stored, each))]
 
@@ -37,4 +38,6 @@ def _build_volume_pin(stored: StoreView, copy: LocalVolume) -> VolumePin | None:
     pinned = stored.find_pinned_volume(get_volume_key(copy.held))
     if pinned is None or pinned.missing or is_on_former_node(stored, pinned):
         return None
+    if not (pinned.is_chosen or copy.moved_to) and is_late_copy(stored, copy, pinned):
+        return None  # This copy may be the current one, until an admin chooses.
     return VolumePin(volume=get_volume_key(copy.held), is_elsewhere=pinned.id != copy.id)

@@ -35,5 +35,6 @@ def find_available_copy(copies: Sequence[LocalVolume], nodes: Mapping[NodeId, No
 
 
 def is_restarting(volume: LocalVolume, nodes: Mapping[NodeId, Node]) -> bool:
-    """Return whether a copy's node has announced a restart."""
-    return volume.node_id in nodes and expected_by(nodes[volume.node_id]) > 0
+    """Return whether a copy's node has announced a restart, after which tasks can use the copy."""
+    node = None if volume.missing else nodes.get(volume.node_id)
+    return node is not None and node.spec.availability is not Availability.DRAIN and expected_by(node) > 0

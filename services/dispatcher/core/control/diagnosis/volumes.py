@@ -312,7 +312,7 @@ def _late_copy_problems(view: StoreView) -> Iterator[VolumeProblem]:
         pinned = None if copy.kept or copy.moved_to else view.find_pinned_volume(key)
         if (
             pinned is not None
-            and not (pinned.is_chosen or pinned.missing)
+            and not (pinned.is_chosen or pinned.missing or is_on_former_node(view, pinned))
             and is_late_copy(view, copy, pinned)
             and not is_on_former_node(view, copy)
             and not any(find_tasks_using_volume(view, copy.node_id, key))
@@ -335,10 +335,14 @@ def _late_copy_problems(view: StoreView) -> Iterator[VolumeProblem]:
 def _suggest_lost_volume_fix(view: StoreView, pinned: LocalVolume, subject: str, recover: str, discard: str) -> str:
     """Return the options for a lost volume: another copy, ``recover``, a backup, or the command ``discard``."""
     key = get_volume_key(pinned.held)
-    others = (each for each in list_volume_copies(view, key) if not each.kept and not is_on_former_node(view, each))
+    others = [each for each in list_volume_copies(view, key) if not each.kept and not is_on_former_node(view, each)]
     if copies := [each for each in others if each.moved_to is None]:
         nodes, pin = describe_copies(view, copies), format_volume_pin_command(view, copies)
         recover = f"check the data on {nodes}, and run {pin} if that copy is current. Otherwise, {recover}"
+    elif newer := [each for each in others if each.held.written_at > pinned.held.written_at]:
+        # A cluster backup records a copy as old even if the data moved back later.
+        pin = f"`swarmctl volume pin --force {pinned.name} {format_node_reference(view, newer[0].node_id)}`"
+        recover = f"check the old copy on {describe_copies(view, newer[:1])}, and run {pin} if it is current. Otherwise, {recover}"
     restore = f"run `swarmctl volume restore {pinned.name}` to resume {subject} from the backup, or "
     restore = restore if key in backup_jobs_by_volume(view) else ""
     has_choice = is_on_former_node(view, pinned) and any(each.id != pinned.id for each in list_volume_copies(view, key))
