@@ -198,9 +198,8 @@ def test_later_copy_pass_sends_only_changed_blocks(tmp_path: Path, target: Volum
         sender = VolumeSender(str(source), connection.stream)
         sender.perform_handshake(SECRET, is_last=False)
         assert sender.send_pass(is_last=False).sent_bytes == 100 * BLOCK_BYTES
-        with (source / "table").open("r+b") as file:
-            file.seek(50 * BLOCK_BYTES)
-            file.write(b"x")
+        _patch(source / "table", 50 * BLOCK_BYTES, b"too long to equal the random bytes")
+        os.utime(source / "table", (1, 1))  # An early pass misses a write within the timestamp resolution.
         assert sender.send_pass(is_last=False).sent_bytes == BLOCK_BYTES
     finally:
         connection.close()
