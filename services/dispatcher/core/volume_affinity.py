@@ -47,7 +47,7 @@ from swarmbus.kit.model.workloads.system_tasks import find_unapplied_restore
 from swarmbus.kit.state.view import StoreView, get_node_name
 
 NEW_SERVICE_S: Final = 60.0
-"""How long a new service doesn't count as a user of a deleted volume.
+"""How long a new service doesn't count as a user of a deleted volume, unless it has started on the volume's node.
 
 A node notices a deletion late, so the volume may have been deleted on purpose just before the service was created.
 """
@@ -195,8 +195,10 @@ def is_data_needed(view: StoreView, volume: LocalVolume, now: float) -> bool:
     """Return whether tasks wait for a volume that is deleted outside the cluster, instead of creating an empty one."""
     if not (volume.kept and volume.held.made_at and is_pinning_enabled(view)):
         return False
+    tasks = view.tasks_of_node(volume.node_id).values()
+    started = {each.service_id for each in tasks if TaskState.STARTING <= each.status.state <= TaskState.FAILED}
     for service in view.services.values():
-        if service.previous_spec is not None or now - service.meta.created_at >= NEW_SERVICE_S:
+        if service.id in started or service.previous_spec is not None or now - service.meta.created_at >= NEW_SERVICE_S:
             task = service.spec.task
             mounts = tuple(each for each in task.container.mounts if get_requested_pinning(each) is not False)
             task = replace(task, container=replace(task.container, mounts=mounts))

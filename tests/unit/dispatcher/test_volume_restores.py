@@ -416,3 +416,17 @@ def test_restore_continues_when_drained_node_restarts():
     announce_restart(swarm, node)
     complete(swarm, task)
     assert serving_nodes(swarm) == [task.node_id]
+
+
+@pytest.mark.parametrize("exits_first", [False, True])
+def test_new_service_waits_for_deleted_volume_that_it_has_used(exits_first):
+    swarm, node = a_database()
+    swarm.remove_service("db")
+    swarm.advance_time(60)
+    swarm.create_service(with_volume())
+    swarm.advance_time(5)
+    [task] = swarm.running("db")
+    if exits_first:
+        swarm.end_task(task, TaskState.FAILED)
+    delete_outside_cluster(swarm, node)
+    assert [(each.kept, each.missing) for each in swarm.state.local_volumes.values()] == [(True, True)]
