@@ -494,12 +494,19 @@ def test_waiting_service_is_not_reported_as_using_volume_on_former_node():
     assert "not known" in only_finding(fresh, "db").waits_for
 
 
-def test_restore_does_not_downgrade_replica_that_is_starting_on_pinned_volume():
-    old = Swarm(3)
-    old.create_service(with_volume(source="pg-{{.Task.Slot}}", replicas=3))
+@pytest.mark.parametrize(
+    ("state", "read_only", "image"),
+    [(TaskState.STARTING, False, "v1"), (TaskState.STARTING, True, "v2"), (TaskState.PREPARING, False, "v2")],
+)
+def test_restore_finishes_update_only_if_its_task_could_write_to_pinned_volume(state, read_only, image):
+    old, spec = Swarm(3), with_volume(source="pg-{{.Task.Slot}}", replicas=3)
+    container = replace(spec.task.container, mounts=(replace(spec.task.container.mounts[0], read_only=read_only),))
+    old.create_service(replace(spec, task=replace(spec.task, container=container)))
     old.advance_time(10)
-    old.behavior = lambda task: TaskState.STARTING if old.images([task]) == ["v2"] else None
     old.set_image("db", "v2")
+    old.advance_time(120)
+    old.behavior = lambda task: state if old.images([task]) == ["v1"] else None
+    old.set_image("db", "v1")
     old.advance_time(10)
-    assert set(old.images(old.running("db"))) == {"v1"}
-    assert restored(old).service("db").spec.task.container.image == "v2"
+    assert set(old.images(old.running("db"))) == {"v2"}
+    assert restored(old).service("db").spec.task.container.image == image

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import msgspec
 import pytest
 from msgspec.structs import replace
@@ -13,7 +15,7 @@ from swarmbus.dispatcher.core.control.local_volumes import abandon_volume, volum
 from swarmbus.dispatcher.core.control.nodes import remove_stopped_node
 from swarmbus.dispatcher.core.control_loops import apply_volume_report
 from swarmbus.dispatcher.core.sessions.assignments import _build_assigned_task
-from swarmbus.dispatcher.core.sessions.volume_pins import list_pins_for_node
+from swarmbus.dispatcher.core.sessions.volume_pins import list_changed_pins, list_pins_for_node
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import DepartRequest
 from swarmbus.kit.messages.session import ReportVolumes, VolumePin
@@ -430,3 +432,14 @@ def test_new_service_waits_for_deleted_volume_that_it_has_used(exits_first):
         swarm.end_task(task, TaskState.FAILED)
     delete_outside_cluster(swarm, node)
     assert [(each.kept, each.missing) for each in swarm.state.local_volumes.values()] == [(True, True)]
+
+
+def test_other_nodes_are_notified_when_missing_pinned_volume_returns():
+    swarm, node = a_database()
+    other, pinned = other_nodes(node)[0], pinned_volume(swarm)
+    swarm.held[other] = {DATA: HeldVolume(name="data", made_at=swarm.now)}
+    swarm.report_volumes(other)
+    swarm.settle()
+    event = Mock(old=replace(pinned, missing=True), new=pinned)
+    pins = list_changed_pins(swarm.state, swarm.planning.loop(VolumePinningLoop), event)
+    assert (other, VolumePin(volume=DATA, is_elsewhere=True)) in pins

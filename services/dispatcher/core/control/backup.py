@@ -140,13 +140,10 @@ def _with_serving_version(state: StoreState, service: Service) -> Service:
     templates = [each for version in sorted(versions) if (each := state.spec(service.id, version)) is not None]
     outdated = [each for each in templates if not is_same_work(each, service.spec)]
     # The new version may have converted the data in its volumes, which the old version then must not open.
-    has_new_data = status.state is UpdateState.UPDATING and any(
-        is_same_work(template, service.spec) and find_slot_pinned_volumes(state, service, task.slot, template)
-        for task in tasks
-        if TaskState.STARTING <= task.status.state <= TaskState.FAILED
-        if (template := state.spec(service.id, task.spec_version)) is not None
-    )
-    if not outdated or has_new_data:
+    newer = (task for task in tasks if task.spec_version > outdated[0].version)
+    if not outdated or (
+        status.state is UpdateState.UPDATING and any(_may_have_converted_data(state, service, task) for task in newer)
+    ):
         return replace(service, update_status=None)
     if status.state is UpdateState.ROLLBACK_STARTED or (
         status.state is UpdateState.ROLLBACK_PAUSED and outdated != templates
@@ -162,6 +159,18 @@ def _with_serving_version(state: StoreState, service: Service) -> Service:
         if find_service_errors(serving)
         else replace(service, previous_spec=serving, previous_spec_version=outdated[0].version)
     )
+
+
+def _may_have_converted_data(state: StoreState, service: Service, task: Task) -> bool:
+    """Return whether a task may have run the service's current version with write access to a pinned volume."""
+    template = state.spec(service.id, task.spec_version)
+    if template is None or not TaskState.STARTING <= task.status.state <= TaskState.FAILED:
+        return False
+    writable = {
+        each.key for each in list_slot_volume_mounts(template, service.id, task.slot) if not each.mount.read_only
+    }
+    pinned = find_slot_pinned_volumes(state, service, task.slot, template)
+    return any(get_volume_key(each.held) in writable for each in pinned) and is_same_work(template, service.spec)
 
 
 def plan_backup_restore(

@@ -29,8 +29,9 @@ def list_changed_pins(
     old, new = event.old, event.new
     if not isinstance(new, LocalVolume):
         return []
-    is_newly_pinned = new.kept and not (isinstance(old, LocalVolume) and old.kept and old.is_chosen == new.is_chosen)
-    copies = index.list_copies(stored, get_volume_key(new.held)) if is_newly_pinned else [new]
+    before = (old.kept, old.is_chosen, old.missing) if isinstance(old, LocalVolume) else None
+    is_pin_changed = new.kept and before != (new.kept, new.is_chosen, new.missing)
+    copies = index.list_copies(stored, get_volume_key(new.held)) if is_pin_changed else [new]
     return [(each.node_id, pin) for each in copies if (pin := _build_volume_pin(stored, each))]
 
 

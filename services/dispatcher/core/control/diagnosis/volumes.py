@@ -342,7 +342,7 @@ def _suggest_lost_volume_fix(view: StoreView, pinned: LocalVolume, subject: str,
     elif newer := [each for each in others if each.held.written_at > pinned.held.written_at]:
         # A cluster backup records a copy as old even if the data moved back later.
         pin = f"`swarmctl volume pin --force {pinned.name} {format_node_reference(view, newer[0].node_id)}`"
-        recover = f"check the old copy on {describe_copies(view, newer[:1])}, and run {pin} if it is current. Otherwise, {recover}"
+        recover = f"{recover}, or run {pin} if you have verified that the old copy there is current and complete"
     restore = f"run `swarmctl volume restore {pinned.name}` to resume {subject} from the backup, or "
     restore = restore if key in backup_jobs_by_volume(view) else ""
     has_choice = is_on_former_node(view, pinned) and any(each.id != pinned.id for each in list_volume_copies(view, key))
