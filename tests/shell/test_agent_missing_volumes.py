@@ -12,6 +12,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.agent.core.volume_inventory import LocalVolumeInventory, ScannedVolume, VolumeScanResult
 from swarmbus.agent.drivers.api import EngineVolume, EngineVolumes, Rejected
 from swarmbus.agent.drivers.local_volumes import make_volumes
 from swarmbus.agent.shell import local_volumes
@@ -137,3 +138,12 @@ def test_volume_that_is_a_dangling_link_is_rejected_with_remedy(tmp_path: Path) 
     (tmp_path / "data").symlink_to(tmp_path / "disk")
     with pytest.raises(Rejected, match="reattach that disk, or remove the link"):
         make_volumes(SPEC.task.container.mounts, named=tmp_path, own=tmp_path)
+
+
+def test_volume_that_moved_back_has_another_creation_time_than_its_old_copy() -> None:
+    inventory, times = LocalVolumeInventory(), []
+    for mark in ("old", "old", "moved back", "moved back again"):
+        found = ScannedVolume(name="data", mark=mark, made_at=5.0, is_empty=False)
+        inventory.apply(VolumeScanResult(location_id="disk", found=(found,)))
+        times.append(inventory.volumes[0].made_at)
+    assert times[0] == times[1] < times[2] < times[3]

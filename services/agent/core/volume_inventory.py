@@ -120,7 +120,9 @@ class LocalVolumeInventory:
                     unreadable.add(found.name)  # Nothing proves a deletion, so this may be an empty mount point.
                 continue
             if note is None or note.mark != found.mark:
-                held = HeldVolume(name=found.name, engine=listing.engine, made_at=found.made_at)
+                # The leader distinguishes copies by this time, but a move preserves the times of a directory.
+                made_at = max(found.made_at, note.held.made_at + 0.001) if note and note.mark else found.made_at
+                held = HeldVolume(name=found.name, engine=listing.engine, made_at=made_at)
                 note = LocalVolumeRecord(held=held, mark=found.mark, on_own_disk=found.on_own_disk)
             is_known = found.is_empty is not None
             self._notes[key] = replace(note, inode=found.inode, has_data=not found.is_empty) if is_known else note
