@@ -133,6 +133,11 @@ def with_task_state(task: Task, state: TaskState, now: float, message: str, erro
     return replace(task, status=status)
 
 
+def may_have_started(task: Task) -> bool:
+    """Return whether a task is starting, running, or has exited. A task that was shut down may never have run."""
+    return TaskState.STARTING <= task.status.state <= TaskState.FAILED
+
+
 def is_task_active(task: Task) -> bool:
     """Return whether a task is active, that is, it hasn't been marked for shutdown or removal.
 

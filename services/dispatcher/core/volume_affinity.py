@@ -16,7 +16,14 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.planning.control_loop import SlotKey, can_node_keep_tasks
-from swarmbus.dispatcher.core.tasks import get_job_iteration, is_global, is_job, is_stopped_for_sleep, is_task_active
+from swarmbus.dispatcher.core.tasks import (
+    get_job_iteration,
+    is_global,
+    is_job,
+    is_stopped_for_sleep,
+    is_task_active,
+    may_have_started,
+)
 from swarmbus.kit.model.data_mounts import DataMount, get_node_template_fields, list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.languages.wildcards import extract_slot_number
@@ -196,7 +203,7 @@ def is_data_needed(view: StoreView, volume: LocalVolume, now: float) -> bool:
     if not (volume.kept and volume.held.made_at and is_pinning_enabled(view)):
         return False
     tasks = view.tasks_of_node(volume.node_id).values()
-    started = {each.service_id for each in tasks if TaskState.STARTING <= each.status.state <= TaskState.FAILED}
+    started = {each.service_id for each in tasks if may_have_started(each)}
     for service in view.services.values():
         if service.id in started or service.previous_spec is not None or now - service.meta.created_at >= NEW_SERVICE_S:
             task = service.spec.task

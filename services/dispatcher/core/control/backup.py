@@ -29,7 +29,13 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.control.object_lookup import find_cluster
 from swarmbus.dispatcher.core.control.results import RequestResult
 from swarmbus.dispatcher.core.specs import build_spec_version, iter_secret_and_config_ids, roll_back_service
-from swarmbus.dispatcher.core.tasks import exited_on_its_own, get_job_iteration, is_global, is_task_active
+from swarmbus.dispatcher.core.tasks import (
+    exited_on_its_own,
+    get_job_iteration,
+    is_global,
+    is_task_active,
+    may_have_started,
+)
 from swarmbus.dispatcher.core.volume_affinity import (
     UNKNOWN_NODE,
     build_former_node,
@@ -139,11 +145,11 @@ def _with_serving_version(state: StoreState, service: Service) -> Service:
     }
     templates = [each for version in sorted(versions) if (each := state.spec(service.id, version)) is not None]
     outdated = [each for each in templates if not is_same_work(each, service.spec)]
+    if not outdated:
+        return replace(service, update_status=None)
     # The new version may have converted the data in its volumes, which the old version then must not open.
     newer = (task for task in tasks if task.spec_version > outdated[0].version)
-    if not outdated or (
-        status.state is UpdateState.UPDATING and any(_may_have_converted_data(state, service, task) for task in newer)
-    ):
+    if status.state is UpdateState.UPDATING and any(_may_have_converted_data(state, service, task) for task in newer):
         return replace(service, update_status=None)
     if status.state is UpdateState.ROLLBACK_STARTED or (
         status.state is UpdateState.ROLLBACK_PAUSED and outdated != templates
@@ -164,7 +170,7 @@ def _with_serving_version(state: StoreState, service: Service) -> Service:
 def _may_have_converted_data(state: StoreState, service: Service, task: Task) -> bool:
     """Return whether a task may have run the service's current version with write access to a pinned volume."""
     template = state.spec(service.id, task.spec_version)
-    if template is None or not TaskState.STARTING <= task.status.state <= TaskState.FAILED:
+    if template is None or not may_have_started(task):
         return False
     writable = {
         each.key for each in list_slot_volume_mounts(template, service.id, task.slot) if not each.mount.read_only

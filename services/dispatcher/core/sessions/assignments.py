@@ -336,23 +336,28 @@ def _has_task_changed(sent: _SentTaskState, new: Task) -> bool:
 
 def _build_assigned_task(view: StoreView, task: Task, spec: SpecVersion | None) -> AssignedTask:
     service = view.services.get(task.service_id)
+    required = () if spec is None else _list_required_volumes(view, task, spec)
     return AssignedTask(
         task=task,
         stop_grace_period_s=_get_stop_grace_period_s(view, task),
         has_changed_stack=service is not None
         and spec is not None
         and service.spec.annotations.labels.get(STACK_LABEL) != spec.annotations.labels.get(STACK_LABEL),
-        pinned_volumes=() if service is None or spec is None else _list_pinned_volumes(view, service, task, spec),
-        required_volumes=() if spec is None else _list_required_volumes(view, task, spec),
+        pinned_volumes=()
+        if service is None or spec is None
+        else _list_pinned_volumes(view, service, task, spec, required),
+        required_volumes=required,
     )
 
 
-def _list_pinned_volumes(view: StoreView, service: Service, task: Task, spec: SpecVersion) -> tuple[str, ...]:
+def _list_pinned_volumes(
+    view: StoreView, service: Service, task: Task, spec: SpecVersion, required: tuple[str, ...]
+) -> tuple[str, ...]:
     """Return the volumes that are pinned for a task's slot or to its node, or are about to be."""
     if not spec.task.container.mounts:
         return ()
     pinned = {each.name for each in find_slot_pinned_volumes(view, service, task.slot, spec)}
-    pinned.update(_list_required_volumes(view, task, spec))
+    pinned.update(required)
     return tuple(
         each.key.name
         for each in list_slot_volume_mounts(spec, service.id, task.slot)
