@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.sessions.routes import RouteTableBuilder, build_port_80_routes
 from swarmbus.kit.messages.routes import Route
 from swarmbus.kit.model.ids import ClusterId, ServiceId
+from swarmbus.kit.model.networking.served_ports import list_served_ports
 from swarmbus.kit.model.objects import CertificateOrder, Cluster, Endpoint, Object, Service
 from swarmbus.kit.model.specs import (
     Annotations,
@@ -150,3 +151,24 @@ def test_gateways_receive_acme_challenge_responses() -> None:
     assert done is not None
     table.write(build_update_op(replace(done, certificate_orders=())), done, cluster)
     assert table.challenges == {}
+
+
+def test_http_redirect_route_is_unchanged_by_port_settings_of_another_tls_port() -> None:
+    ingress = auto("a.org", addresses=("127.0.0.1",), nodes=("node.id==x",), connections_max=1, idle_timeout_s=0.01)
+    ingress = replace(ingress, http=HttpConfig(hosts=("a.org",), head_bytes_max=1024), proxy_from=("0.0.0.0/0",))
+    other = replace(route("a", 8443, ingress), nodes=())
+    assert build_port_80_routes((other, SHOP))["80/tcp/shop/443"] == build_port_80_routes((SHOP,))["80/tcp/shop/443"]
+    (alone,) = build_port_80_routes((other,)).values()
+    assert (alone.ingress.addresses, alone.nodes) == (("127.0.0.1",), ())
+
+
+def test_served_ports_match_route_table_when_labels_set_tls_auto() -> None:
+    shop = service("shop", 443, IngressConfig())
+    options = {"host": "Shop.org", "redirect-from": "www.shop.org", "tls": "auto"}
+    labels = {f"swarmbus.ingress.8000.{name}": value for name, value in options.items()}
+    shop = replace(shop, spec=replace(shop.spec, annotations=Annotations(name="shop", labels=labels)))
+    table = Table()
+    table.write(create(shop), None, shop)
+    served = {port.published_port: port.ingress for port in list_served_ports(shop.spec)}
+    assert served.keys() == {80, 443}
+    assert served == {each.published_port: each.ingress for each in table.routes.values()}

@@ -40,12 +40,13 @@ from swarmbus.kit.messages.routes import (
 from swarmbus.kit.model.cluster_specs import ClusterIngressConfig
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.networking.ingress import (
-    get_certificate_hostnames,
+    SHARED_PORT_FIELDS,
     get_routed_hostnames,
     get_routed_paths,
     is_tls,
 )
 from swarmbus.kit.model.networking.port_policies import list_required_options
+from swarmbus.kit.model.networking.served_ports import REDIRECT_PORT, derive_redirect_port
 from swarmbus.kit.model.objects import Cluster, Config, Node, PortStatus, RevokedCertificate, Secret, Service, Task
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig, PortConfig
 from swarmbus.kit.model.states import NodeState, Protocol, PublishMode, TaskState
@@ -61,10 +62,7 @@ from swarmbus.kit.state.view import StoreView
 # - If a service publishes port 80 for the same hostname, its route takes precedence.
 # - These routes never change the settings of port 80 that apply before a client has sent a hostname, such as the
 #   connection limit.
-
-FRONT_PORT = 80
-SHARED_PORT_FIELDS = ("addresses", "nodes", "proxy_from", "connections_max", "idle_timeout_s")
-"""The settings that all services on one port must share."""
+# - One service's route never restricts the addresses or nodes that serve another service's route.
 
 
 def build_port_80_routes(routes: Iterable[Route]) -> Mapping[str, Route]:
@@ -73,20 +71,34 @@ def build_port_80_routes(routes: Iterable[Route]) -> Mapping[str, Route]:
     A hostname that a service already serves on port 80 gets no such route.
     """
     routes = tuple(routes)
-    acme_routes = [route for route in routes if route.ingress.tls_auto and get_certificate_hostnames(route.ingress)]
-    existing = [each for each in routes if (each.published_port, each.protocol) == (FRONT_PORT, Protocol.TCP)]
-    if not acme_routes or any(each.ingress.http is None or is_tls(each.ingress) for each in existing):
+    derived = [(route, port.ingress) for route in routes if (port := derive_redirect_port(route.ingress))]
+    existing = [each for each in routes if (each.published_port, each.protocol) == (REDIRECT_PORT, Protocol.TCP)]
+    if not derived or any(each.ingress.http is None or is_tls(each.ingress) for each in existing):
         return {}
-    acme_routes.sort(key=lambda route: (route.service_id, route.published_port))
+    derived.sort(key=lambda each: (each[0].service_id, each[0].published_port))
+    peer = existing[0] if existing else _merge_listener_settings(derived)
     claimed = {name for each in existing if _is_catch_all(each) for name in get_routed_hostnames(each.ingress)}
     fronts: dict[str, Route] = {}
-    for route in acme_routes:
-        hosts = tuple(host for host in get_certificate_hostnames(route.ingress) if host not in claimed)
-        if hosts:
-            front = _build_https_redirect_route(route, hosts, (existing or acme_routes)[0])
+    for route, ingress in derived:
+        assert ingress.http is not None
+        if hosts := tuple(host for host in ingress.http.hosts if host not in claimed):
+            redirected = tuple(host for host in ingress.http.redirect_from if host not in claimed)
+            front = _build_https_redirect_route(
+                route, replace(ingress.http, hosts=hosts, redirect_from=redirected), peer
+            )
             fronts[front.key] = front
-            claimed |= get_routed_hostnames(front.ingress)
+            claimed.update(hosts)
     return fronts
+
+
+def _merge_listener_settings(derived: Sequence[tuple[Route, IngressConfig]]) -> Route:
+    """Return a route with the settings of port 80. An address or node restriction applies only if all routes have it."""
+    route, ingress = derived[0]
+    if any(set(other.addresses) != set(ingress.addresses) for _, other in derived):
+        ingress = replace(ingress, addresses=())
+    if any(other.nodes != route.nodes for other, _ in derived):
+        route, ingress = replace(route, nodes=None), replace(ingress, nodes=())
+    return replace(route, ingress=ingress)
 
 
 def _is_catch_all(route: Route) -> bool:
@@ -94,23 +106,15 @@ def _is_catch_all(route: Route) -> bool:
     return route.ingress.http is not None and "/" in get_routed_paths(route.ingress.http)
 
 
-def _build_https_redirect_route(route: Route, hosts: tuple[str, ...], peer: Route) -> Route:
+def _build_https_redirect_route(route: Route, http: HttpConfig, peer: Route) -> Route:
     """Return a port 80 route that redirects to the TLS port of ``route``, with the port-wide settings of ``peer``."""
     peer_ingress = peer.ingress
     head = peer_ingress.http or HttpConfig()
-    redirected = set(map(str.lower, (route.ingress.http or HttpConfig()).redirect_from))
-    http = HttpConfig(
-        head_bytes_max=head.head_bytes_max,
-        head_timeout_s=head.head_timeout_s,
-        # Also list the redirected names in ``hosts``. An older gateway ignores ``redirect_from``, and would match every
-        # host name if ``hosts`` were empty.
-        hosts=hosts,
-        redirect_from=tuple(host for host in hosts if host in redirected),
-    )
+    http = replace(http, head_bytes_max=head.head_bytes_max, head_timeout_s=head.head_timeout_s)
     shared = {field: getattr(peer_ingress, field) for field in SHARED_PORT_FIELDS}
     return replace(
         route,
-        published_port=FRONT_PORT,
+        published_port=REDIRECT_PORT,
         target_port=0,
         port_name="",
         ingress=IngressConfig(http=http, **shared),

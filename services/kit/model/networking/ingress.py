@@ -36,6 +36,8 @@ WEBSOCKET = "websocket"
 """Every HTTP port allows upgrades to this protocol."""
 COOKIE = "cookie"
 """The value of ``balance`` that enables sticky cookies."""
+SHARED_PORT_FIELDS = ("addresses", "nodes", "proxy_from", "connections_max", "idle_timeout_s")
+"""The settings that all services on one port must share."""
 LABEL_WORK_MAX = 1_000_000
 LABEL_WORK = 10
 """The cost of comparing one port with one label, in the character units of ``LABEL_WORK_MAX``.
@@ -371,7 +373,7 @@ def find_port_sharing_conflict(one: PortConfig, other: PortConfig) -> str:
     if not is_port_shareable(one) or not is_port_shareable(other):
         return "uses it exclusively"
     ours, theirs = one.ingress, other.ingress
-    for field in ("addresses", "nodes", "proxy_from", "connections_max", "idle_timeout_s"):
+    for field in SHARED_PORT_FIELDS:
         if getattr(ours, field) != getattr(theirs, field):
             return f"can share it only with the same {field}"
     if is_tls(ours) != is_tls(theirs):
