@@ -20,7 +20,7 @@ from swarmbus.kit.lifecycle.exit_codes import ExitCode
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.states import NodeState, Role, TaskState
-from tests.support.swarm import Swarm, SwarmNode, run_supervisor
+from tests.support.swarm import Swarm, SwarmNode, run_supervisor, run_swarmctl
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.process
@@ -153,8 +153,9 @@ def test_promoted_worker_votes_and_demoted_manager_becomes_worker(cluster: RoleC
     wait_until(lambda: "Reachable" in cluster.node("n2").swarmctl("node", "ls"), "n2 is listed as reachable")
     cluster.leader_node.swarmctl("node", "demote", "n2")
     wait_until(lambda: cluster.is_worker("n2"), "n2 is a worker, both locally and in the cluster store")
-    output = cluster.node("n2").swarmctl("node", "ls", code=1)
-    assert "this node is a worker" in output
+    command = ("-s", cluster.node("n2").control_socket, "node", "ls")
+    wait_until(lambda: "this node is a worker" in run_swarmctl(*command).stderr, "the gateway of n2 has its new role")
+    cluster.node("n2").swarmctl("node", "ls", code=1)
 
 
 def test_roles_can_change_repeatedly(cluster: RoleCluster) -> None:
