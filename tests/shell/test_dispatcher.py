@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from swarmbus.agent.core.session import BACK_OFF_MAX_S
 from swarmbus.dispatcher.core.specs import build_spec_version
 from swarmbus.dispatcher.shell.term import LeaderTerm
 from swarmbus.kit.bus.api import Context
@@ -24,12 +25,14 @@ from swarmbus.kit.errors import (
     Unavailable,
 )
 from swarmbus.kit.messages import control, logs, session, store
+from swarmbus.kit.messages import exec as exec_messages
 from swarmbus.kit.model.ids import NodeId, ServiceId, SessionId, TaskId
 from swarmbus.kit.model.objects import ManagerPeer, Service, TaskStatus
 from swarmbus.kit.model.specs import EndpointSpec, PortConfig, Replicated, ServiceSpec
 from swarmbus.kit.model.states import Availability, LogStream, NodeState, TaskState
 from swarmbus.kit.model.status.node_status_messages import format_node_state, has_duplicate_identity
 from swarmbus.kit.state.transaction import Op, build_update_op, create
+from tests.sim.loop import VirtualLoop, run_virtual
 from tests.support.convergence import a_service_spec
 from tests.support.dispatching import house, wait_for_leader
 from tests.support.one_member_store import OneMemberStore
@@ -484,6 +487,23 @@ def test_removed_node_is_revoked_and_its_session_ends(tmp_path: Path) -> None:
             )
 
     run_async(scenario())
+
+
+def test_exec_waits_for_agent_that_reconnects_after_longest_backoff(tmp_path: Path) -> None:
+    async def scenario(loop: VirtualLoop) -> None:
+        async with house(tmp_path) as swarm:
+            await wait_for_leader(swarm)
+            await swarm.start_agent("n1")
+            await swarm.create(a_service_spec("web", replicas=1))
+            (task,) = await eventually(swarm.running)
+        async with house(tmp_path, store=swarm.store) as swarm:
+            await wait_for_leader(swarm)
+            loop.call_later(BACK_OFF_MAX_S, lambda: swarm.tasks.spawn("reconnect", swarm.start_agent("n1")))
+            request = exec_messages.OpenExec(task_id=task.id, act=exec_messages.RunCommand(argv=("true",)))
+            async with swarm.connection.open(exec_messages.OPEN, request, meta=swarm.user) as outputs:
+                assert not (await anext(outputs)).done
+
+    run_virtual(scenario)
 
 
 def test_logs_come_from_nodes_and_report_unavailable_node(tmp_path: Path) -> None:

@@ -54,8 +54,8 @@ from swarmbus.kit.state.view import StoreView
 
 NodeRequest = LogRequest | ExecRequest | ImageQuestion | HeldVolume | VolumePin
 """A one-time request to a node. A ``HeldVolume`` is a request to remove that volume."""
-SESSION_WAIT_S = 5.0
-"""The maximum wait for a node to open a new session after its previous one closed."""
+SESSION_WAIT_S = 10.0
+"""The maximum wait for a node to open a new session. It must exceed an agent's longest reconnection backoff."""
 RESOLVE_S = 2.0
 """The timeout for resolving the hostname that a node advertised."""
 
