@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, Protocol, TypeVar
 
 from msgspec.structs import replace
@@ -24,6 +24,7 @@ from swarmbus.dispatcher.core.canary.loop import CanaryLoop
 from swarmbus.dispatcher.core.control.filters import with_indexed_filters
 from swarmbus.dispatcher.core.control.quotas import check_write_within_quota, is_subject_to_quota
 from swarmbus.dispatcher.core.control.results import RequestResult, conflict_to_user_error
+from swarmbus.dispatcher.core.permissions.users import find_user
 from swarmbus.dispatcher.core.planning.control_loop import Key, PlannerView
 from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite, why_too_large
 from swarmbus.dispatcher.core.safe_mode import SafeModeStatus
@@ -144,7 +145,7 @@ class RequestProcessor:
         self._reads = reads
         self._exclusive_lock = asyncio.Lock()
         self._node_lock = asyncio.Lock()
-        self._quota_lock = asyncio.Lock()
+        self._admission_lock = asyncio.Lock()
         self._unsettled: Identity | None = None
         self._referencing_count = 0
         self._no_references = asyncio.Event()
@@ -261,17 +262,26 @@ class RequestProcessor:
     async def _commit_with_retries(self, context: Context, evaluate: Callable[[], RequestResult]) -> Object:
         for attempt in range(ATTEMPTS_MAX):
             await self.leader.ensure_leader(context.remaining_s)
-            outcome = await self._compute_writes(evaluate)
-            assert outcome.obj is not None
-            if not outcome.ops:
-                return outcome.obj
-            if too_large := why_too_large(outcome.ops):
-                raise InvalidArgument(too_large)
-            identity = None if context.order_id is None else context.order_id.identity(attempt)
-            if is_subject_to_quota(self.state, outcome):
-                result = await self._propose_within_quota(context, outcome, identity)
-            else:
+            user = find_user(self.state, context.caller.addr)
+            async with AsyncExitStack() as locks:
+                if user is not None:
+                    await locks.enter_async_context(self._lock_admission())
+                outcome = await self._compute_writes(evaluate)
+                assert outcome.obj is not None
+                if not outcome.ops:
+                    return outcome.obj
+                if too_large := why_too_large(outcome.ops):
+                    raise InvalidArgument(too_large)
+                identity = None if context.order_id is None else context.order_id.identity(attempt)
+                if user is not None or is_subject_to_quota(self.state, outcome):
+                    if user is None:
+                        await locks.enter_async_context(self._lock_admission())
+                    check_write_within_quota(self.state, outcome, user)
+                    identity = identity or Identity(client=f"quota/{self.runtime.ids.new('request')}", sequence=0)
+                    self._unsettled = identity
                 result = await self._propose(context, outcome, identity)
+                if self._unsettled == identity:
+                    self._unsettled = None
             if result.conflict is None:
                 return self._get_object_as_written(outcome.obj, result.version)
             if result.conflict.reason not in CONCURRENT_WRITE_CONFLICTS:
@@ -290,24 +300,19 @@ class RequestProcessor:
         await self._reads.reached(result.version)
         return result
 
-    async def _propose_within_quota(
-        self, context: Context, outcome: RequestResult, identity: Identity | None
-    ) -> TxResult:
-        """Check and store writes one request at a time, so that two requests can't both use the same free quota.
+    @asynccontextmanager
+    async def _lock_admission(self) -> AsyncIterator[None]:
+        """Admit one request at a time, so that two requests can't both use the same free quota or hostname.
 
         A request that is canceled or times out can leave its transaction in flight. The next request first resolves
         that transaction's outcome, so that it has either taken effect or never will.
         """
-        async with self._quota_lock:
+        async with self._admission_lock:
             if self._unsettled is not None:
                 await self._store.settle((self._unsettled,), within_s=0.0)
                 self._unsettled = None
             await self._reads.fresh()
-            check_write_within_quota(self.state, outcome)
-            self._unsettled = identity or Identity(client=f"quota/{self.runtime.ids.new('request')}", sequence=0)
-            result = await self._propose(context, outcome, self._unsettled)
-            self._unsettled = None
-            return result
+            yield
 
     async def _compute_writes(self, evaluate: Callable[[], RequestResult]) -> RequestResult:
         """Return a request's writes.

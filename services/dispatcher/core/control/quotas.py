@@ -30,6 +30,7 @@ from swarmbus.kit.messages.quotas import CheckQuotasReply, CheckQuotasRequest, P
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Config, Network, Secret, Service, UpdateStatus, Volume, get_stack_name
 from swarmbus.kit.model.quotas import RESOURCES, Quota, QuotaStatus, QuotaUsage, format_amount
+from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import Global, GlobalJob, Replicated, ReplicatedJob, ServiceSpec
 from swarmbus.kit.model.stacks import is_stack_pattern, matches_any_stack
 from swarmbus.kit.model.states import FailureAction, Overlap, UpdateState
@@ -122,8 +123,10 @@ def is_subject_to_quota(view: StoreView, result: RequestResult) -> bool:
     return any(op.id == item.id and op.action is not Action.REMOVE for op in result.ops)
 
 
-def check_write_within_quota(view: StoreView, result: RequestResult) -> None:
-    """Raise FailedPrecondition if a write exceeds a quota. Call this only if ``is_subject_to_quota`` is true."""
+def check_write_within_quota(view: StoreView, result: RequestResult, user: User | None = None) -> None:
+    """Raise FailedPrecondition if a write exceeds a quota. ``user`` is None for an admin."""
+    if not is_subject_to_quota(view, result):
+        return
     new = result.obj
     assert isinstance(new, Counted), "the write is subject to a quota"
     old, meter = _find_stored_object(view, new), _QuotaUsageMeter(view)

@@ -1,0 +1,24 @@
+"""Identifies the user behind a request that a gateway forwarded."""
+
+from __future__ import annotations
+
+from swarmbus.kit.errors import Unauthenticated
+from swarmbus.kit.model.ids import ResourceId
+from swarmbus.kit.model.security.users import User, UserRole, decode_user, is_user_name, user_resource_name
+from swarmbus.kit.state.state import StoreState
+from swarmbus.kit.state.tables import Table
+
+
+def find_user(state: StoreState, addr: str) -> User | None:
+    """Return the viewer or operator that ``Caller.addr`` names, or None for an admin, a node, or the control socket.
+
+    Raises Unauthenticated if the user no longer exists.
+    """
+    kind, _, name = addr.partition(":")
+    if kind != "uid" or not is_user_name(name):
+        return None
+    found = state.find_id_by_name(Table.RESOURCE, user_resource_name(name))
+    user = None if found is None else decode_user(state.resources[ResourceId(found)])
+    if user is None:
+        raise Unauthenticated(f"user {name} was removed: ask an admin for a new credential (`swarmctl user create`)")
+    return None if user.role is UserRole.ADMIN else user
