@@ -1,6 +1,6 @@
 """Runs the operations that a user's upload needs in a task of the ``stack-images`` service.
 
-The gateway checks the arguments (``image_permissions``). The input is untrusted, and no part of it is used as a path.
+The leader checks the arguments (``permissions/images``). The input is untrusted, and no part of it is used as a path.
 """
 
 from __future__ import annotations

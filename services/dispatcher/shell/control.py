@@ -35,6 +35,7 @@ from swarmbus.dispatcher.core.control.rebalance import rebalance
 from swarmbus.dispatcher.core.control.results import RequestResult
 from swarmbus.dispatcher.core.control.task_list import count_tasks, list_tasks
 from swarmbus.dispatcher.core.control.volume_warnings import collect_volume_warnings
+from swarmbus.dispatcher.core.permissions.users import find_user
 from swarmbus.dispatcher.core.secret_rotation import CONFIGS, SECRETS, PayloadT, SecretOrConfigKind
 from swarmbus.dispatcher.core.volume_move_rules import plan_volume_move
 from swarmbus.dispatcher.shell.requests import RequestProcessor, describe_caller, empty_reply
@@ -48,7 +49,7 @@ from swarmbus.kit.messages import networks as network_messages
 from swarmbus.kit.messages import quotas as quota_messages
 from swarmbus.kit.messages import rebalance as moves
 from swarmbus.kit.messages import secrets_configs as payload_messages
-from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT
+from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT, CheckDeploymentRequest
 from swarmbus.kit.messages.host_usage import NODE_USAGE, NodeUsageList, NodeUsageRequest
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId
@@ -168,7 +169,7 @@ class ControlApi:
         on.create(control.CREATE_SERVICE, handle_create_service, build_service_reply)
         on.write(control.UPDATE_SERVICE, handle_update_service, build_service_reply)
         on.write(control.REMOVE_SERVICE, lambda request: services.remove_service(state, request), empty_reply)
-        on.read(CHECK_DEPLOYMENT, lambda plan: deployments.check_deployment(state, plan, on.now(), on.leader.raft))
+        on.table.on_call(CHECK_DEPLOYMENT, self._check_deployment)
         on.create(
             images.OPEN_STACK_STORE,
             lambda _, fresh: stack_images.ensure_stack_store(state, ServiceId(fresh), on.now()),
@@ -348,6 +349,13 @@ class ControlApi:
         async for item in self._watches.watch(request):
             yield item
 
+    async def _check_deployment(self, context: Context, plan: CheckDeploymentRequest) -> Empty:
+        requests = self._requests
+        await requests.readable(stale=False, remaining_s=context.remaining_s)
+        requests.check_safe_mode(context.method)
+        user = find_user(self._state, context.caller.addr)
+        return deployments.check_deployment(self._state, plan, requests.now(), requests.leader.raft, user)
+
     async def _handle_node_leave(self, context: Context, request: control.DepartRequest) -> control.DepartReply:
         """Drain the calling node, or remove it after it has stopped."""
         requests, state = self._requests, self._state
@@ -390,6 +398,7 @@ class ControlApi:
         requests, state = self._requests, self._state
         await requests.readable(stale=False)
         volume = local_volumes.volume_to_remove(state, request)
+        requests.permissions(context).check_change(volume, None)
         if not local_volumes.is_removable(state, volume):
             await requests.change(context, lambda: local_volumes.abandon_volume(state, request, requests.now()))
             return Empty()

@@ -14,6 +14,8 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable
 from typing import Generic, TypeVar
 
+from swarmbus.dispatcher.core.permissions.check import PermissionCheck
+from swarmbus.dispatcher.core.permissions.users import find_user
 from swarmbus.dispatcher.core.sessions.exec_broker import ExecBroker, User, describe_exec_action, is_audited_action
 from swarmbus.dispatcher.shell.agents import AgentStreams
 from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
@@ -26,8 +28,8 @@ from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.ids import ExecId, NodeId, ServiceId
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.runtime.ids import IdSource
+from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import build_update_op
-from swarmbus.kit.state.view import StoreView
 from swarmbus.kit.store.client import StoreClient
 
 WAITING_MAX = 4
@@ -81,7 +83,7 @@ class _ExecSessionBuffers:
 class ExecStreams:
     def __init__(
         self,
-        state: StoreView,
+        state: StoreState,
         ids: IdSource,
         store: StoreClient,
         reads: ReadBarrier,
@@ -105,8 +107,8 @@ class ExecStreams:
         """Open an exec session for a user, and yield its output until it closes."""
         rules = self._rules
         await self._reads.fresh()
-        wanted = self._state.tasks.get(request.task_id)
-        if wanted is not None and wanted.node_id is not None:
+        request = PermissionCheck(find_user(self._state, context.caller.addr), self._state).authorize_exec(request)
+        if (wanted := self._state.tasks.get(request.task_id)) is not None and wanted.node_id is not None:
             await self._agents.wait_for_session(wanted.node_id)
         task = rules.check(self._state, self._agents.get_connected_nodes(), request)
         if is_audited_action(request.act):

@@ -7,15 +7,17 @@ from __future__ import annotations
 
 import asyncio
 
+from swarmbus.dispatcher.core.permissions.images import find_foreign_images
+from swarmbus.dispatcher.core.permissions.users import find_user
 from swarmbus.dispatcher.core.sessions.image_resolution import choose_resolver_node, parse_resolved_image
 from swarmbus.dispatcher.shell.agents import AgentStreams
 from swarmbus.kit.bus.api import Context
-from swarmbus.kit.errors import FailedPrecondition, NotFound, ResourceExhausted, SwarmError
+from swarmbus.kit.errors import FailedPrecondition, NotFound, ResourceExhausted, SwarmError, reject
 from swarmbus.kit.messages.images import ImageQuestion, ImageResult, RegistryImage, ResolveImage
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.ids import NodeId, QuestionId
 from swarmbus.kit.runtime.ids import IdSource
-from swarmbus.kit.state.view import StoreView
+from swarmbus.kit.state.state import StoreState
 
 RESPONSE_TIMEOUT_S = 8.5
 """The timeout for a node's response. The engine's timeout is slightly shorter, so that the node reports the cause."""
@@ -24,7 +26,7 @@ LOOKUPS_MAX = 256
 
 
 class ImageLookupBroker:
-    def __init__(self, state: StoreView, ids: IdSource, agents: AgentStreams) -> None:
+    def __init__(self, state: StoreState, ids: IdSource, agents: AgentStreams) -> None:
         self._state = state
         self._ids = ids
         self._agents = agents
@@ -32,6 +34,8 @@ class ImageLookupBroker:
 
     async def resolve(self, context: Context, request: ResolveImage) -> RegistryImage:
         """Resolve an image name in its registry. Raises FailedPrecondition with the reason if the lookup fails."""
+        if (user := find_user(self._state, context.caller.addr)) is not None and user.stacks:
+            reject(find_foreign_images(user, (request.image,), self._state.services.values()))
         if len(self._pending) >= LOOKUPS_MAX:
             raise ResourceExhausted(f"too many concurrent image lookups: the limit is {LOOKUPS_MAX}")
         node = choose_resolver_node(self._state, self._agents.image_query_nodes())

@@ -24,6 +24,7 @@ from swarmbus.dispatcher.core.canary.loop import CanaryLoop
 from swarmbus.dispatcher.core.control.filters import with_indexed_filters
 from swarmbus.dispatcher.core.control.quotas import check_write_within_quota, is_subject_to_quota
 from swarmbus.dispatcher.core.control.results import RequestResult, conflict_to_user_error
+from swarmbus.dispatcher.core.permissions.check import PermissionCheck
 from swarmbus.dispatcher.core.permissions.users import find_user
 from swarmbus.dispatcher.core.planning.control_loop import Key, PlannerView
 from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite, why_too_large
@@ -35,7 +36,7 @@ from swarmbus.kit.bus.api import Caller, Context
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError
 from swarmbus.kit.lifecycle.app import AppDependencies
-from swarmbus.kit.messages import backup, control, diagnosis, issues, secrets_configs, volumes
+from swarmbus.kit.messages import backup, control, diagnosis, images, issues, secrets_configs, volumes
 from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.messages.idempotency import ATTEMPTS_MAX, Identity, OutcomeReply, OutcomeRequest
 from swarmbus.kit.messages.method import Call, Empty
@@ -161,7 +162,7 @@ class RequestProcessor:
 
         async def handle(context: Context, request: RequestT) -> ReplyT:
             await self.readable(stale=getattr(request, "stale", False), remaining_s=context.remaining_s)
-            self._check_safe_mode(method.name)
+            self.check_safe_mode(method.name)
             return query(with_indexed_filters(request))
 
         self.table.on_call(method, handle)
@@ -171,7 +172,7 @@ class RequestProcessor:
 
         async def handle(context: Context, request: RequestT) -> AsyncIterator[ReplyT]:
             await self.readable(stale=getattr(request, "stale", False), remaining_s=context.remaining_s)
-            self._check_safe_mode(method.name)
+            self.check_safe_mode(method.name)
             clock = asyncio.get_running_loop().time
             until = clock() + SLICE_S
             for batch in query(with_indexed_filters(request)):
@@ -194,7 +195,7 @@ class RequestProcessor:
         """
 
         async def handle(context: Context, request: RequestT) -> ReplyT:
-            return reply(await self.change(context, lambda: evaluate(request)))
+            return reply(await self.change(context, lambda: evaluate(request), request))
 
         self.table.on_call(method, handle)
 
@@ -209,13 +210,13 @@ class RequestProcessor:
 
         async def handle(context: Context, request: RequestT) -> ReplyT:
             fresh_id = self.runtime.ids.new(noun)
-            return reply(await self.change(context, lambda: evaluate(request, fresh_id)))
+            return reply(await self.change(context, lambda: evaluate(request, fresh_id), request))
 
         self.table.on_call(method, handle)
 
     # -- request handling
 
-    def _check_safe_mode(self, method: str) -> None:
+    def check_safe_mode(self, method: str) -> None:
         """In safe mode, reject a read method that made the dispatcher fail.
 
         Dashboards repeat their reads, and would otherwise make the dispatcher fail again.
@@ -234,10 +235,20 @@ class RequestProcessor:
             await self.leader.ensure_leader(remaining_s)
             await self._reads.fresh()
 
-    async def change(self, context: Context, evaluate: Callable[[], RequestResult]) -> Object:
-        """Commit a request's writes and return the resulting object."""
+    def permissions(self, context: Context) -> PermissionCheck:
+        """Return the permission check for a caller in the current state."""
+        return PermissionCheck(find_user(self.state, context.caller.addr), self.state)
+
+    async def change(self, context: Context, evaluate: Callable[[], RequestResult], request: object = None) -> Object:
+        """Commit a request's writes if its caller may make them, and return the resulting object."""
+
+        def evaluate_and_authorize() -> RequestResult:
+            if context.method == images.OPEN_STACK_STORE.name:  # The caller has no influence on this write.
+                return evaluate()
+            return self.permissions(context).evaluate(evaluate, request)
+
         async with self._lock_conflicting_requests(context.method):
-            return await self._commit_with_retries(context, evaluate)
+            return await self._commit_with_retries(context, evaluate_and_authorize)
 
     async def change_with_result(
         self, context: Context, evaluate: Callable[[], tuple[RequestResult, ExtraT]]

@@ -19,6 +19,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
+from swarmbus.gateway.core.authorization.role_permissions import CHECKED_BY_LEADER
 from swarmbus.gateway.core.forwarding import (
     FailedAttempt,
     ForwardToLeader,
@@ -32,11 +33,11 @@ from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.flow_control import Inbox
 from swarmbus.kit.bus.ports import parse_address
 from swarmbus.kit.bus.reconnect import SharedConnection
-from swarmbus.kit.errors import NO_DETAILS, Details, SwarmError, Unavailable, with_maybe_executed
-from swarmbus.kit.messages.method import Owner
+from swarmbus.kit.errors import NO_DETAILS, Details, PermissionDenied, SwarmError, Unavailable, with_maybe_executed
+from swarmbus.kit.messages.method import USER, Owner
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import ManagerPeer
-from swarmbus.kit.model.security.users import User
+from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
 
@@ -334,9 +335,17 @@ class _RequestState:
 
     @property
     def meta(self) -> Meta:
-        meta = self._request.meta
+        """The metadata of the current attempt.
+
+        A request that the leader must judge is forwarded with the user role. The leader of an earlier release rejects
+        that role, and would otherwise run the request with an admin's permissions.
+        """
+        meta, user, caller = self._request.meta, self._request.user, self._request.meta.caller
+        needs_check = user is not None and user.role is not UserRole.ADMIN and self._request.name in CHECKED_BY_LEADER
+        if needs_check and caller is not None and self._leader is not None:
+            caller = replace(caller, role=USER)
         return Meta(
-            caller=meta.caller,
+            caller=caller,
             forwarded=meta.forwarded or self._leader is not None,
             cause=meta.cause,
             request_id=meta.request_id,
@@ -363,6 +372,14 @@ class _RequestState:
 
     async def prepare_retry_or_raise(self, error: SwarmError) -> None:
         """Prepare the next attempt, or raise the error for the caller."""
+        if (
+            isinstance(error, PermissionDenied)
+            and error.message == f"{self._request.name} is not available to a {USER}"
+        ):
+            raise Unavailable(
+                "the leader runs an earlier release: connect to a manager of that release, or finish the upgrade",
+                Details(maybe_executed=self._maybe_executed),
+            )
         self._attempts += 1
         self._maybe_executed = self._maybe_executed or error.details.maybe_executed
         if self._maybe_executed:

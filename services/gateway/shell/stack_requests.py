@@ -12,21 +12,20 @@ Invariants:
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import AsyncGenerator, Iterable, Sequence
+from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing
 from typing import Any, Protocol, TypeVar
 
 from msgspec.structs import replace
 
 from swarmbus.gateway.core.authorization.stack_event_filter import StackEventFilter, filter_history
-from swarmbus.gateway.core.authorization.stack_permissions import EVERYTHING, StackAccessRule, get_stack_access_rule
+from swarmbus.gateway.core.authorization.stack_permissions import EVERYTHING, get_stack_access_rule
 from swarmbus.gateway.core.authorization.stack_scope import ClusterObjectSnapshot, StackScope
 from swarmbus.gateway.shell.proxy import ApiProxy, ProxiedApiRequest
 from swarmbus.kit.errors import Cancelled, DeadlineExceeded, SwarmError, Unavailable
 from swarmbus.kit.messages import control, diagnosis, networks, secrets_configs, volumes
 from swarmbus.kit.messages.exec import Measure, OpenExec
 from swarmbus.kit.messages.method import Call, Feed
-from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.clock import Clock
@@ -61,11 +60,6 @@ class UserRequestOperations(Protocol):
     async def call_and_merge_parts(self, method: Call[RequestT, ReplyT], request: ProxiedApiRequest) -> ReplyT:
         """Return the complete reply, with its parts joined."""
 
-    async def authorize_operator_request(
-        self, message: Value, request: ProxiedApiRequest, user: User, own_services: Sequence[Service] | None = None
-    ) -> Value:
-        """Check an operator's request, and return the request to forward."""
-
 
 class StackScopedRequestHandler:
     def __init__(self, proxy: ApiProxy, operators: UserRequestOperations, clock: Clock) -> None:
@@ -78,7 +72,7 @@ class StackScopedRequestHandler:
         rule = get_stack_access_rule(method.name, user)
         message = (decode_strict if method.is_write else decode)(method.request, request.body)
         bounds = await self.load_stack_scope(rule.reads, request, user, is_stale=getattr(message, "stale", False))
-        prepared = await self._prepare_request(rule, bounds, message, request)
+        prepared = dataclasses.replace(request, body=encode(rule.check(bounds, message)))
         try:
             reply = await self._operators.call_and_merge_parts(method, prepared)
         except SwarmError as error:
@@ -98,7 +92,7 @@ class StackScopedRequestHandler:
         changes = StackEventFilter(message) if isinstance(message, control.WatchObjects) else None
         bounds = await self.load_stack_scope(() if changes else rule.reads, request, user)
         if changes is None:
-            prepared = await self._prepare_request(rule, bounds, message, request)
+            prepared = dataclasses.replace(request, body=encode(rule.check(bounds, message)))
         else:
             prepared = dataclasses.replace(request, body=encode(changes.upstream_request))
         has_started, checked_at = False, self._clock.monotonic()
@@ -142,19 +136,6 @@ class StackScopedRequestHandler:
         The original deadline applied only until the stream's first item.
         """
         return dataclasses.replace(request, deadline=self._clock.monotonic() + QUERY_TIMEOUT_S)
-
-    async def _prepare_request(
-        self, rule: StackAccessRule, bounds: StackScope, message: Value, request: ProxiedApiRequest
-    ) -> ProxiedApiRequest:
-        """Apply the stack rule and then the operator checks, and return the request to forward."""
-        message = rule.check(bounds, message)
-        try:
-            message = await self._operators.authorize_operator_request(
-                message, request, bounds.user, tuple(bounds.own_services.values())
-            )
-        except SwarmError as error:
-            raise await self._mask_error(error, message, request, bounds.user) from None
-        return dataclasses.replace(request, body=encode(message))
 
     async def _mask_error(
         self, error: SwarmError, message: Value, request: ProxiedApiRequest, user: User

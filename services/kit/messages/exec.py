@@ -24,6 +24,7 @@ from swarmbus.kit.messages.method import MANAGERS, NODES, Call, Empty, Owner, de
 from swarmbus.kit.model.ids import ExecId, TaskId
 from swarmbus.kit.model.states import LogStream
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.stack_image_store import STORE_COMMAND
 
 CHUNK_BYTES_MAX = 64 << 10
 """The maximum size of one chunk of input or output."""
@@ -158,3 +159,8 @@ OPEN = declare_leader_stream("exec.open", OpenExec, ExecOutput, MANAGERS)
 INPUT = declare_leader_call("exec.input", ExecInput, Empty, Owner.DISPATCHER, MANAGERS)
 SERVE = declare_leader_stream("exec.serve", ServeExec, ExecInput, NODES)
 PUBLISH = Call(name="exec.publish", request=ExecOutput, reply=Empty, owner=Owner.DISPATCHER, roles=NODES, leader=True)
+
+
+def is_store_command(act: Act) -> bool:
+    """Return whether an exec request is meant for the stack image store."""
+    return isinstance(act, RunCommand) and act.argv[: len(STORE_COMMAND)] == STORE_COMMAND

@@ -1,37 +1,44 @@
 """Checks a planned deployment by running its writes on a copy of the state that has no tasks.
 
-The writes go through the same handlers and store checks as real ones, so the check has no rules of its own. No control
-loop runs, so the cost doesn't depend on the number of tasks.
+The writes go through the same handlers, permission check, and store checks as real ones, so the check has no rules of
+its own. No control loop runs, so the cost doesn't depend on the number of tasks.
 """
 
 from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
 
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.networks import create_network
 from swarmbus.dispatcher.core.control.placeholders import PLACEHOLDER_DATA
 from swarmbus.dispatcher.core.control.results import RequestResult, conflict_to_user_error
-from swarmbus.dispatcher.core.control.secrets_configs import create_secret_or_config
+from swarmbus.dispatcher.core.control.secrets_configs import create_secret_or_config, find_secret_or_config
 from swarmbus.dispatcher.core.control.services import create_service, remove_service, update_service
-from swarmbus.dispatcher.core.secret_rotation import CONFIGS, SECRETS
+from swarmbus.dispatcher.core.permissions.check import PermissionCheck
+from swarmbus.dispatcher.core.secret_rotation import CONFIGS, SECRETS, PayloadT, SecretOrConfigKind
 from swarmbus.kit.messages.control import (
     CreateServiceRequest,
     RemoveServiceRequest,
     build_spec_update,
 )
-from swarmbus.kit.messages.deployments import CHECKED_OBJECTS_MAX, CheckDeploymentRequest
+from swarmbus.kit.messages.deployments import CHECKED_OBJECTS_MAX, CheckDeploymentRequest, PlannedConfig, PlannedSecret
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.messages.networks import CreateNetworkRequest
 from swarmbus.kit.messages.quotas import PlannedService
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import NetworkId, ServiceId
+from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.validation.planned_writes import check_planned_counts, name_rejected_object
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import Transaction
 
 
-def check_deployment(state: StoreState, request: CheckDeploymentRequest, now: float, raft: RaftStatus | None) -> Empty:
+def check_deployment(
+    state: StoreState, request: CheckDeploymentRequest, now: float, raft: RaftStatus | None, user: User | None = None
+) -> Empty:
     """Raise the error of the first write that the cluster would reject. ``state`` isn't changed."""
     check_planned_counts(
         CHECKED_OBJECTS_MAX,
@@ -40,41 +47,57 @@ def check_deployment(state: StoreState, request: CheckDeploymentRequest, now: fl
         configs=request.configs,
         services=request.services,
     )
-    trial = state.copy_without_tasks()
-
-    def commit(result: RequestResult) -> None:
-        outcome, _ = trial.apply(Transaction(client="check", sequence=trial.version + 1, at=now, ops=result.ops))
-        if outcome.conflict is not None:
-            raise conflict_to_user_error(outcome.conflict)
-
+    trial = _Trial(state.copy_without_tasks(), now, raft, user)
     for network in request.networks:
         with name_rejected_object("network", name := network.annotations.name):
-            commit(create_network(trial, CreateNetworkRequest(spec=network), NetworkId(name)))
-    for secret in (each.spec for each in request.secrets if each.action == "create"):
-        with name_rejected_object("secret", name := secret.annotations.name):
-            data = b"" if secret.driver.name else PLACEHOLDER_DATA
-            commit(create_secret_or_config(trial, SECRETS, replace(secret, data=data), "", name))
-    for config in (each.spec for each in request.configs if each.action == "create"):
-        with name_rejected_object("config", name := config.annotations.name):
-            commit(create_secret_or_config(trial, CONFIGS, replace(config, data=PLACEHOLDER_DATA), "", name))
+            trial.commit(partial(create_network, trial.state, CreateNetworkRequest(spec=network), NetworkId(name)))
+    for secret in request.secrets:
+        trial.write_secret_or_config(SECRETS, secret, b"" if secret.spec.driver.name else PLACEHOLDER_DATA)
+    for config in request.configs:
+        trial.write_secret_or_config(CONFIGS, config, PLACEHOLDER_DATA)
     for planned in request.services:
         with name_rejected_object("service", planned.name):
-            if (result := _plan_service_write(trial, request.stack, planned, now, raft)).ops:
-                commit(result)
+            trial.write_service(request.stack, planned)
     return Empty()
 
 
-def _plan_service_write(
-    state: StoreState, stack: str, planned: PlannedService, now: float, raft: RaftStatus | None
-) -> RequestResult:
-    old = state.find_service_by_name(planned.name)
-    # Treat a service that belongs to another stack as missing, so that a deployment never changes it. The attempt to
-    # create the service then fails, because the name is taken.
-    if old is None or old.spec.annotations.labels.get(STACK_LABEL) != stack:
-        if planned.spec is None:
-            return RequestResult()
-        fresh_id = ServiceId(f"planned-{state.version}")
-        return create_service(state, CreateServiceRequest(spec=planned.spec), fresh_id, now, raft)
-    if planned.spec is None:
-        return remove_service(state, RemoveServiceRequest(service_id=old.id))
-    return update_service(state, build_spec_update(old, planned.spec), now, raft)
+class _Trial:
+    def __init__(self, state: StoreState, now: float, raft: RaftStatus | None, user: User | None) -> None:
+        self.state = state
+        self._now = now
+        self._raft = raft
+        # One check serves all writes, because they can't change protected objects or other stacks.
+        self._permissions = PermissionCheck(user, state)
+
+    def commit(self, handler: Callable[[], RequestResult], request: object = None) -> None:
+        result, state = self._permissions.evaluate(handler, request), self.state
+        outcome, _ = state.apply(Transaction(client="check", sequence=state.version + 1, at=self._now, ops=result.ops))
+        if outcome.conflict is not None:
+            raise conflict_to_user_error(outcome.conflict)
+
+    def write_secret_or_config(
+        self, kind: SecretOrConfigKind[PayloadT], planned: PlannedSecret | PlannedConfig, data: bytes
+    ) -> None:
+        """Create an object, or check only the permission to change it, because the plan lacks its new data."""
+        with name_rejected_object(kind.noun, name := planned.spec.annotations.name):
+            if planned.action == "create":
+                spec = replace(planned.spec, data=data)
+                self.commit(partial(create_secret_or_config, self.state, kind, spec, "", name))
+            else:
+                old = find_secret_or_config(self.state, kind, name)
+                new = replace(old, id=name if planned.action == "rotate" else old.id, spec=planned.spec)
+                self._permissions.check_change(old, new)
+
+    def write_service(self, stack: str, planned: PlannedService) -> None:
+        state, old = self.state, self.state.find_service_by_name(planned.name)
+        # Treat a service that belongs to another stack as missing, so that a deployment never changes it. The attempt
+        # to create the service then fails, because the name is taken.
+        if old is None or old.spec.annotations.labels.get(STACK_LABEL) != stack:
+            if planned.spec is not None:
+                create, fresh_id = CreateServiceRequest(spec=planned.spec), ServiceId(f"planned-{state.version}")
+                self.commit(partial(create_service, state, create, fresh_id, self._now, self._raft), create)
+        elif planned.spec is None:
+            self.commit(partial(remove_service, state, RemoveServiceRequest(service_id=old.id)))
+        else:
+            update = build_spec_update(old, planned.spec)
+            self.commit(partial(update_service, state, update, self._now, self._raft), update)

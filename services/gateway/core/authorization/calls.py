@@ -110,7 +110,8 @@ def authorize_call(
             return Denied(
                 error=PermissionDenied(_DEMOTED_ERROR if presented.role != peer.role else _NOT_FORWARDER_ERROR)
             )
-        principal = _with_current_role(stamp, policy)
+        # See ``_RequestState.meta`` in the proxy for why a forwarded call can have the user role.
+        principal = _with_current_role(replace(stamp, role=MANAGER) if stamp.role == USER else stamp, policy)
         denial = _check_identity(principal, policy)
         if denial is not None:
             return denial

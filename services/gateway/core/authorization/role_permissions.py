@@ -1,13 +1,12 @@
 """Defines which methods each role may call over the remote API. Methods that aren't listed are denied.
 
-A viewer can read, except for the data that ``redaction`` hides. An operator can deploy, within the limits in
-``operator_permissions``. An admin can do everything that the control socket allows. Add each new control API method to
+A viewer can read, except for the data that ``redaction`` hides. An operator can deploy, within the limits that
+the leader enforces. An admin can do everything that the control socket allows. Add each new control API method to
 one of these lists or to ``NOT_FOR_USERS``.
 """
 
 from __future__ import annotations
 
-from swarmbus.gateway.core.authorization.stack_permissions import FOR_OPERATORS
 from swarmbus.kit.errors import PermissionDenied, SwarmError, Unauthenticated
 from swarmbus.kit.messages import (
     alerts,
@@ -71,7 +70,7 @@ _VIEWER_METHODS = (
     quotas.CHECK_QUOTAS,
     logs.SUBSCRIBE,
     routes.STATUS,
-    EXEC,  # Viewers may use exec only to read resource usage. ``operator_permissions`` rejects other uses.
+    EXEC,  # Viewers may use exec only to read resource usage. The leader rejects other uses.
 )
 _OPERATOR_METHODS = (
     control.CREATE_SERVICE,
@@ -89,6 +88,8 @@ _OPERATOR_METHODS = (
     secrets_configs.ROTATE_CONFIG,
     networks.CREATE_NETWORK,
     networks.REMOVE_NETWORK,
+    volumes.KEEP_VOLUME,
+    volumes.REMOVE_LOCAL_VOLUME,
     rebalance.REBALANCE,
     idempotency.OUTCOME,
     images.RESOLVE,
@@ -102,9 +103,7 @@ _ADMIN_METHODS = (
     volumes.CREATE_VOLUME,
     volumes.UPDATE_VOLUME,
     volumes.REMOVE_VOLUME,
-    volumes.KEEP_VOLUME,
     volumes.PLAN_VOLUME_MOVE,
-    volumes.REMOVE_LOCAL_VOLUME,
     extensions.CREATE_EXTENSION,
     extensions.REMOVE_EXTENSION,
     extensions.CREATE_RESOURCE,  # User accounts are stored as resources, so only admins may change resources.
@@ -122,27 +121,8 @@ MINIMUM_ROLE = {
     **{method.name: UserRole.OPERATOR for method in _OPERATOR_METHODS},
     **{method.name: UserRole.ADMIN for method in _ADMIN_METHODS},
 }
-ROLE_IS_ENOUGH = frozenset(
-    {
-        *(
-            method.name for method in _VIEWER_METHODS if method not in (EXEC, quotas.CHECK_QUOTAS)
-        ),  # ``redaction`` removes hidden data from the replies to these methods.
-        # Operators may rebalance, because rebalancing can't move system services: those are jobs, global, or pinned to
-        # a node.
-        rebalance.REBALANCE.name,
-        idempotency.OUTCOME.name,
-        images.RESOLVE.name,
-        # This method is safe for operators, because its request has no fields and the leader chooses the image store's
-        # spec.
-        images.OPEN_STACK_STORE.name,
-        EXEC_INPUT.name,  # The leader accepts exec input only from the user who opened the session.
-        *FOR_OPERATORS,
-    }
-)
-"""The methods for which the caller's role is sufficient, without a check by ``operator_permissions``.
-
-A method that ``operator_permissions`` doesn't check and that isn't listed here is denied.
-"""
+CHECKED_BY_LEADER = frozenset(method.name for method in (EXEC, *_OPERATOR_METHODS)) - {idempotency.OUTCOME.name}
+"""The methods for which a role isn't sufficient, because the leader must judge the request."""
 NOT_FOR_USERS = frozenset({"control.leave", metrics_history.WATCH_HISTORY.name})
 """The control API methods that only nodes may call."""
 _ROLE_DESCRIPTIONS = {
@@ -162,7 +142,7 @@ def find_authorization_error(name: str, user: User | None, now: float) -> SwarmE
             f"access for {user.name} expired on {format_expiry(user.ends_at)}: ask an admin for a new credential "
             f"(`swarmctl user rm {user.name}`, then `swarmctl user create`)"
         )
-    minimum = UserRole.OPERATOR if user.stacks and name in FOR_OPERATORS else MINIMUM_ROLE.get(name)
+    minimum = MINIMUM_ROLE.get(name)
     if minimum is None:
         return PermissionDenied(f"{name} is not available to users")
     if not user.role.covers(minimum):

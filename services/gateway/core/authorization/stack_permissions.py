@@ -1,7 +1,7 @@
 """Defines the rules for each control API method when the caller's access is limited to certain stacks.
 
 The gateway applies these rules in addition to ``role_permissions``. A rule specifies which objects to load, how to
-check and rewrite the request, and how to filter the reply.
+resolve the names in the request, and how to filter the reply. The leader decides whether a write is allowed.
 
 Invariants:
 
@@ -19,18 +19,8 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmbus.gateway.core.authorization.image_permissions import find_foreign_images, is_store_command
-from swarmbus.gateway.core.authorization.operator_permissions import get_planned_service_specs, is_read_by
-from swarmbus.gateway.core.authorization.stack_admission import (
-    check_expiry_volumes,
-    check_name_in_user_stacks,
-    check_network_names,
-    check_service_isolation,
-    check_stack_label_unchanged,
-    check_volume_ownership,
-)
-from swarmbus.gateway.core.authorization.stack_scope import StackScope, format_stacks
-from swarmbus.kit.errors import Conflict, InvalidArgument, PermissionDenied, reject
+from swarmbus.gateway.core.authorization.stack_scope import StackScope
+from swarmbus.kit.errors import InvalidArgument, PermissionDenied, reject
 from swarmbus.kit.messages import (
     alerts,
     backup,
@@ -54,9 +44,10 @@ from swarmbus.kit.messages import (
 )
 from swarmbus.kit.messages.exec import INPUT as EXEC_INPUT
 from swarmbus.kit.messages.exec import OPEN as EXEC
-from swarmbus.kit.messages.exec import OpenExec
+from swarmbus.kit.messages.exec import OpenExec, is_store_command
 from swarmbus.kit.model.ids import ServiceId
-from swarmbus.kit.model.objects import Config, Secret, Service, Task
+from swarmbus.kit.model.objects import Service, Task
+from swarmbus.kit.model.security.stack_ownership import format_stacks
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
@@ -206,10 +197,11 @@ def _filter_issues(bounds: StackScope, reply: issues.IssuesReply) -> issues.Issu
 def _authorize_volume_notices(
     bounds: StackScope, request: volumes.VolumeNoticesRequest
 ) -> volumes.VolumeNoticesRequest:
+    stored = {each.name: each.spec for each in bounds.own_services.values()}
     for spec in request.specs:
-        if spec.annotations.name not in bounds.own_service_names:
-            check_name_in_user_stacks(bounds, spec.annotations)
-        check_volume_ownership(bounds, spec)
+        if spec.annotations.name not in stored:
+            bounds.check_name_in_user_stacks(spec.annotations)
+        reject(bounds.find_foreign_volumes(spec, stored.get(spec.annotations.name)))
     return request
 
 
@@ -237,39 +229,18 @@ def _authorize_planned_stack(bounds: StackScope, request: Any) -> Any:
     return request
 
 
-def _authorize_quota_check(bounds: StackScope, request: quotas.CheckQuotasRequest) -> quotas.CheckQuotasRequest:
-    _authorize_planned_stack(bounds, request)
-    for spec in get_planned_service_specs(bounds.user, request):
-        check_network_names(bounds, request.stack, spec)
-    return request
+def _authorize_deployment(bounds: StackScope, request: deployments.CheckDeploymentRequest) -> Any:
+    for secret in (each for each in request.secrets if each.action != "create"):
+        bounds.find_owned_object("secret", bounds.inventory.secrets, secret.spec.annotations.name)
+    for config in (each for each in request.configs if each.action != "create"):
+        bounds.find_owned_object("config", bounds.inventory.configs, config.spec.annotations.name)
+    return _authorize_planned_stack(bounds, request)
 
 
 # -- writes
 
 
-def _authorize_create_service(
-    bounds: StackScope, request: control.CreateServiceRequest
-) -> control.CreateServiceRequest:
-    check_name_in_user_stacks(bounds, request.spec.annotations)
-    check_service_isolation(bounds, request.spec)
-    return request
-
-
-def _authorize_update_service(
-    bounds: StackScope, request: control.UpdateServiceRequest
-) -> control.UpdateServiceRequest:
-    before = _find_own_service(bounds, request.service_id)
-    if before.meta.version != request.version:
-        raise Conflict(f"service {before.name} was modified concurrently: try again")
-    for spec in filter(None, (request.spec, before.previous_spec if request.rollback or request.abort else None)):
-        check_stack_label_unchanged(bounds, before, spec.annotations)
-        check_service_isolation(bounds, spec, before.spec)
-    return replace(request, service_id=before.id)
-
-
-def _authorize_remove_service(
-    bounds: StackScope, request: control.RemoveServiceRequest
-) -> control.RemoveServiceRequest:
+def _resolve_service(bounds: StackScope, request: Any) -> Any:
     return replace(request, service_id=_find_own_service(bounds, request.service_id).id)
 
 
@@ -283,51 +254,20 @@ def _authorize_remove_task(bounds: StackScope, request: control.RemoveTaskReques
 
 def _authorize_exec(bounds: StackScope, request: OpenExec) -> OpenExec:
     if is_store_command(request.act):
-        return request  # The operator checks allow this command only in the stack image store, for the user's stacks.
+        return request  # The leader allows this command only in the stack image store, for the user's stacks.
     return replace(request, task_id=_find_own_task(bounds, request.task_id).id)
 
 
-def _authorize_image_lookup(bounds: StackScope, request: images.ResolveImage) -> images.ResolveImage:
-    reject(find_foreign_images(bounds.user, (request.image,), bounds.inventory.services))
-    return request
+def _resolve_secret(bounds: StackScope, request: Any) -> Any:
+    return replace(
+        request, secret_id=bounds.find_owned_object("secret", bounds.inventory.secrets, request.secret_id).id
+    )
 
 
-def _authorize_create_object(bounds: StackScope, request: Any) -> Any:
-    check_name_in_user_stacks(bounds, request.spec.annotations)
-    check_expiry_volumes(bounds, request.spec.annotations)
-    return request
-
-
-def _find_own_secret_or_config(bounds: StackScope, request: Any) -> Secret | Config:
-    if hasattr(request, "secret_id"):
-        return bounds.find_owned_object("secret", bounds.inventory.secrets, request.secret_id)
-    return bounds.find_owned_object("config", bounds.inventory.configs, request.config_id)
-
-
-def _authorize_secret_config_update(bounds: StackScope, request: Any) -> Any:
-    obj = _find_own_secret_or_config(bounds, request)
-    check_stack_label_unchanged(bounds, obj, request.spec.annotations)
-    check_expiry_volumes(bounds, request.spec.annotations)
-    return _with_resolved_id(request, obj)
-
-
-def _authorize_secret_config_removal(bounds: StackScope, request: Any) -> Any:
-    return _with_resolved_id(request, _find_own_secret_or_config(bounds, request))
-
-
-def _authorize_secret_config_rotation(bounds: StackScope, request: Any) -> Any:
-    """Reject the rotation of a secret or config that other stacks use, because it would replace their tasks."""
-    obj = _find_own_secret_or_config(bounds, request)
-    for service in bounds.others:
-        if is_read_by(service, obj.name):
-            raise PermissionDenied(
-                f"{obj.name} is also used outside {bounds.stacks_description}: ask an admin to rotate it"
-            )
-    return _with_resolved_id(request, obj)
-
-
-def _with_resolved_id(request: Any, obj: Secret | Config) -> Any:
-    return replace(request, **{"secret_id" if isinstance(obj, Secret) else "config_id": obj.id})
+def _resolve_config(bounds: StackScope, request: Any) -> Any:
+    return replace(
+        request, config_id=bounds.find_owned_object("config", bounds.inventory.configs, request.config_id).id
+    )
 
 
 def _authorize_remove_network(
@@ -354,12 +294,7 @@ def _filter_rebalance_moves(bounds: StackScope, reply: rebalance.RebalanceReply)
 
 
 def _authorize_local_volume_change(bounds: StackScope, request: Any) -> Any:
-    """Allow the user to pin or remove a local volume only if it belongs to one of their stacks.
-
-    Without this permission, preview environments would leave volumes behind permanently. It adds no risk, because the
-    user's tasks can already empty these volumes. A volume that an admin granted to a service isn't included, because
-    its name is outside the stack.
-    """
+    """Report a local volume outside the user's stacks as missing."""
     name = request.name.partition("/")[2] or request.name  # Strip the prefix from docker/NAME or node/NAME.
     if not bounds.is_own_name(name) or bounds.is_mounted_by_other_stack(name):
         raise bounds.not_found_error("volume", request.name)
@@ -385,11 +320,10 @@ RULES: dict[str, StackAccessRule | None] = {
     # Rules for services and their tasks.
     control.LIST_SERVICES.name: StackAccessRule(),
     control.GET_SERVICE.name: StackAccessRule(check=_make_reference_resolver("service", "services")),
-    control.CREATE_SERVICE.name: StackAccessRule(reads=EVERYTHING, check=_authorize_create_service),
-    control.UPDATE_SERVICE.name: StackAccessRule(reads=EVERYTHING, check=_authorize_update_service),
-    control.REMOVE_SERVICE.name: StackAccessRule(check=_authorize_remove_service),
-    # ``deployment_permissions`` then applies the rules in this table to each planned write.
-    deployments.CHECK_DEPLOYMENT.name: StackAccessRule(reads=(), check=_authorize_planned_stack),
+    control.CREATE_SERVICE.name: StackAccessRule(reads=()),
+    control.UPDATE_SERVICE.name: StackAccessRule(check=_resolve_service),
+    control.REMOVE_SERVICE.name: StackAccessRule(check=_resolve_service),
+    deployments.CHECK_DEPLOYMENT.name: StackAccessRule(reads=("secrets", "configs"), check=_authorize_deployment),
     control.SERVICE_STATUSES.name: StackAccessRule(check=_authorize_service_statuses),
     metrics_history.METRICS.name: StackAccessRule(check=_authorize_metrics, filter_reply=_filter_metrics),
     control.LIST_TASKS.name: StackAccessRule(check=_restrict_task_list_request),
@@ -409,24 +343,24 @@ RULES: dict[str, StackAccessRule | None] = {
     secrets_configs.GET_SECRET.name: StackAccessRule(
         reads=_WITH_SECRETS, check=_make_reference_resolver("secret", "secrets")
     ),
-    secrets_configs.CREATE_SECRET.name: StackAccessRule(check=_authorize_create_object),
-    secrets_configs.UPDATE_SECRET.name: StackAccessRule(reads=_WITH_SECRETS, check=_authorize_secret_config_update),
-    secrets_configs.REMOVE_SECRET.name: StackAccessRule(reads=_WITH_SECRETS, check=_authorize_secret_config_removal),
-    secrets_configs.ROTATE_SECRET.name: StackAccessRule(reads=_WITH_SECRETS, check=_authorize_secret_config_rotation),
+    secrets_configs.CREATE_SECRET.name: StackAccessRule(reads=()),
+    secrets_configs.UPDATE_SECRET.name: StackAccessRule(reads=_WITH_SECRETS, check=_resolve_secret),
+    secrets_configs.REMOVE_SECRET.name: StackAccessRule(reads=_WITH_SECRETS, check=_resolve_secret),
+    secrets_configs.ROTATE_SECRET.name: StackAccessRule(reads=_WITH_SECRETS, check=_resolve_secret),
     secrets_configs.LIST_CONFIGS.name: StackAccessRule(),
     secrets_configs.GET_CONFIG.name: StackAccessRule(
         reads=_WITH_CONFIGS, check=_make_reference_resolver("config", "configs")
     ),
-    secrets_configs.CREATE_CONFIG.name: StackAccessRule(check=_authorize_create_object),
-    secrets_configs.UPDATE_CONFIG.name: StackAccessRule(reads=_WITH_CONFIGS, check=_authorize_secret_config_update),
-    secrets_configs.REMOVE_CONFIG.name: StackAccessRule(reads=_WITH_CONFIGS, check=_authorize_secret_config_removal),
-    secrets_configs.ROTATE_CONFIG.name: StackAccessRule(reads=_WITH_CONFIGS, check=_authorize_secret_config_rotation),
+    secrets_configs.CREATE_CONFIG.name: StackAccessRule(reads=()),
+    secrets_configs.UPDATE_CONFIG.name: StackAccessRule(reads=_WITH_CONFIGS, check=_resolve_config),
+    secrets_configs.REMOVE_CONFIG.name: StackAccessRule(reads=_WITH_CONFIGS, check=_resolve_config),
+    secrets_configs.ROTATE_CONFIG.name: StackAccessRule(reads=_WITH_CONFIGS, check=_resolve_config),
     # Rules for networks and volumes.
     networks.LIST_NETWORKS.name: StackAccessRule(),
     networks.GET_NETWORK.name: StackAccessRule(
         reads=("services", "networks"), check=_make_reference_resolver("network", "networks")
     ),
-    networks.CREATE_NETWORK.name: StackAccessRule(check=_authorize_create_object),
+    networks.CREATE_NETWORK.name: StackAccessRule(reads=()),
     networks.REMOVE_NETWORK.name: StackAccessRule(reads=("services", "networks"), check=_authorize_remove_network),
     volumes.LIST_VOLUMES.name: StackAccessRule(),
     volumes.GET_VOLUME.name: StackAccessRule(
@@ -455,12 +389,12 @@ RULES: dict[str, StackAccessRule | None] = {
     # Rules for quotas.
     quotas.LIST_QUOTAS.name: StackAccessRule(filter_reply=_filter_quotas),
     quotas.CHECK_QUOTAS.name: StackAccessRule(
-        reads=EVERYTHING, check=_authorize_quota_check, filter_reply=_pass_request_through
+        reads=(), check=_authorize_planned_stack, filter_reply=_pass_request_through
     ),
     quotas.SET_QUOTA.name: None,
     quotas.REMOVE_QUOTA.name: None,
     # Rules for all other methods.
-    images.RESOLVE.name: StackAccessRule(check=_authorize_image_lookup, filter_reply=_pass_request_through),
+    images.RESOLVE.name: _OPEN,
     images.OPEN_STACK_STORE.name: _OPEN,
     idempotency.OUTCOME.name: _OPEN,
     routes.STATUS.name: None,
@@ -479,8 +413,3 @@ RULES: dict[str, StackAccessRule | None] = {
     alerts.TRY.name: None,
 }
 """The rule for each method. None means that the method affects the whole cluster and is denied."""
-FOR_OPERATORS = frozenset({volumes.KEEP_VOLUME.name, volumes.REMOVE_LOCAL_VOLUME.name})
-"""Methods that normally require an admin, because they can affect the data in any volume.
-
-An operator who is limited to certain stacks may call them for the volumes of those stacks.
-"""

@@ -1,25 +1,21 @@
-"""Determines which objects a user owns and may see when the user's access is limited to certain stacks.
+"""Determines which objects a user may see when the user's access is limited to certain stacks.
 
 ``stack_permissions`` uses this module.
 
-Invariants:
-
-- The user owns an object only if it is explicitly marked as part of one of their stacks.
-- Objects of a type that this module doesn't handle are hidden.
+Invariant: objects of a type that this module doesn't handle are hidden.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from functools import cached_property
-from itertools import chain, product
+from itertools import product
 from typing import Any, TypeVar
 
 import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmbus.gateway.core.authorization.operator_permissions import may_expand_to
 from swarmbus.kit.errors import NotFound, SwarmError, from_wire
 from swarmbus.kit.messages.control import ServiceStatus, TaskCount
 from swarmbus.kit.messages.issues import Issue
@@ -45,43 +41,29 @@ from swarmbus.kit.model.objects import (
     Task,
     Volume,
 )
-from swarmbus.kit.model.security.users import User
+from swarmbus.kit.model.security.stack_ownership import Owned, StackObjects, StackOwnership
 from swarmbus.kit.model.specs import Annotations, NodeSpec
-from swarmbus.kit.model.stacks import STACK_LABEL, get_allowed_stack_patterns, matches_any_stack
-from swarmbus.kit.model.states import MountType, Role
+from swarmbus.kit.model.stacks import get_allowed_stack_patterns, matches_any_stack
+from swarmbus.kit.model.states import Role
 from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN
 
-Owned = Service | Secret | Config | Network | Volume
-"""The object types that have a label for the stack that owns them."""
 OwnedT = TypeVar("OwnedT", Service, Secret, Config, Network, Volume)
 ValueT = TypeVar("ValueT")
 _MASK = "(outside your stacks)"
 
 
-class ClusterObjectSnapshot(Struct, frozen=True, kw_only=True):
-    """The cluster objects that are needed to check a request."""
+class ClusterObjectSnapshot(StackObjects, frozen=True, kw_only=True):
+    """The cluster objects that are needed to resolve the names in a request and to filter its reply."""
 
-    services: tuple[Service, ...] = ()
     tasks: tuple[Task, ...] = ()
     """Only the tasks of the user's own services."""
-    secrets: tuple[Secret, ...] = ()
-    configs: tuple[Config, ...] = ()
-    networks: tuple[Network, ...] = ()
-    volumes: tuple[Volume, ...] = ()
     local_volumes: tuple[LocalVolumeEntry, ...] = ()
 
 
-class StackScope:
+class StackScope(StackOwnership):
     """A user's view of the cluster for the duration of one request."""
 
-    def __init__(self, user: User, inventory: ClusterObjectSnapshot) -> None:
-        self.user = user
-        self.inventory = inventory
-        self.own_services = {each.id: each for each in inventory.services if self.owns(each)}
-        self.others = tuple(each for each in inventory.services if each.id not in self.own_services)
-
-    def owns(self, obj: Owned | SpecVersion) -> bool:
-        return matches_any_stack(_get_stack_name(_get_object_labels(obj)), self.user.stacks)
+    inventory: ClusterObjectSnapshot
 
     def can_see(self, obj: Owned) -> bool:
         """Return whether the user owns an object, or the object is shared with a stack name that the user may use.
@@ -92,12 +74,8 @@ class StackScope:
             return True
         if isinstance(obj, Service):
             return False
-        pairs = product(get_allowed_stack_patterns(_get_object_labels(obj)), self.user.stacks)
+        pairs = product(get_allowed_stack_patterns(obj.spec.annotations.labels), self.user.stacks)
         return any(matches_any_stack(one, (mine,)) or matches_any_stack(mine, (one,)) for one, mine in pairs)
-
-    def may_use(self, obj: Owned, stack: str) -> bool:
-        """Return whether a service in one of the user's stacks may use an object."""
-        return self.owns(obj) or matches_any_stack(stack, get_allowed_stack_patterns(_get_object_labels(obj)))
 
     def find(self, noun: str, objects: Iterable[OwnedT], ref: str) -> OwnedT:
         """Find a visible object by ID, name, or ID prefix. Raises NotFound.
@@ -121,47 +99,6 @@ class StackScope:
         if not self.owns(found):
             raise self.not_found_error(noun, ref)
         return found
-
-    def not_found_error(self, noun: str, ref: str) -> NotFound:
-        return NotFound(f"{noun} {ref!r} not found in {self.stacks_description}")
-
-    @property
-    def stacks_description(self) -> str:
-        return format_stacks(self.user)
-
-    # -- names
-
-    def name_belongs_to_stack(self, name: str, stack: str) -> bool:
-        """Return whether an object name starts with a stack's prefix and doesn't match a longer stack name.
-
-        For example, ``shop_old_data`` belongs to the stack ``shop_old`` if that stack exists, and not to ``shop``.
-        """
-        theirs = (other for other in self.other_stacks if len(other) > len(stack))
-        return name.startswith(f"{stack}_") and not any(name.startswith(f"{other}_") for other in theirs)
-
-    def is_own_name(self, name: str) -> bool:
-        """Return whether an object name has the prefix of a stack that the user may use, even if it doesn't exist yet."""
-        stacks = (name[:end] for end, letter in enumerate(name) if letter == "_")
-        return any(
-            matches_any_stack(stack, self.user.stacks) and self.name_belongs_to_stack(name, stack) for stack in stacks
-        )
-
-    def sees_local_volume(self, name: str) -> bool:
-        """Return whether a local volume has a name in the user's stacks or is mounted by one of the user's services."""
-        return self.is_own_name(name) or _any_service_mounts_volume(self.own_services.values(), name)
-
-    def is_mounted_by_other_stack(self, name: str) -> bool:
-        return _any_service_mounts_volume(self.others, name)
-
-    @cached_property
-    def other_stacks(self) -> frozenset[str]:
-        """The names of the stacks outside the user's scope."""
-        inventory = self.inventory
-        objects: Iterable[Owned] = chain(
-            inventory.services, inventory.secrets, inventory.configs, inventory.networks, inventory.volumes
-        )
-        found = {_get_stack_name(_get_object_labels(each)) for each in objects}
-        return frozenset(stack for stack in found if stack and not matches_any_stack(stack, self.user.stacks))
 
     # -- filtering replies
 
@@ -195,7 +132,7 @@ class StackScope:
     def _filter_stack_object(self, obj: Any) -> object | None:
         match obj:
             case Service():
-                return self._hide_foreign_previous_spec(obj) if self.owns(obj) else None
+                return self.hide_foreign_previous_spec(obj) if self.owns(obj) else None
             case Secret() | Config() | Network() | Volume():
                 return obj if self.can_see(obj) else None
             case SpecVersion():
@@ -222,13 +159,6 @@ class StackScope:
         service = self.own_services.get(version.service_id)
         return service is not None and service.spec.task == version.task
 
-    def _hide_foreign_previous_spec(self, service: Service) -> Service:
-        """Return the service, without its previous spec if that spec belongs to a stack outside the user's scope."""
-        before = service.previous_spec
-        if before is None or matches_any_stack(_get_stack_name(before.annotations.labels), self.user.stacks):
-            return service
-        return replace(service, previous_spec=None)
-
     def _filter_local_volume(self, entry: LocalVolumeEntry) -> LocalVolumeEntry | None:
         if not self.sees_local_volume(entry.volume.name):
             return None
@@ -237,10 +167,6 @@ class StackScope:
     def _is_own_slot(self, name: str) -> bool:
         """Return whether a name is one of the user's services or one of their slots, such as ``db.1``."""
         return name in self.own_service_names or name.rpartition(".")[0] in self.own_service_names
-
-    @cached_property
-    def own_service_names(self) -> frozenset[str]:
-        return frozenset(each.name for each in self.own_services.values())
 
     # -- masking names in messages
 
@@ -281,27 +207,6 @@ class StackScope:
         hidden |= self.other_stacks
         hidden -= {*self.own_service_names, ""}
         return NameSet(hidden) if hidden else None
-
-
-def format_stacks(user: User) -> str:
-    """Format a user's stacks for use in a message."""
-    return f"the stack{'s' if len(user.stacks) > 1 else ''} {', '.join(user.stacks)}"
-
-
-def _any_service_mounts_volume(services: Iterable[Service], name: str) -> bool:
-    specs = (spec for each in services for spec in (each.spec, each.previous_spec) if spec is not None)
-    mounts = (mount for spec in specs for mount in spec.task.container.mounts)
-    return any(
-        mount.type is MountType.VOLUME and mount.source and may_expand_to(mount.source, name) for mount in mounts
-    )
-
-
-def _get_object_labels(obj: Owned | SpecVersion) -> Mapping[str, str]:
-    return obj.annotations.labels if isinstance(obj, SpecVersion) else obj.spec.annotations.labels
-
-
-def _get_stack_name(labels: Mapping[str, str]) -> str:
-    return labels.get(STACK_LABEL, "")
 
 
 def _strip_node_details(node: Node) -> Node:

@@ -111,7 +111,7 @@ _ON_SERVICES: Final = LabelPermissions(set_on=(LabeledObjectType.SERVICE,), remo
 
 LABELS: Final[Mapping[str, LabelPermissions]] = {
     # An operator can set the expiry label, because on expiry the leader removes only objects of the stack that the
-    # label names. For a user who is limited to certain stacks, ``stack_deployments`` also checks that stack and the
+    # label names. For a user who is limited to certain stacks, ``stack_isolation`` also checks that stack and the
     # volumes that the label lists.
     EXPIRY_LABEL: LabelPermissions(
         set_on=(
@@ -185,7 +185,7 @@ def service_label_denial(new: ServiceSpec, old: ServiceSpec | None) -> str:
     container = new.task.container
     old_mounts = {} if old is None else {mount.target: mount.labels for mount in old.task.container.mounts}
     annotations = new.annotations
-    # Let an operator set the version labels on a confined process, because ``image_permissions`` checks the images that
+    # Let an operator set the version labels on a confined process, because ``images.py`` checks the images that
     # they list.
     if is_confined(new.task):
         labels = {name: value for name, value in annotations.labels.items() if name not in _VERSION_LABELS}

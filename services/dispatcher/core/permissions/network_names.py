@@ -1,6 +1,6 @@
 """Restricts the DNS names that a service can have on a shared network if its user has access only to certain stacks.
 
-``stack_deployments`` uses this module. It prevents the user from capturing traffic that is meant for another stack.
+``stack_isolation`` uses this module. It prevents the user from capturing traffic that is meant for another stack.
 
 A network is shared if it belongs to another stack, is labeled as shared with one, or has a service of one. The services
 on that network that are outside the user's stacks are called neighbors. A name is rejected if a neighbor could use the
@@ -22,11 +22,11 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from swarmbus.gateway.core.authorization.stack_scope import StackScope
 from swarmbus.kit.errors import Problem
 from swarmbus.kit.model.languages.template_parser import Action, BadTemplate, Budget, Call, parse_template
 from swarmbus.kit.model.networking.network_drivers import is_overlay
 from swarmbus.kit.model.objects import Network, Service, get_stack_name
+from swarmbus.kit.model.security.stack_ownership import StackOwnership
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL, get_allowed_stack_patterns, matches_any_stack
 from swarmbus.kit.model.validation.validate import NAME_LENGTH_MAX
@@ -63,7 +63,7 @@ class _DnsNameSet:
 
 
 def find_dns_name_conflicts(
-    bounds: StackScope, network: Network, spec: ServiceSpec, before: ServiceSpec | None
+    bounds: StackOwnership, network: Network, spec: ServiceSpec, before: ServiceSpec | None
 ) -> Iterator[Problem]:
     """Yield a problem for each new DNS name of a service that could misdirect other stacks' traffic on a network."""
     neighbors = [each for each in bounds.others if _is_attached_to_network(each.spec, network)]
@@ -112,7 +112,7 @@ def find_dns_name_conflicts(
         yield Problem(path="task.networks", reason=reason, value=name.text, hint=hint)
 
 
-def _find_neighbor_dns_names(bounds: StackScope, shared: Network, neighbors: list[Service]) -> set[_DnsName]:
+def _find_neighbor_dns_names(bounds: StackOwnership, shared: Network, neighbors: list[Service]) -> set[_DnsName]:
     """Return the names that neighboring services resolve on their other networks.
 
     A service with one of these names on the shared network could receive those services' traffic instead.
@@ -140,7 +140,7 @@ def _find_neighbor_dns_names(bounds: StackScope, shared: Network, neighbors: lis
     }
 
 
-def _has_foreign_prefix(bounds: StackScope, stack: str, name: str) -> bool:
+def _has_foreign_prefix(bounds: StackOwnership, stack: str, name: str) -> bool:
     """Return whether a name starts with the prefix of another stack.
 
     If several stacks match, the longest prefix applies. For example, ``site_old_db`` belongs to ``site_old``, not
@@ -150,7 +150,7 @@ def _has_foreign_prefix(bounds: StackScope, stack: str, name: str) -> bool:
     return any(len(other) > own_length and name.startswith(f"{other.lower()}_") for other in bounds.other_stacks)
 
 
-def _has_listed_prefix(bounds: StackScope, stack: str, network: Network, name: str) -> bool:
+def _has_listed_prefix(bounds: StackOwnership, stack: str, network: Network, name: str) -> bool:
     """Return whether a name starts with the prefix of another stack that the network is shared with.
 
     That stack doesn't have to be deployed yet. A stack pattern that starts with a wildcard reserves no prefix, because

@@ -5,7 +5,7 @@ other command there.
 
 Invariants:
 
-- The forwarded command is rebuilt from validated parts, so nothing else in the user's request reaches the task.
+- The command is rebuilt from validated parts, so nothing else in the user's request reaches the task.
 - A user who is limited to stacks can refer only to those stacks' part of the store, and to the images that their
   services already have.
 """
@@ -13,7 +13,7 @@ Invariants:
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator
 from typing import Final
 
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied, Problem
@@ -27,7 +27,7 @@ from swarmbus.kit.model.languages.image_names import (
     parse_registry_host,
 )
 from swarmbus.kit.model.objects import Service
-from swarmbus.kit.model.security.users import User, UserRole
+from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.workloads.confinement import is_confined
@@ -43,17 +43,11 @@ _IMAGE_ID: Final = re.compile(r"(sha256:)?[0-9a-f]{1,64}|(.*[/@])?sha256:[0-9a-f
 _LOOPBACK: Final = re.compile(r"(.*\.)?localhost\.?|127\.[0-9.]*|0\.0\.0\.0|\[.*\]", re.IGNORECASE)
 
 
-def is_store_command(act: Act) -> bool:
-    """Return whether an exec request is meant for the stack image store. ``authorize_store_command`` checks the rest."""
-    return isinstance(act, RunCommand) and act.argv[: len(STORE_COMMAND)] == STORE_COMMAND
-
-
 def authorize_store_command(user: User, act: Act) -> RunCommand:
     """Return the command to run in the stack image store. Raises PermissionDenied or InvalidArgument."""
     assert isinstance(act, RunCommand), "the caller has checked is_store_command"
-    if user.role is UserRole.VIEWER:
-        raise PermissionDenied(f"{user.name} has read-only access: ask an admin for the role {UserRole.OPERATOR}")
-    match act.argv[len(STORE_COMMAND) :]:
+    # A gateway of an earlier release has already added the last argument.
+    match [each for each in act.argv[len(STORE_COMMAND) :] if not each.startswith("--shared-with=")]:
         case (StoreOperation.TAKE, stack):
             arguments: tuple[str, ...] = (StoreOperation.TAKE.value, stack)
         case (StoreOperation.HELD | StoreOperation.FETCH | StoreOperation.MANIFEST as operation, stack, digest) if (
@@ -95,7 +89,7 @@ def collect_images(services: Iterable[Service], *, driver: str = "") -> frozense
     return frozenset(image for spec in checked for image in list_service_images(spec))
 
 
-def find_foreign_images(user: User, images: Iterable[str], services: Sequence[Service]) -> Iterator[Problem]:
+def find_foreign_images(user: User, images: Iterable[str], services: Collection[Service]) -> Iterator[Problem]:
     """Yield a problem for each image that may be stored for another stack or for the cluster.
 
     ``services`` are all services of the cluster. The problem is the same whether the image exists or not.
@@ -118,7 +112,7 @@ def find_foreign_images(user: User, images: Iterable[str], services: Sequence[Se
             yield Problem(path="task.container.image", reason=reason, value=image, hint=hint)
 
 
-def find_image_denial(spec: ServiceSpec, old: ServiceSpec | None, services: Sequence[Service]) -> str:
+def find_image_denial(spec: ServiceSpec, old: ServiceSpec | None, services: Collection[Service]) -> str:
     """Return the reason that an operator's service can't have its images or ports, or an empty string.
 
     A node downloads an application from the port in its name, so that port must belong to an image store.

@@ -1,0 +1,303 @@
+"""Judges each write of an operator by the stored objects before and after it.
+
+The check doesn't depend on the request's method, so rotations, rollbacks, and deployments have no rules of their own.
+
+Invariants:
+
+- A write to an object type that has no rule here is denied.
+- An operator can't give a service host access, a system secret, or a claim of a protected service (``protection.py``).
+- An operator can scale and restart a protected service, and control its update, but can't change a protected object.
+- Limiting a user to stacks only adds denials (``stack_isolation.py``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import cached_property
+
+from msgspec.structs import replace
+
+from swarmbus.dispatcher.core.control.object_lookup import find_service, find_task
+from swarmbus.dispatcher.core.control.results import RequestResult, check_version
+from swarmbus.dispatcher.core.permissions.images import authorize_store_command, find_image_denial
+from swarmbus.dispatcher.core.permissions.protection import Protection, describe_protected_service
+from swarmbus.dispatcher.core.permissions.reserved_labels import (
+    LabeledObjectType,
+    get_label_denial_reason,
+    service_label_denial,
+)
+from swarmbus.dispatcher.core.permissions.stack_isolation import StackIsolation
+from swarmbus.kit.errors import InvalidArgument, NotFound, PermissionDenied, reject
+from swarmbus.kit.messages.control import CreateServiceRequest, UpdateServiceRequest
+from swarmbus.kit.messages.exec import Measure, OpenExec, is_store_command
+from swarmbus.kit.model.ids import ServiceId
+from swarmbus.kit.model.networking.ingress import port_limit_problems
+from swarmbus.kit.model.networking.network_rules import BRIDGE, OVERLAY
+from swarmbus.kit.model.objects import (
+    Config,
+    LocalVolume,
+    Network,
+    Object,
+    Secret,
+    Service,
+    SpecVersion,
+    Task,
+    get_stack_name,
+)
+from swarmbus.kit.model.security.claims import Claims
+from swarmbus.kit.model.security.stack_ownership import Owned
+from swarmbus.kit.model.security.users import User, UserRole
+from swarmbus.kit.model.specs import Annotations, DriverConfig, NetworkSpec, Replicated, ServiceSpec
+from swarmbus.kit.model.stacks import matches_any_stack
+from swarmbus.kit.model.status.alerts import ADDRESS_OF, address_secret_name
+from swarmbus.kit.model.workloads.app_variables import is_app_process, parse_record_revision
+from swarmbus.kit.model.workloads.canary import can_abort_update
+from swarmbus.kit.model.workloads.confinement import CONFINED
+from swarmbus.kit.model.workloads.stack_expiry import expires_with_stack, parse_expiry_record
+from swarmbus.kit.model.workloads.system_tasks import StackImageStore, classify_system_task
+from swarmbus.kit.state.state import StoreState, get_changed_object
+from swarmbus.kit.state.tables import TABLE_OF, decode_object
+from swarmbus.kit.state.transaction import Action
+
+_NETWORK_DRIVERS = (DriverConfig(), DriverConfig(name=BRIDGE), DriverConfig(name=OVERLAY))
+
+
+class PermissionCheck:
+    """Checks one request. ``user`` is None for an admin, who may do everything."""
+
+    def __init__(self, user: User | None, state: StoreState) -> None:
+        self._user = user
+        self._state = state
+
+    def evaluate(self, handler: Callable[[], RequestResult], request: object = None) -> RequestResult:
+        """Return a handler's writes if the user may make them.
+
+        A spec in ``request`` is also judged before the handler validates it, because validation errors describe the
+        objects that the spec refers to.
+        """
+        if self._user is None:
+            return handler()
+        state = self._state
+        if isinstance(request, CreateServiceRequest | UpdateServiceRequest) and request.spec is not None:
+            stored = None
+            if isinstance(request, UpdateServiceRequest):
+                stored = find_service(state, request.service_id)
+                check_version("service", stored, request.version)
+            reject(port_limit_problems(request.spec))
+            self.check_change(stored, Service(id=ServiceId(""), spec=request.spec))
+        result = handler()
+        for op in result.ops:
+            old = state.get(op.table, op.id)
+            new = None if op.action is Action.REMOVE else decode_object(op.table, op.object)
+            if old is None and isinstance(new, Secret | Config) and new.number > 1:
+                old = state.get(op.table, state.find_id_by_name(op.table, new.name) or "")
+            self.check_change(old, new)
+        return result
+
+    def check_change(self, old: Object | None, new: Object | None) -> None:
+        """Raise an error unless the user may create, update, or remove an object.
+
+        For a new version of a secret or config, ``old`` is the version that it replaces.
+        """
+        if self._user is None:
+            return
+        _check_can_write(self._user)
+        if self._scope is not None and isinstance(old, Owned | None) and isinstance(new, Owned | None):
+            self._scope.check_change(old, new)
+        _deny_first(self._user, self._judge_change(old, new))
+
+    def authorize_exec(self, request: OpenExec) -> OpenExec:
+        """Return the exec request to run. Anything but reading resource usage counts as a write to the service."""
+        user, state = self._user, self._state
+        if user is None:
+            return request
+        task = None
+        with suppress(NotFound, InvalidArgument):  # Errors must not reveal which tasks other stacks have.
+            task = find_task(state, request.task_id)
+            request = OpenExec(task_id=task.id, act=request.act)
+        version = None if task is None else state.spec(task.service_id, task.spec_version)
+        if not isinstance(request.act, Measure):
+            _check_can_write(user)
+        if is_store_command(request.act):
+            act = authorize_store_command(user, request.act)
+            if version is None or not isinstance(classify_system_task(version.task), StackImageStore):
+                raise NotFound("the stack image store has no such task: try again")
+            return OpenExec(task_id=request.task_id, act=act)
+        if task is None:
+            raise NotFound(f"task {request.task_id!r} not found")
+        self._check_task_in_scope(task)
+        if not isinstance(request.act, Measure):
+            _deny_first(user, self._judge_task_access(version))
+        return request
+
+    @cached_property
+    def _protection(self) -> Protection:
+        return Protection(self._state)
+
+    @cached_property
+    def _scope(self) -> StackIsolation | None:
+        return StackIsolation(self._user, self._state) if self._user is not None and self._user.stacks else None
+
+    def _check_task_in_scope(self, task: Task) -> None:
+        stacks, service = () if self._user is None else self._user.stacks, self._state.services.get(task.service_id)
+        if stacks and (service is None or not matches_any_stack(get_stack_name(service), stacks)):
+            raise NotFound(f"task {task.id!r} not found")
+
+    # -- rules: each yields the reasons to deny a change
+
+    def _judge_change(self, old: Object | None, new: Object | None) -> Iterator[str]:
+        match changed := get_changed_object((old, new)):
+            case Service() if isinstance(old, Service | None) and isinstance(new, Service | None):
+                yield from self._judge_service((old or changed).name, old, new)
+            case Secret() | Config() | Network():
+                before = old if isinstance(old, Secret | Config | Network) else None
+                yield from self._judge_labeled_object(before, changed, is_removed=new is None)
+            case Task():
+                self._check_task_in_scope(changed)
+                version = self._state.spec(changed.service_id, changed.spec_version)
+                if version is not None and classify_system_task(version.task) is not None:
+                    yield f"service {version.annotations.name} is a system service"
+            case LocalVolume(name=name):
+                if (scope := self._scope) and (not scope.is_own_name(name) or scope.is_mounted_by_other_stack(name)):
+                    raise scope.not_found_error("volume", name)
+                if "_" not in name:
+                    yield f"volume {name} does not belong to a stack"
+                if self._protection.volumes.may_include(name):
+                    yield _describe_protected_volume(name)
+            case SpecVersion() if old is None:
+                pass  # This is a copy of the spec of a service in the same transaction.
+            case _:
+                yield f"only admins can change a {TABLE_OF[type(changed)]}"
+
+    def _judge_service(self, name: str, old: Service | None, new: Service | None) -> Iterator[str]:
+        protection = self._protection
+        if old is not None and classify_system_task(old.spec) is not None:
+            # Scaling a backup job stops its backups, and each restart can prune an older backup.
+            yield f"service {old.name} is a system service"
+        if old is not None and new is not None and _is_scaled_or_restarted(old.spec, new.spec):
+            return
+        if reason := protection.get_reason("service", name):
+            if old is None or new is None:
+                yield f"service {name} {reason}"
+            # An abort may restore only a privileged spec, which an admin must have written.
+            elif not _is_abort(old, new) or not (restored := protection.list_privileges(new.spec)):
+                yield f"service {name} {reason}, so you can only scale and restart it"
+            elif gained := {*restored} - {*protection.list_privileges(old.spec)}:
+                yield f"aborting the update of service {name} would restore a version that {min(gained)}"
+        elif new is not None:
+            yield from self._judge_claims(Claims(new.spec), None if old is None else old.spec)
+
+    def _judge_claims(self, claims: Claims, before: ServiceSpec | None) -> Iterator[str]:
+        protection, granted = self._protection, Claims(before or ServiceSpec(annotations=Annotations()))
+        for found in claims.host_access:
+            remedy = f", unless it has isolation {CONFINED} and an overlay network" if found == "driver process" else ""
+            yield f"the service would have host access ({found}), which exposes the node's keys{remedy}"
+        yield service_label_denial(claims.spec, before)
+        yield find_image_denial(claims.spec, before, self._state.services.values())
+        for reference in sorted(claims.references):
+            name = reference.name
+            if reference.kind == "secret" and (purpose := protection.system_secrets.get(name.lower())):
+                yield f"secret {name} {purpose}"
+            elif reference.option == "forward-auth" and reference not in granted.references:
+                login = self._state.find_service_by_name(name)
+                if login is not None and protection.find_privilege(login):
+                    yield f"forward-auth would send requests to {describe_protected_service(name)}"
+        yield from self._judge_volumes(claims)
+        for name, hosts in claims.certificate_orders.items():
+            if granted.certificate_orders.get(name) != hosts and (reason := protection.get_reason("secret", name)):
+                yield f"secret {name} {reason}"
+        if claims.ports != granted.ports:
+            for conflict in protection.routes.find_conflicts(claims.ports, granted.ports, allow_broader=True):
+                yield f"{describe_protected_service(conflict.service)}, {conflict.reason}"
+
+    def _judge_volumes(self, claims: Claims) -> Iterator[str]:
+        for mount in claims.volumes:
+            if self._protection.volumes.may_include(mount.source, mount.type):
+                yield _describe_protected_volume(mount.source)
+
+    def _judge_task_access(self, version: SpecVersion | None) -> Iterator[str]:
+        """Judge the task's own spec, which can be older than its service's, and then the service."""
+        if version is None:
+            yield "the task's spec no longer exists"
+            return
+        spec = ServiceSpec(annotations=version.annotations, task=version.task)
+        yield from (f"the task {privilege}" for privilege in self._protection.list_privileges(spec))
+        if reason := self._protection.get_reason("service", spec.annotations.name):
+            yield f"service {spec.annotations.name} {reason}"
+        yield from self._judge_volumes(Claims(spec))
+
+    def _judge_labeled_object(
+        self, old: Secret | Config | Network | None, new: Secret | Config | Network, *, is_removed: bool
+    ) -> Iterator[str]:
+        """For a removal, ``new`` is the same as ``old``."""
+        kind = TABLE_OF[type(new)].value
+        if reason := self._protection.get_reason(kind, new.name):
+            yield f"{kind} {new.name} {reason}"
+        if isinstance(new, Secret):
+            yield from _judge_secret(new, is_new=old is None)
+        elif isinstance(new, Config):
+            yield from self._judge_config(old if isinstance(old, Config) else None, new)
+        elif new.spec.ingress:
+            yield f"network {new.name} is the cluster's ingress network"
+        elif not is_removed and not _is_plain_network(new.spec):
+            yield "a network with a custom driver, options, or addresses can affect the host network"
+        labels = {} if old is None else old.spec.annotations.labels
+        yield get_label_denial_reason(LabeledObjectType(kind), new.spec.annotations, labels)
+
+    def _judge_config(self, old: Config | None, new: Config) -> Iterator[str]:
+        """Judge the configs that affect a stack's services without being named in their specs."""
+        expiry, known = parse_expiry_record(new), None if old is None else parse_expiry_record(old)
+        apps = {get_stack_name(each) for each in (old, new) if each and parse_record_revision(each.spec.annotations)}
+        for service in self._protection.services:
+            reason = f"service {service.name} {self._protection.get_reason('service', service.name)}"
+            if get_stack_name(service) in apps and is_app_process(service.spec):
+                yield f"cannot change the variables of {get_stack_name(service)}: {reason}"
+            is_expiring = expiry is not None and expires_with_stack(service.spec.annotations.labels, expiry.stack)
+            if expiry is not None and is_expiring and (known is None or expiry.at < known.at):
+                yield f"cannot make stack {expiry.stack} expire earlier: {reason}"
+
+
+def _check_can_write(user: User) -> None:
+    if user.role is UserRole.VIEWER:
+        raise PermissionDenied(f"{user.name} has read-only access: ask an admin for the role {UserRole.OPERATOR}")
+
+
+def _deny_first(user: User, reasons: Iterator[str]) -> None:
+    if reason := next(filter(None, reasons), ""):
+        raise PermissionDenied(f"{reason}: {user.name} is an operator, ask an admin")
+
+
+def _judge_secret(secret: Secret, *, is_new: bool) -> Iterator[str]:
+    name, stack = secret.name, get_stack_name(secret)
+    if ADDRESS_OF in secret.spec.annotations.labels:
+        yield f"secret {name} contains the destination of an alert"
+    if secret.spec.driver != DriverConfig():
+        yield f"the secret uses a driver that runs on the nodes ({secret.spec.driver.name})"
+    if is_new and name.lower().startswith(address_secret_name("")) and not (stack and name.startswith(f"{stack}_")):
+        yield f"the name {name} is reserved for the address of an alert (choose another name)"
+
+
+def _is_plain_network(spec: NetworkSpec) -> bool:
+    plain = NetworkSpec(annotations=spec.annotations, internal=spec.internal, attachable=spec.attachable)
+    return spec.driver in _NETWORK_DRIVERS and replace(spec, driver=DriverConfig()) == plain
+
+
+def _is_abort(old: Service, new: Service) -> bool:
+    """Return whether a change returns a service to its stable version during an update."""
+    is_restored = new.spec == old.previous_spec and new.spec_version == old.previous_spec_version
+    return is_restored and can_abort_update(old) and new.update_status is not None and not can_abort_update(new)
+
+
+def _is_scaled_or_restarted(old: ServiceSpec, new: ServiceSpec) -> bool:
+    """Return whether an update changes nothing but the size and the restart counter.
+
+    Metrics must never count as size, because their commands run with the privileges of the service's tasks.
+    """
+    mode = old.mode if isinstance(old.mode, Replicated) and isinstance(new.mode, Replicated) else new.mode
+    task = replace(new.task, force_update=old.task.force_update)
+    return replace(new, mode=mode, autoscale=old.autoscale, task=task) == old
+
+
+def _describe_protected_volume(name: str) -> str:
+    return f"volume {name} is used by a service that only admins can change"

@@ -1,0 +1,83 @@
+"""Finds the protected objects, which only admins may change.
+
+A service is privileged if it has host access or mounts a system secret, because its tasks could read the cluster's keys
+or backups. Privileged services are protected, and so is every object that a protected service trusts.
+
+Invariant: protection is computed from the whole store, so it is the same for every user.
+"""
+
+from __future__ import annotations
+
+from functools import cached_property
+
+from swarmbus.dispatcher.core.permissions.routes import RouteClaims
+from swarmbus.kit.model.cluster_specs import ClusterSpec
+from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.security.claims import Claims, MountedVolumes
+from swarmbus.kit.model.security.system_secrets import find_system_secrets
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.state.transaction_checks import current_and_rollback_specs
+from swarmbus.kit.state.view import StoreView
+
+
+class Protection:
+    def __init__(self, view: StoreView) -> None:
+        cluster = ClusterSpec() if view.cluster is None else view.cluster.spec
+        self.system_secrets = find_system_secrets(
+            cluster, view.services.values(), view.secrets.values(), view.volumes.values()
+        )
+        self.services: list[Service] = []
+        self._claims: list[Claims] = []
+        """The claims of the protected services. During an update, they include those of the previous spec."""
+        self._reasons: dict[tuple[str, str], str] = {}
+        for service in view.services.values():
+            if privilege := self.find_privilege(service):
+                self._reasons["service", service.name.lower()] = privilege
+                self.services.append(service)
+        for service in self.services:  # The list grows as trusted services are found.
+            for claims in map(Claims, current_and_rollback_specs(service)):
+                self._claims.append(claims)
+                self._protect_trusted_objects(view, service, claims)
+
+    def _protect_trusted_objects(self, view: StoreView, service: Service, claims: Claims) -> None:
+        """Protect objects by name, so that an operator can't create one that doesn't exist yet."""
+        for reference in sorted(claims.references):
+            if not reference.is_trusted or self.get_reason(reference.kind, reference.name):
+                continue
+            relation = "authorizes the requests of" if reference.kind == "service" else "is read by"
+            self._reasons[reference.kind, reference.name.lower()] = (
+                f"{relation} {describe_protected_service(service.name)}"
+            )
+            if reference.kind == "service" and (login := view.find_service_by_name(reference.name)) is not None:
+                self.services.append(login)
+
+    def find_privilege(self, service: Service) -> str:
+        """Return a reason that a service is privileged. Its previous spec counts, because a rollback restores it."""
+        specs = filter(None, (service.spec, service.previous_spec))
+        return next((each for spec in specs for each in self.list_privileges(spec)), "")
+
+    def list_privileges(self, spec: ServiceSpec) -> list[str]:
+        """Return the reasons that a spec is privileged, worded to follow the service's name."""
+        secrets = (each.secret_name for each in spec.task.container.secrets)
+        return [
+            *(f"has host access ({setting})" for setting in Claims(spec).host_access),
+            *(f"uses the system secret {name}" for name in secrets if name.lower() in self.system_secrets),
+        ]
+
+    def get_reason(self, kind: str, name: str) -> str:
+        """Return the reason that an object is protected, worded to follow its name, or an empty string."""
+        purpose = self.system_secrets.get(name.lower()) if kind == "secret" else None
+        return purpose or self._reasons.get((kind, name.lower()), "")
+
+    @cached_property
+    def volumes(self) -> MountedVolumes:
+        return MountedVolumes(self._claims)
+
+    @cached_property
+    def routes(self) -> RouteClaims:
+        return RouteClaims(self.services)
+
+
+def describe_protected_service(name: str) -> str:
+    """Describe a protected service without its settings, which may be hidden from the user."""
+    return f"service {name}, which only admins can change"
