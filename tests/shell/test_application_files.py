@@ -508,3 +508,9 @@ def test_standby_copy_is_used_only_if_it_equals_new_copy(images: Images, tmp_pat
         assert (work / "a/run").read_text() == (expected / "a/run").read_text()
 
     run_async(scenario())
+
+
+def test_link_resolution_has_one_budget_for_whole_application(images: Images, tmp_path: Path) -> None:
+    chain = [member(f"l{number}", tarfile.SYMTYPE, f"l{number + 1}" + "/a" * 200) for number in range(39)]
+    with pytest.raises(Rejected, match="links are too complex"):
+        programs(tmp_path).get(upload_layers(images, chain), ignore_progress)

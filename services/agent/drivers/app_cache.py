@@ -59,6 +59,9 @@ DEPTH_MAX: Final = 256
 """Maximum directory depth. It is limited because Python copies and removes directory trees recursively."""
 LINK_HOPS_MAX: Final = 40
 """The kernel's limit on the number of symbolic links that it follows when resolving one path."""
+LINK_STEPS_MAX: Final = 100_000_000
+"""The limit on the work to resolve all links of one tree. A path component costs its depth plus ``LOOKUP_STEPS``."""
+LOOKUP_STEPS: Final = 30
 
 
 class Limits(NamedTuple):
@@ -77,7 +80,7 @@ class UnpackLimitTracker:
     def __init__(self, limits: Limits, name: str) -> None:
         self._limits = limits
         self._name = name
-        self._size_bytes = self._files = self._directories = 0
+        self._size_bytes = self._files = self._directories = self._link_steps = 0
         self._lock = threading.Lock()
 
     def add_directory(self) -> None:
@@ -86,6 +89,14 @@ class UnpackLimitTracker:
             self._directories += 1
             if self._directories > max(self._limits.files, DEPTH_MAX):
                 raise Rejected(f"cannot unpack {self._name}: it has more than {self._limits.files} directories")
+
+    def add_link_steps(self, steps: int) -> None:
+        """Count the work of resolving links, which only one thread does. Raises Rejected if that exceeds the limit."""
+        self._link_steps += steps
+        if self._link_steps > LINK_STEPS_MAX:
+            raise Rejected(
+                f"cannot unpack {self._name}: its links are too complex to check; use fewer or shorter links"
+            )
 
     def add(self, path: str, size_bytes: int) -> None:
         """Count a file or link before it is written. Raises Rejected if that exceeds a limit."""
@@ -119,22 +130,26 @@ def check_unpacked_directory(top: Path, limits: Limits, name: str) -> None:
                 else:
                     budget.add(entry.name, entry.stat().st_size)
     for link in sorted(links):
-        if _resolves_outside_root(link, links):
+        if _resolves_outside_root(link, links, budget):
             raise Rejected(f"cannot unpack {name}: link {'/'.join(link)!r} points outside its directory")
 
 
-def _resolves_outside_root(path: tuple[str, ...], links: Mapping[tuple[str, ...], str]) -> bool:
+def _resolves_outside_root(
+    path: tuple[str, ...], links: Mapping[tuple[str, ...], str], budget: UnpackLimitTracker
+) -> bool:
     """Return whether resolving a path leaves the tree at any step. Missing components count as directories, because a
     task can create them."""
     resolved: tuple[str, ...] = ()
     remaining, hops = list(reversed(path)), 0
     while remaining and hops <= LINK_HOPS_MAX:
         part = remaining.pop()
+        budget.add_link_steps(LOOKUP_STEPS + len(resolved))
         if part.startswith("/") or (part == ".." and not resolved):
             return True
         if part == "..":
             resolved = resolved[:-1]
         elif (target := links.get((*resolved, part))) is not None:
+            budget.add_link_steps(LOOKUP_STEPS + len(target))
             remaining += reversed(PurePosixPath(target).parts)
             hops += 1
         else:
