@@ -82,6 +82,7 @@ nav:
       - reference/task-environment.md
       - reference/docker-compatibility.md
       - reference/ports.md
+      - reference/limits.md
       - reference/roles.md
       - reference/metrics.md
       - reference/metrics-history.md

@@ -33,9 +33,9 @@ from swarmbus.kit.messages.overlay import (
 )
 from swarmbus.kit.messages.supervise import Facts
 from swarmbus.kit.model.ids import ClusterId, NodeId, TaskId
-from swarmbus.kit.model.networking.network_rules import SUBNETS_MAX
 from swarmbus.kit.model.objects import ManagerPeer, NetworkAddresses
 from swarmbus.kit.model.states import Role
+from swarmbus.kit.model.validation.list_limits import STRICT_LISTS
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.overlay.config import OverlaySettings
@@ -56,7 +56,7 @@ HOST, PORT = "10.0.0.1", 4242
 LEADER = ManagerPeer(node_id=NodeId("m1"), addr=f"{HOST}:{PORT}", certificate=b"m1")
 WIDE = tuple(
     SubnetPlan(subnet=f"10.0.{number}.0/24", gateway=f"10.0.{number}.1", router=f"10.0.{number}.254")
-    for number in range(2, 2 + SUBNETS_MAX)
+    for number in range(2, 2 + STRICT_LISTS["ipam"])
 )
 NETWORKS = (network(1), replace(network(2), subnets=WIDE))
 

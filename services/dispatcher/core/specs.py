@@ -101,7 +101,8 @@ def _resize_rollback_target(previous: ServiceSpec, old: ServiceSpec, new: Servic
         return previous
     resized = with_size_of(previous, new)
     # A rollback isn't validated, and the target may lack something that a range needs, such as a published port.
-    return previous if len(find_service_errors(resized)) > len(find_service_errors(previous)) else resized
+    is_worse = len(find_service_errors(resized, previous)) > len(find_service_errors(previous, previous))
+    return previous if is_worse else resized
 
 
 def preserve_rollback_target(old: Service, new: Service) -> Service:

@@ -183,12 +183,12 @@ def apply_update_flags(
 
 
 def _apply_service_flags(
-    reading: ErrorCollector, spec: ServiceSpec, flags: argparse.Namespace, known: ObjectIdsByName
+    reading: ErrorCollector, base: ServiceSpec, flags: argparse.Namespace, known: ObjectIdsByName
 ) -> ServiceSpec:
-    spec = apply_autoscale_flags(reading, apply_flags_unchecked(reading, spec, flags, known), flags)
+    spec = apply_autoscale_flags(reading, apply_flags_unchecked(reading, base, flags, known), flags)
     if flags.with_registry_auth:
         spec = add_registry_auth(spec)
-    reading.raise_if_errors(validate_service_spec(spec))
+    reading.raise_if_errors(validate_service_spec(spec, base))
     return spec
 
 

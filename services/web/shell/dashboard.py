@@ -228,7 +228,7 @@ class DashboardHandlers:
         client, ref = self._context.client, request.query.get("service", "")
         service = await get_by_ref("service", ref, client.services.get) if ref else None
         spec = parse_service_spec(await read_json_body(request), None if service is None else service.spec)
-        if problems := validate_service_spec(spec):
+        if problems := validate_service_spec(spec, None if service is None else service.spec):
             raise InvalidArgument.of(problems)
         return json_response(
             {

@@ -29,7 +29,8 @@ from swarmbus.kit.model.specs import (
     TaskSpec,
 )
 from swarmbus.kit.model.states import MountType
-from swarmbus.kit.model.validation.validate import CONSTRAINTS_MAX, MOUNTS_MAX, PATH_LENGTH_MAX, PREFERENCES_MAX
+from swarmbus.kit.model.validation.list_limits import STRICT_LISTS
+from swarmbus.kit.model.validation.validate import PATH_LENGTH_MAX
 from tests.support.convergence import Swarm, a_service_spec
 from tests.support.unvalidated import store_unvalidated
 
@@ -65,18 +66,18 @@ def with_generic_resources(count: int) -> TaskSpec:
 @pytest.mark.parametrize(
     ("make", "limit"),
     [
-        (with_constraints, CONSTRAINTS_MAX),
-        (with_anti_affinity, CONSTRAINTS_MAX),
-        (with_preferences, PREFERENCES_MAX),
-        (with_mounts, MOUNTS_MAX),
-        (with_generic_resources, CONSTRAINTS_MAX),
+        (with_constraints, STRICT_LISTS["constraints"]),
+        (with_anti_affinity, STRICT_LISTS["constraints"]),
+        (with_preferences, STRICT_LISTS["preferences"]),
+        (with_mounts, STRICT_LISTS["mounts"]),
+        (with_generic_resources, STRICT_LISTS["constraints"]),
     ],
 )
 def test_placement_and_mount_lists_are_accepted_up_to_length_limit(make: object, limit: int) -> None:
     assert callable(make)
     swarm = Swarm(10)
     swarm.settle()
-    with pytest.raises(InvalidArgument, match=f"has more than {limit} values"):
+    with pytest.raises(InvalidArgument, match=f"at most {limit} values"):
         swarm.create_service(a_service_spec(task=make(limit + 1)))
     swarm.create_service(a_service_spec(replicas=10, task=make(limit)))
     swarm.settle()
@@ -111,7 +112,7 @@ def test_overlong_cron_schedule_is_rejected() -> None:
 @pytest.mark.parametrize(
     ("labels", "ingress", "reason"),
     [
-        ({f"label{number}": "" for number in range(20_000)}, IngressConfig(), "at most 5 ports with these labels"),
+        ({f"label{number}": "" for number in range(5000)}, IngressConfig(), "at most 20 ports with these labels"),
         ({"swarmbus.ingress.80.path": "/," * 50_000 + "/"}, IngressConfig(), "at most 9 ports with these labels"),
         ({}, IngressConfig(tls_secret="certificate"), "at most 100 ports with a certificate"),
     ],
@@ -132,7 +133,7 @@ def test_port_label_with_many_values_is_read_in_linear_time() -> None:
 
 
 @pytest.mark.parametrize(
-    ("mounts", "services", "is_checked"), [(MOUNTS_MAX, 5, True), (4000, 1, False), (1, 3000, False)]
+    ("mounts", "services", "is_checked"), [(STRICT_LISTS["mounts"], 5, True), (4000, 1, False), (1, 3000, False)]
 )
 def test_volume_warning_check_is_skipped_when_request_is_too_large(
     mounts: int, services: int, is_checked: bool

@@ -162,7 +162,7 @@ def _with_serving_version(state: StoreState, service: Service) -> Service:
     serving = replace(service.spec, task=outdated[0].task, endpoint=outdated[0].endpoint)
     return (
         service
-        if find_service_errors(serving)
+        if find_service_errors(serving, serving)
         else replace(service, previous_spec=serving, previous_spec_version=outdated[0].version)
     )
 
@@ -378,5 +378,5 @@ def _recreate_service(backed_up: Service, *, is_exact: bool) -> Service:
     """Return a service with its published ports. All tasks are new, so an unfinished update or canary is rolled back."""
     if restores_previous_spec(backed_up, is_exact=is_exact):
         backed_up = roll_back_service(backed_up, keep_previous=True)
-    reject(find_service_errors(backed_up.spec))
+    reject(find_service_errors(backed_up.spec, backed_up.spec))
     return replace(with_meta(backed_up, Meta()), update_status=None)

@@ -22,6 +22,7 @@ from swarmbus.kit.model.networking.subnets import contains_address, find_overlap
 from swarmbus.kit.model.objects import Network
 from swarmbus.kit.model.specs import IpamConfig, NetworkSpec, ServiceSpec
 from swarmbus.kit.model.states import PublishMode
+from swarmbus.kit.model.validation.list_limits import list_limit_problems
 from swarmbus.kit.model.validation.validate import validate_network_spec
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import Table
@@ -36,6 +37,7 @@ def create_network(state: StoreState, request: CreateNetworkRequest, fresh_id: N
     A user-defined ingress network replaces the predefined one, which is recreated when no other exists.
     """
     spec = request.spec
+    reject(list_limit_problems(spec))
     reject(
         (*validate_network_spec(spec), *_find_subnet_overlaps(state, spec.ipam), *_node_address_conflicts(state, spec))
     )

@@ -8,7 +8,7 @@ from swarmbus.dispatcher.core.control.placeholders import PLACEHOLDER_DATA
 from swarmbus.dispatcher.core.sessions.route_policies import find_current_version
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Problem
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.networking.ingress import effective_port, port_limit_problems
+from swarmbus.kit.model.networking.ingress import effective_port
 from swarmbus.kit.model.networking.port_policies import (
     HTPASSWD_HINT,
     find_error_page_problem,
@@ -21,6 +21,7 @@ from swarmbus.kit.model.networking.port_policies import (
 from swarmbus.kit.model.objects import Config, Secret
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import NodeState
+from swarmbus.kit.model.validation.list_limits import list_limit_problems
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.kit.state.view import StoreView
 
@@ -76,7 +77,7 @@ def check_gateways_support(view: StoreView, spec: ServiceSpec | None, outdated: 
 
     ``spec`` must already be valid.
     """
-    if spec is None or not outdated or port_limit_problems(spec):
+    if spec is None or not outdated or list_limit_problems(spec, spec):
         return
     nodes = [node for node_id in sorted(outdated) if (node := view.nodes.get(node_id)) is not None]
     old = view.find_service_by_name(spec.annotations.name)

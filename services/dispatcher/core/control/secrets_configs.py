@@ -41,6 +41,7 @@ from swarmbus.kit.model.security.certificates import find_certificate_problem
 from swarmbus.kit.model.security.secret_fingerprints import without_rejected_fingerprint
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.states import FailureAction, UpdateState
+from swarmbus.kit.model.validation.list_limits import list_limit_problems
 from swarmbus.kit.model.validation.validate import validate_label_update
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.state.transaction import OPS_MAX, Op, build_remove_op, build_update_op, create
@@ -79,7 +80,7 @@ def create_secret_or_config(
     view: StoreView, kind: SecretOrConfigKind[PayloadT], spec: SecretSpec | ConfigSpec, request_id: str, fresh_id: str
 ) -> RequestResult:
     """Return the write that creates a secret or config, or no write if this request already created it."""
-    reject(kind.problems(spec))
+    reject(list_limit_problems(spec) or kind.problems(spec))
     object_id = derive_object_id(kind.noun, request_id, fresh_id)
     return build_idempotent_create(kind.all(view).get(object_id), kind.object_class(id=object_id, spec=spec))  # type: ignore[arg-type]
 
@@ -97,7 +98,7 @@ def update_secret_or_config(
     if comparable != payload.spec:
         hint = f"only labels can be updated; use `rotate` to create a new version of the {kind.noun}"
         raise InvalidArgument.at("spec", "changes more than labels", hint=hint)
-    reject(validate_label_update(labels))
+    reject(list_limit_problems(spec, payload.spec) or validate_label_update(labels))
     annotations = Annotations(name=payload.name, labels=labels)
     fresh = replace(payload, spec=replace(payload.spec, annotations=annotations))
     return RequestResult(ops=(build_update_op(fresh),), obj=fresh)

@@ -54,13 +54,13 @@ from swarmbus.kit.model.networking.ingress import (
     effective_port,
     get_acme_hosts_by_secret,
     get_tls_secret_names,
-    port_limit_problems,
 )
 from swarmbus.kit.model.networking.port_policies import has_policy_labels
 from swarmbus.kit.model.objects import Endpoint, JobStatus, Service, Task, UpdateStatus
 from swarmbus.kit.model.security.certificates import find_certificate_problem
 from swarmbus.kit.model.specs import EndpointSpec, GlobalJob, Replicated, ReplicatedJob, SecretSpec, ServiceSpec
 from swarmbus.kit.model.states import NodeState, Protocol, TaskState, UpdateState
+from swarmbus.kit.model.validation.list_limits import list_limit_problems
 from swarmbus.kit.model.validation.spec_size_limits import build_spec_too_large_problem, estimate_endpoint_bytes
 from swarmbus.kit.model.validation.template_limits import MountedPayload, mounted_payload_problems
 from swarmbus.kit.model.validation.validate import find_service_errors
@@ -84,6 +84,7 @@ def create_service(
     view: StoreView, request: CreateServiceRequest, fresh_id: ServiceId, now: float, raft: RaftStatus | None = None
 ) -> RequestResult:
     """Return the writes that create a service, or no writes if this request already created it."""
+    reject(list_limit_problems(request.spec))
     spec = with_default_isolation(use_latest_secrets_and_configs(view, with_network_ids(view, request.spec)), None)
     spec = normalize_replicas(spec, None)
     _validate_spec(view, spec, raft)
@@ -115,6 +116,7 @@ def update_service(
     else:
         if request.spec is None:
             raise InvalidArgument.at("spec", "is required", hint="provide a spec, or request a rollback")
+        reject(list_limit_problems(request.spec, service.spec))
         _check_client_knows_features(service, request.spec, request)
         fresh = _apply_new_spec(view, service, request.spec, now, raft)
     fresh = replace(fresh, has_policy_labels=has_policy_labels(fresh.spec) or has_policy_labels(fresh.previous_spec))
@@ -306,9 +308,8 @@ def _validate_spec(
 
     Certificates that the service already had aren't validated again, so that an invalid one doesn't block scaling.
     """
-    reject(port_limit_problems(spec))
     existing = set() if before is None else get_tls_secret_names(before)
-    errors = find_service_errors(spec)
+    errors = find_service_errors(spec, before)
     reject(
         (
             *(errors or find_canary_volume_conflicts(view, spec)),

@@ -21,6 +21,7 @@ from swarmbus.kit.model.ids import VolumeId
 from swarmbus.kit.model.objects import Volume
 from swarmbus.kit.model.problems import Problems
 from swarmbus.kit.model.storage.volumes import AccessMode, CapacityRange, VolumeSpec
+from swarmbus.kit.model.validation.list_limits import list_limit_problems
 from swarmbus.kit.model.validation.validate import validate_label_update
 from swarmbus.kit.state.transaction import build_remove_op, build_update_op
 from swarmbus.kit.state.view import StoreView
@@ -36,6 +37,7 @@ def find_volume(view: StoreView, ref: str) -> Volume:
 
 def create_volume(view: StoreView, spec: VolumeSpec, request_id: str, fresh_id: str) -> RequestResult:
     """Return the write that creates a volume, or no write if this request already created it."""
+    reject(list_limit_problems(spec))
     problems = [*validate_volume_spec(spec)]
     problems += [
         Problem(path=f"secrets[{index}]", reason="there is no such secret", value=secret.secret_id)
@@ -65,7 +67,7 @@ def update_volume(view: StoreView, volume_id: VolumeId, version: int, spec: Volu
     if fresh != spec:
         hint = "only the labels and the availability can be changed"
         raise InvalidArgument.at("spec", "changes an immutable field", hint=hint)
-    reject(validate_label_update(spec.annotations.labels))
+    reject(list_limit_problems(spec, volume.spec) or validate_label_update(spec.annotations.labels))
     changed = replace(volume, spec=fresh)
     return RequestResult(ops=(build_update_op(changed),), obj=changed)
 
@@ -100,10 +102,10 @@ def validate_volume_spec(spec: VolumeSpec) -> tuple[Problem, ...]:
         _check_name(problems, "group", spec.group)
     _check_access_mode(problems, spec.access_mode)
     _check_capacity(problems, spec.capacity)
-    keys = [secret.key for secret in spec.secrets]
-    for index, key in enumerate(keys):
-        if not key or keys.index(key) != index:
-            problems.add(f"secrets[{index}].key", "is missing or used twice", key)
+    first: dict[str, int] = {}
+    for index, secret in enumerate(spec.secrets):
+        if not secret.key or first.setdefault(secret.key, index) != index:
+            problems.add(f"secrets[{index}].key", "is missing or used twice", secret.key)
     return tuple(problems.found)
 
 

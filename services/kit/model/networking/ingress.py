@@ -353,7 +353,12 @@ def get_routed_hostnames(ingress: IngressConfig) -> frozenset[str]:
 
 
 def get_routed_paths(http: HttpConfig) -> frozenset[str]:
-    return frozenset(path.rstrip("/") or "/" for path in http.paths or ("/",))
+    return _normalize_paths(tuple(http.paths))
+
+
+@lru_cache(maxsize=256)
+def _normalize_paths(paths: tuple[str, ...]) -> frozenset[str]:
+    return frozenset(path.rstrip("/") or "/" for path in paths or ("/",))
 
 
 @lru_cache(maxsize=256)

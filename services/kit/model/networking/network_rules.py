@@ -45,8 +45,6 @@ SUBNET_SIZE_MAX = 29
 POOLS_MAX = 32
 ADDRESSES_MIN = 4
 """The minimum subnet size: a network address, a gateway, a broadcast address, and one task address."""
-SUBNETS_MAX = 16
-"""Maximum number of address ranges in one network."""
 
 
 def check_network_spec(problems: Problems, spec: NetworkSpec) -> None:
@@ -113,9 +111,6 @@ def check_task_networks(problems: Problems, path: str, task: TaskSpec) -> None:
 def _check_ipam(problems: Problems, spec: NetworkSpec) -> None:
     if spec.ingress and spec.ipam:
         problems.add("ipam", "the ingress network has no addresses: nothing is attached to it")
-    if len(spec.ipam) > SUBNETS_MAX:
-        problems.add("ipam", f"has {len(spec.ipam)} ranges, but the limit is {SUBNETS_MAX}")
-        return
     before = len(problems.found)
     is_overlay = spec.driver.name == OVERLAY
     families = [

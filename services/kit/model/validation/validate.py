@@ -22,7 +22,6 @@ from swarmbus.kit.model.languages.image_names import is_in_builtin_registry
 from swarmbus.kit.model.networking.ingress import (
     effective_port,
     is_routed_by_name,
-    port_limit_problems,
     validate_ingress_labels,
 )
 from swarmbus.kit.model.networking.network_rules import (
@@ -57,6 +56,7 @@ from swarmbus.kit.model.states import DataPlane, EndpointMode, MountType, Protoc
 from swarmbus.kit.model.storage.local_volumes import check_pin_label
 from swarmbus.kit.model.storage.volume_backups import check_volume_copy_settings
 from swarmbus.kit.model.storage.volumes import GROUP
+from swarmbus.kit.model.validation.list_limits import list_limit_problems
 from swarmbus.kit.model.validation.secret_variables import secret_variable_problems
 from swarmbus.kit.model.validation.spec_size_limits import spec_size_problems
 from swarmbus.kit.model.validation.template_limits import PATH_LENGTH_MAX, payload_size_problems, template_size_problems
@@ -127,9 +127,6 @@ def find_template_error(text: str) -> str:
 NAME_LENGTH_MAX = 63
 FILE_NAME_LENGTH_MAX = 64
 """Maximum length of a secret's or config's name."""
-CONSTRAINTS_MAX = 1000
-PREFERENCES_MAX = 50
-MOUNTS_MAX = 100
 CRON_LENGTH_MAX = 1000
 SECRET_BYTES_MAX = 511_999
 CONFIG_BYTES_MAX = 1_023_999
@@ -162,8 +159,14 @@ _IMAGE = re.compile(
 _LABEL_FAMILIES = ("node.labels.", "engine.labels.")
 
 
-def validate_service_spec(spec: ServiceSpec) -> tuple[Problem, ...]:
-    if too_costly := port_limit_problems(spec):
+def validate_service_spec(spec: ServiceSpec, before: ServiceSpec | None = None) -> tuple[Problem, ...]:
+    """Return a service's errors and warnings. They are collected separately, so that warnings can't displace errors."""
+    return (*find_service_errors(spec, before), *find_service_warnings(spec))
+
+
+def find_service_errors(spec: ServiceSpec, before: ServiceSpec | None = None) -> tuple[Problem, ...]:
+    """Return the problems for which the cluster rejects a service. ``before`` is its stored spec, if it has one."""
+    if too_costly := list_limit_problems(spec, before):
         return too_costly
     problems = Problems()
     _check_object_name(problems, "annotations.name", spec.annotations.name)
@@ -199,12 +202,6 @@ def find_service_warnings(spec: ServiceSpec) -> tuple[Problem, ...]:
     _check_placement_satisfiable(problems, "task.placement", spec.task.placement)
     _check_named_resources(problems, "task.resources", spec.task.resources)
     return tuple(problems.found)
-
-
-def find_service_errors(spec: ServiceSpec) -> tuple[Problem, ...]:
-    """Return the problems for which the cluster rejects a service."""
-    warnings = find_service_warnings(spec)
-    return tuple(problem for problem in validate_service_spec(spec) if problem not in warnings)
 
 
 def validate_node_spec(spec: NodeSpec) -> tuple[Problem, ...]:
@@ -268,6 +265,8 @@ def validate_cluster_spec(spec: ClusterSpec) -> tuple[Problem, ...]:
 
 
 def validate_network_spec(spec: NetworkSpec) -> tuple[Problem, ...]:
+    if too_costly := list_limit_problems(spec, spec):  # The network may exist, so the leader checks the other limits.
+        return too_costly
     problems = Problems()
     _check_object_name(problems, "annotations.name", spec.annotations.name)
     check_labels(problems, "annotations.labels", spec.annotations.labels)
@@ -450,7 +449,6 @@ def _check_container_spec(problems: Problems, path: str, container: ContainerSpe
     problems.check_minimum(f"{path}.pids_limit", container.pids_limit, -1)
     problems.check_minimum(f"{path}.shm_size_bytes", container.shm_size_bytes, 0, "0 means the engine's default")
     problems.check_range(f"{path}.oom_score_adj", container.oom_score_adj, -1000, 1000)
-    _check_max_count(problems, f"{path}.mounts", container.mounts, MOUNTS_MAX)
     for index, mount in enumerate(container.mounts):
         if not mount.target:
             problems.add(f"{path}.mounts[{index}].target", "must not be empty")
@@ -505,8 +503,6 @@ def _check_health_check(problems: Problems, path: str, check: HealthCheck) -> No
 def _check_resource_requirements(problems: Problems, path: str, needs: ResourceRequirements) -> None:
     _check_resource_amounts(problems, f"{path}.limits", needs.limits)
     _check_resource_amounts(problems, f"{path}.reservations", needs.reservations)
-    _check_named_resources(problems, path, needs)
-    _check_max_count(problems, f"{path}.reservations.generic", needs.reservations.generic)
     for index, generic in enumerate(needs.reservations.generic):
         if not generic.names and generic.count <= 0:
             problems.add(f"{path}.reservations.generic[{index}]", "must be at least 1", generic.count)
@@ -542,26 +538,11 @@ def _check_restart_policy(problems: Problems, path: str, policy: RestartPolicy) 
 
 
 def _check_placement(problems: Problems, path: str, placement: Placement) -> None:
-    _check_max_count(problems, f"{path}.constraints", placement.constraints)
-    _check_max_count(problems, f"{path}.affinity", placement.affinity)
-    _check_max_count(problems, f"{path}.anti_affinity", placement.anti_affinity)
-    _check_max_count(problems, f"{path}.preferences", placement.preferences, PREFERENCES_MAX)
     for index, text in enumerate(placement.constraints):
         _check_constraint_syntax(problems, f"{path}.constraints[{index}]", text)
-    _check_placement_satisfiable(problems, path, placement)
     problems.check_minimum(f"{path}.max_replicas", placement.max_replicas, 0, "0 means unlimited")
     for name in sorted(set(placement.affinity) & set(placement.anti_affinity)):
         problems.add(f"{path}.affinity", "lists a service that is also in anti_affinity", name)
-
-
-def _check_max_count(problems: Problems, where: str, values: Sequence[object], most: int = CONSTRAINTS_MAX) -> None:
-    """Report a list that has too many values.
-
-    The limit exists because the scheduler evaluates each value for every task and node, so a long list delays other
-    work.
-    """
-    if len(values) > most:
-        problems.add(where, f"has more than {most} values", len(values))
 
 
 def _check_constraint_syntax(problems: Problems, where: str, text: str) -> None:
@@ -625,7 +606,6 @@ def _check_endpoint_spec(problems: Problems, path: str, endpoint: EndpointSpec, 
 
 
 def _check_ingress_nodes(problems: Problems, path: str, constraints: Sequence[str]) -> None:
-    _check_max_count(problems, path, constraints)
     for index, text in enumerate(constraints):
         _check_constraint_syntax(problems, f"{path}[{index}]", text)
         _check_constraint_key(problems, f"{path}[{index}]", text)

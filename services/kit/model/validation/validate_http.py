@@ -18,7 +18,6 @@ _REQUEST_PROTOCOLS = frozenset({"h2c", "http", "tls"})
 gateway can't inspect.
 """
 _PATH = re.compile(r"/[!-~]*")
-NO_WAKE_PATHS_MAX = 32
 _NO_WAKE_PATH = re.compile(r"/(?:(?![?#*])[!-~]){0,1023}")
 
 
@@ -43,9 +42,7 @@ def check_http_config(problems: Problems, path: str, http: HttpConfig) -> None:
 
 
 def _check_no_wake_paths(problems: Problems, path: str, paths: tuple[str, ...]) -> None:
-    if len(paths) > NO_WAKE_PATHS_MAX:
-        problems.add(path, f"must have at most {NO_WAKE_PATHS_MAX} paths", len(paths))
-    for index, text in enumerate(paths[:NO_WAKE_PATHS_MAX]):
+    for index, text in enumerate(paths):
         if not _NO_WAKE_PATH.fullmatch(text):
             hint = "use a path such as /healthz, without a query or wildcard, of at most 1024 characters"
             problems.add(f"{path}[{index}]", "is not a path", text, hint)

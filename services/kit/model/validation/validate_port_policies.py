@@ -11,9 +11,7 @@ from swarmbus.kit.model.specs import HttpConfig, PortConfig
 from swarmbus.kit.model.states import PublishMode
 from swarmbus.kit.model.validation.validate_http import check_hostname
 
-HEADER_RULES_MAX = 32
 HEADER_RULES_BYTES_MAX = 16 << 10
-NETWORKS_MAX = 1000
 _HEADER_NAME = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,128}")
 _CONTROL_CHARACTER = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
 _FRAMING_HEADER = re.compile(
@@ -33,9 +31,6 @@ def check_port_policies(problems: Problems, path: str, port: PortConfig) -> None
         for option in list_access_controls(ingress):
             reason = f"cannot be combined with {option}, because host mode bypasses the gateways"
             problems.add(f"{path}.publish_mode", reason, port.publish_mode, "remove mode=host")
-    for field, networks in (("allow", ingress.allow), ("http.trusted_proxies", http.trusted_proxies if http else ())):
-        if len(networks) > NETWORKS_MAX:
-            problems.add(f"{path}.ingress.{field}", f"must have at most {NETWORKS_MAX} networks", len(networks))
     if http is None:
         return
     path = f"{path}.ingress.http"
@@ -64,8 +59,8 @@ def _check_header_rules(
     problems: Problems, path: str, rules: tuple[str, ...], reserved: re.Pattern[str] | None
 ) -> None:
     """Validate header rules. The problems never quote a header's value, which can be a credential."""
-    if len(rules) > HEADER_RULES_MAX or sum(map(len, rules)) > HEADER_RULES_BYTES_MAX:
-        problems.add(path, f"must have at most {HEADER_RULES_MAX} headers and {HEADER_RULES_BYTES_MAX >> 10} KiB")
+    if sum(map(len, rules)) > HEADER_RULES_BYTES_MAX:
+        problems.add(path, f"must have at most {HEADER_RULES_BYTES_MAX >> 10} KiB")
         return
     for index, rule in enumerate(rules):
         name, colon, value = rule.partition(":")
@@ -97,7 +92,5 @@ def _check_forward_auth(problems: Problems, path: str, http: HttpConfig) -> None
     names, where = http.forward_auth_headers, f"{path}.forward_auth_headers"
     if names and not http.forward_auth:
         problems.add(where, "has no effect without forward-auth", names[0], "add forward-auth=SERVICE:PORT/PATH")
-    if len(names) > HEADER_RULES_MAX:
-        problems.add(where, f"must have at most {HEADER_RULES_MAX} headers", len(names))
-    for index, name in enumerate(names[:HEADER_RULES_MAX]):
+    for index, name in enumerate(names):
         _check_header_name(problems, f"{where}[{index}]", name, _ADDRESS_HEADER)

@@ -20,10 +20,7 @@ from swarmbus.kit.model.storage.local_volumes import (
 )
 from swarmbus.kit.model.workloads.scaling import CPU, MEMORY, REQUEST_RATE, REQUESTS, list_target_services
 
-TARGETS_MAX: Final = 16
-METRICS_MAX: Final = 16
 METRIC_COMMAND_LENGTH_MAX: Final = 4096
-CANARY_STEPS_MAX: Final = 20
 DURATION_S_MIN: Final = 1.0
 DURATION_S_MAX: Final = 7 * 86400.0
 """The longest scale-down delay or canary step."""
@@ -63,9 +60,6 @@ def _check_autoscale(problems: Problems, spec: ServiceSpec, autoscale: Autoscale
     problems.check_range("autoscale.min_replicas", autoscale.min_replicas, 0, max(autoscale.max_replicas, 0))
     _check_duration(problems, "autoscale.scale_down_delay_s", autoscale.scale_down_delay_s)
     targets = autoscale.targets
-    if len(targets) > TARGETS_MAX:
-        problems.add("autoscale.targets", f"must have at most {TARGETS_MAX} targets", len(targets))
-        return
     if not targets and autoscale.max_replicas > 1:
         hint = "add --target requests=20 or --target cpu=70%; in a stack file, add target: {requests: 20}"
         problems.add("autoscale", "a range of replicas needs a target", formatted, hint)
@@ -123,9 +117,6 @@ def _check_duration(problems: Problems, path: str, duration_s: float) -> None:
 
 def _check_metrics(problems: Problems, spec: ServiceSpec) -> None:
     """Validate metric commands. The problems never quote a command, which can contain a credential."""
-    if len(spec.metrics) > METRICS_MAX:
-        problems.add("metrics", f"must have at most {METRICS_MAX} metrics", len(spec.metrics))
-        return
     if spec.metrics and not isinstance(spec.mode, Replicated | Global):
         problems.add("metrics", "a job cannot have metrics", hint="add the metric to a service that keeps running")
     for name, command in spec.metrics.items():
@@ -143,9 +134,6 @@ def _check_canary(problems: Problems, spec: ServiceSpec) -> None:
     path, steps = "update.canary", spec.update.canary
     if not isinstance(spec.mode, Replicated):
         problems.add(path, "only replicated services can have canary releases", hint="remove the canary steps")
-        return
-    if len(steps) > CANARY_STEPS_MAX:
-        problems.add(path, f"must have at most {CANARY_STEPS_MAX} steps", len(steps))
         return
     for index, step in enumerate(steps):
         if not (step.percent == 0 or TARGET_MIN <= step.percent <= 100):
