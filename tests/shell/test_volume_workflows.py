@@ -107,14 +107,15 @@ def test_client_checks_pin_before_removal_when_leader_is_older(is_pinned) -> Non
     assert [each.args[1].unless_pinned for each in connection.order.await_args_list] == ([] if is_pinned else [False])
 
 
-def test_wait_for_replacements_ends_at_deadline() -> None:
+def test_wait_for_replacements_has_its_own_timeout() -> None:
     swarm, node = a_database()
     stopped = swarm.running("db")
     drain(swarm, node)
     services = Mock(get=AsyncMock(return_value=swarm.service("db")), tasks=AsyncMock(return_value=swarm.tasks("db")))
-    context = Mock(client=Mock(services=services), clock=Mock(monotonic=count().__next__))
+    context = Mock(client=Mock(services=services), clock=Mock(monotonic=count(100).__next__))
     with pytest.raises(DeadlineExceeded, match="waiting for db"):
-        asyncio.run(wait_until_replaced(context, stopped, deadline=2))
+        asyncio.run(wait_until_replaced(context, stopped, timeout_s=2))
+    assert services.tasks.await_count == 2
 
 
 def test_import_reads_more_objects_than_fit_in_one_transaction(served: ServedSocket) -> None:

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+from argparse import Namespace
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from swarmbus import service_spec
+from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.exit_codes import CommandExitCode
+from swarmbus.cli.subcommands.node import _drain_nodes
 from swarmbus.cli.swarmctl import main
 from swarmbus.client.client import Client
 from swarmbus.client.convergence import Stage
@@ -24,6 +29,7 @@ from swarmbus.kit.model.objects import UpdateStatus
 from swarmbus.kit.model.specs import Global
 from swarmbus.kit.model.states import LogStream, TaskState, UpdateState
 from swarmbus.kit.state.transaction import build_update_op
+from tests.sim.loop import VirtualClock, VirtualLoop, run_virtual
 from tests.support.control_server import ControlServer, ServedSocket
 from tests.support.memory_bus import MemoryBus, MemoryNetwork
 from tests.support.running import run_async
@@ -233,6 +239,26 @@ def test_why_command_without_arguments_lists_all_issues(
     ]
 
 
+def test_node_drain_timeout_applies_to_each_node() -> None:
+    async def scenario(loop: VirtualLoop) -> None:
+        server, bus = ControlServer(), MemoryBus(MemoryNetwork())
+        await server.listen(bus, SOCKET)
+        async with Client(SOCKET, bus=bus) as client:
+            await client.services.create(service_spec("web", driver="fake", replicas=2))
+            await client.services.wait("web")
+            tasks = await client.services.tasks("web")
+            for task, delay_s in zip(tasks, (40, 80), strict=True):
+                loop.call_later(delay_s, server.set_task, task, TaskState.SHUTDOWN)
+            context = Mock(client=client, clock=VirtualClock(loop))
+            context.apply_to_each = partial(Context.apply_to_each, context)
+            nodes = [task.node_id for task in tasks]
+            flags = Namespace(nodes=nodes, timeout="60s", move_volumes=False, force=False, detach=False, quiet=True)
+            assert await _drain_nodes(context, flags) == CommandExitCode.OK
+        await bus.close()
+
+    run_virtual(scenario)
+
+
 def test_node_drain_still_waits_for_valid_nodes_when_one_name_is_unknown(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -245,17 +271,18 @@ def test_node_drain_still_waits_for_valid_nodes_when_one_name_is_unknown(
     assert "alpha is empty" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("flags", [(), ("-q",)])
 def test_drain_names_tasks_that_wait_for_node_to_return(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    flags: tuple[str, ...], tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     control_socket = ServedSocket(tmp_path / "control.sock")
     monkeypatch.setenv("SWARM_SOCKET", control_socket.path)
     control_socket.server.findings = (replace(NODE_DOWN_FINDING, about="task db.1.nasxk970icwb"),)
     try:
-        assert main(["node", "drain", "alpha"]) == CommandExitCode.OK
+        assert main(["node", "drain", *flags, "alpha"]) == CommandExitCode.OK
     finally:
         control_socket.close()
     assert capsys.readouterr().err.splitlines() == [
-        "alpha is empty",
+        *([] if flags else ["alpha is empty"]),
         "db.1 is waiting for node n2, which has its volume data and is drained; to fix: `swarmctl node activate n2`",
     ]

@@ -45,11 +45,11 @@ async def list_serving_tasks(
 
 
 async def wait_until_replaced(
-    context: Context, stopped: Sequence[Task], deadline: float | None = None
+    context: Context, stopped: Sequence[Task], timeout_s: float | None = None
 ) -> tuple[list[str], float]:
     """Wait for tasks' replacements. Return the services that lack one, and the time since which all others have run.
 
-    Raises DeadlineExceeded if a replacement isn't running at ``deadline``, which is a monotonic time.
+    Raises DeadlineExceeded if a replacement isn't running after ``timeout_s``.
     """
     clock, seen = context.clock, dict[TaskId, float]()
     started_at = clock.monotonic()
@@ -60,7 +60,7 @@ async def wait_until_replaced(
         lacking = [slot for slot, task in zip(slots, running, strict=True) if task is None]
         if lacking and now > started_at + min(_get_timeout_s(tasks) for _, tasks in lacking):
             return sorted({name for name, _ in lacking}), since
-        if lacking and deadline is not None and now >= deadline:
+        if lacking and timeout_s is not None and now >= started_at + timeout_s:
             raise DeadlineExceeded(f"timed out waiting for {lacking[0][0]} to start on another node")
         if not slots or (not lacking and now >= since + STABLE_S):
             return [], since
