@@ -12,12 +12,19 @@ from msgspec.structs import replace
 
 from swarmbus import Client, FailedPrecondition, InvalidArgument, NotFound, QuotaLimits, QuotaUsage
 from swarmbus.dispatcher.core.control import backup
-from swarmbus.dispatcher.core.control.quotas import PLANNED_CONSTRAINTS_MAX, PLANNED_SERVICES_MAX, set_quota
+from swarmbus.dispatcher.core.control.quotas import (
+    PLANNED_CONSTRAINTS_MAX,
+    PLANNED_SERVICES_MAX,
+    check_write_within_quota,
+    set_quota,
+)
+from swarmbus.dispatcher.core.control.services import remove_task, update_service
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import Internal
 from swarmbus.kit.messages import control, store
 from swarmbus.kit.messages.quotas import SET_QUOTA, CheckQuotasRequest, PlannedService, SetQuotaRequest
 from swarmbus.kit.model.quotas import Quota
+from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import (
     Annotations,
     ConfigSpec,
@@ -323,3 +330,75 @@ async def test_quota_check_rejects_plan_with_too_many_services_or_constraints(sw
     ):
         with pytest.raises(InvalidArgument, match=reason):
             await client.quotas.check(CheckQuotasRequest(stack="site", services=tuple(services)))
+
+
+OPERATOR = User(name="ci", role=UserRole.OPERATOR, public_key=b"", ends_at=2e9, stacks=("site",))
+
+
+def with_grace(base: ServiceSpec, grace_s: float) -> ServiceSpec:
+    container = replace(base.task.container, stop_grace_period_s=grace_s)
+    return replace(base, task=replace(base.task, container=container))
+
+
+@with_client
+async def test_quota_counts_slowly_stopping_tasks_until_they_exit(swarm: Swarm, client: Client) -> None:
+    await client.quotas.set("site", QuotaLimits(nano_cpus=2 * CPU))
+    await client.services.create(with_grace(spec(replicas=2, cpus=1), 600))
+    swarm.responsive_nodes.clear()
+    removal = remove_task(swarm.state, control.RemoveTaskRequest(task_id=next(iter(swarm.state.tasks))))
+    with pytest.raises(FailedPrecondition, match="outside its quota"):
+        check_write_within_quota(swarm.state, removal, OPERATOR)
+    renaming = (PlannedService(name="site_web"), PlannedService(name="site_db", spec=spec("site_db", cpus=1)))
+    with exceeded():
+        await client.quotas.check(CheckQuotasRequest(stack="site", services=renaming))
+    await client.services.update("site_web", lambda old: replace(old, mode=Replicated(replicas=1)))
+    assert (await usage(client)).nano_cpus == 2 * CPU
+    await client.services.remove("site_web")
+    status = await client.quotas.get("site")
+    assert (status.usage.nano_cpus, status.stopping_tasks) == (2 * CPU, 2)
+    with exceeded("including stopping tasks"):
+        await client.services.create(spec("site_db", cpus=1))
+    swarm.responsive_nodes.update(swarm.state.nodes)
+    swarm.settle()
+    await client.services.create(spec("site_db", cpus=2))
+
+
+@with_client
+async def test_quota_allows_one_generation_of_quickly_stopping_tasks(swarm: Swarm, client: Client) -> None:
+    await client.quotas.set("site", QuotaLimits(tasks=2))
+    swarm.responsive_nodes.clear()
+    for _ in range(2):
+        await client.services.create(spec(replicas=2))
+        await client.services.remove("site_web")
+    with exceeded("including stopping tasks"):
+        await client.services.create(spec())
+
+
+@with_client
+async def test_quota_rejects_repeated_updates_when_stopping_tasks_pile_up(swarm: Swarm, client: Client) -> None:
+    await client.quotas.set("site", QuotaLimits(tasks=2))
+    base = spec(replicas=2, update=UpdateConfig(parallelism=0))
+    await client.services.create(with_grace(base, 600))
+    swarm.responsive_nodes.clear()
+
+    def update(new: ServiceSpec) -> None:
+        result = update_service(swarm.state, control.build_spec_update(swarm.service("site_web"), new), swarm.now)
+        check_write_within_quota(swarm.state, result, OPERATOR)
+        swarm.write(*result.ops)
+        swarm.advance_time(70.0)
+
+    first, second, third = (replace(base, task=replace(base.task, force_update=number)) for number in (1, 2, 3))
+    update(first)
+    update(second)
+    with exceeded("are stopping"):
+        update(third)
+    update(replace(second, mode=Replicated(replicas=1)))
+
+
+@with_client
+async def test_quota_limits_stop_grace_period_unless_already_stored(swarm: Swarm, client: Client) -> None:
+    await client.services.create(with_grace(spec(), 3600))
+    await client.quotas.set("site", QuotaLimits(tasks=9))
+    await client.services.update("site_web", lambda old: replace(old, mode=Replicated(replicas=2)))
+    with pytest.raises(FailedPrecondition, match="at most 600s"):
+        await client.services.create(with_grace(spec("site_db"), 601))

@@ -102,6 +102,9 @@ async def _list_quotas(context: Context, flags: argparse.Namespace) -> None:
             cell = TableCell(f"{amount} (over)", TextStyle.BAD) if used > limit else TableCell(amount)
             rows.append((quota.stack, RESOURCES[resource], cell, format_amount(resource, limit)))
     context.output.table(("STACK", "RESOURCE", "USED", "LIMIT"), rows)
+    for quota in quotas:
+        if quota.stopping_tasks:
+            context.output.print_to_stderr(f"note: stopping tasks in {quota.stack}: {quota.stopping_tasks}")
 
 
 def _add_remove_arguments(parser: CommandParser) -> None:

@@ -63,6 +63,8 @@ class QuotaStatus(Value, frozen=True, kw_only=True):
     stack: str
     limits: QuotaLimits
     usage: QuotaUsage
+    stopping_tasks: int = 0
+    """The number of tasks that are stopping, whether or not they count in ``usage``."""
 
 
 def format_amount(resource: str, amount: int) -> str:

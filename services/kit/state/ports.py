@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from swarmbus.kit.model.networking.ingress import effective_port, find_port_sharing_conflict
+from swarmbus.kit.model.networking.route_costs import RouteCost
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import PortConfig
 from swarmbus.kit.model.states import Protocol
@@ -31,12 +32,15 @@ def get_published_ports(service: Service) -> Iterator[PortConfig]:
 class PortIndex:
     def __init__(self) -> None:
         self._holders: dict[Key, dict[str, PortConfig]] = {}
+        self.costs: dict[str, RouteCost] = {}
+        """A cache by service ID, which the leader fills. An entry is dropped when its service changes."""
 
     def add(self, service: Service) -> None:
         for port in get_published_ports(service):
             self._holders.setdefault((port.published_port, port.protocol), {})[service.id] = port
 
     def discard(self, service: Service) -> None:
+        self.costs.pop(service.id, None)
         for port in get_published_ports(service):
             key = (port.published_port, port.protocol)
             holders = self._holders.get(key)

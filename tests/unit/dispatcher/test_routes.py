@@ -33,7 +33,7 @@ def website(number: int) -> Service:
     return Service(id=ServiceId(f"s{number}"), spec=spec, endpoint=Endpoint(spec=spec.endpoint, ports=(port,)))
 
 
-def test_newest_routes_are_omitted_when_route_table_would_exceed_size_limit() -> None:
+def test_routes_are_omitted_when_route_table_would_exceed_size_limit() -> None:
     secret = Secret(id=SecretId("long"), spec=SecretSpec(annotations=Annotations(name="long"), data=b"x" * 500_000))
     most = CONFIG_BYTES_MAX // 500_000
     services = [website(number) for number in range(1, most + 3)]

@@ -312,7 +312,7 @@ def test_port_conflict_check_uses_bounded_memory_with_many_hosts_and_paths() -> 
 
 def test_ingress_validation_limits_number_of_errors() -> None:
     """Computing a hint for every error would block other requests for seconds."""
-    ports = (PortConfig(target_port=80, ingress=IngressConfig(http=HttpConfig(hosts=("ü" * 300,) * 10_000))),)
+    ports = (PortConfig(target_port=80, ingress=IngressConfig(http=HttpConfig(hosts=("ü" * 300,) * 1000))),)
     spec = ServiceSpec(annotations=Annotations(name="odd"), endpoint=EndpointSpec(ports=ports))
     assert len(validate_service_spec(spec)) <= FOUND_MAX + 1
 

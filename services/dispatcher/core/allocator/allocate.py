@@ -35,6 +35,7 @@ from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.tasks import PENDING, get_virtual_ip_networks, is_endpoint_allocated, with_task_state
 from swarmbus.dispatcher.core.volume_affinity import is_pinning_setting_changed
 from swarmbus.kit.model.ids import NetworkId, ServiceId, TaskId
+from swarmbus.kit.model.networking.route_costs import DYNAMIC_PORTS
 from swarmbus.kit.model.networking.subnets import DealtRange, allocatable_range, format_ip_address
 from swarmbus.kit.model.objects import (
     Cluster,
@@ -242,8 +243,8 @@ def _iter_range_with_wraparound(start: int, address_range: DealtRange) -> Iterat
 # are unchanged. SwarmKit reallocates all numbers in that case.
 # Each cluster starts at a different number, so that several clusters on one host don't compete for the same ports.
 
-PORT_FIRST = 30000
-PORT_LAST = 32767
+PORT_FIRST = DYNAMIC_PORTS[0]
+PORT_LAST = DYNAMIC_PORTS[-1]
 PORT_COUNT = PORT_LAST - PORT_FIRST + 1
 
 AllocatedPorts = set[tuple[int, Protocol]]

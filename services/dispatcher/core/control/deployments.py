@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.networks import create_network
 from swarmbus.dispatcher.core.control.placeholders import PLACEHOLDER_DATA
+from swarmbus.dispatcher.core.control.port_shares import check_planned_port_shares
 from swarmbus.dispatcher.core.control.results import RequestResult, conflict_to_user_error
 from swarmbus.dispatcher.core.control.secrets_configs import create_secret_or_config, find_secret_or_config
 from swarmbus.dispatcher.core.control.services import create_service, remove_service, update_service
@@ -58,6 +59,7 @@ def check_deployment(
     for planned in request.services:
         with name_rejected_object("service", planned.name):
             trial.write_service(request.stack, planned)
+    check_planned_port_shares(state, trial.state, request.stack, user)
     return Empty()
 
 

@@ -6,7 +6,7 @@ support, and such a manager can't open a store that contains the field. As a res
 Invariants:
 
 - Usage is computed from the cluster state, and never stored.
-- A write is rejected only for a resource whose usage it increases.
+- A write is rejected only for a resource whose usage it increases, or if it adds to a backlog of stopping tasks.
 - The leader's own writes, such as automatic rollbacks, aren't checked. A service's usage therefore includes the largest
   amount that those writes could make it use.
 """
@@ -22,22 +22,37 @@ from typing import Final
 from msgspec.structs import asdict, replace
 
 from swarmbus.dispatcher.core.control.object_lookup import find_cluster
+from swarmbus.dispatcher.core.control.port_shares import check_port_shares, may_increase_port_usage
 from swarmbus.dispatcher.core.control.results import RequestResult
+from swarmbus.dispatcher.core.orchestrator.task_replacement import may_still_be_running
 from swarmbus.dispatcher.core.specs import needs_task_update
 from swarmbus.dispatcher.core.tasks import is_job, is_task_active
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, reject
 from swarmbus.kit.messages.quotas import CheckQuotasReply, CheckQuotasRequest, PlannedService, QuotaList
 from swarmbus.kit.model.ids import ServiceId
-from swarmbus.kit.model.objects import Config, Network, Secret, Service, UpdateStatus, Volume, get_stack_name
+from swarmbus.kit.model.networking.ingress import effective_port
+from swarmbus.kit.model.objects import (
+    Config,
+    Network,
+    Secret,
+    Service,
+    SpecVersion,
+    Task,
+    UpdateStatus,
+    Volume,
+    get_stack_name,
+)
 from swarmbus.kit.model.quotas import RESOURCES, Quota, QuotaStatus, QuotaUsage, format_amount
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import Global, GlobalJob, Replicated, ReplicatedJob, ServiceSpec
-from swarmbus.kit.model.stacks import is_stack_pattern, matches_any_stack
-from swarmbus.kit.model.states import FailureAction, Overlap, UpdateState
+from swarmbus.kit.model.stacks import STACK_LABEL, is_stack_pattern, matches_any_stack
+from swarmbus.kit.model.states import FailureAction, Overlap, TaskState, UpdateState
 from swarmbus.kit.model.validation.cluster_size_limits import trim_to_size_limit
+from swarmbus.kit.model.validation.list_limits import list_limit_problems
 from swarmbus.kit.model.workloads.canary import count_peak_canary_tasks
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
-from swarmbus.kit.state.tables import TABLE_OF
+from swarmbus.kit.state.state import StoreState
+from swarmbus.kit.state.tables import TABLE_OF, Table
 from swarmbus.kit.state.transaction import Action, build_update_op
 from swarmbus.kit.state.transaction_checks import is_being_updated
 from swarmbus.kit.state.view import StoreView
@@ -51,6 +66,9 @@ PLANNED_CONSTRAINTS_MAX: Final = 2000
 They are needed because even a user with the viewer role can submit a plan, and the check blocks the leader's other
 work.
 """
+STOP_S_MAX: Final = 600.0
+"""The longest stop grace period or port drain time under a quota on tasks, CPU, or memory."""
+QUICK_STOP_S: Final = 30.0
 _AMOUNT_MAX: Final = 2**63 - 1
 _TASK_RESOURCES: Final = ("nano_cpus", "memory_bytes", "tasks")
 
@@ -94,15 +112,16 @@ def remove_quota(view: StoreView, stack: str) -> RequestResult:
     return RequestResult(ops=(build_update_op(fresh),), obj=fresh)
 
 
-def list_quotas(view: StoreView) -> QuotaList:
+def list_quotas(view: StoreState) -> QuotaList:
     """Return every quota with its usage."""
-    meter = _QuotaUsageMeter(view)
+    meter = _QuotaUsageMeter(view, view.templates.values())
     return QuotaList(
         quotas=tuple(
             QuotaStatus(
                 stack=quota.stack,
                 limits=quota.limits,
                 usage=QuotaUsage(**{name: min(used, _AMOUNT_MAX) for name, used in meter.total_usage(quota).items()}),
+                stopping_tasks=sum(each["tasks"] for each in meter.stopping_usage(quota)),
             )
             for quota in _get_cluster_quotas(view)
         )
@@ -112,7 +131,12 @@ def list_quotas(view: StoreView) -> QuotaList:
 # -- checking writes
 
 
-def is_subject_to_quota(view: StoreView, result: RequestResult) -> bool:
+def is_subject_to_quota(state: StoreState, result: RequestResult) -> bool:
+    """Return whether an admin's write needs ``check_write_within_quota``."""
+    return _writes_counted_object(state, result) or may_increase_port_usage(state, result)
+
+
+def _writes_counted_object(view: StoreView, result: RequestResult) -> bool:
     """Return whether a write creates or updates an object in a stack that has a quota."""
     item = result.obj
     if not isinstance(item, Counted) or not _find_stack_quotas(view, get_stack_name(item)):
@@ -123,28 +147,58 @@ def is_subject_to_quota(view: StoreView, result: RequestResult) -> bool:
     return any(op.id == item.id and op.action is not Action.REMOVE for op in result.ops)
 
 
-def check_write_within_quota(view: StoreView, result: RequestResult, user: User | None = None) -> None:
-    """Raise FailedPrecondition if a write exceeds a quota. ``user`` is None for an admin."""
-    if not is_subject_to_quota(view, result):
-        return
-    new = result.obj
-    assert isinstance(new, Counted), "the write is subject to a quota"
-    old, meter = _find_stored_object(view, new), _QuotaUsageMeter(view)
+def check_write_within_quota(state: StoreState, result: RequestResult, user: User | None = None) -> None:
+    """Raise FailedPrecondition if a write exceeds a quota or a share of the ports. ``user`` is None for an admin."""
+    check_port_shares(state, result, user)
+    if user is not None:
+        _limit_stopping_tasks(state, result)
+    if isinstance(result.obj, Counted) and _writes_counted_object(state, result):
+        check_object_within_quota(state, result.obj, state.templates.values())
+
+
+def _limit_stopping_tasks(state: StoreState, result: RequestResult) -> None:
+    """Reject a write that replaces tasks while too many are stopping, or that hides a task that is slow to stop."""
+    item = result.obj
+    if isinstance(item, Task) and (template := state.spec(item.service_id, item.spec_version)):
+        is_limited = any(
+            map(_limits_tasks, _find_stack_quotas(state, template.annotations.labels.get(STACK_LABEL, "")))
+        )
+        if is_limited and may_still_be_running(state, item) and _get_stop_time_s(template) > QUICK_STOP_S:
+            raise FailedPrecondition(
+                f"cannot remove task {item.id}: it would keep running outside its quota: use `swarmctl service update --force`"
+            )
+    updated = [
+        state.services[ServiceId(op.id)] for op in result.ops if (op.table, op.action) == (Table.SERVICE, Action.UPDATE)
+    ]
+    if isinstance(item, Service):
+        updated = [
+            old for old in updated if needs_task_update(old.spec, item.spec) or old.job_status != item.job_status
+        ]
+    for quota in dict.fromkeys(each for old in updated for each in _find_stack_quotas(state, get_stack_name(old))):
+        if _QuotaUsageMeter(state, state.templates.values()).backlog(quota):
+            raise FailedPrecondition(
+                f"cannot replace more tasks: quota exceeded: too many tasks of {quota.stack} are stopping. Wait until they exit"
+            )
+
+
+def check_object_within_quota(view: StoreView, new: Counted, templates: Iterable[SpecVersion] = ()) -> None:
+    """Raise FailedPrecondition if storing an object exceeds a quota. The stopping tasks of ``templates`` count too."""
+    old, meter = _find_stored_object(view, new), _QuotaUsageMeter(view, templates)
     excess: list[str] = []
     for quota in _find_stack_quotas(view, get_stack_name(new)):
         before = old if old is not None and matches_any_stack(get_stack_name(old), (quota.stack,)) else None
         if isinstance(new, Service):
-            _reject_overlapping_job_runs(quota, new.spec, before.spec if isinstance(before, Service) else None)
+            _reject_unlimited_usage(quota, new.spec, before.spec if isinstance(before, Service) else None)
         excess += _describe_exceeded_limits(quota, meter, [(meter.object_usage(before), meter.object_usage(new))])
     _raise_if_quota_exceeded(f"{'create' if old is None else 'update'} {TABLE_OF[type(new)]} {new.name}", excess)
 
 
-def check_deployment_quotas(view: StoreView, request: CheckQuotasRequest) -> CheckQuotasReply:
+def check_deployment_quotas(view: StoreState, request: CheckQuotasRequest) -> CheckQuotasReply:
     """Check a deployment's writes in order, as ``check_write_within_quota`` would when they arrive.
 
     If the given order exceeds a quota, check again with the changes that only reduce usage moved to the front.
     """
-    quotas, meter = _find_stack_quotas(view, request.stack), _QuotaUsageMeter(view)
+    quotas, meter = _find_stack_quotas(view, request.stack), _QuotaUsageMeter(view, view.templates.values())
     if not quotas:
         return CheckQuotasReply()
     _check_plan_size(request.services)
@@ -155,9 +209,13 @@ def check_deployment_quotas(view: StoreView, request: CheckQuotasRequest) -> Che
     for planned in request.services:
         old = view.find_service_by_name(planned.name)
         old = old if old is not None and get_stack_name(old) == request.stack else None
-        for quota in quotas if planned.spec is not None else ():
-            _reject_overlapping_job_runs(quota, planned.spec, None if old is None else old.spec)
-        changes[planned.name] = (meter.object_usage(old), meter.object_usage(_apply_planned_change(old, planned)))
+        reject(() if planned.spec is None else list_limit_problems(planned.spec, planned.spec))
+        for quota in quotas:
+            _reject_unlimited_usage(quota, planned.spec, None if old is None else old.spec)
+        before, after = meter.object_usage(old), meter.object_usage(_apply_planned_change(old, planned))
+        if old is not None and after["tasks"] < before["tasks"] and _get_stop_time_s(old.spec) > QUICK_STOP_S:
+            after |= Counter({resource: before[resource] for resource in _TASK_RESOURCES})
+        changes[planned.name] = (before, after)
 
     def describe_violations(names: Iterable[str]) -> list[str]:
         ordered = [payloads, *(changes[name] for name in names)]
@@ -213,7 +271,8 @@ def _describe_exceeded_limits(quota: Quota, meter: _QuotaUsageMeter, changes: Se
                 peak = max(peak, total)
         if peak > limit:
             amounts = (format_amount(resource, each) for each in (peak, limit, used))
-            yield "{} would be {} (limit {}, in use {})".format(RESOURCES[resource], *amounts) + f" for {quota.stack}"
+            scope = quota.stack + (", including stopping tasks" if used > meter.desired_usage(quota)[resource] else "")
+            yield "{} would be {} (limit {}, in use {}) for {}".format(RESOURCES[resource], *amounts, scope)
 
 
 def _raise_if_quota_exceeded(action: str, excess: Sequence[str]) -> None:
@@ -223,14 +282,19 @@ def _raise_if_quota_exceeded(action: str, excess: Sequence[str]) -> None:
         )
 
 
-def _reject_overlapping_job_runs(quota: Quota, new: ServiceSpec | None, old: ServiceSpec | None) -> None:
-    """Reject a scheduled job that allows overlapping runs, if the quota limits tasks, CPU, or memory.
+def _reject_unlimited_usage(quota: Quota, new: ServiceSpec | None, old: ServiceSpec | None) -> None:
+    """Reject a long stop time, or a job that allows overlapping runs, if the quota limits tasks, CPU, or memory.
 
     The leader starts scheduled runs without a quota check, so the usage of overlapping runs would be unlimited.
     """
-    if new is None or not _allows_overlapping_runs(new) or (old is not None and _allows_overlapping_runs(old)):
+    if new is None or not _limits_tasks(quota):
         return
-    if _get_quota_limits(quota).keys() & _TASK_RESOURCES:
+    if _get_stop_time_s(new) > max(STOP_S_MAX, 0.0 if old is None else _get_stop_time_s(old)):
+        raise FailedPrecondition(
+            f"service {new.annotations.name} takes longer to stop than the quota for {quota.stack} allows:"
+            f" set its stop grace period and the drain option of its ports to at most {STOP_S_MAX:g}s"
+        )
+    if _allows_overlapping_runs(new) and not (old is not None and _allows_overlapping_runs(old)):
         raise FailedPrecondition(
             f"service {new.annotations.name} allows overlapping runs, which the quota for {quota.stack} can't limit:"
             " set its overlap policy to forbid or replace"
@@ -243,8 +307,10 @@ def _reject_overlapping_job_runs(quota: Quota, new: ServiceSpec | None, old: Ser
 class _QuotaUsageMeter:
     """Measures quota usage for one version of the store."""
 
-    def __init__(self, view: StoreView) -> None:
+    def __init__(self, view: StoreView, templates: Iterable[SpecVersion]) -> None:
         self._view = view
+        self._templates = templates
+        self._stopping: dict[str, tuple[Usage, Usage]] = {}
         self._node_counts: dict[tuple[str, ...], int] = {}
         self._stack_totals: dict[str, Usage] = {}
         self._by_stack: dict[str, list[Counted]] = {}
@@ -255,6 +321,41 @@ class _QuotaUsageMeter:
 
     def total_usage(self, quota: Quota) -> Usage:
         """Return the usage of all stacks that a quota covers."""
+        return self.desired_usage(quota) + self.stopping_usage(quota)[0] + self.backlog(quota)
+
+    def backlog(self, quota: Quota) -> Usage:
+        """Return the usage of replaced tasks beyond their allowance, which is enough to replace every task once."""
+        replaced, desired = self.stopping_usage(quota)[1], self.desired_usage(quota)
+        limits = _get_quota_limits(quota).items()
+        return +Counter({resource: replaced[resource] - max(limit, desired[resource]) for resource, limit in limits})
+
+    def stopping_usage(self, quota: Quota) -> tuple[Usage, Usage]:
+        """Return the usage of stopping tasks that were removed, and of those that were replaced.
+
+        A task that stops quickly always counts as replaced, so that a deployment can rename a service in a full quota.
+        """
+        if quota.stack in self._stopping:
+            return self._stopping[quota.stack]
+        removed, replaced = self._stopping[quota.stack] = Counter[str](), Counter[str]()
+        versions: dict[ServiceId, dict[int, SpecVersion]] = {}
+        for each in self._templates:
+            if matches_any_stack(each.annotations.labels.get(STACK_LABEL, ""), (quota.stack,)):
+                versions.setdefault(each.service_id, {})[each.version] = each
+        for service_id, templates in versions.items():
+            service = self._view.services.get(service_id)
+            stopping = Counter(
+                (task.spec_version, service is None or task.desired_state is TaskState.REMOVE)
+                for task in self._view.tasks_of_service(service_id).values()
+                if (service is None or not is_task_active(task)) and may_still_be_running(self._view, task)
+            )
+            for (version, is_removed), count in stopping.items():
+                if template := templates.get(version):
+                    is_slow = _get_stop_time_s(template) > QUICK_STOP_S
+                    (removed if is_removed and is_slow else replaced).update(_reserved_by_tasks(template, count))
+        return removed, replaced
+
+    def desired_usage(self, quota: Quota) -> Usage:
+        """Return the usage without stopping tasks."""
         total: Usage = Counter()
         for stack, objects in self._by_stack.items():
             if matches_any_stack(stack, (quota.stack,)):
@@ -349,7 +450,17 @@ class _QuotaUsageMeter:
         )
 
 
-def _reserved_by_tasks(spec: ServiceSpec, tasks: int) -> Usage:
+def _get_stop_time_s(spec: ServiceSpec | SpecVersion) -> float:
+    """Return the longer of the stop grace period and the ports' drain time."""
+    drains = (effective_port(port, spec.annotations.labels).ingress.drain_s for port in spec.endpoint.ports)
+    return max((spec.task.container.stop_grace_period_s, *drains))
+
+
+def _limits_tasks(quota: Quota) -> bool:
+    return bool(_get_quota_limits(quota).keys() & _TASK_RESOURCES)
+
+
+def _reserved_by_tasks(spec: ServiceSpec | SpecVersion, tasks: int) -> Usage:
     reserved = spec.task.resources.reservations
     return Counter(tasks=tasks, nano_cpus=tasks * reserved.nano_cpus, memory_bytes=tasks * reserved.memory_bytes)
 

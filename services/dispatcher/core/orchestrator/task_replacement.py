@@ -28,6 +28,7 @@ from swarmbus.kit.model.states import NodeState, TaskState, UpdateState
 from swarmbus.kit.model.workloads.canary import is_canary_task, with_stable_spec
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.spec_equivalence import is_task_up_to_date
+from swarmbus.kit.state.view import StoreView
 
 
 def plan_task_replacement(
@@ -131,12 +132,12 @@ def plan_task_eviction(
     )
 
 
-def may_still_be_running(view: PlannerView, task: Task) -> bool:
+def may_still_be_running(view: StoreView, task: Task) -> bool:
     """Return whether a task that was shut down may still be running on a node that can report when it stops."""
     return TaskState.ASSIGNED <= task.status.state <= TaskState.RUNNING and not is_node_lost(view, task.node_id)
 
 
-def is_node_lost(view: PlannerView, node_id: NodeId | None) -> bool:
+def is_node_lost(view: StoreView, node_id: NodeId | None) -> bool:
     """Return whether the node is down, removed, or unset, so that it can't report that a task stopped."""
     if node_id is None:
         return True

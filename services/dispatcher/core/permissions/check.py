@@ -32,7 +32,6 @@ from swarmbus.kit.errors import InvalidArgument, NotFound, PermissionDenied, rej
 from swarmbus.kit.messages.control import CreateServiceRequest, UpdateServiceRequest
 from swarmbus.kit.messages.exec import Measure, OpenExec, is_store_command
 from swarmbus.kit.model.ids import ServiceId
-from swarmbus.kit.model.networking.ingress import port_limit_problems
 from swarmbus.kit.model.networking.network_rules import BRIDGE, OVERLAY
 from swarmbus.kit.model.objects import (
     Config,
@@ -51,6 +50,7 @@ from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import Annotations, DriverConfig, NetworkSpec, Replicated, ServiceSpec
 from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.status.alerts import ADDRESS_OF, address_secret_name
+from swarmbus.kit.model.validation.list_limits import list_limit_problems
 from swarmbus.kit.model.workloads.app_variables import is_app_process, parse_record_revision
 from swarmbus.kit.model.workloads.canary import can_abort_update
 from swarmbus.kit.model.workloads.confinement import CONFINED
@@ -84,7 +84,7 @@ class PermissionCheck:
             if isinstance(request, UpdateServiceRequest):
                 stored = find_service(state, request.service_id)
                 check_version("service", stored, request.version)
-            reject(port_limit_problems(request.spec))
+            reject(list_limit_problems(request.spec, None if stored is None else stored.spec))
             self.check_change(stored, Service(id=ServiceId(""), spec=request.spec))
         result = handler()
         for op in result.ops:

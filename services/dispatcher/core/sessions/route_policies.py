@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import lru_cache
 from typing import Any
 
 from msgspec.structs import replace
@@ -84,9 +85,14 @@ def read_current_data(objects: Mapping[Any, Secret] | Mapping[Any, Config], name
 
 
 def read_password_hashes(view: StoreView, secret_name: str) -> dict[str, str]:
-    if secret_name:
-        with suppress(ValueError):
-            return parse_htpasswd(read_current_data(view.secrets, secret_name))
+    return _parse_password_hashes(read_current_data(view.secrets, secret_name))
+
+
+@lru_cache(maxsize=128)
+def _parse_password_hashes(data: bytes) -> dict[str, str]:
+    """Parse a file once for all ports that use it. Callers must not change the result."""
+    with suppress(ValueError):
+        return parse_htpasswd(data)
     return {}
 
 

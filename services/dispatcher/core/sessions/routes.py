@@ -12,6 +12,7 @@ Invariants:
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache, partial
 
@@ -46,8 +47,19 @@ from swarmbus.kit.model.networking.ingress import (
     is_tls,
 )
 from swarmbus.kit.model.networking.port_policies import list_required_options
+from swarmbus.kit.model.networking.route_costs import PROXY_LABELS
 from swarmbus.kit.model.networking.served_ports import REDIRECT_PORT, derive_redirect_port
-from swarmbus.kit.model.objects import Cluster, Config, Node, PortStatus, RevokedCertificate, Secret, Service, Task
+from swarmbus.kit.model.objects import (
+    Cluster,
+    Config,
+    Node,
+    PortStatus,
+    RevokedCertificate,
+    Secret,
+    Service,
+    Task,
+    get_stack_name,
+)
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig, PortConfig
 from swarmbus.kit.model.states import NodeState, Protocol, PublishMode, TaskState
 from swarmbus.kit.model.validation.validate import PORT_MAX
@@ -138,7 +150,6 @@ def _build_https_redirect_route(route: Route, http: HttpConfig, peer: Route) -> 
 
 _encode = msgspec.msgpack.Encoder().encode
 WEIGHT_MAX = 1000.0
-PROXY_LABELS = "traefik."
 WAKE_HOLD_S = 60.0
 """How long clients wait for a task of a service that can scale to zero."""
 BACKENDS_MAX = 1000
@@ -170,9 +181,8 @@ class RouteTableBuilder:
         self._dependent: dict[ServiceId, None] = {}
         """The services with a port that can name other objects."""
         self._sizes: dict[ServiceId, int] = {}
-        self._size = 0
         self._omitted: dict[ServiceId, tuple[str, ...]] = {}
-        """The ports of services that don't fit in the table. Services that are already in it take precedence."""
+        """The ports of services that don't fit in the table."""
         self._revoked: tuple[RevokedCertificate, ...] = ()
         self._stale: dict[ServiceId, None] = dict.fromkeys(view.services)
         self._is_cluster_stale = True
@@ -198,6 +208,7 @@ class RouteTableBuilder:
             self._on_node_change(view, event, obj)
         elif isinstance(obj, Secret | Config):
             self._mark_dependent_services_stale(obj)
+            self._stale |= dict.fromkeys(self._omitted)  # They may fit with a smaller version.
         elif isinstance(obj, Cluster):
             self._is_cluster_stale = True
             if self._ingress_config != _cluster_ingress_config(view):
@@ -209,11 +220,8 @@ class RouteTableBuilder:
         stale, self._stale = self._stale, {}
         changed: dict[str, Route] = {}
         removed: dict[str, None] = {}
-        find_nodes = cache(partial(_find_serving_nodes, view))  # Many ports can have the same constraints.
-        for service_id in stale:
-            service = view.services.get(service_id)
-            found = () if service is None else tuple(self._build_service_routes(view, service, find_nodes))
-            routes = {route.key: route for route in self._within_size_limit(service_id, found)}
+        for service_id, found in self._build_routes_that_fit(view, stale).items():
+            routes = {route.key: route for route in found}
             removed |= dict.fromkeys(key for key in self._of_service.get(service_id, ()) if key not in routes)
             changed |= {key: route for key, route in routes.items() if self._routes.get(key) != route}
             self._of_service.pop(service_id, None)
@@ -222,7 +230,9 @@ class RouteTableBuilder:
                 self._dependent[service_id] = None
             if routes:
                 self._of_service[service_id] = tuple(routes)
-        removed_keys = [key for key in removed if key not in changed and not self._is_port_still_published(key)]
+        # Another service may now publish a port that a service released.
+        published = {key for keys in self._of_service.values() for key in keys} if removed else set()
+        removed_keys = [key for key in removed if key not in published]
         challenges = _get_acme_challenge_responses(view)
         new_challenges = challenges if challenges != self._challenges else None
         revoked = self._get_revocations_if_changed(view)
@@ -246,20 +256,26 @@ class RouteTableBuilder:
             answers=new_challenges,
         )
 
-    def _within_size_limit(self, service_id: ServiceId, routes: Sequence[Route]) -> Sequence[Route]:
-        """Return a service's routes, or no routes if they would exceed the table's size limit."""
-        before = self._sizes.pop(service_id, 0)
-        self._omitted.pop(service_id, None)
-        size = sum(map(_route_config_size, routes))
-        if self._size - before + size > CONFIG_BYTES_MAX:
-            self._omitted[service_id] = tuple(route.port_key for route in routes)
-            routes, size = (), 0
-        elif size:
-            self._sizes[service_id] = size
-        self._size += size - before
-        if size < before:
-            self._stale |= dict.fromkeys(each for each in self._omitted if each != service_id)
-        return routes
+    def _build_routes_that_fit(self, view: StoreView, stale: Iterable[ServiceId]) -> dict[ServiceId, tuple[Route, ...]]:
+        """Return the routes of stale services, and of services that now fit. A service that doesn't fit has none."""
+        find_nodes = cache(partial(_find_serving_nodes, view))  # Many ports can have the same constraints.
+
+        def build(service_id: ServiceId) -> tuple[Route, ...]:
+            service = view.services.get(service_id)
+            return () if service is None else tuple(self._build_service_routes(view, service, find_nodes))
+
+        built = {service_id: build(service_id) for service_id in stale}
+        for service_id, routes in built.items():
+            self._sizes.pop(service_id, None)
+            if routes:
+                self._sizes[service_id] = sum(map(_route_config_size, routes))
+        omitted = _select_omitted_services(view, self._sizes)
+        built |= {each: build(each) for each in sorted(omitted ^ self._omitted.keys()) if each not in built}
+        for service_id, routes in built.items():
+            self._omitted.pop(service_id, None)
+            if service_id in omitted:
+                self._omitted[service_id], built[service_id] = tuple(route.port_key for route in routes), ()
+        return built
 
     def get_port_problems(self) -> tuple[PortProblem, ...]:
         """Return a problem for each service whose ports were omitted from the table."""
@@ -414,10 +430,6 @@ class RouteTableBuilder:
             return ""
         return f"[{addr}]:{port}" if ":" in addr else f"{addr}:{port}"
 
-    def _is_port_still_published(self, key: str) -> bool:
-        """Return whether another service now publishes a port that this service released."""
-        return any(key in keys for keys in self._of_service.values())
-
     def _get_revocations_if_changed(self, view: StoreView) -> tuple[RevokedCertificate, ...]:
         """Return all revoked node certificates if any was revoked since the last call.
 
@@ -430,6 +442,27 @@ class RouteTableBuilder:
         cluster = view.cluster
         self._revoked = () if cluster is None else cluster.revoked
         return self._revoked if set(self._revoked) - before else ()
+
+
+def _select_omitted_services(view: StoreView, sizes: Mapping[ServiceId, int]) -> set[ServiceId]:
+    """Return the largest services of the largest stacks, until the others fit. Every leader selects the same ones.
+
+    Writes are checked in ``port_shares.py``, but the table can be full after an upgrade or a restore.
+    """
+    omitted: set[ServiceId] = set()
+    if (total := sum(sizes.values())) <= CONFIG_BYTES_MAX:
+        return omitted
+    stacks: Counter[str] = Counter()
+    ranked: list[tuple[int, ServiceId]] = []
+    for size, service_id in sorted((size, each) for each, size in sizes.items() if each in view.services):
+        stack = get_stack_name(view.services[service_id])
+        stacks[stack] += size
+        ranked.append((stacks[stack], service_id))
+    for _, service_id in sorted(ranked, reverse=True):
+        if total > CONFIG_BYTES_MAX:
+            omitted.add(service_id)
+            total -= sizes[service_id]
+    return omitted
 
 
 def _route_config_size(route: Route) -> int:

@@ -38,17 +38,6 @@ COOKIE = "cookie"
 """The value of ``balance`` that enables sticky cookies."""
 SHARED_PORT_FIELDS = ("addresses", "nodes", "proxy_from", "connections_max", "idle_timeout_s")
 """The settings that all services on one port must share."""
-LABEL_WORK_MAX = 1_000_000
-LABEL_WORK = 10
-"""The cost of comparing one port with one label, in the character units of ``LABEL_WORK_MAX``.
-
-Every port is compared with every label. A label that sets port options also costs the length of its value.
-"""
-TLS_PORTS_MAX = 100
-"""The maximum number of ports with a certificate in one service.
-
-The number is limited because the route table has a copy of the certificate for each port.
-"""
 _NUMBER = re.compile(r"[0-9]{1,9}(\.[0-9]{1,9})?")
 
 Read = Callable[[str, str], Any]
@@ -289,24 +278,6 @@ def list_hostnames(ingress: IngressConfig) -> tuple[str, ...]:
 def get_effective_ports(spec: ServiceSpec) -> tuple[PortConfig, ...]:
     """Return a service's ports with its labels applied. Raises InvalidArgument."""
     return tuple(apply_labels_to_port(port, spec.annotations.labels) for port in spec.endpoint.ports)
-
-
-def port_limit_problems(spec: ServiceSpec) -> tuple[Problem, ...]:
-    """Return a problem if a service has too many ports and labels to evaluate quickly, or too many TLS ports.
-
-    Call this before any code applies the service's labels to its ports.
-    """
-    ports, labels = spec.endpoint.ports, spec.annotations.labels
-    work = sum(LABEL_WORK + (len(value) if key.startswith(LABELS) else 0) for key, value in labels.items())
-    if len(ports) * work > LABEL_WORK_MAX:
-        reason = f"must have at most {LABEL_WORK_MAX // work:,} ports with these labels"
-        hint = f"use fewer ports, fewer labels, or shorter {LABELS}* labels"
-        return (Problem(path="endpoint.ports", reason=reason, value=f"{len(ports):,} ports", hint=hint),)
-    count = sum(bool(effective_port(port, labels).ingress.tls_secret) for port in ports)
-    if count > TLS_PORTS_MAX:
-        reason = f"must have at most {TLS_PORTS_MAX} ports with a certificate"
-        return (Problem(path="endpoint.ports", reason=reason, value=f"{count:,} ports", hint="use several services"),)
-    return ()
 
 
 def validate_ingress_labels(spec: ServiceSpec) -> Iterable[Problem]:

@@ -51,11 +51,13 @@ def parse_forward_auth(text: str) -> ForwardAuthTarget | None:
 def find_login_port(login: Service, target: ForwardAuthTarget) -> PortConfig | None:
     """Return the published port through which gateways can send HTTP/1.1 requests to a login service's tasks."""
     for each in () if login.endpoint is None else login.endpoint.ports:
+        if target.port not in {str(each.target_port), each.name}:
+            continue
         port = effective_port(each, login.spec.annotations.labels)
         ingress = port.ingress
         is_http1 = not (ingress.http or _NO_HTTP).h2c and not (ingress.sni and not ingress.tls_secret)
         is_routed = port.protocol is Protocol.TCP and port.publish_mode is PublishMode.INGRESS and port.published_port
-        if target.port in {str(port.target_port), port.name} and is_routed and is_http1:
+        if is_routed and is_http1:
             return port
     return None
 

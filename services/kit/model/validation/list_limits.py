@@ -30,7 +30,7 @@ NESTED_ITEMS_MAX: Final = 20_000
 COMBINATIONS_MAX: Final = 100_000
 LABEL_CHARACTERS: Final = 10
 """The number of characters in a port label's value that cost as much to apply as one more label."""
-TLS_PORTS_MAX: Final = 100
+REFERRING_PORTS_MAX: Final = 100
 
 
 class _Count(NamedTuple):
@@ -70,7 +70,10 @@ def _count_items(spec: Value) -> Iterator[_Count]:
     options = [effective_port(port, labels).ingress for port in spec.endpoint.ports]
     yield from _count_fields(f"{path}[*].ingress.", options)
     certificates = sum(bool(each.tls_secret) for each in options)
-    yield _Count(path, "ports with a certificate", certificates, TLS_PORTS_MAX, is_strict=True)
+    yield _Count(path, "ports with a certificate", certificates, REFERRING_PORTS_MAX, is_strict=True)
+    policies = (each.http for each in options if each.http)
+    referring = sum(bool(each.basic_auth_secret or each.forward_auth or each.error_page_config) for each in policies)
+    yield _Count(path, "ports with a login or an error page", referring, REFERRING_PORTS_MAX)
     routes = sum(len(list_hostnames(each)) * len(each.http.paths) for each in options if each.http)
     yield _Count(path, "combinations of port, host, and path", routes, COMBINATIONS_MAX)
 

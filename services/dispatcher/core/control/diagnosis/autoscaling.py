@@ -16,8 +16,7 @@ from swarmbus.dispatcher.core.autoscaling.targets import describe_load
 from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyzer
 from swarmbus.dispatcher.core.control.diagnosis.remedies import format_logs_command
 from swarmbus.dispatcher.core.control.diagnosis.tasks import diagnose_task
-from swarmbus.dispatcher.core.control.quotas import check_write_within_quota
-from swarmbus.dispatcher.core.control.results import RequestResult
+from swarmbus.dispatcher.core.control.quotas import check_object_within_quota
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.dispatcher.core.sessions.routes import WAKE_HOLD_S
 from swarmbus.dispatcher.core.tasks import is_task_active
@@ -146,7 +145,7 @@ def _describe_maximum(view: PlannerView, service: Service, scaler: ServiceScaler
     remedy = f"run `swarmctl service scale {service.name}={minimum}..{suggested}`"
     try:
         larger = replace(service, spec=with_replica_range(service.spec, minimum, suggested))
-        check_write_within_quota(view, RequestResult(obj=larger))
+        check_object_within_quota(view, larger)
     except FailedPrecondition:
         remedy = f"free up or raise the stack's quota (see `swarmctl quota ls`), and then {remedy}"
     state = f"is at its maximum of {format_count(maximum, 'replica')}"

@@ -1,0 +1,122 @@
+"""Divides the route table, the gateways' listeners, and the dynamic ports among stacks, with a reserve for admins.
+
+Invariant: a write is rejected only for a pool whose usage it increases.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from math import inf
+from typing import Final
+
+from swarmbus.dispatcher.core.control.results import RequestResult
+from swarmbus.dispatcher.core.sessions.routes import CONFIG_BYTES_MAX
+from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.networking import route_costs as costs
+from swarmbus.kit.model.objects import Config, Secret, Service, get_stack_name
+from swarmbus.kit.model.security.users import User
+from swarmbus.kit.model.stacks import matches_any_stack
+from swarmbus.kit.state.state import StoreState
+from swarmbus.kit.state.tables import TABLE_OF, Table, get_unique_name
+from swarmbus.kit.state.transaction import Action
+from swarmbus.kit.state.transaction_checks import current_and_rollback_specs
+
+POOLS: Final = {
+    costs.BYTES: (3 << 20, 12 << 20, CONFIG_BYTES_MAX),
+    costs.LISTENERS: (5000, 20_000, inf),
+    costs.DYNAMIC: (1024, 2500, inf),
+}
+"""The limits of each pool: a stack's share, the total for an operator's write, and the total for an admin's write."""
+MISSING_OBJECT_BYTES: Final = 8 << 10
+"""The space that is reserved for a certificate that hasn't been issued yet."""
+_Usage = defaultdict[str, costs.RouteCost]
+
+
+def may_increase_port_usage(state: StoreState, result: RequestResult) -> bool:
+    new = result.obj
+    if not isinstance(new, Service | Secret | Config) or all(op.action is Action.REMOVE for op in result.ops):
+        return False
+    if not isinstance(new, Service):
+        key = (TABLE_OF[type(new)], new.name.lower())
+        return any(key in _get_stored_cost(state, each) for each in state.services.values())
+    old, cost = state.services.get(new.id), _compute_peak_cost(new)
+    if old is not None and get_stack_name(old) == get_stack_name(new):
+        cost -= _get_stored_cost(state, old)
+    return bool(cost)
+
+
+def check_port_shares(state: StoreState, result: RequestResult, user: User | None) -> None:
+    """Raise FailedPrecondition if a write exceeds a share or a pool. All stacks of a limited user have one share."""
+    if not may_increase_port_usage(state, result):
+        return
+    new = result.obj
+    assert isinstance(new, Service | Secret | Config)
+    before, after = _measure_stacks(state, None), _measure_stacks(state, new)
+    _check_usage(f"store {TABLE_OF[type(new)]} {new.name}", get_stack_name(new), user, before, after)
+
+
+def check_planned_port_shares(state: StoreState, planned: StoreState, stack: str, user: User | None) -> None:
+    """Check the result of a whole deployment. Checking each write would measure the cluster hundreds of times."""
+    _check_usage(f"deploy stack {stack}", stack, user, _measure_stacks(state, None), _measure_stacks(planned, None))
+
+
+def _check_usage(action: str, stack: str, user: User | None, before: _Usage, after: _Usage) -> None:
+    stacks, patterns = before.keys() | after.keys(), () if user is None else user.stacks
+    own = {each for each in stacks if each == stack or matches_any_stack(each, patterns)}
+    for pool, (share, operator_total, admin_total) in POOLS.items():
+        scopes = (
+            ("your stacks" if patterns else "the stack", own, inf if user is None else share),
+            ("the cluster", stacks, admin_total if user is None else operator_total),
+        )
+        for scope, names, limit in scopes:
+            used, needed = (sum(usage[name][pool] for name in names) for usage in (before, after))
+            if needed > max(limit, used):
+                raise FailedPrecondition(
+                    f"cannot {action}: the published ports of {scope} would use {needed:,} "
+                    f"{pool[1]} (limit {limit:,}, in use {used:,}). Publish fewer ports, or see docs/reference/limits.md"
+                )
+
+
+def _measure_stacks(state: StoreState, written: Service | Secret | Config | None) -> _Usage:
+    """Return each stack's usage after an object is written. The bytes include the copies of other objects."""
+    services = {each.id: (each, _get_stored_cost(state, each)) for each in state.services.values()}
+    if isinstance(written, Service):
+        services[written.id] = (written, _compute_peak_cost(written))
+    usage: _Usage = defaultdict(Counter)
+    for service, cost in services.values():
+        usage[get_stack_name(service)].update(cost)
+    node_list_bytes = sum(len(node) + 2 for node in state.nodes)
+    for cost in usage.values():
+        copied = sum(copies * _measure_copy(state, key, written) for key, copies in cost.items())
+        cost[costs.BYTES] += copied + cost[costs.NODE_LISTS] * node_list_bytes
+    if services:
+        owner, cost = max(services.values(), key=lambda each: each[1][costs.REDIRECT_BYTES])
+        redirects = sum(each[costs.REDIRECTS] for each in usage.values())
+        usage[get_stack_name(owner)][costs.BYTES] += redirects * cost[costs.REDIRECT_BYTES]
+    return usage
+
+
+def _measure_copy(state: StoreState, key: tuple[str, str], written: Service | Secret | Config | None) -> int:
+    """Return the size of a secret or config in a route, or 0 for any other kind of cost."""
+    kind, name = key
+    if kind not in {Table.SECRET, Table.CONFIG}:
+        return 0
+    found = state.get(Table(kind), state.find_id_by_name(Table(kind), name) or "")
+    if written is not None and key == (TABLE_OF[type(written)], get_unique_name(written)):
+        found = written
+    # A parsed htpasswd file can be a few percent larger than its text.
+    return len(found.spec.data) * 21 // 20 if isinstance(found, Secret | Config) else MISSING_OBJECT_BYTES
+
+
+def _compute_peak_cost(service: Service) -> costs.RouteCost:
+    """Return a cost that also covers an automatic rollback, which isn't checked."""
+    cost: costs.RouteCost = Counter()
+    for spec in current_and_rollback_specs(service):
+        cost |= costs.compute_route_cost(spec)
+    return cost
+
+
+def _get_stored_cost(state: StoreState, service: Service) -> costs.RouteCost:
+    if service.id not in state.ports.costs:
+        state.ports.costs[service.id] = _compute_peak_cost(service)
+    return state.ports.costs[service.id]

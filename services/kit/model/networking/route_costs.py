@@ -1,0 +1,51 @@
+"""Computes what a service's published ports take from the pools that all stacks share."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Final
+
+from msgspec.msgpack import encode
+
+from swarmbus.kit.model.networking.served_ports import REDIRECT_PORT, list_served_ports
+from swarmbus.kit.model.specs import HttpConfig, ServiceSpec
+from swarmbus.kit.model.states import PublishMode
+
+DYNAMIC_PORTS: Final = range(30000, 32768)
+PROXY_LABELS: Final = "traefik."
+ROUTE_BYTES: Final = 400
+"""An upper bound for the names, IDs, and flags of one route."""
+
+RouteCost = Counter[tuple[str, str]]
+"""Amounts by kind and name. The kinds ``secret`` and ``config`` count the copies of an object, by lowercase name."""
+BYTES: Final = ("pool", "bytes in the route table")
+LISTENERS: Final = ("pool", "listeners")
+DYNAMIC: Final = ("pool", "ports in the dynamic range")
+NODE_LISTS: Final = ("nodes", "")
+"""The number of routes that list the nodes that serve them."""
+REDIRECTS: Final = ("redirect", "routes")
+REDIRECT_BYTES: Final = ("redirect", "bytes")
+"""The size of the settings of port 80, which every redirect route in the cluster repeats."""
+
+
+def compute_route_cost(spec: ServiceSpec) -> RouteCost:
+    cost: RouteCost = Counter()
+    label_bytes = len(
+        encode({key: text for key, text in spec.annotations.labels.items() if key.startswith(PROXY_LABELS)})
+    )
+    for port in list_served_ports(spec):
+        cost[DYNAMIC] += port.published_port in DYNAMIC_PORTS
+        if port.publish_mode is PublishMode.HOST:
+            continue
+        ingress, http = port.ingress, port.ingress.http or HttpConfig()
+        cost[DYNAMIC] += not port.published_port
+        cost[LISTENERS] += len(ingress.addresses) or 1
+        cost[BYTES] += ROUTE_BYTES + label_bytes + len(encode((port, http.hosts[:1])))
+        cost[NODE_LISTS] += bool(ingress.nodes)
+        cost[REDIRECTS] += ingress.tls_auto
+        if port.published_port == REDIRECT_PORT:
+            shared = encode((ingress.addresses, ingress.nodes, ingress.proxy_from))
+            cost[REDIRECT_BYTES] = max(cost[REDIRECT_BYTES], len(shared))
+        names = (("secret", ingress.tls_secret), ("secret", http.basic_auth_secret), ("config", http.error_page_config))
+        cost.update((kind, name.lower()) for kind, name in names if name)
+    return +cost
