@@ -70,7 +70,8 @@ class StackIsolation(StackOwnership):
         for reference in sorted(claims.references):
             found = self._find_object(reference.kind, reference.name)
             is_ordered = reference.option == "tls" and reference.name.lower() in claims.certificate_orders
-            if not (is_ordered or reference in granted.references or self._may_refer_to(reference, found, stack)):
+            stored = reference._replace(name=found.id) if isinstance(found, Network) else reference
+            if not (is_ordered or stored in granted.references or self._may_refer_to(reference, found, stack)):
                 yield build_not_found_problem(reference.path, reference.kind, reference.name, stack)
             elif isinstance(found, Network):
                 yield from find_dns_name_conflicts(self, found, spec, before)
