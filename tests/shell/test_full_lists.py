@@ -11,11 +11,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from swarmbus.gateway.core.authorization.operator_permissions import (
-    check_network,
-    check_secret_write,
-    check_service_creation,
-)
+from swarmbus.dispatcher.core.permissions.check import PermissionCheck
 from swarmbus.kit.bus.api import Limits
 from swarmbus.kit.messages import control, extensions, networks, secrets_configs, session, volumes
 from swarmbus.kit.messages.input_limits import TEXT_MAX, truncate_to_size_limit
@@ -23,7 +19,7 @@ from swarmbus.kit.messages.method import Call
 from swarmbus.kit.messages.registry import METHODS
 from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import Node, NodeCertificate, NodeDescription, NodeStatus
+from swarmbus.kit.model.objects import Network, Node, NodeCertificate, NodeDescription, NodeStatus, Secret, Service
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import (
     Annotations,
@@ -73,18 +69,19 @@ def website(number: int) -> ServiceSpec:
 
 
 async def fill_as_operator(swarm: DispatcherHarness) -> None:
+    permissions = PermissionCheck(OPERATOR, swarm.store.state)
     for number in range(FULL // 200_000 + 1):
         spec = website(number)
-        check_service_creation(OPERATOR, spec, ())
+        permissions.check_change(None, Service(id="new", spec=spec))
         await swarm.create(spec)
     for number in range(FULL // LONG + 1):
         secret = SecretSpec(annotations=labeled(f"secret-{number}"), data=b"x" * 400_000)
-        check_secret_write(OPERATOR, secret)
+        permissions.check_change(None, Secret(id="new", spec=secret))
         await swarm.call(secrets_configs.CREATE_SECRET, secrets_configs.CreateSecretRequest(spec=secret))
         config = ConfigSpec(annotations=Annotations(name=f"config-{number}"), data=b"x" * LONG)
         await swarm.call(secrets_configs.CREATE_CONFIG, secrets_configs.CreateConfigRequest(spec=config))
         network = NetworkSpec(annotations=labeled(f"network-{number}"))
-        check_network(OPERATOR, network)
+        permissions.check_change(None, Network(id="new", spec=network))
         await swarm.call(networks.CREATE_NETWORK, networks.CreateNetworkRequest(spec=network))
 
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from swarmbus.agent.core.task_bundle import NodeFacts, TaskBundle, build_bundle
 from swarmbus.agent.drivers.api import Rejected
 from swarmbus.agent.drivers.process_spec import check_task_supported
-from swarmbus.gateway.core.authorization.reserved_labels import service_label_denial
+from swarmbus.dispatcher.core.permissions.reserved_labels import service_label_denial
 from swarmbus.kit.errors import DeadlineExceeded
 from swarmbus.kit.messages import control
 from swarmbus.kit.model.objects import EngineDescription, JobStatus, LocalVolume, SavedVolume, Service, Task

@@ -1,4 +1,4 @@
-"""Tests that each stack's images are separate and limited: at the gateway, in the store, and in a node's cache."""
+"""Tests that each stack's images are separate and limited: on the leader, in the store, and in a node's cache."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from swarmbus.addons.images.stack_store import BLOB_BYTES_MIN, StackBlobStore
 from swarmbus.addons.images.store import StoreFull
 from swarmbus.agent.drivers.api import Rejected
 from swarmbus.agent.drivers.app_cache import AppCache, Limits
-from swarmbus.gateway.core.authorization.image_permissions import authorize_store_command
+from swarmbus.dispatcher.core.permissions.images import authorize_store_command
 from swarmbus.kit.errors import InvalidArgument, NotFound
 from swarmbus.kit.messages import images
 from swarmbus.kit.messages.exec import OPEN, OpenExec, ReadFiles, RunCommand
@@ -30,12 +30,15 @@ from swarmbus.kit.model.languages.image_names import (
     decode_stack_name,
     encode_stack_name,
 )
-from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.objects import Network, Service
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import (
     Annotations,
     ContainerSpec,
+    DriverConfig,
     EndpointSpec,
+    NetworkAttachmentConfig,
+    NetworkSpec,
     PortConfig,
     ServiceSpec,
     TaskSpec,
@@ -45,7 +48,7 @@ from swarmbus.kit.model.workloads.stack_image_store import STORE_COMMAND, StoreO
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.operations.images.push import build_image_store_spec
-from tests.shell.test_system_objects import create, denial
+from tests.shell.test_system_objects import create, denial, named
 from tests.support.image_nodes import served
 
 OPERATOR = User(name="otto", role=UserRole.OPERATOR, public_key=b"o" * 32, ends_at=2e9)
@@ -56,7 +59,7 @@ CLUSTER_STORE = Service(id="cluster", spec=build_image_store_spec())
 OWN_APP = f"127.0.0.1:4252/site/site-web:1@{DIGEST}"
 
 
-# -- the gateway
+# -- permissions
 
 
 def service(image: str, name: str = "site_app", labels: dict[str, str] | None = None, **fields: Any) -> Service:
@@ -86,7 +89,6 @@ def test_operator_can_upload_images_only_to_own_stacks() -> None:
     "args",
     [
         ("take", "../images"),
-        ("take", "site", "--shared-with=*"),
         ("take", "--help"),
         ("manifest", "site", "../shop/" + DIGEST),
         ("remove", "site", DIGEST),
@@ -98,8 +100,10 @@ def test_image_store_command_with_invalid_arguments_is_rejected(args: tuple[str,
         denial(store_command(*args), STORE, user=OPERATOR)
 
 
-def test_image_store_command_ignores_environment_directory_and_user_set_by_caller() -> None:
-    _, request = store_command("take", "pr-7", env=("LD_PRELOAD=x",), dir="/", user="0", terminal=True)
+def test_image_store_command_ignores_environment_directory_user_and_storage_group_set_by_caller() -> None:
+    _, request = store_command(
+        "take", "pr-7", "--shared-with=*", env=("LD_PRELOAD=x",), dir="/", user="0", terminal=True
+    )
     wanted = RunCommand(argv=(*STORE_COMMAND, "take", "pr-7", "--shared-with=pr-*"), input=True)
     assert authorize_store_command(CI, request.act) == wanted
 
@@ -160,7 +164,10 @@ def test_confined_process_cannot_use_image_just_because_container_in_its_stack_d
 
 @pytest.mark.parametrize("user", [CI, OPERATOR], ids=["scoped", "unscoped"])
 def test_operator_can_create_native_process_only_if_confined(user: User) -> None:
-    assert not denial(create(confined(labels={"swarmbus.versions": OWN_APP})), user=user)
+    network = Network(id="n1", spec=NetworkSpec(annotations=named("site_net"), driver=DriverConfig(name="overlay")))
+    app = confined(labels={"swarmbus.versions": OWN_APP})
+    task = replace(app.spec.task, networks=(NetworkAttachmentConfig(target=network.id),))
+    assert not denial(create(replace(app, spec=replace(app.spec, task=task))), network, user=user)
     for isolation in ("default", "process", "sandbox", "none"):
         assert "unless it has isolation confined" in denial(create(confined(isolation=isolation)), user=user)
     assert "host access (capability add)" in denial(create(confined(capability_add=("SYS_ADMIN",))), user=user)

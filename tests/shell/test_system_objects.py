@@ -13,17 +13,20 @@ import pytest
 from msgspec.structs import replace
 
 import swarmbus
-from swarmbus.gateway.core.authorization import reserved_labels
-from swarmbus.gateway.core.forwarding import RequestOrigin
-from swarmbus.gateway.shell.proxy import ProxiedApiRequest
-from swarmbus.gateway.shell.user_requests import UserRequestHandler
-from swarmbus.kit.bus.api import Meta
-from swarmbus.kit.errors import Conflict, PermissionDenied
-from swarmbus.kit.messages import control, networks, secrets_configs, volumes
+from swarmbus.dispatcher.core.control.placeholders import PLACEHOLDER_DATA
+from swarmbus.dispatcher.core.permissions import reserved_labels
+from swarmbus.kit.errors import AlreadyExists, Conflict, InvalidArgument, PermissionDenied
+from swarmbus.kit.messages import control, networks, secrets_configs
 from swarmbus.kit.messages.exec import OPEN, OpenExec, RunCommand
-from swarmbus.kit.messages.method import Call
-from swarmbus.kit.model.cluster_specs import ClusterSpec, MailConfig
-from swarmbus.kit.model.objects import Cluster, Config, Network, Secret, Service, SpecVersion, Task, Volume
+from swarmbus.kit.model.cluster_specs import MailConfig
+from swarmbus.kit.model.objects import (
+    Config,
+    Network,
+    Secret,
+    Service,
+    UpdateStatus,
+    Volume,
+)
 from swarmbus.kit.model.security.secret_fingerprints import compute_fingerprint
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import (
@@ -34,6 +37,7 @@ from swarmbus.kit.model.specs import (
     DriverConfig,
     EndpointSpec,
     FileTarget,
+    HttpConfig,
     IngressConfig,
     Mount,
     NetworkSpec,
@@ -46,13 +50,11 @@ from swarmbus.kit.model.specs import (
     VolumeCopy,
 )
 from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.states import MountType, UpdateState
 from swarmbus.kit.model.storage.volume_backups import SAVE
 from swarmbus.kit.model.storage.volumes import VolumeSecret, VolumeSpec
 from swarmbus.kit.model.workloads.stack_expiry import StackEnd, expiry_record_name
-from swarmbus.kit.runtime.clock import SystemClock
-from swarmbus.kit.wire.codec import decode, encode
-from tests.support.running import run_async
+from tests.support.permissions import CLUSTER, send
 
 OPERATOR = User(name="otto", role=UserRole.OPERATOR, public_key=b"o" * 32, ends_at=1.0)
 STACK_OPERATOR = replace(OPERATOR, stacks=("site",))
@@ -74,7 +76,7 @@ def named(name: str, labels: dict[str, str] | None = None) -> Annotations:
 
 
 def secret(name: str, labels: dict[str, str] | None = None) -> Secret:
-    return Secret(id=f"id-{name}", spec=SecretSpec(annotations=named(name, labels)))
+    return Secret(id=f"id-{name}", spec=SecretSpec(annotations=named(name, labels), data=PLACEHOLDER_DATA))
 
 
 def using(*names: str, **container: Any) -> TaskSpec:
@@ -91,90 +93,35 @@ def expiry(at: float, *volume_names: str) -> ConfigSpec:
     return ConfigSpec(annotations=Annotations(name=expiry_record_name("site"), labels=labels), data=b"x")
 
 
-class Forwarded(Exception):
-    """The gateway accepted the request."""
-
-
-class Leader:
-    """Serves the reads of the gateway from a fixed set of objects."""
-
-    def __init__(self, *more: Any) -> None:
-        backup = replace(using("site_s3", command=SAVE), driver="process", copies=VolumeCopy(name="data"))
-        volume = VolumeSpec(
-            annotations=named("films"),
-            driver=DriverConfig(name="nas"),
-            secrets=(VolumeSecret(key="password", secret_id="id-site_nas"),),
-        )
-        self._objects = (
-            *(secret(name, {"swarmbus.alert": "ops"} if name == "alert-ops" else {}) for name in SYSTEM_SECRETS),
-            secret("site_plain"),
-            service("backup-data", backup),
-            service("site_web", using()),
-            Volume(id="v", spec=volume),
-            *more,
-        )
-
-    def _all(self, kind: type) -> tuple[Any, ...]:
-        return tuple(each for each in self._objects if isinstance(each, kind))
-
-    def _one(self, kind: type, request: ProxiedApiRequest) -> Any:
-        ref = decode(control.GetRequest, request.body).ref
-        return next(each for each in self._all(kind) if ref in {each.id, each.name})
-
-    def _task(self, request: ProxiedApiRequest) -> control.TaskReply:
-        owner = self._one(Service, request)
-        spec = SpecVersion(
-            id="v", service_id=owner.id, version=1, annotations=owner.spec.annotations, task=owner.spec.task
-        )
-        return control.TaskReply(task=Task(id=owner.id, service_id=owner.id, spec_version=1), spec=spec)
-
-    async def call(self, request: ProxiedApiRequest) -> bytes:
-        cluster = Cluster(id="c", spec=ClusterSpec(mail=MailConfig(password_secret="Site_SMTP")))
-        replies = {
-            control.GET_CLUSTER.name: lambda: control.ClusterReply(cluster=cluster),
-            control.LIST_SERVICES.name: lambda: control.ServiceList(services=self._all(Service)),
-            control.LIST_TASKS.name: control.TaskList,
-            control.GET_TASK.name: lambda: self._task(request),
-            secrets_configs.LIST_SECRETS.name: lambda: secrets_configs.SecretList(secrets=self._all(Secret)),
-            secrets_configs.GET_SECRET.name: lambda: secrets_configs.SecretReply(secret=self._one(Secret, request)),
-            secrets_configs.LIST_CONFIGS.name: lambda: secrets_configs.ConfigList(configs=self._all(Config)),
-            secrets_configs.GET_CONFIG.name: lambda: secrets_configs.ConfigReply(config=self._one(Config, request)),
-            networks.LIST_NETWORKS.name: networks.NetworkList,
-            networks.GET_NETWORK.name: lambda: networks.NetworkReply(network=self._one(Network, request)),
-            volumes.LIST_VOLUMES.name: lambda: volumes.VolumeList(volumes=self._all(Volume)),
-            volumes.LIST_LOCAL_VOLUMES.name: volumes.LocalVolumeList,
-        }
-        if request.name not in replies:
-            raise Forwarded
-        return encode(replies[request.name]())
-
-    async def parts(self, request: ProxiedApiRequest) -> Any:
-        yield await self.call(request)
-
-    feed = parts
+BACKUP = service(
+    "backup-data",
+    replace(using("site_s3", command=SAVE), driver="process", copies=VolumeCopy(name="data")),
+    update_status=UpdateStatus(state=UpdateState.UPDATING),
+)
+FILMS = VolumeSpec(
+    annotations=named("films"),
+    driver=DriverConfig(name="nas"),
+    secrets=(VolumeSecret(key="password", secret_id="id-site_nas"),),
+)
+OBJECTS = (
+    replace(CLUSTER, spec=replace(CLUSTER.spec, mail=MailConfig(password_secret="Site_SMTP"))),
+    *(secret(name, {"swarmbus.alert": "ops"} if name == "alert-ops" else {}) for name in SYSTEM_SECRETS),
+    secret("site_plain"),
+    BACKUP,
+    service("site_web", using()),
+    Volume(id="v", spec=FILMS),
+)
 
 
 def denial(write: tuple[Any, Any], *objects: Any, user: User = OPERATOR) -> str:
-    """Return the gateway's reason for denying a request, or an empty string if it forwards the request."""
-    method, message = write
-    request = ProxiedApiRequest(
-        name=method.name, owner=method.owner, origin=RequestOrigin.USER, needs_leader=True, may_repeat=False,
-        body=encode(message), meta=Meta(), deadline=0.0, user=user,
-    )  # fmt: skip
-
-    async def send() -> str:
-        requests = UserRequestHandler(Leader(*objects), SystemClock())
-        try:
-            await (requests.call if isinstance(method, Call) else lambda *a: anext(requests.feed(*a)))(
-                method, request, user
-            )
-        except PermissionDenied as error:
-            return str(error)
-        except Forwarded:
-            return ""
-        raise AssertionError("the request was neither denied nor forwarded")
-
-    return run_async(send())
+    """Return the reason that a request is denied, or an empty string if it is allowed."""
+    try:
+        send(user, *write, *OBJECTS, *objects)
+    except PermissionDenied as error:
+        return str(error)
+    except AlreadyExists:
+        pass  # The store checks names after the permission check.
+    return ""
 
 
 def create(obj: Service) -> tuple[Any, Any]:
@@ -207,7 +154,8 @@ def relabel_config(spec: ConfigSpec) -> tuple[Any, Any]:
 
 
 def with_certificate(obj: Service, name: str) -> Service:
-    port = PortConfig(target_port=80, published_port=443, ingress=IngressConfig(tls_secret=name, tls_auto=True))
+    ingress = IngressConfig(http=HttpConfig(hosts=("example.org",)), tls_secret=name, tls_auto=True)
+    port = PortConfig(target_port=80, published_port=443, ingress=ingress)
     return replace(obj, spec=replace(obj.spec, endpoint=EndpointSpec(ports=(port,))))
 
 
@@ -225,7 +173,12 @@ def uses_of(name: str) -> Iterator[tuple[Any, Any]]:
 def test_operator_is_denied_every_operation_on_system_secret(name: str) -> None:
     for user in (OPERATOR, STACK_OPERATOR) if name.startswith("site_") else (OPERATOR,):
         for write in uses_of(name):
-            assert f"{name} " in denial(write, user=user).lower(), write
+            try:
+                reason = denial(write, user=user)
+            except InvalidArgument as error:  # Other rules apply first to a secret that is in use.
+                is_expected = name in {"site_s3", "site_nas"} and re.search("is used by|not found in stack", str(error))
+                reason = str(error) if is_expected else ""
+            assert name in reason.lower(), write
 
 
 @pytest.mark.parametrize("user", [OPERATOR, STACK_OPERATOR])
@@ -235,15 +188,19 @@ def test_operator_is_allowed_every_operation_on_ordinary_secret(user: User) -> N
 
 def test_operator_can_scale_but_not_modify_service_that_uses_system_secret() -> None:
     script = Config(id="c1", spec=ConfigSpec(annotations=named("script"), data=b"x"))
-    app = service("app", using("site_s3", configs=(ConfigReference(config_id="c1", config_name="script"),)))
+    app = service(
+        "app",
+        using("site_s3", configs=(ConfigReference(config_id="c1", config_name="script", target=FileTarget(name="s")),)),
+    )
     for write in (
         update("app", spec=service("app", using()).spec),
         (control.REMOVE_SERVICE, control.RemoveServiceRequest(service_id=app.id)),
         (OPEN, OpenExec(task_id=app.id, act=RunCommand(argv=("sh",)))),
-        (secrets_configs.ROTATE_CONFIG, secrets_configs.RotateConfigRequest(config_id="script", data=b"y")),
     ):
         assert "uses the system secret site_s3" in denial(write, app, script)
-    assert not denial(update("app", spec=replace(app.spec, mode=Replicated(replicas=2))), app)
+    rotation = secrets_configs.RotateConfigRequest(config_id="script", data=b"y")
+    assert "is read by service app" in denial((secrets_configs.ROTATE_CONFIG, rotation), app, script)
+    assert not denial(update("app", spec=replace(app.spec, mode=Replicated(replicas=2))), app, script)
     assert not denial((OPEN, OpenExec(task_id="id-site_web", act=RunCommand(argv=("sh",)))))
 
 
@@ -253,7 +210,7 @@ def test_operator_cannot_roll_back_to_spec_that_requires_admin() -> None:
 
 
 def test_operator_cannot_scale_restart_or_remove_system_service() -> None:
-    spec = Leader()._all(Service)[0].spec
+    spec = BACKUP.spec
     for write in (
         update("backup-data", spec=replace(spec, task=replace(spec.task, force_update=1))),
         update("backup-data", spec=replace(spec, mode=Replicated(replicas=0))),
@@ -327,7 +284,7 @@ def test_operator_can_set_reserved_labels_that_stack_deploy_uses(user: User) -> 
     mount = Mount(type=MountType.VOLUME, source="site_data", target="/data", labels={"swarmbus.keep": "no"})
     labels = {**ends, "swarmbus.deployed": "abc", "swarmbus.ingress.80.host": "example.org"}
     for write in (
-        create(service("site_new", using(mounts=(mount,)), labels)),
+        create(with_certificate(service("site_new", using(mounts=(mount,)), labels), "site_tls")),
         create_secret("site_new", {**ends, "swarmbus.fingerprint": compute_fingerprint(b"x", bytes(16))}),
         create_config(expiry(1000.0, "docker/site_data", "node/site_db_*")),
     ):

@@ -1,4 +1,4 @@
-"""Tests how the gateway checks users' requests before it forwards them to the handling process."""
+"""Tests how the gateway and the leader handle users' requests."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from swarmbus.gateway.core.authorization.role_permissions import MINIMUM_ROLE, ROLE_IS_ENOUGH
+from swarmbus.gateway.core.authorization.role_permissions import CHECKED_BY_LEADER, MINIMUM_ROLE
 from swarmbus.gateway.core.forwarding import RequestOrigin
 from swarmbus.gateway.shell.proxy import ProxiedApiRequest
 from swarmbus.gateway.shell.user_requests import UserRequestHandler
@@ -24,22 +24,19 @@ from swarmbus.kit.errors import (
     SwarmError,
     Unavailable,
 )
-from swarmbus.kit.messages import control, logs, quotas, secrets_configs, volumes
+from swarmbus.kit.messages import control, logs, quotas, secrets_configs
 from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT, CheckDeploymentRequest
 from swarmbus.kit.messages.exec import OPEN, ExecOutput, Measure, OpenExec, RunCommand
 from swarmbus.kit.messages.logs import LogLine
-from swarmbus.kit.messages.method import MANAGER, USER, Call
+from swarmbus.kit.messages.method import MANAGER, USER
 from swarmbus.kit.messages.networks import (
     CREATE_NETWORK,
-    GET_NETWORK,
     REMOVE_NETWORK,
     CreateNetworkRequest,
-    NetworkReply,
     RemoveNetworkRequest,
 )
 from swarmbus.kit.messages.registry import BY_NAME
 from swarmbus.kit.model.ids import (
-    ClusterId,
     ConfigId,
     ExecId,
     NetworkId,
@@ -49,7 +46,7 @@ from swarmbus.kit.model.ids import (
     SpecVersionId,
     TaskId,
 )
-from swarmbus.kit.model.objects import Cluster, Config, Network, Secret, Service, SpecVersion, Task
+from swarmbus.kit.model.objects import Config, Network, Node, Secret, Service, SpecVersion, Task
 from swarmbus.kit.model.objects import Meta as ObjectMeta
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import (
@@ -68,34 +65,25 @@ from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.kit.wire.codec import decode, encode
 from tests.support.memory_bus import MemoryBus, MemoryNetwork
+from tests.support.permissions import Manager, build_account, build_state, send
 from tests.support.replay import ManualClock
 from tests.support.running import run_async
 
 OPERATOR = User(name="otto", role=UserRole.OPERATOR, public_key=b"o" * 32, ends_at=1.0)
 NAME = Annotations(name="web")
 SERVICE = Service(
-    id=ServiceId("s1"), meta=ObjectMeta(version=7), spec=ServiceSpec(annotations=NAME, task=TaskSpec(driver="docker"))
+    id=ServiceId("s1"), meta=ObjectMeta(version=7), spec=ServiceSpec(annotations=NAME, task=TaskSpec(driver="fake"))
 )
-SECRET = Secret(id=SecretId("x1"), meta=ObjectMeta(version=1), spec=SecretSpec(annotations=NAME))
-CONFIG = Config(id=ConfigId("c1"), spec=ConfigSpec(annotations=NAME))
+SECRET = Secret(id=SecretId("x1"), meta=ObjectMeta(version=1), spec=SecretSpec(annotations=NAME, data=b"1"))
+CONFIG = Config(id=ConfigId("c1"), spec=ConfigSpec(annotations=NAME, data=b"1"))
 TASK = Task(id=TaskId("t1"), service_id=SERVICE.id, spec_version=1)
 TEMPLATE = SpecVersion(
     id=SpecVersionId("s1.1"), service_id=SERVICE.id, version=1, annotations=NAME, task=TaskSpec(driver="process")
 )
 NETWORK = Network(id=NetworkId("n1"), spec=NetworkSpec(annotations=NAME))
-LOOKUP_REPLIES: dict[str, Any] = {
-    control.GET_CLUSTER.name: control.ClusterReply(cluster=Cluster(id=ClusterId("c"))),
-    GET_NETWORK.name: NetworkReply(network=NETWORK),
-    control.LIST_SERVICES.name: control.ServiceList(services=(SERVICE,)),
-    control.GET_TASK.name: control.TaskReply(task=TASK, spec=TEMPLATE),
-    secrets_configs.GET_SECRET.name: secrets_configs.SecretReply(secret=SECRET),
-    secrets_configs.LIST_SECRETS.name: secrets_configs.SecretList(secrets=(SECRET,)),
-    volumes.LIST_VOLUMES.name: volumes.VolumeList(),
-    secrets_configs.GET_CONFIG.name: secrets_configs.ConfigReply(config=CONFIG),
-}
 REQUESTS: dict[Any, Any] = {
     control.CREATE_SERVICE: control.CreateServiceRequest(spec=SERVICE.spec),
-    control.UPDATE_SERVICE: control.UpdateServiceRequest(service_id=SERVICE.id, version=7, pause=True),
+    control.UPDATE_SERVICE: control.UpdateServiceRequest(service_id=SERVICE.id, version=7, spec=SERVICE.spec),
     control.REMOVE_SERVICE: control.RemoveServiceRequest(service_id=SERVICE.id),
     secrets_configs.CREATE_SECRET: secrets_configs.CreateSecretRequest(spec=SECRET.spec),
     secrets_configs.UPDATE_SECRET: secrets_configs.UpdateSecretRequest(
@@ -116,13 +104,6 @@ REQUESTS: dict[Any, Any] = {
     secrets_configs.REMOVE_CONFIG: secrets_configs.RemoveConfigRequest(config_id=CONFIG.id),
     REMOVE_NETWORK: RemoveNetworkRequest(network_id=NetworkId("web")),
 }
-REPLIES: dict[Any, Any] = {
-    control.ServiceReply: control.ServiceReply(service=SERVICE),
-    secrets_configs.SecretReply: secrets_configs.SecretReply(secret=SECRET),
-    secrets_configs.Rotation: secrets_configs.Rotation(),
-    NetworkReply: NetworkReply(network=NETWORK),
-    secrets_configs.ConfigReply: secrets_configs.ConfigReply(config=CONFIG),
-}
 
 
 class SettableClock(SystemClock):
@@ -134,42 +115,10 @@ class SettableClock(SystemClock):
         return self.now
 
 
-class FakeBackend:
-    """A fake backend for the gateway, which records the requests that it receives."""
-
-    def __init__(self, reply: Any) -> None:
-        self.received: dict[str, bytes] = {}
-        self._reply = reply
-
-    async def call(self, request: ProxiedApiRequest) -> bytes:
-        self.received[request.name] = request.body
-        return encode(LOOKUP_REPLIES.get(request.name, self._reply))
-
-    async def parts(self, request: ProxiedApiRequest) -> Any:
-        yield await self.call(request)
-
-    async def feed(self, request: ProxiedApiRequest) -> Any:
-        yield await self.call(request)
-
-
-def sent(method: Any, message: Any, body: bytes = b"") -> dict[str, Any]:
-    """Send a request as an operator. Return the request bodies that the gateway forwarded, by method."""
-    item = ExecOutput(conversation_id=ExecId("c"))
-    backend = FakeBackend(REPLIES.get(method.reply, control.Empty()) if isinstance(method, Call) else item)
-    request = ProxiedApiRequest(
-        name=method.name, owner=method.owner, origin=RequestOrigin.USER, needs_leader=method.leader, may_repeat=False,
-        body=body or encode(message), meta=Meta(), deadline=0.0, user=OPERATOR,
-    )  # fmt: skip
-
-    async def scenario() -> None:
-        requests = UserRequestHandler(backend, SystemClock())
-        if isinstance(method, Call):
-            await requests.call(method, request, OPERATOR)
-        else:
-            assert len([each async for each in requests.feed(method, request, OPERATOR)]) == 1
-
-    run_async(scenario())
-    return backend.received
+def sent(method: Any, message: Any) -> Any:
+    """Send a request as an operator, and return the reply. A request to create an object goes to an empty cluster."""
+    objects = () if ".create_" in method.name else (SERVICE, SECRET, CONFIG, NETWORK, TASK, TEMPLATE)
+    return send(OPERATOR, method, message, *objects)
 
 
 def test_temporary_clock_jump_does_not_lock_user_out() -> None:
@@ -201,61 +150,54 @@ def test_temporary_clock_jump_does_not_lock_user_out() -> None:
     run_async(scenario(), timeout_s=10.0)
 
 
-def test_every_method_open_to_non_admins_has_permission_check_or_explicit_exemption() -> None:
+def test_every_write_method_open_to_non_admins_is_checked_by_leader() -> None:
     below_admin = {name for name, role in MINIMUM_ROLE.items() if role is not UserRole.ADMIN}
-    assert {method.name for method in REQUESTS} == below_admin - ROLE_IS_ENOUGH, (
-        "add a permission check for the new method, or list it in ROLE_IS_ENOUGH"
-    )
-    for method, message in REQUESTS.items():
-        assert method.name in sent(method, message)
+    assert {name for name in below_admin if getattr(BY_NAME[name], "is_write", False)} <= CHECKED_BY_LEADER
 
 
-def test_method_without_permission_check_is_denied_to_non_admins() -> None:
-    with pytest.raises(PermissionDenied, match="is for admins only"):
-        sent(control.REMOVE_NODE, control.RemoveNodeRequest(node_id=NodeId("n1")))
+@pytest.mark.parametrize("method", REQUESTS, ids=lambda method: method.name)
+def test_operator_can_refer_to_ordinary_object_by_name_id_or_prefix(method: Any) -> None:
+    sent(method, REQUESTS[method])
 
 
-def test_gateway_forwards_id_of_authorized_object_instead_of_its_name() -> None:
-    for method, object_id in (
-        (secrets_configs.ROTATE_SECRET, b"x1"),
-        (secrets_configs.REMOVE_SECRET, b"x1"),
-        (secrets_configs.ROTATE_CONFIG, b"c1"),
-        (secrets_configs.UPDATE_CONFIG, b"c1"),
-        (OPEN, b"t1"),
-        (control.REMOVE_TASK, b"t1"),
-        (REMOVE_NETWORK, b"n1"),
-    ):
-        assert object_id in sent(method, REQUESTS[method])[method.name]
+def test_leader_denies_write_to_object_type_without_rule() -> None:
+    manager = Manager(build_state(build_account(OPERATOR), Node(id=NodeId("n1"))))
+    former_admin = msgspec.structs.replace(OPERATOR, role=UserRole.ADMIN)
+    request = control.RemoveNodeRequest(node_id=NodeId("n1"), force=True)
+    with pytest.raises(PermissionDenied, match="only admins can change a"):
+        run_async(manager.send(former_admin, control.REMOVE_NODE, request))
 
 
-def test_denied_request_is_not_forwarded() -> None:
+def test_exec_uses_id_of_authorized_task_instead_of_its_prefix() -> None:
+    assert sent(OPEN, REQUESTS[OPEN]) == [ExecOutput(conversation_id=ExecId(TASK.id))]
+
+
+def test_request_for_host_access_is_denied() -> None:
     elsewhere = SecretSpec(annotations=NAME, driver=DriverConfig(name="vault"))
     bound = ServiceSpec(annotations=NAME, task=TaskSpec(container=ContainerSpec(devices=("/dev/sda",))))
     for method, message in (
         (secrets_configs.CREATE_SECRET, secrets_configs.CreateSecretRequest(spec=elsewhere)),
-        (
-            secrets_configs.UPDATE_SECRET,
-            secrets_configs.UpdateSecretRequest(secret_id=SECRET.id, version=1, spec=elsewhere),
-        ),
         (control.CREATE_SERVICE, control.CreateServiceRequest(spec=bound)),
         (control.UPDATE_SERVICE, control.UpdateServiceRequest(service_id=SERVICE.id, version=7, spec=bound)),
         (OPEN, OpenExec(task_id=TASK.id, act=RunCommand(argv=("sh",)))),
     ):
         with pytest.raises(PermissionDenied):
             sent(method, message)
+    update = secrets_configs.UpdateSecretRequest(secret_id=SECRET.id, version=1, spec=elsewhere)
+    with pytest.raises(InvalidArgument, match="changes more than labels"):
+        sent(secrets_configs.UPDATE_SECRET, update)
 
 
-def test_request_with_unknown_field_is_not_forwarded() -> None:
+def test_request_with_unknown_field_is_rejected() -> None:
     body = msgspec.msgpack.encode({**msgspec.to_builtins(REQUESTS[control.CREATE_SERVICE]), "a_new_way_out": True})
     with pytest.raises(InvalidArgument, match="a_new_way_out"):
-        sent(control.CREATE_SERVICE, None, body)
+        sent(control.CREATE_SERVICE, body)
 
 
-class Logs(FakeBackend):
+class Logs:
     """Streams the logs of one service, which moves to another stack after the first line."""
 
     def __init__(self, clock: ManualClock) -> None:
-        super().__init__(None)
         self._clock = clock
         self._services = (_in_stack("site"),)
         self.error: SwarmError | None = None
@@ -266,6 +208,9 @@ class Logs(FakeBackend):
         if request.name == control.LIST_SERVICES.name:
             return encode(control.ServiceList(services=self._services))
         return encode(BY_NAME[request.name].reply())  # type: ignore[union-attr]
+
+    async def parts(self, request: ProxiedApiRequest) -> Any:
+        yield await self.call(request)
 
     async def feed(self, request: ProxiedApiRequest) -> Any:
         for text in (b"before", b"after"):

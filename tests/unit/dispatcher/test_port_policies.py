@@ -20,16 +20,11 @@ from swarmbus.dispatcher.core.control.secrets_configs import (
 )
 from swarmbus.dispatcher.core.control.services import create_service, update_service
 from swarmbus.dispatcher.core.sessions.routes import RouteTableBuilder, filter_table_for_node
-from swarmbus.gateway.core.authorization.operator_permissions import (
-    check_secret_or_config_rotation,
-    check_service_creation,
-)
 from swarmbus.gateway.core.authorization.redaction import redact_for_role
-from swarmbus.gateway.core.authorization.stack_admission import check_service_isolation
-from swarmbus.gateway.core.authorization.stack_scope import ClusterObjectSnapshot, StackScope
 from swarmbus.gateway.core.discovery import render_traefik_config
 from swarmbus.gateway.core.dns import Zone
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied
+from swarmbus.kit.messages import control, secrets_configs
 from swarmbus.kit.messages.control import CreateServiceRequest, UpdateServiceRequest
 from swarmbus.kit.messages.deployments import CheckDeploymentRequest, PlannedSecret
 from swarmbus.kit.messages.method import Empty
@@ -59,6 +54,7 @@ from swarmbus.operations.stack.options import DeployOptions
 from swarmbus.operations.stack.verification import get_check_path, select_checked_addresses
 from swarmbus.raft.core.schema_compatibility import required_schema_names
 from swarmbus.spec.stack.file import parse_stack_files
+from tests.support.permissions import send
 
 HASH = "$2y$05$" + "a" * 53
 OPERATOR = User(name="otto", role=UserRole.OPERATOR, public_key=b"o" * 32, ends_at=1.0)
@@ -286,15 +282,13 @@ def test_viewer_sees_header_names_but_no_values() -> None:
 
 @pytest.mark.parametrize("option", ["basic-auth={}_users", "error-page={}_page", "forward-auth={}_login:80"])
 def test_stack_scoped_user_can_reference_only_own_stack_objects_in_port_options(option: str) -> None:
-    inventory = ClusterObjectSnapshot(
-        secrets=(build_secret(), build_secret("bank_users")), configs=(build_config(), build_config("bank_page"))
-    )
-    scope = StackScope(replace(OPERATOR, stacks=("shop",)), inventory)
-    check_service_isolation(scope, build_spec(option.format("shop")))
+    objects = build_secret(), build_secret("bank_users"), build_config(), build_config("bank_page")
+    user = replace(OPERATOR, stacks=("shop",))
+    send(user, control.CREATE_SERVICE, CreateServiceRequest(spec=build_spec(option.format("shop"))), *objects)
     name, _, value = option.format("bank").partition("=")
     for spec in (build_spec(option.format("bank")), build_spec(**{name: value})):  # type: ignore[arg-type]
         with pytest.raises(InvalidArgument, match="not found in stack shop"):
-            check_service_isolation(scope, spec)
+            send(user, control.CREATE_SERVICE, CreateServiceRequest(spec=spec), *objects)
 
 
 def test_operator_cannot_change_or_reuse_authentication_of_service_requiring_admin_role() -> None:
@@ -302,9 +296,26 @@ def test_operator_cannot_change_or_reuse_authentication_of_service_requiring_adm
         spec = build_spec(options, "ops_console", 9000)
         return [build_service(replace(spec, task=replace(spec.task, driver="process")))]
 
+    rotation = secrets_configs.RotateSecretRequest(secret_id=SecretId("users"), data=f"bob:{HASH}".encode())
     with pytest.raises(PermissionDenied, match="read by service ops_console"):
-        check_secret_or_config_rotation(OPERATOR, "users", build_admin_service("basic-auth=users"))
+        send(
+            OPERATOR,
+            secrets_configs.ROTATE_SECRET,
+            rotation,
+            build_secret("users"),
+            *build_admin_service("basic-auth=users"),
+        )
     with pytest.raises(PermissionDenied, match="authorizes the requests"):
-        check_service_creation(OPERATOR, build_spec(), build_admin_service("forward-auth=shop_web:80"))
+        send(
+            OPERATOR,
+            control.CREATE_SERVICE,
+            CreateServiceRequest(spec=build_spec()),
+            *build_admin_service("forward-auth=shop_web:80"),
+        )
     with pytest.raises(PermissionDenied, match="would send requests"):
-        check_service_creation(OPERATOR, build_spec("forward-auth=ops_console:80"), build_admin_service("http"))
+        send(
+            OPERATOR,
+            control.CREATE_SERVICE,
+            CreateServiceRequest(spec=build_spec("forward-auth=ops_console:80")),
+            *build_admin_service("http"),
+        )

@@ -6,8 +6,9 @@ from contextlib import nullcontext
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
+from swarmbus.dispatcher.core.control.placeholders import PLACEHOLDER_DATA
 from swarmbus.gateway.core.authorization.stack_event_filter import StackEventFilter
 from swarmbus.gateway.core.authorization.stack_permissions import RULES
 from swarmbus.gateway.core.authorization.stack_scope import ClusterObjectSnapshot, StackScope
@@ -43,6 +44,7 @@ from swarmbus.kit.model.states import MountType, PublishMode
 from swarmbus.kit.model.storage.volumes import VolumeSpec
 from swarmbus.kit.model.workloads.stack_expiry import StackEnd, expiry_record_name
 from swarmbus.kit.state.tables import TABLE_OF, encode_object
+from tests.support.permissions import send
 
 CI = User(name="ci", role=UserRole.OPERATOR, public_key=b"c" * 32, ends_at=2e9, stacks=("site", "pr-*"))
 
@@ -52,7 +54,9 @@ def named(stack: str, name: str, **labels: str) -> Annotations:
 
 
 def secret(stack: str, name: str, **labels: str) -> Secret:
-    return Secret(id=SecretId(f"{stack}-{name}"), spec=SecretSpec(annotations=named(stack, name, **labels)))
+    return Secret(
+        id=SecretId(f"{stack}-{name}"), spec=SecretSpec(annotations=named(stack, name, **labels), data=PLACEHOLDER_DATA)
+    )
 
 
 def http(*hosts: str, published: int = 80, **more: Any) -> PortConfig:
@@ -83,7 +87,9 @@ PROXY = Network(id=NetworkId("proxy-id"), spec=NetworkSpec(annotations=Annotatio
 CONFIG = Config(id=ConfigId("c1"), spec=ConfigSpec(annotations=named("prod", "file")))
 ORDERED = Secret(
     id=SecretId("o1"),
-    spec=SecretSpec(annotations=Annotations(name="old.example.net", labels={ORDERED_FROM: "https://ca"})),
+    spec=SecretSpec(
+        annotations=Annotations(name="old.example.net", labels={ORDERED_FROM: "https://ca"}), data=PLACEHOLDER_DATA
+    ),
 )
 VOLUMES = tuple(
     Volume(id=VolumeId(f"v-{stack}"), spec=VolumeSpec(annotations=named(stack, "disk"), driver=DriverConfig(name="d")))
@@ -115,9 +121,10 @@ INVENTORY = ClusterObjectSnapshot(
 
 
 def check_request(method: Any, request: Any, inventory: ClusterObjectSnapshot = INVENTORY) -> Any:
-    rule = RULES[method.name]
-    assert rule is not None
-    return rule.check(StackScope(CI, inventory), request)
+    if isinstance(spec := getattr(request, "spec", None), ServiceSpec):
+        task = replace(spec.task, container=replace(spec.task.container, image="nginx"))
+        request = replace(request, spec=replace(spec, task=task))
+    return send(CI, method, request, *(each for objects in astuple(inventory) for each in objects))
 
 
 def created(task: TaskSpec = TaskSpec(), annotations: Annotations | None = None, **more: Any) -> Any:
@@ -252,7 +259,7 @@ def test_scoped_user_cannot_widen_volume_or_network_access_granted_by_admin() ->
         version=3,
         spec=replace(given.spec, task=replace(task, networks=joining("n1", "api").networks)),
     )
-    with pytest.raises(InvalidArgument, match="the name is taken on network prod_net"):
+    with pytest.raises(InvalidArgument, match=r"the name is taken on network \(outside your stacks"):
         check_request(control.UPDATE_SERVICE, request, replace(INVENTORY, services=(other, given)))
 
 
@@ -294,15 +301,15 @@ def test_object_cannot_move_between_stacks() -> None:
         moved = Annotations(name=MINE.name, labels=labels)
         with pytest.raises(InvalidArgument, match="would remove the object from its stack"):
             updated(MINE, spec=replace(MINE.spec, annotations=moved))
-        spec = SecretSpec(annotations=moved)
-        request = secrets_configs.UpdateSecretRequest(secret_id=SecretId("site-key"), version=1, spec=spec)
+        spec = SecretSpec(annotations=replace(moved, name="site_key"))
+        request = secrets_configs.UpdateSecretRequest(secret_id=SecretId("site-key"), version=0, spec=spec)
         with pytest.raises(InvalidArgument, match="would remove the object from its stack"):
             check_request(secrets_configs.UPDATE_SECRET, request)
 
 
 def test_scoped_user_can_use_but_not_change_secret_shared_by_another_stack() -> None:
     shared = SecretId("prod-lent")
-    assert check_request(secrets_configs.GET_SECRET, control.GetRequest(ref="prod_lent")).ref == shared
+    assert check_request(secrets_configs.GET_SECRET, control.GetRequest(ref="prod_lent")).secret.id == shared
     for method, request in (
         (secrets_configs.REMOVE_SECRET, secrets_configs.RemoveSecretRequest(secret_id=shared)),
         (secrets_configs.ROTATE_SECRET, secrets_configs.RotateSecretRequest(secret_id=shared, data=b"x")),
@@ -314,23 +321,39 @@ def test_scoped_user_can_use_but_not_change_secret_shared_by_another_stack() -> 
 @pytest.mark.parametrize("method", [volumes.REMOVE_LOCAL_VOLUME, volumes.KEEP_VOLUME], ids=lambda each: each.name)
 def test_user_can_remove_and_pin_only_own_volumes(method: Any) -> None:
     for name in ("site_data", "docker/site_data", "pr-9_data"):
-        check_request(method, method.request(name=name, node="n1"))
+        RULES[method.name].check(StackScope(CI, INVENTORY), method.request(name=name, node="n1"))
     for name in ("prod_data", "node/prod_data", "site_old_data", "site_lent", "data", "site"):
         with pytest.raises(NotFound):
-            check_request(method, method.request(name=name, node="n1"))
+            RULES[method.name].check(StackScope(CI, INVENTORY), method.request(name=name, node="n1"))
 
 
-@pytest.mark.parametrize(("names", "is_rejected"), [("docker/site_a node/pr-1_b-*", False), ("docker/site_a node/prod_b", True), ("docker/*", True), ("site_a", True), ("docker/site_o*_a", True), ("docker/site_*_a", True)])  # fmt: skip
+@pytest.mark.parametrize(("names", "is_rejected"), [("docker/site_a node/site_b-*", False), ("docker/site_a node/prod_b", True), ("docker/*", True), ("site_a", True), ("docker/site_o*_a", True), ("docker/site_*_a", True)])  # fmt: skip
 def test_stack_expiry_cannot_include_volumes_of_other_stacks(names: str, is_rejected: bool) -> None:
     labels = StackEnd(stack="site", at=1e9, volumes=tuple(names.split())).labels
     spec = ConfigSpec(annotations=Annotations(name=expiry_record_name("site"), labels=labels), data=b"x")
-    note = Config(id=ConfigId("n"), spec=ConfigSpec(annotations=named("site", "note")))
+    note = Config(
+        id=ConfigId("n"), spec=replace(spec, annotations=replace(spec.annotations, labels={STACK_LABEL: "site"}))
+    )
     for method, request in (
         (secrets_configs.CREATE_CONFIG, secrets_configs.CreateConfigRequest(spec=spec)),
-        (secrets_configs.UPDATE_CONFIG, secrets_configs.UpdateConfigRequest(config_id=note.id, version=1, spec=spec)),
+        (secrets_configs.UPDATE_CONFIG, secrets_configs.UpdateConfigRequest(config_id=note.id, version=0, spec=spec)),
     ):
         with pytest.raises(InvalidArgument, match="lists a volume outside") if is_rejected else nullcontext():
-            check_request(method, request, replace(INVENTORY, configs=(note,)))
+            check_request(
+                method, request, replace(INVENTORY, configs=(note,) if method is secrets_configs.UPDATE_CONFIG else ())
+            )
+
+
+def test_stack_expiry_cannot_include_volumes_of_another_stack_of_same_user() -> None:
+    labels = StackEnd(stack="site", at=1e9, volumes=("docker/site_a", "node/pr-1_b-*")).labels
+    spec = ConfigSpec(annotations=Annotations(name=expiry_record_name("site"), labels=labels), data=b"x")
+    with pytest.raises(PermissionDenied, match="reserved config label"):
+        check_request(secrets_configs.CREATE_CONFIG, secrets_configs.CreateConfigRequest(spec=spec))
+
+
+def test_scoped_user_can_keep_network_granted_by_admin_when_spec_has_its_name() -> None:
+    given = service("site", "db", joining("n1"))
+    updated(given, spec=replace(given.spec, task=joining("prod_net")))
 
 
 def test_secret_used_by_other_stack_cannot_be_rotated() -> None:
@@ -431,5 +454,5 @@ SETTINGS: dict[type[Any], str] = {
 
 @pytest.mark.parametrize("kind", SETTINGS, ids=lambda kind: kind.__name__)
 def test_every_spec_field_is_reviewed_for_stack_scope(kind: type[Any]) -> None:
-    hint = "if the new field can refer to objects outside a stack, check it in stack_admission.py; then list it here"
+    hint = "if the new field can refer to objects outside a stack, check it in claims.py; then list it here"
     assert set(kind.__struct_fields__) == set(SETTINGS[kind].split()), hint

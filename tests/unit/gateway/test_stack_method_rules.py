@@ -7,7 +7,6 @@ import pytest
 
 from swarmbus.gateway.core.authorization.role_permissions import MINIMUM_ROLE
 from swarmbus.gateway.core.authorization.stack_permissions import (
-    FOR_OPERATORS,
     RULES,
     StackAccessRule,
     get_stack_access_rule,
@@ -31,9 +30,7 @@ def test_every_user_api_method_has_rule_for_stack_scoped_users() -> None:
     assert set(RULES) == set(MINIMUM_ROLE), hint
 
 
-@pytest.mark.parametrize(
-    "name", sorted({name for name, least in MINIMUM_ROLE.items() if least is UserRole.ADMIN} - FOR_OPERATORS)
-)
+@pytest.mark.parametrize("name", sorted({name for name, least in MINIMUM_ROLE.items() if least is UserRole.ADMIN}))
 def test_admin_methods_are_unavailable_to_stack_scoped_users(name: str) -> None:
     assert RULES[name] is None
 
@@ -44,12 +41,12 @@ def test_method_without_rule_is_denied_to_stack_scoped_users() -> None:
             get_stack_access_rule(name, CI)
 
 
-def test_every_write_method_checks_request_against_stack_scope() -> None:
-    """A new write method that only filters its reply could change other stacks' objects."""
+def test_every_write_to_existing_object_resolves_its_name_within_stack_scope() -> None:
+    """Otherwise, the leader's errors could reveal which objects other stacks have."""
     write_methods = {name for name in RULES if isinstance(method := BY_NAME[name], Call) and method.is_write}
     no_check = StackAccessRule().check
     free = {name for name in write_methods if (rule := RULES[name]) is not None and rule.check is no_check}
-    assert not free
+    assert free == {f"control.create_{noun}" for noun in ("service", "secret", "config", "network")}
 
 
 def test_stack_scoped_user_reads_metrics_of_own_services_only() -> None:

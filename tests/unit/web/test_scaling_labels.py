@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.client.watch import ObjectChange
-from swarmbus.gateway.core.authorization.reserved_labels import service_label_denial
+from swarmbus.dispatcher.core.permissions.reserved_labels import service_label_denial
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Meta, Service, UpdateStatus

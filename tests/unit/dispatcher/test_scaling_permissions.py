@@ -3,25 +3,18 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
-from functools import partial
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.gateway.core.authorization.operator_permissions import (
-    check_secret_or_config_rotation,
-    check_service_creation,
-    check_service_update,
-)
+from swarmbus.dispatcher.core.permissions.check import PermissionCheck
 from swarmbus.gateway.core.authorization.redaction import redact_for_role
-from swarmbus.gateway.core.authorization.stack_permissions import RULES
-from swarmbus.gateway.core.authorization.stack_scope import ClusterObjectSnapshot, StackScope
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied
 from swarmbus.kit.messages.control import UPDATE_SERVICE, UpdateServiceRequest
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.ingress_specs import HttpConfig, IngressConfig
-from swarmbus.kit.model.objects import Service, UpdateStatus
+from swarmbus.kit.model.objects import CanaryStatus, Secret, Service, UpdateStatus
 from swarmbus.kit.model.scaling_specs import Autoscale, CanaryStep, ScaleTarget
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import (
@@ -30,6 +23,7 @@ from swarmbus.kit.model.specs import (
     EndpointSpec,
     Mount,
     PortConfig,
+    SecretSpec,
     ServiceSpec,
     TaskSpec,
     UpdateConfig,
@@ -37,6 +31,7 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType, UpdateState
 from swarmbus.kit.model.workloads.scaling import with_autoscale, with_fixed_replicas
+from tests.support.permissions import build_state, send
 
 OPERATOR = User(name="otto", role=UserRole.OPERATOR, public_key=b"o" * 32, ends_at=1.0)
 VOLUME = Mount(type=MountType.VOLUME, source="site_data", target="/data")
@@ -52,9 +47,22 @@ def scale_on(spec: ServiceSpec, metric: str) -> ServiceSpec:
     return with_autoscale(spec, Autoscale(max_replicas=5, targets=(ScaleTarget(metric=metric, value=1),)))
 
 
+def build_service(
+    current: ServiceSpec, previous: ServiceSpec | None, state: UpdateState = UpdateState.UPDATING
+) -> Service:
+    if previous is None:
+        return Service(id=WEB, spec=current)
+    status = UpdateStatus(state=state)
+    return Service(
+        id=WEB, spec=current, spec_version=2, previous_spec=previous, previous_spec_version=1, update_status=status
+    )
+
+
 def check_update(current: ServiceSpec, previous: ServiceSpec | None = None, **fields: Any) -> None:
-    request = UpdateServiceRequest(service_id=WEB, version=0, **fields)
-    check_service_update(OPERATOR, request, [Service(id=WEB, spec=current, previous_spec=previous)])
+    stored = build_service(current, previous, UpdateState.PAUSED if "resume" in fields else UpdateState.UPDATING)
+    if "promote" in fields:
+        stored = replace(stored, update_status=replace(stored.update_status, canary=CanaryStatus()))
+    send(OPERATOR, UPDATE_SERVICE, UpdateServiceRequest(service_id=WEB, version=0, **fields), stored)
 
 
 def check_stack_update(previous: ServiceSpec | None = None, **fields: Any) -> None:
@@ -63,9 +71,8 @@ def check_stack_update(previous: ServiceSpec | None = None, **fields: Any) -> No
         ServiceSpec(annotations=Annotations(name="site_admin")),
     )
     services = [Service(id=ServiceId(each.annotations.name), spec=each) for each in others]
-    inventory = ClusterObjectSnapshot(services=(Service(id=WEB, spec=PLAIN, previous_spec=previous), *services))
-    scope = StackScope(replace(OPERATOR, stacks=("site",)), inventory)
-    RULES[UPDATE_SERVICE.name].check(scope, UpdateServiceRequest(service_id=WEB, version=0, **fields))
+    request = UpdateServiceRequest(service_id=WEB, version=0, **fields)
+    send(replace(OPERATOR, stacks=("site",)), UPDATE_SERVICE, request, build_service(PLAIN, previous), *services)
 
 
 def test_operator_can_autoscale_pin_promote_and_abort_admin_only_service() -> None:
@@ -73,9 +80,13 @@ def test_operator_can_autoscale_pin_promote_and_abort_admin_only_service() -> No
     check_update(NATIVE, spec=autoscaled)
     check_update(autoscaled, spec=with_fixed_replicas(autoscaled, 3))
     check_update(NATIVE, NATIVE, promote=True, promote_fully=True)
-    check_update(NATIVE, NATIVE, abort=True)
-    with pytest.raises(PermissionDenied):
-        check_update(NATIVE, NATIVE, abort=True, rollback=True)
+    stable = replace(NATIVE, metrics={"n": "id"})
+    check_update(NATIVE, stable, abort=True)
+    check_update(NATIVE, stable, abort=True, rollback=True)
+    rollback = UpdateServiceRequest(service_id=WEB, version=0, rollback=True)
+    for state in (UpdateState.COMPLETED, UpdateState.ROLLBACK_STARTED):
+        with pytest.raises(PermissionDenied):
+            send(OPERATOR, UPDATE_SERVICE, rollback, build_service(NATIVE, stable, state))
 
 
 @pytest.mark.parametrize("flag", [None, "promote", "promote_fully", "abort", "pause", "resume"])
@@ -93,7 +104,7 @@ def test_operator_cannot_change_metric_or_canary_steps_of_admin_only_service(fla
 
 def test_operator_cannot_gain_volume_of_admin_only_service_by_aborting_its_update() -> None:
     previous = replace(PLAIN, task=TaskSpec(container=ContainerSpec(image="nginx", mounts=(VOLUME,))))
-    with pytest.raises(PermissionDenied, match="volume site_data"):
+    with pytest.raises(PermissionDenied, match="you can only scale"):
         check_update(NATIVE, previous, abort=True)
 
 
@@ -101,7 +112,7 @@ def test_operator_cannot_abort_update_that_removes_host_access() -> None:
     root = Mount(type=MountType.BIND, source="/", target="/host")
     mounted = replace(NATIVE, task=replace(NATIVE.task, container=replace(NATIVE.task.container, mounts=(root,))))
     for current, previous, setting in ((PLAIN, NATIVE, "driver process"), (NATIVE, mounted, "mount of /")):
-        with pytest.raises(PermissionDenied, match=f"would restore its host access .{setting}"):
+        with pytest.raises(PermissionDenied, match=f"would restore a version that has host access .{setting}"):
             check_update(current, previous, abort=True)
     check_update(mounted, NATIVE, abort=True)
 
@@ -121,10 +132,14 @@ def test_operator_cannot_use_resources_of_privileged_spec_that_abort_would_resto
         with_http(own, hosts=("admin.test",)),
         replace(own, annotations=Annotations(name="login")),
     )
-    checks = [partial(check_service_creation, OPERATOR, spec, services) for spec in specs]
-    for check in (*checks, partial(check_secret_or_config_rotation, OPERATOR, "users", services)):
-        with nullcontext() if state is UpdateState.COMPLETED else pytest.raises(PermissionDenied, match="host access"):
-            check()
+    users = Secret(id="users", spec=SecretSpec(annotations=Annotations(name="users")))
+    check = PermissionCheck(OPERATOR, build_state(*services, users))
+    for change in (
+        *((None, Service(id="new", spec=spec)) for spec in specs),
+        (users, replace(users, id="2", number=2)),
+    ):
+        with nullcontext() if state is UpdateState.COMPLETED else pytest.raises(PermissionDenied, match="only admins"):
+            check.check_change(*change)
 
 
 @pytest.mark.parametrize("metric", ["prod_queue.jobs", "PROD_queue.jobs", "site_admin.jobs", "site_ADMIN.jobs", "x.y"])

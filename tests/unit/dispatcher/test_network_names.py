@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.gateway.core.authorization.stack_admission import check_service_isolation
-from swarmbus.gateway.core.authorization.stack_scope import ClusterObjectSnapshot, StackScope
+from swarmbus.dispatcher.core.permissions.check import PermissionCheck
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.ids import NetworkId, ServiceId
 from swarmbus.kit.model.objects import Network, Service
@@ -21,6 +20,7 @@ from swarmbus.kit.model.specs import (
     TaskSpec,
 )
 from swarmbus.kit.model.stacks import SHARED_LABEL, STACK_LABEL
+from tests.support.permissions import build_state
 
 USER = User(name="ci", role=UserRole.OPERATOR, public_key=b"c" * 32, ends_at=2e9, stacks=("site",))
 ESCAPED = '{{"api\\u002eexample\\u002eorg"}}'
@@ -64,7 +64,8 @@ def deploy(
         for each in named
     )
     services = tuple(Service(id=ServiceId(each.annotations.name), spec=each) for each in others)
-    check_service_isolation(StackScope(USER, ClusterObjectSnapshot(services=services, networks=networks)), new, before)
+    old = None if before is None else Service(id=ServiceId("own"), spec=before)
+    PermissionCheck(USER, build_state(*services, *networks)).check_change(old, Service(id=ServiceId("own"), spec=new))
 
 
 @pytest.mark.parametrize("name", ["site_web", "site_db", "site_my_app"])
