@@ -11,12 +11,14 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from swarmbus import BlockingClient
+from swarmbus.client.credential import read_credential, save_credential
 from swarmbus.kit.model.states import TaskState
 from swarmbus.operations.upgrade.remote_upgrade import compute_package_digest
 from tests.support.http_load import HttpLoad
-from tests.support.installed import PREVIOUS_COMMIT, InstalledSwarm, export_previous_release, run_release
+from tests.support.installed import PREVIOUS_COMMIT, SWARMCTL, InstalledSwarm, export_previous_release, run_release
 from tests.support.ports import free_port
 from tests.support.swarm import ROOT
 from tests.support.waiting import wait_until
@@ -188,3 +190,27 @@ def test_separately_installed_nodes_upgrade_and_downgrade_under_load(tmp_path: P
         for name in ("n4", "n2"):
             cluster.upgrade(name, previous)
         cluster.deploy("fourth", ROOT)
+
+
+def test_operator_has_same_permissions_through_upgraded_follower_of_previous_leader(tmp_path: Path) -> None:
+    """The upgraded gateway leaves the permission check to the leader, and the previous release's leader has none."""
+    previous, file = tmp_path / "previous", tmp_path / "otto.credential"
+    previous.mkdir()
+    if error := export_previous_release(previous):
+        pytest.skip(f"UPGRADES ARE UNTESTED: needs commit {PREVIOUS_COMMIT}, so run `git fetch --unshallow`: {error}")
+    nodes = Path(tempfile.mkdtemp(prefix="sb-"))
+    with InstalledSwarm(nodes, managers=3, workers=0, previous=previous, shared=False) as swarm:
+        wait_until(lambda: swarm.swarmctl("node", "ls").count("Reachable") == 2, "all managers vote")
+        swarm.swarmctl("node", "upgrade", "n2")
+        swarm.swarmctl("user", "create", "otto", "--role", "operator", "--output", str(file), via="n2")
+        credential = read_credential(file.read_bytes(), str(file))
+        upgraded_first = sorted(credential.managers, key=lambda peer: not peer.addr.startswith("127.0.0.2:"))
+
+        def create(name: str, driver: str, code: int) -> str:
+            save_credential(replace(credential, managers=tuple(upgraded_first)), file)
+            command = ("service", "create", "-d", "--name", name, "--driver", driver, "--", "true")
+            return run_release(ROOT, *SWARMCTL, "-s", str(file), *command, code=code)
+
+        assert "host access" in create("native", "process", code=7)
+        create("isolated", "fake", code=0)
+        assert swarm.swarmctl("service", "ls", "--format", "{{.Name}}").split() == ["isolated"]

@@ -372,13 +372,10 @@ class _RequestState:
 
     async def prepare_retry_or_raise(self, error: SwarmError) -> None:
         """Prepare the next attempt, or raise the error for the caller."""
-        if (
-            isinstance(error, PermissionDenied)
-            and error.message == f"{self._request.name} is not available to a {USER}"
-        ):
+        if isinstance(error, PermissionDenied) and error.message.endswith(f" to a {USER}"):
             raise Unavailable(
                 "the leader runs an earlier release: connect to a manager of that release, or finish the upgrade",
-                Details(maybe_executed=self._maybe_executed),
+                Details(maybe_executed=self._maybe_executed, leader_addr=self._leader.addr if self._leader else ""),
             )
         self._attempts += 1
         self._maybe_executed = self._maybe_executed or error.details.maybe_executed
