@@ -15,6 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.canary.transitions import apply_canary_rules
+from swarmbus.dispatcher.core.permissions.protection import may_revert_rotation
 from swarmbus.dispatcher.core.specs import build_spec_version, get_unstored_spec_version, next_spec_version
 from swarmbus.dispatcher.core.tasks import is_job
 from swarmbus.kit.errors import Problem
@@ -91,7 +92,10 @@ def _build_rollback_writes(
     view: StoreView, kind: SecretOrConfigKind[PayloadT], failed: Service, message_prefix: str, now: float
 ) -> Iterator[Object]:
     rotation = _find_rotation(view, kind, failed)
-    if rotation is not None:
+    if rotation is None:
+        return
+    readers = (each for each in view.services.values() if rotation[0].id in kind.used_by(each.spec))
+    if may_revert_rotation(view, failed, kind.noun, rotation[0].name, readers):
         yield from _revert_version(view, kind, failed, *rotation, message_prefix=message_prefix, now=now)
 
 

@@ -266,7 +266,7 @@ def test_operator_cannot_reuse_hostname_or_certificate_of_service_requiring_admi
     theirs = replace(
         service(docker(mounts=(BIND,))), spec=spec(docker(mounts=(BIND,)), endpoint=site(tls_secret="site"))
     )
-    with pytest.raises(PermissionDenied, match=r"already serves shop\.example\.org, so port 443"):
+    with pytest.raises(PermissionDenied, match=r"already serves shop\.example\.org"):
         check_creation(spec(docker(), endpoint=site("/login")), [theirs])
     secret = Secret(id=SecretId("1"), spec=SecretSpec(annotations=Annotations(name="site")))
     with pytest.raises(PermissionDenied, match="site is read by service web"):
@@ -279,6 +279,6 @@ def test_operator_cannot_reuse_hostname_or_certificate_of_service_requiring_admi
 
 def test_operator_cannot_claim_hostname_under_wildcard_of_service_requiring_admin_role() -> None:
     theirs = replace(service(docker()), spec=spec(docker(mounts=(BIND,)), endpoint=site(host="*.example.org")))
-    with pytest.raises(PermissionDenied, match=r"already serves shop\.example\.org, so port 443"):
+    with pytest.raises(PermissionDenied, match=r"already serves shop\.example\.org"):
         check_creation(spec(docker(), endpoint=site()), [theirs])
     check_creation(spec(docker(), endpoint=site(host="shop.example.com")), [theirs])

@@ -51,7 +51,8 @@ def check_deployment(
     trial = _Trial(state.copy_without_tasks(), now, raft, user)
     for network in request.networks:
         with name_rejected_object("network", name := network.annotations.name):
-            trial.commit(partial(create_network, trial.state, CreateNetworkRequest(spec=network), NetworkId(name)))
+            create = CreateNetworkRequest(spec=network)
+            trial.commit(partial(create_network, trial.state, create, NetworkId(name)), create)
     for secret in request.secrets:
         trial.write_secret_or_config(SECRETS, secret, b"" if secret.spec.driver.name else PLACEHOLDER_DATA)
     for config in request.configs:

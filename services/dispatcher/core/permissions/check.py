@@ -31,7 +31,8 @@ from swarmbus.dispatcher.core.permissions.stack_isolation import StackIsolation
 from swarmbus.kit.errors import InvalidArgument, NotFound, PermissionDenied, reject
 from swarmbus.kit.messages.control import CreateServiceRequest, UpdateServiceRequest
 from swarmbus.kit.messages.exec import Measure, OpenExec, is_store_command
-from swarmbus.kit.model.ids import ServiceId
+from swarmbus.kit.messages.networks import CreateNetworkRequest
+from swarmbus.kit.model.ids import NetworkId, ServiceId
 from swarmbus.kit.model.networking.network_rules import BRIDGE, OVERLAY
 from swarmbus.kit.model.objects import (
     Config,
@@ -86,6 +87,8 @@ class PermissionCheck:
                 check_version("service", stored, request.version)
             reject(list_limit_problems(request.spec, None if stored is None else stored.spec))
             self.check_change(stored, Service(id=ServiceId(""), spec=request.spec))
+        elif isinstance(request, CreateNetworkRequest):
+            self.check_change(None, Network(id=NetworkId(""), spec=request.spec))
         result = handler()
         for op in result.ops:
             old = state.get(op.table, op.id)

@@ -62,16 +62,25 @@ class _DnsNameSet:
         return name.text in self._texts or _SLOT.sub("1", name.text) in shapes
 
 
+class NeighborNames:
+    """The names that other stacks' services use on one network."""
+
+    def __init__(self, bounds: StackOwnership, network: Network) -> None:
+        self.network = network
+        neighbors = [each for each in bounds.others if _is_attached_to_network(each.spec, network)]
+        patterns = get_allowed_stack_patterns(network.spec.annotations.labels)
+        is_offered = not all(matches_any_stack(each, bounds.user.stacks) for each in patterns)
+        self.is_shared = not bounds.owns(network) or bool(neighbors) or is_offered
+        self.taken = _DnsNameSet({name for each in neighbors for name in _get_dns_names_on_network(each.spec, network)})
+        self.shadowed = _DnsNameSet(_find_neighbor_dns_names(bounds, network, neighbors) if neighbors else set())
+
+
 def find_dns_name_conflicts(
-    bounds: StackOwnership, network: Network, spec: ServiceSpec, before: ServiceSpec | None
+    bounds: StackOwnership, neighbors: NeighborNames, spec: ServiceSpec, before: ServiceSpec | None
 ) -> Iterator[Problem]:
     """Yield a problem for each new DNS name of a service that could misdirect other stacks' traffic on a network."""
-    neighbors = [each for each in bounds.others if _is_attached_to_network(each.spec, network)]
-    is_offered = not all(
-        matches_any_stack(each, bounds.user.stacks)
-        for each in get_allowed_stack_patterns(network.spec.annotations.labels)
-    )
-    if bounds.owns(network) and not neighbors and not is_offered:
+    network = neighbors.network
+    if not neighbors.is_shared:
         return
     if _expand_hostname_template(spec) is None and not (
         before is not None and _is_attached_to_network(before, network) and _is_hostname_unchanged(spec, before)
@@ -85,16 +94,12 @@ def find_dns_name_conflicts(
     new = _get_dns_names_on_network(spec, network) - (
         set() if before is None else _get_dns_names_on_network(before, network)
     )
-    if not new:
-        return
-    taken = _DnsNameSet({name for each in neighbors for name in _get_dns_names_on_network(each.spec, network)})
-    shadowed = _DnsNameSet(_find_neighbor_dns_names(bounds, network, neighbors))
     stack = spec.annotations.labels.get(STACK_LABEL, "")
     for name in sorted(new):
         hint = "rename the service, or change its alias or hostname"
-        if name in taken:
+        if name in neighbors.taken:
             reason = f"the name is taken on network {network.name}"
-        elif name in shadowed:
+        elif name in neighbors.shadowed:
             reason = f"the name is taken on another network of a service on network {network.name}"
         elif "." in name.text:
             reason, hint = (

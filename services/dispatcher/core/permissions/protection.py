@@ -8,14 +8,17 @@ Invariant: protection is computed from the whole store, so it is the same for ev
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import cached_property
 
 from swarmbus.dispatcher.core.permissions.routes import RouteClaims
 from swarmbus.kit.model.cluster_specs import ClusterSpec
-from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.security.claims import Claims, MountedVolumes
 from swarmbus.kit.model.security.system_secrets import find_system_secrets
+from swarmbus.kit.model.security.users import UserRole, decode_user
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.state.transaction_checks import current_and_rollback_specs
 from swarmbus.kit.state.view import StoreView
 
@@ -76,6 +79,20 @@ class Protection:
     @cached_property
     def routes(self) -> RouteClaims:
         return RouteClaims(self.services)
+
+
+def may_revert_rotation(view: StoreView, failed: Service, kind: str, name: str, readers: Iterable[Service]) -> bool:
+    """Return whether a service's failure may revert the rotation of a secret or config for all its ``readers``.
+
+    An operator who controls the service can make it fail, and must not gain a write that they couldn't make directly.
+    """
+    users = filter(None, map(decode_user, view.resources.values()))
+    scopes = [user.stacks for user in users if user.role is UserRole.OPERATOR]
+    scopes = [stacks for stacks in scopes if not stacks or matches_any_stack(get_stack_name(failed), stacks)]
+    if not scopes or (protection := Protection(view)).get_reason("service", failed.name):
+        return True
+    is_within_scopes = all(matches_any_stack(get_stack_name(each), s) for each in readers for s in scopes if s)
+    return is_within_scopes and not protection.get_reason(kind, name)
 
 
 def describe_protected_service(name: str) -> str:

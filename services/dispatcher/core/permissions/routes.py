@@ -15,6 +15,7 @@ from swarmbus.kit.model.networking.ingress import (
     WILDCARD,
     find_port_sharing_conflict,
     get_routed_hostnames,
+    get_routed_paths,
     is_port_shareable,
 )
 from swarmbus.kit.model.networking.served_ports import list_served_ports
@@ -23,6 +24,7 @@ from swarmbus.kit.model.specs import PortConfig
 from swarmbus.kit.model.states import Protocol, PublishMode
 from swarmbus.kit.state.transaction_checks import current_and_rollback_specs
 
+_ALL_PATHS = frozenset({"/"})
 _WEB_PORTS = (80, 443)
 """Browsers treat a hostname on these two ports as one site."""
 
@@ -61,54 +63,66 @@ class RouteClaims:
         ``allow_broader`` allows a wildcard or a catch-all route next to other services' more specific names.
         """
         unchanged = set(before)
-        known = {(port.published_port, host) for port in unchanged for host in _list_hosts(port)}
+        known = {(port.published_port, host, _get_paths(port)) for port in unchanged for host in _list_hosts(port)}
         for port in (each for each in ports if each not in unchanged):
-            number = port.published_port
+            conflict, number, paths = None, port.published_port, _get_paths(port)
             for host in _list_hosts(port):
-                # On a shared hostname, any change counts, because it could add a path.
-                owner = self._hosts.get(host, {}).get(number) if number else None
-                if not owner and (number, host) not in known:
-                    owner = self._find_owner(host, number) or (
-                        "" if allow_broader else self._find_narrower(host, number)
-                    )
-                if owner:
-                    what = "a hostname that a route without `host` matches" if host == ANY else host
-                    yield RouteConflict(owner, f"already serves {what}, so port {number} cannot use it")
-                    break
-            else:
-                yield from self._find_port_conflict(port)
+                # On a shared hostname, any change counts, because options such as redirects apply to all its paths.
+                is_shared = number and number in self._hosts.get(host, ())
+                if is_shared or known.isdisjoint(((number, host, paths), (number, host, _ALL_PATHS))):
+                    conflict = conflict or self._find_owner(host, number)
+                    conflict = conflict or (None if allow_broader else self._find_narrower(host, number))
+            port_conflict = self._find_port_conflict(port)
+            if conflict := (conflict or port_conflict) if is_port_shareable(port) else (port_conflict or conflict):
+                yield conflict
 
-    def _find_owner(self, host: str, number: int) -> str:
-        """Return a service that serves a hostname, by name or wildcard on any port, or as a catch-all."""
+    def _find_owner(self, host: str, number: int) -> RouteConflict | None:
+        """Find a service that serves a hostname, by name or wildcard on any port, or as a catch-all."""
         for pattern in () if host == ANY else (host, _wildcard_of(host)):
             if pattern in self._hosts:
-                return min(self._hosts[pattern].values())
-        catch_alls = self._hosts.get(ANY, {})
-        numbers = _WEB_PORTS if number in _WEB_PORTS else (number,)
-        return next((catch_alls[each] for each in numbers if each and each in catch_alls), "")
+                return RouteConflict(min(self._hosts[pattern].values()), f"already serves {host}")
+        for each in _list_site_ports(number):
+            if service := self._hosts.get(ANY, {}).get(each):
+                hint = "use another port, or ask an admin to set the port option host on that service"
+                return RouteConflict(service, f"already serves every hostname on port {each}", hint)
+        return None
 
-    def _find_narrower(self, pattern: str, number: int) -> str:
-        """Return a service that serves a hostname that a pattern matches."""
-        if pattern != ANY:
-            return self._domains.get(pattern, "")
-        keys = ((each, Protocol.TCP) for each in (_WEB_PORTS if number in _WEB_PORTS else (number,)))
-        return next((self._ports[key][0] for key in keys if key in self._ports), "")
+    def _find_narrower(self, pattern: str, number: int) -> RouteConflict | None:
+        """Find a service that serves a hostname that a pattern matches."""
+        if pattern in self._domains:
+            return RouteConflict(self._domains[pattern], f"already serves a hostname that {pattern} matches")
+        for each in _list_site_ports(number) if pattern == ANY else ():
+            if found := self._ports.get((each, Protocol.TCP)):
+                return RouteConflict(found[0], f"already serves a hostname on port {each}", "set the port option host")
+        return None
 
-    def _find_port_conflict(self, port: PortConfig) -> Iterator[RouteConflict]:
+    def _find_port_conflict(self, port: PortConfig) -> RouteConflict | None:
         """Check one of a port's services, because they all have the same port-wide settings."""
         found = self._ports.get((port.published_port, port.protocol))
         if found is None or not port.target_port:  # A derived route adapts to the port's other routes.
-            return
+            return None
         service, theirs = found
         # Tasks with the same host-mode port would compete for nodes.
         is_host_mode = theirs.publish_mode is PublishMode.HOST
-        if reason := "uses it exclusively" if is_host_mode else find_port_sharing_conflict(theirs, port):
-            hint = "choose another port, or use 0 to allocate a free one"
-            yield RouteConflict(service, f"publishes port {port.published_port}/{port.protocol} and {reason}", hint)
+        reason = "uses it exclusively" if is_host_mode else find_port_sharing_conflict(theirs, port)
+        hint = "choose another port, or use 0 to allocate a free one"
+        described = f"publishes port {port.published_port}/{port.protocol} and {reason}"
+        return RouteConflict(service, described, hint) if reason else None
 
 
 def _list_hosts(port: PortConfig) -> list[str]:
-    return sorted(get_routed_hostnames(port.ingress)) if is_port_shareable(port) else []
+    if is_port_shareable(port):
+        return sorted(get_routed_hostnames(port.ingress))
+    return [ANY] if port.protocol is Protocol.TCP and port.published_port in _WEB_PORTS else []
+
+
+def _get_paths(port: PortConfig) -> frozenset[str]:
+    return _ALL_PATHS if port.ingress.http is None else get_routed_paths(port.ingress.http)
+
+
+def _list_site_ports(number: int) -> tuple[int, ...]:
+    """Return the ports on which a hostname is the same site. A port that isn't allocated yet has none."""
+    return _WEB_PORTS if number in _WEB_PORTS else (number,) if number else ()
 
 
 def _wildcard_of(host: str) -> str:

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from functools import cached_property
 
 from swarmbus.dispatcher.core.permissions.images import collect_images, find_foreign_images, list_service_images
-from swarmbus.dispatcher.core.permissions.network_names import find_dns_name_conflicts
+from swarmbus.dispatcher.core.permissions.network_names import NeighborNames, find_dns_name_conflicts
 from swarmbus.dispatcher.core.permissions.routes import RouteClaims
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied, Problem, reject
 from swarmbus.kit.model.objects import Config, Network, Secret, Service, get_stack_name
@@ -44,6 +44,7 @@ class StackIsolation(StackOwnership):
         )
         super().__init__(user, objects)
         self._state = state
+        self._neighbors: dict[str, NeighborNames] = {}
 
     def check_change(self, old: Owned | None, new: Owned | None) -> None:
         """Reject the creation, update, or removal of an object if it affects other stacks."""
@@ -59,7 +60,7 @@ class StackIsolation(StackOwnership):
         _check_expiry_volumes(self, new.spec.annotations)
         if isinstance(new, Service):
             before = old.spec if isinstance(old, Service) else ServiceSpec(annotations=Annotations())
-            reject(self._find_problems(Claims(new.spec), Claims(before), get_stack_name(new)))
+            reject(dict.fromkeys(self._find_problems(Claims(new.spec), Claims(before), get_stack_name(new))))
         elif (old is None or old.id != new.id) and (TABLE_OF[type(new)], new.name.lower()) in self._read_by_others:
             raise PermissionDenied(
                 f"{new.name} is also used outside {self.stacks_description}: ask an admin to change its data"
@@ -67,14 +68,7 @@ class StackIsolation(StackOwnership):
 
     def _find_problems(self, claims: Claims, granted: Claims, stack: str) -> Iterator[Problem]:
         spec, before = claims.spec, granted.spec
-        for reference in sorted(claims.references):
-            found = self._find_object(reference.kind, reference.name)
-            is_ordered = reference.option == "tls" and reference.name.lower() in claims.certificate_orders
-            stored = reference._replace(name=found.id) if isinstance(found, Network) else reference
-            if not (is_ordered or stored in granted.references or self._may_refer_to(reference, found, stack)):
-                yield build_not_found_problem(reference.path, reference.kind, reference.name, stack)
-            elif isinstance(found, Network):
-                yield from find_dns_name_conflicts(self, found, spec, before)
+        yield from self._find_reference_problems(claims, granted, stack)
         for name, hosts in claims.certificate_orders.items():
             if granted.certificate_orders.get(name) != hosts and not self._may_order_certificate(name):
                 yield build_not_found_problem("endpoint.ports", "secret", name, stack)
@@ -86,6 +80,26 @@ class StackIsolation(StackOwnership):
             images = sorted(set(list_service_images(spec)) - self._own_images)
             yield from find_foreign_images(self.user, images, self.inventory.services)
         yield from _find_admin_settings(spec, before)
+
+    def _find_reference_problems(self, claims: Claims, granted: Claims, stack: str) -> Iterator[Problem]:
+        spec, before = claims.spec, granted.spec
+        for reference in sorted(claims.references):
+            found = self._find_object(reference.kind, reference.name)
+            is_ordered = reference.option == "tls" and reference.name.lower() in claims.certificate_orders
+            stored = reference._replace(name=found.id) if isinstance(found, Network) else reference
+            if not (is_ordered or stored in granted.references or self._may_refer_to(reference, found, stack)):
+                yield build_not_found_problem(reference.path, reference.kind, reference.name, stack)
+            elif isinstance(found, Network) and reference.name in {found.id, found.name}:
+                if found.id not in self._neighbors:
+                    self._neighbors[found.id] = NeighborNames(self, found)
+                yield from find_dns_name_conflicts(self, self._neighbors[found.id], spec, before)
+        # A grant covers one version of a secret or config. The new version of a rotation isn't stored yet.
+        for table, object_id, name in sorted(_list_mounted_versions(spec) - _list_mounted_versions(before)):
+            version, current = self._state.get(table, object_id), self._find_object(table, name)
+            if isinstance(version, Secret | Config) and not (
+                version.name == name and current is not None and self.may_use(current, stack)
+            ):
+                yield build_not_found_problem(f"task.container.{table}s", table, name, stack)
 
     def _find_object(self, kind: str, name: str) -> Owned | None:
         """Return the current object with a name, or the network with an ID."""
@@ -150,6 +164,14 @@ def _find_admin_settings(spec: ServiceSpec, before: ServiceSpec) -> Iterator[Pro
             reason = "configures hostnames in an external proxy, which cannot be checked for conflicts"
             hint = "ask an admin to deploy the service with this label once; after that, you can keep it"
             yield Problem(path="annotations.labels", reason=reason, value=label, hint=hint)
+
+
+def _list_mounted_versions(spec: ServiceSpec) -> set[tuple[Table, str, str]]:
+    container = spec.task.container
+    return {
+        *((Table.SECRET, each.secret_id, each.secret_name) for each in container.secrets),
+        *((Table.CONFIG, each.config_id, each.config_name) for each in container.configs),
+    }
 
 
 def _list_spec_labels(spec: ServiceSpec) -> set[tuple[str, str]]:

@@ -127,7 +127,7 @@ NOT_FOR_USERS = frozenset({"control.leave", metrics_history.WATCH_HISTORY.name})
 """The control API methods that only nodes may call."""
 _ROLE_DESCRIPTIONS = {
     UserRole.VIEWER: "has read-only access",
-    UserRole.OPERATOR: "can deploy, but cannot change nodes, volumes, users, or the cluster, or view its keys",
+    UserRole.OPERATOR: "can deploy, but cannot change nodes, cluster volumes, users, or the cluster, or view its keys",
 }
 
 

@@ -98,7 +98,8 @@ class MountedVolumes:
 
     def __init__(self, claims: Iterable[Claims]) -> None:
         self._names: set[str] = set()
-        self._prefixes: set[str] = set()
+        self._templates: set[tuple[str, str]] = set()
+        """The literal start and end of each templated name."""
         self._cluster_names: set[str] = set()
         for each in claims:
             for mount in each.volumes:
@@ -106,10 +107,14 @@ class MountedVolumes:
                 prefix, template, _ = source.partition("{{")
                 if mount.type is MountType.CLUSTER:
                     self._cluster_names.add(GROUP if source.startswith(GROUP) else source.lower())
+                elif template:
+                    self._templates.add((prefix.strip(), source.rpartition("}}")[2].strip()))
                 else:
-                    (self._prefixes if template else self._names).add(prefix)
+                    self._names.add(source)
 
     def may_include(self, name: str, kind: MountType = MountType.VOLUME) -> bool:
         if kind is MountType.CLUSTER:
             return bool(self._cluster_names if name.startswith(GROUP) else self._cluster_names & {GROUP, name.lower()})
-        return name in self._names or name.startswith(tuple(self._prefixes))
+        return name in self._names or any(
+            name.startswith(start) and name.endswith(end) for start, end in self._templates
+        )

@@ -19,6 +19,7 @@ from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import Annotations, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL, get_allowed_stack_patterns, matches_any_stack
 from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.validation.validate import NAME_LENGTH_MAX
 
 Owned = Service | Secret | Config | Network | Volume
 """The object types that have a label for the stack that owns them."""
@@ -71,7 +72,7 @@ class StackOwnership:
 
     def is_own_name(self, name: str) -> bool:
         """Return whether an object name has the prefix of a stack that the user may use, even if it doesn't exist yet."""
-        stacks = (name[:end] for end, letter in enumerate(name) if letter == "_")
+        stacks = (name[:end] for end, letter in enumerate(name[:NAME_LENGTH_MAX]) if letter == "_")
         return any(
             matches_any_stack(stack, self.user.stacks) and self.name_belongs_to_stack(name, stack) for stack in stacks
         )

@@ -1,4 +1,4 @@
-"""Helpers for checking the writes of a planned deployment, which the gateway and the dispatcher both do."""
+"""Helpers for checking the writes of a planned deployment."""
 
 from __future__ import annotations
 

@@ -1,0 +1,116 @@
+"""A stack's operator can't extend what an admin granted, or affect other stacks through it."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+
+import pytest
+from msgspec.structs import replace
+
+from swarmbus.dispatcher.core.secret_rotation import rotation_rollback_writes
+from swarmbus.kit.errors import InvalidArgument, PermissionDenied
+from swarmbus.kit.messages import control, networks, secrets_configs
+from swarmbus.kit.model import specs
+from swarmbus.kit.model.objects import Network, Secret, Service
+from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.stacks import SHARED_LABEL, STACK_LABEL
+from swarmbus.kit.model.states import MountType
+from tests.support.permissions import OPERATOR, Manager, build_account, build_state, send
+from tests.support.running import run_async
+
+SITE = replace(OPERATOR, stacks=("site",))
+ADMIN = replace(OPERATOR, name="root", role=UserRole.ADMIN)
+PRIVILEGED = {"capability_add": ("CAP_NET_ADMIN",)}
+
+
+def named(name, **labels):
+    return specs.Annotations(name=name, labels={STACK_LABEL: name.partition("_")[0], **labels})
+
+
+def service(name, *ports, attached=(), **container):
+    task = specs.TaskSpec(container=specs.ContainerSpec(image="nginx", **container), networks=attached)
+    spec = specs.ServiceSpec(annotations=named(name), task=task, endpoint=specs.EndpointSpec(ports=ports))
+    return Service(id=name, spec=spec)
+
+
+def http(host, *paths):
+    ingress = specs.IngressConfig(http=specs.HttpConfig(hosts=(host,), paths=paths))
+    return specs.PortConfig(target_port=80, published_port=80, ingress=ingress)
+
+
+def key(version, **fields):
+    return Secret(id=version, spec=specs.SecretSpec(annotations=named("shop_key"), data=b"x"), **fields)
+
+
+def using_key(version):
+    return (specs.SecretReference(secret_id=version, secret_name="shop_key", target=specs.FileTarget(name="key")),)
+
+
+def create(new, *objects):
+    send(SITE, control.CREATE_SERVICE, control.CreateServiceRequest(spec=new.spec), *objects)
+
+
+def update(old, new, *objects):
+    send(SITE, control.UPDATE_SERVICE, control.build_spec_update(old, new.spec), old, *objects)
+
+
+def test_granted_path_under_wildcard_of_other_stack_cannot_be_changed():
+    shop, docs = service("shop_web", http("*.example.org")), service("site_web", http("a.example.org", "/docs"))
+    update(service("site_web", http("a.example.org")), docs, shop)
+    with pytest.raises(InvalidArgument, match=r"already serves a\.example\.org"):
+        update(docs, service("site_web", http("a.example.org", "/login")), shop)
+
+
+def test_plain_tcp_port_cannot_take_https_connections_of_other_stack():
+    tcp = service("site_web", specs.PortConfig(target_port=1, published_port=443))
+    create(tcp)
+    with pytest.raises(InvalidArgument, match="already serves a hostname on port 80"):
+        create(tcp, service("shop_web", http("example.org")))
+
+
+def test_granted_secret_cannot_be_replaced_with_its_earlier_version():
+    old, new = (service("site_web", secrets=using_key(version)) for version in ("v2", "v1"))
+    with pytest.raises(InvalidArgument, match="secret not found in stack site"):
+        update(old, new, key("v1", superseded_by="v2"), key("v2", number=2))
+
+
+def test_denied_network_does_not_reveal_other_subnets():
+    ipam = (specs.IpamConfig(subnet="10.7.2.0/24"),)
+    theirs = Network(id="n", spec=specs.NetworkSpec(annotations=named("shop_net")), ipam=ipam)
+    request = networks.CreateNetworkRequest(spec=specs.NetworkSpec(annotations=named("site_net"), ipam=ipam))
+    with pytest.raises(PermissionDenied):
+        send(SITE, networks.CREATE_NETWORK, request, theirs)
+
+
+@pytest.mark.parametrize("target", ["n", "shop_net", "SHOP_net"])
+def test_taken_alias_is_rejected_with_any_spelling_of_network(target):
+    shared = Network(id="n", spec=specs.NetworkSpec(annotations=named("shop_net", **{SHARED_LABEL: "site"})))
+    ours, theirs = ((specs.NetworkAttachmentConfig(target=each, aliases=("db",)),) for each in (target, "n"))
+    with pytest.raises(InvalidArgument, match="the name is taken"):
+        create(service("site_db", attached=ours), shared, service("shop_db", attached=theirs))
+
+
+@pytest.mark.parametrize(("name", "is_denied"), [("site_data", False), ("site_n1-logs", True)])
+def test_volume_template_protects_only_names_that_it_can_expand_to(name, is_denied):
+    ours, theirs = ((specs.Mount(type=MountType.VOLUME, source=s, target="/d"),) for s in (name, "{{.Node.ID}}-logs"))
+    with pytest.raises(InvalidArgument, match="volume not found") if is_denied else nullcontext():
+        create(service("site_db", mounts=ours), service("shop_agent", mounts=theirs, **PRIVILEGED))
+
+
+@pytest.mark.parametrize(
+    ("user", "shop", "failed", "is_reverted"),
+    [
+        (ADMIN, PRIVILEGED, "site_web", True),
+        (OPERATOR, {}, "site_web", True),
+        (OPERATOR, PRIVILEGED, "site_web", False),
+        (OPERATOR, PRIVILEGED, "shop_web", True),
+        (SITE, {}, "site_web", False),
+        (SITE, {}, "shop_web", True),
+    ],
+)
+def test_failed_service_reverts_rotation_only_if_its_operators_could_rotate(user, shop, failed, is_reverted):
+    readers = service("site_web", secrets=using_key("v1")), service("shop_web", secrets=using_key("v1"), **shop)
+    state = build_state(build_account(ADMIN), build_account(user), key("v1"), *readers)
+    request = secrets_configs.RotateSecretRequest(secret_id="v1", data=b"new")
+    run_async(Manager(state).send(ADMIN, secrets_configs.ROTATE_SECRET, request))
+    assert bool(rotation_rollback_writes(state, state.services[failed], "", 2.0)) is is_reverted
