@@ -16,6 +16,7 @@ import threading
 from collections.abc import Callable, Iterable, Mapping
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from io import BytesIO
 from pathlib import Path
 from typing import Any, Final
 
@@ -25,6 +26,7 @@ from swarmbus.kit.runtime.host.process_capabilities import can_switch_users
 USER: Final = 0x6FFF_FFFF
 """The user ID that the servers switch to from root. Nothing else uses it: the user IDs of tasks start after it."""
 CLIENTS_MAX: Final = 128
+HEADERS_BYTES_MAX: Final = 64 << 10
 _RANGE: Final = re.compile(r"bytes=(\d{1,20})-(\d{0,20})")
 Headers = Mapping[str, str]
 _NONE: Final[Headers] = {}
@@ -64,6 +66,19 @@ class RangeRequestHandler(BaseHTTPRequestHandler):
 
     protocol_version = "HTTP/1.1"
     do_GET: Callable[[], None]  # noqa: N815 - http.server requires this method name
+
+    def parse_request(self) -> bool:
+        """Close the connection if the headers exceed ``HEADERS_BYTES_MAX``. The base class accepts 6 MiB of them."""
+        source, headers = self.rfile, bytearray()
+        while (line := source.readline(HEADERS_BYTES_MAX - len(headers))) not in {b"\r\n", b"\n"}:
+            if not line:
+                raise ConnectionError("the request's headers are incomplete or too large")
+            headers += line
+        self.rfile = BytesIO(headers)
+        try:
+            return super().parse_request()
+        finally:
+            self.rfile = source
 
     def do_HEAD(self) -> None:
         self.do_GET()

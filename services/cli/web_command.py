@@ -6,13 +6,19 @@ Warnings and progress go to standard error, which also receives the output of ``
 from __future__ import annotations
 
 import io
+import os
+import resource
 import sys
+from contextlib import suppress
 
 import msgspec
 
 from swarmbus.cli import swarmctl
 from swarmbus.cli.formatting.output import CommandOutput, run_with_safe_streams
+from swarmbus.client.connection import IN_NAME_OF_VARIABLE
 from swarmbus.operations.command_result import CommandResult
+
+USER_MEMORY_BYTES_MAX = 1 << 30
 
 
 class _RecordedOutput(CommandOutput):
@@ -28,8 +34,14 @@ class _RecordedOutput(CommandOutput):
 
 def main() -> int:
     output = _RecordedOutput()
-    code = swarmctl.main(output=output)
-    result = CommandResult(exit_code=code, output=output.results.getvalue(), error=output.error.getvalue())
+    if os.environ.get(IN_NAME_OF_VARIABLE):
+        with suppress(ValueError):  # The node already has a lower limit.
+            resource.setrlimit(resource.RLIMIT_DATA, (USER_MEMORY_BYTES_MAX, USER_MEMORY_BYTES_MAX))
+    # Build this result first, because that may be impossible when memory is exhausted.
+    result = CommandResult(exit_code=1, output="", error="the command ran out of memory: run swarmctl on your computer")
+    with suppress(MemoryError):
+        code = swarmctl.main(output=output)
+        result = CommandResult(exit_code=code, output=output.results.getvalue(), error=output.error.getvalue())
     sys.stdout.buffer.write(msgspec.json.encode(result))
     return 0
 

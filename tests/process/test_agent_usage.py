@@ -10,6 +10,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from swarmbus.agent.drivers.api import Stats, SupportsExec, UsageSource
 from swarmbus.agent.drivers.docker_task import find_container_cgroups
@@ -18,6 +19,7 @@ from swarmbus.agent.shell.metric_commands import CONCURRENT_MAX, MetricCommandRu
 from swarmbus.agent.shell.usage import TaskUsageMonitor
 from swarmbus.kit.messages.service_load import MetricCommand, unpack_usage
 from swarmbus.kit.model.specs import ContainerSpec
+from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.runtime.clock import SystemClock
 from tests.support.agents import make_spec, make_task, one_agent, task_id
@@ -166,3 +168,28 @@ def test_heartbeat_reports_length_of_redis_queue(tmp_path: Path) -> None:
         run_async(scenario())
     finally:
         stop_all(tmp_path / "worker", tmp_path / "run" / "taskd.sock")
+
+
+def test_hanging_metric_commands_of_one_stack_do_not_delay_other_stacks() -> None:
+    async def scenario() -> None:
+        started: list[str] = []
+
+        async def hang(command: Any) -> None:
+            started.append(command.argv[-1])
+            await asyncio.Event().wait()
+
+        entries = {
+            task_id(number): build_entry(number, Mock(spec=SupportsExec, open_exec=hang)) for number in range(20)
+        }
+        stacks = dict.fromkeys(entries, "a") | {max(entries): "b"}
+        for key, entry in entries.items():
+            entry.spec = replace(
+                entry.spec, annotations=replace(entry.spec.annotations, labels={STACK_LABEL: stacks[key]})
+            )
+        runner = MetricCommandRunner(SystemClock(), entries)
+        runner.set_commands(MetricCommand(task_id=key, name="m", command=stack) for key, stack in stacks.items())
+        await eventually(lambda: "b" in started)
+        assert started.count("a") < CONCURRENT_MAX
+        await runner.close()
+
+    run_async(scenario())

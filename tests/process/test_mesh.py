@@ -433,3 +433,16 @@ def test_nodes_on_one_host_do_not_share_mesh_port(tmp_path: Path) -> None:
             assert second.plane.mesh_port not in {0, port}
 
     run_async(scenario())
+
+
+def test_mesh_listener_disconnects_peer_during_oversized_handshake(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with two_nodes(tmp_path) as nodes:
+            # These TLS records carry the first 15 MiB of a 16 MiB ClientHello.
+            record = b"\x16\x03\x01\x40\0" + b"\x01\xff\xff\xff".ljust(1 << 14, b"\0")
+            with socket.create_connection((HOST, nodes.far.plane.mesh_port)) as peer:
+                peer.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 16)
+                with pytest.raises(ConnectionError):
+                    await asyncio.to_thread(peer.sendall, record * 960)
+
+    run_async(scenario())

@@ -525,7 +525,7 @@ def routes_of() -> list[tuple[str, str]]:
     unused = cast("Any", None)
     context = HandlerContext(
         client=Client("nowhere"), clock=SystemClock(), ids=unused, node=unused, state_dir=Path(), listener_kind=ListenerKind.LOOPBACK,
-        containers=unused,
+        containers=unused, unauthenticated=unused,
     )  # fmt: skip
     found = []
     for route in make_app(context).router.routes():

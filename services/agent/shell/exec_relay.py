@@ -160,7 +160,7 @@ class PortForwardSession:
         self._writer.transport.abort()
 
 
-SESSIONS_MAX = 64
+SESSIONS_MAX = 256
 """Maximum number of concurrent exec sessions on a node. Additional sessions are rejected with an error."""
 WAITING_BYTES_MAX = 256 << 10
 PUBLISH_TIMEOUT_S = 30.0

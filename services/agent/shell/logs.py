@@ -163,7 +163,7 @@ A task rarely writes more lines than this while it is stopping.
 """
 ASSIGNMENT_CHECK_INTERVAL_S = 0.2
 ASSIGNMENT_CHECKS_MAX = 300
-SUBSCRIPTIONS_MAX = 64
+SUBSCRIPTIONS_MAX = 256
 """Maximum number of concurrent log subscriptions on a node. Additional subscriptions are rejected with an error."""
 
 

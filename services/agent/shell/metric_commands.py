@@ -28,6 +28,7 @@ from swarmbus.agent.taskd.processes import all_pids
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.service_load import METRIC_COMMANDS_MAX, MetricCommand, MetricValue
 from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import LogStream, TaskState
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
@@ -41,6 +42,7 @@ CONCURRENT_MAX = 16
 """Health checks have a separate limit, so that slow metric commands can't delay them."""
 TASK_CONCURRENT_MAX = 4
 """The part of ``CONCURRENT_MAX`` that one task can use, so that its hanging commands don't delay other services."""
+STACK_CONCURRENT_MAX = 8
 RUN_VARIABLE = "SWARMBUS_METRIC_RUN"
 KILL_ROUNDS_MAX = 10
 _KILL_SCRIPT = 'for file in $(grep -ls "$1" /proc/[0-9]*/environ); do pid=${file%/*}; kill -9 "${pid##*/}"; done'
@@ -66,6 +68,7 @@ class MetricCommandRunner:
         self._results: dict[MetricCommand, tuple[float, MetricValue]] = {}
         self._slots = asyncio.Semaphore(CONCURRENT_MAX)
         self._task_slots: WeakValueDictionary[TaskId, asyncio.Semaphore] = WeakValueDictionary()
+        self._stack_slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
     def set_commands(self, commands: Iterable[MetricCommand]) -> None:
         """Replace the commands to run. A run in progress finishes first, and its result is discarded."""
@@ -87,7 +90,10 @@ class MetricCommandRunner:
     async def _run_periodically(self, key: _Key) -> None:
         task_slots = self._task_slots.setdefault(key[0], asyncio.Semaphore(TASK_CONCURRENT_MAX))
         while key in self._commands:
-            async with task_slots, self._slots:
+            entry = self._tasks.get(key[0])
+            stack = None if entry is None else entry.spec.annotations.labels.get(STACK_LABEL)
+            stack_slots = self._stack_slots.setdefault(stack or key[0], asyncio.Semaphore(STACK_CONCURRENT_MAX))
+            async with task_slots, stack_slots, self._slots:
                 started_at = self._clock.monotonic()
                 if (command := self._commands.get(key)) is not None:
                     value = await self._measure(command)

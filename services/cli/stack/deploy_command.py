@@ -14,6 +14,7 @@ from swarmbus.cli.formatting.progress import TerminalDisplay
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
+from swarmbus.client.connection import IN_NAME_OF
 from swarmbus.client.convergence import Progress
 from swarmbus.kit.errors import (
     SwarmError,
@@ -84,7 +85,7 @@ async def show_plan(
     context: Context, flags: argparse.Namespace, file: StackFile, options: DeployOptions, *, is_app: bool = False
 ) -> CommandExitCode:
     """Print the plan in the requested format. The plan of an application reruns all failed jobs."""
-    from swarmbus.cli.stack.dry_run import DryRun, load_visible_objects  # noqa: PLC0415 - slow to import, because it loads the dispatcher's logic
+    from swarmbus.cli.stack.dry_run import DryRun, check_dashboard_plan_size, load_visible_objects  # noqa: PLC0415 - slow to import, because it loads the dispatcher's logic
     from swarmbus.cli.stack.markdown import format_plan_as_markdown  # noqa: PLC0415 - needed only to print a deployment plan
 
     file, plan = await plan_stack(context, file, options)
@@ -93,6 +94,8 @@ async def show_plan(
             "cannot predict the effect on tasks: you do not have access to the other workloads on the nodes"
         )
     else:
+        if IN_NAME_OF.get():
+            check_dashboard_plan_size(file)
         plan = DryRun(await load_visible_objects(context.client, plan), context.clock.wall()).of(file, plan)
     plan = await with_failed_jobs(context, plan, is_app=is_app)
     if flags.format == "markdown" and not flags.json:

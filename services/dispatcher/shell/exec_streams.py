@@ -10,8 +10,9 @@ retry.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
 from typing import Generic, TypeVar
 
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
@@ -23,10 +24,11 @@ from swarmbus.dispatcher.shell.requests import describe_caller
 from swarmbus.dispatcher.shell.stream_signals import StreamSignal, StreamSignalGroup, wait_for_buffer_space
 from swarmbus.kit.bus.api import Caller, Context
 from swarmbus.kit.errors import Conflict
-from swarmbus.kit.messages.exec import ExecInput, ExecOutput, OpenExec, RunCommand, ServeExec
+from swarmbus.kit.messages.exec import ExecInput, ExecOutput, Measure, OpenExec, RunCommand, ServeExec
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.ids import ExecId, NodeId, ServiceId
 from swarmbus.kit.model.objects import Task
+from swarmbus.kit.model.security.shared_pool import SharedPool
 from swarmbus.kit.runtime.ids import IdSource
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import build_update_op
@@ -36,6 +38,10 @@ WAITING_MAX = 4
 """The number of chunks to buffer in each direction. Each chunk is at most about 256 KiB."""
 ATTEMPTS_MAX = 20
 """The maximum number of attempts to record an exec session in the event log, if the task changes concurrently."""
+NODE_POOL_SIZE = 192
+"""The part of a node's 256 sessions, including statistics streams, that viewers and operators share."""
+INPUT_POOL_SIZE = 256
+"""Their part of the cluster's other sessions. Each takes a stream from the connection that serves all nodes."""
 NODE_GONE = "the task's node lost its session"
 
 ItemT = TypeVar("ItemT", ExecInput, ExecOutput)
@@ -99,6 +105,10 @@ class ExecStreams:
         self._agents = agents
         self.wake_ups = StreamSignalGroup()
         self._rules = ExecBroker()
+        self._input_pool = SharedPool("exec sessions", INPUT_POOL_SIZE)
+        self._node_pools: defaultdict[NodeId | None, SharedPool] = defaultdict(
+            lambda: SharedPool("exec sessions and statistics streams on the task's node", NODE_POOL_SIZE)
+        )
         self._pipes: dict[ExecId, _ExecSessionBuffers] = {}
 
     # -- users
@@ -107,10 +117,19 @@ class ExecStreams:
         """Open an exec session for a user, and yield its output until it closes."""
         rules = self._rules
         await self._reads.fresh()
-        request = PermissionCheck(find_user(self._state, context.caller.addr), self._state).authorize_exec(request)
+        user = find_user(self._state, context.caller.addr)
+        request = PermissionCheck(user, self._state).authorize_exec(request)
         if (wanted := self._state.tasks.get(request.task_id)) is not None and wanted.node_id is not None:
             await self._agents.wait_for_session(wanted.node_id)
         task = rules.check(self._state, self._agents.get_connected_nodes(), request)
+        owner, has_input = None if user is None else user.name, not isinstance(request.act, Measure)
+        with self._node_pools[task.node_id].hold(owner), self._input_pool.hold(owner if has_input else None):
+            async with aclosing(self._run_session(context, request, task)) as outputs:
+                async for output in outputs:
+                    yield output
+
+    async def _run_session(self, context: Context, request: OpenExec, task: Task) -> AsyncGenerator[ExecOutput]:
+        rules = self._rules
         if is_audited_action(request.act):
             await self._record_audit_event(task, describe_caller(context.caller), describe_exec_action(request.act))
             task = rules.check(self._state, self._agents.get_connected_nodes(), request)

@@ -12,7 +12,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import aclosing
+from contextlib import AbstractContextManager, aclosing
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
@@ -172,9 +172,10 @@ class ApiRequestAuthorizer:
     def _make_call_handler(self, method: Call[Any, Any]) -> RawCallHandler:
         async def handle(context: Context, body: bytes) -> bytes:
             request = self.authorize_request(method, context, body)
-            if request.user is not None:
-                return await self._users.call(method, request, request.user)
-            return await self._proxy.call(request)
+            with self._hold_share(method, request):
+                if request.user is not None:
+                    return await self._users.call(method, request, request.user)
+                return await self._proxy.call(request)
 
         return handle
 
@@ -183,9 +184,10 @@ class ApiRequestAuthorizer:
             request = self.authorize_request(method, context, body)
             user = request.user
             stream = self._proxy.parts(request) if user is None else self._users.parts(method, request, user)
-            async with aclosing(stream) as parts:
-                async for part in parts:
-                    yield part
+            with self._hold_share(method, request):
+                async with aclosing(stream) as parts:
+                    async for part in parts:
+                        yield part
 
         return handle
 
@@ -194,13 +196,19 @@ class ApiRequestAuthorizer:
             request = self.authorize_request(method, context, body)
             user = request.user
             feed = self._proxy.feed(request) if user is None else self._users.feed(method, request, user)
-            async with aclosing(feed) as items:
-                async for item in items:
-                    if user is not None:
-                        self._recheck_access(method, user)
-                    yield item
+            with self._hold_share(method, request):
+                async with aclosing(feed) as items:
+                    async for item in items:
+                        if user is not None:
+                            self._recheck_access(method, user)
+                        yield item
 
         return handle
+
+    def _hold_share(self, method: AnyForwarded, request: ProxiedApiRequest) -> AbstractContextManager[None]:
+        assert request.meta.caller is not None, "an authorized request has a caller"
+        users = (self._policy().users or {}).values() if request.meta.forwarded else filter(None, (request.user,))
+        return self._proxy.shares.hold(method, request.meta.caller.addr, users)
 
     def _recheck_access(self, method: AnyForwarded, user: User) -> None:
         """Raise an error if a user has lost access while a stream is open.

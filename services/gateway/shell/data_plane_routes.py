@@ -85,6 +85,7 @@ def _build_policy_settings(route: Route, http: HttpConfig) -> HttpPolicySettings
         error_page=route.error_page.decode("latin-1"),
         maintenance=http.maintenance,
         sticky_cookie=http.sticky_cookie,
+        stack=route.stack,
     )
     return None if settings == HttpPolicySettings() else settings
 

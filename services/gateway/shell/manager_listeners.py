@@ -53,8 +53,9 @@ class ManagerListeners:
             for owner in sorted(FORWARDED_OWNERS)
         }
         self._leadership = RaftLeaderTracker(self._processes[Owner.RAFT], lambda: runtime.node.facts.managers)
+        sessions = SharedConnection(make_local_dialer(runtime.bus, settings.socket(Owner.DISPATCHER.value)))
         self._proxy = ApiProxy(
-            runtime.bus, runtime.clock, runtime.node.facts.node_id, self._processes, self._leadership
+            runtime.bus, runtime.clock, runtime.node.facts.node_id, self._processes, self._leadership, sessions=sessions
         )
         self._users = UserAccountCache(self._processes[Owner.RAFT], runtime.clock)
         facts = runtime.node.facts

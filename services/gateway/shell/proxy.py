@@ -27,6 +27,7 @@ from swarmbus.gateway.core.forwarding import (
     WaitForLeaderChange,
     decide_retry_action,
 )
+from swarmbus.gateway.core.user_shares import UserShares
 from swarmbus.gateway.shell.leadership import RaftLeaderTracker
 from swarmbus.kit.bus.api import Bus, Meta, RemoteAddress
 from swarmbus.kit.bus.connection import Connection
@@ -78,8 +79,18 @@ class ProxiedApiRequest:
 
 class ApiProxy:
     def __init__(
-        self, bus: Bus, clock: Clock, node_id: str, owners: dict[Owner, SharedConnection], leadership: RaftLeaderTracker
+        self,
+        bus: Bus,
+        clock: Clock,
+        node_id: str,
+        owners: dict[Owner, SharedConnection],
+        leadership: RaftLeaderTracker,
+        *,
+        sessions: SharedConnection,
     ) -> None:
+        """``sessions`` is the dispatcher connection for nodes' requests, whose capacity users' streams can't take."""
+        self.shares = UserShares()
+        self._sessions = sessions
         self._bus = bus
         self._clock = clock
         self.node_id = node_id
@@ -205,6 +216,7 @@ class ApiProxy:
                 await state.prepare_retry_or_raise(error)
 
     async def close(self) -> None:
+        await self._sessions.close()
         for _, shared in self._leaders.values():
             await shared.close()
 
@@ -252,9 +264,10 @@ class ApiProxy:
     def leader(self) -> NodeId | None:
         return self._leadership.leader
 
-    async def connect_local(self, owner: Owner) -> Connection:
+    async def connect_local(self, request: ProxiedApiRequest) -> Connection:
         """Return a connection to one of this node's processes."""
-        return await self._owners[owner].get_connection()
+        is_session = request.owner is Owner.DISPATCHER and request.origin is RequestOrigin.NODE
+        return await (self._sessions if is_session else self._owners[request.owner]).get_connection()
 
     async def connect_to_leader(self, leader: ManagerPeer) -> Connection:
         """Return the connection to a leader's gateway.
@@ -359,7 +372,7 @@ class _RequestState:
         self._was_sent = False
         try:
             if self._leader is None:
-                connection = await self._proxy.connect_local(self._request.owner)
+                connection = await self._proxy.connect_local(self._request)
             else:
                 connection = await self._proxy.connect_to_leader(self._leader)
         except SwarmError as error:

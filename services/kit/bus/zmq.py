@@ -113,7 +113,7 @@ class ZmqBus:
     async def fetch_public(self, host: str, port: int, *, timeout_s: float = 5.0) -> bytes:
         from swarmbus.kit.bus.zmq_join_endpoint import fetch_join_info
 
-        return await fetch_join_info(self._ensure_context(), host, port, timeout_s)
+        return await fetch_join_info(host, port, timeout_s)
 
     async def close(self) -> None:
         self._closed = True

@@ -10,6 +10,7 @@ import asyncio
 import os
 import resource
 import socket
+import struct
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
@@ -21,7 +22,11 @@ SPARE_DESCRIPTORS = 10
 """The number of free descriptors required before libzmq opens any: 5 for a new context and 4 for a connection, rounded
 up.
 """
+INPUT_BYTES_MAX = 32 << 20
+INPUT_CHECK_INTERVAL_S = 0.05
 _WARNING_INTERVAL_S = 10.0
+_TCP_INFO = struct.Struct("=128xQ")
+"""The field ``tcpi_bytes_received`` of Linux's ``struct tcp_info``."""
 
 
 def require_spare_descriptors() -> None:
@@ -57,6 +62,13 @@ def peer_uid(descriptor: int) -> int | None:
     return None
 
 
+def _count_received_bytes(descriptor: int) -> int:
+    """Return the number of bytes that a TCP connection has received, or 0 for any other descriptor."""
+    with suppress(OSError, struct.error), _wrap_fd_as_socket(descriptor) as connection:
+        return int(_TCP_INFO.unpack(connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))[0])
+    return 0
+
+
 def disconnect(descriptor: int, inode: int | None) -> None:
     """Close one connection of a listener, unless the descriptor now refers to a different inode.
 
@@ -81,11 +93,14 @@ def _wrap_fd_as_socket(descriptor: int) -> Iterator[socket.socket]:
 
 
 class PendingConnections:
-    """Tracks accepted connections that have a time limit, oldest first.
+    """Tracks accepted connections that aren't authenticated, oldest first.
 
     A connection that isn't removed from this set is closed when its timeout expires. If the set is full, the oldest
     connection is closed to make space. The set holds at most a quarter of the open file limit, so that idle peers can't
     lock others out.
+
+    If the connections have together received more than ``INPUT_BYTES_MAX``, those that received the most are closed.
+    The kernel's counters are polled for this, because libzmq buffers an unfinished message without reporting it.
 
     While the process uses three quarters of its open file limit, each new connection is closed immediately. The last
     quarter is for files, outgoing connections, and the connections that libzmq accepts while the event loop is busy.
@@ -98,6 +113,7 @@ class PendingConnections:
         self._limit = limit
         self._loop = asyncio.get_running_loop()
         self._next_warning_at = 0.0
+        self._input_timer: asyncio.TimerHandle | None = None
         self._known: dict[int, tuple[int | None, asyncio.TimerHandle]] = {}
 
     def __len__(self) -> int:
@@ -117,6 +133,7 @@ class PendingConnections:
         # Use the timer for an immediate close too, because ``_expire`` first checks whether the descriptor was reused.
         timer = self._loop.call_later(0 if is_over_limit else self._timeout_s, self._expire, descriptor)
         self._known[descriptor] = (get_inode(descriptor), timer)
+        self._schedule_input_check()
 
     def remove(self, descriptor: int) -> None:
         if descriptor in self._known:
@@ -125,6 +142,22 @@ class PendingConnections:
     def clear(self) -> None:
         for descriptor in list(self._known):
             self.remove(descriptor)
+
+    def _schedule_input_check(self) -> None:
+        if self._known and self._input_timer is None:
+            # Check a large set less often, so that idle connections can't keep the process busy.
+            delay_s = INPUT_CHECK_INTERVAL_S * max(1, len(self._known) / 512)
+            self._input_timer = self._loop.call_later(delay_s, self._check_input)
+
+    def _check_input(self) -> None:
+        self._catch_up()
+        self._input_timer, total = None, 0
+        for size, descriptor in sorted((_count_received_bytes(each), each) for each in self._known):
+            is_open = get_inode(descriptor) == self._known[descriptor][0]
+            total += size if is_open else 0
+            if not is_open or total > INPUT_BYTES_MAX:
+                self._evict(descriptor)
+        self._schedule_input_check()
 
     def _warn_of_file_limit(self, files_max: int) -> None:
         if self._loop.time() >= self._next_warning_at:

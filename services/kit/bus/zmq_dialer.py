@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import math
 import os
-from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -61,21 +60,26 @@ _HANDSHAKE_FAILED = zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL | zmq.EVENT_HANDSHAKE_F
 _ENDED = zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED | zmq.EVENT_HANDSHAKE_FAILED_AUTH | _HANDSHAKE_FAILED
 
 
-class DealerSocket(ABC):
-    """A DEALER socket that connects once. Subclasses handle its frames and events."""
+class _DialAttempt:
+    """A DEALER socket that connects once, exchanges HELLO and WELCOME, and then carries the connection's frames."""
 
     def __init__(
-        self, context: Context, display_address: str, options: Options, frame_bytes_max: int, first: bytes
+        self, context: Context, display_address: str, options: Options, limits: Limits, hello: frames.Hello
     ) -> None:
-        """``display_address`` is the peer's address as shown in error messages.
+        """``display_address`` is the peer's address as shown in error messages."""
+        self._hello = hello
+        self._limits = limits
+        self._connection: Connection | None = None
+        self._welcomed: asyncio.Future[Connection] = asyncio.get_running_loop().create_future()
+        self.identify: Callable[[bytes], Caller] = lambda _certificate: Caller()
+        """Returns the node that the certificate in WELCOME belongs to, or raises a SwarmError if it is invalid.
 
-        ``first`` is the frame to send as soon as the socket has connected.
+        Local listeners send no certificate, so the default returns an empty identity.
         """
-        self._first = first
         self._display_address = display_address
         self._linger_ms = 0
         options = {zmq.RECONNECT_IVL: _NEVER_MS, **options}
-        self._socket = open_socket(context, zmq.DEALER, options, frame_bytes_max=frame_bytes_max)
+        self._socket = open_socket(context, zmq.DEALER, options, frame_bytes_max=limits.frame_bytes_max)
         self._monitor = SocketEventMonitor(self._socket, zmq.EVENT_CONNECTED | _ENDED, self._on_event)
         self._drained = SocketReader(self._socket, self._receive_one)
         self.send = self._drained.send
@@ -107,34 +111,7 @@ class DealerSocket(ABC):
             self._fail(self._event_to_error(event))
 
     def _on_connected(self, descriptor: int) -> None:
-        self.send(self._first)
-
-    def _event_to_error(self, event: int) -> SwarmError:
-        """Return the error for a disconnect or failure event."""
-        return Unavailable(f"no process is listening on {self._display_address}")
-
-    @abstractmethod
-    def _on_frame(self, data: bytes) -> None: ...
-
-    @abstractmethod
-    def _fail(self, error: SwarmError) -> None: ...
-
-
-class _DialAttempt(DealerSocket):
-    """Exchanges HELLO and WELCOME, and then carries the connection's frames."""
-
-    def __init__(
-        self, context: Context, display_address: str, options: Options, limits: Limits, hello: frames.Hello
-    ) -> None:
-        super().__init__(context, display_address, options, limits.frame_bytes_max, encode_frame(hello))
-        self._limits = limits
-        self._connection: Connection | None = None
-        self._welcomed: asyncio.Future[Connection] = asyncio.get_running_loop().create_future()
-        self.identify: Callable[[bytes], Caller] = lambda _certificate: Caller()
-        """Returns the node that the certificate in WELCOME belongs to, or raises a SwarmError if it is invalid.
-
-        Local listeners send no certificate, so the default returns an empty identity.
-        """
+        self.send(encode_frame(self._hello))
 
     async def run(self, endpoint: str, timeout_s: float) -> Connection:
         """Connect and wait for WELCOME. On failure, raise a SwarmError and leave nothing open."""
@@ -173,7 +150,7 @@ class _DialAttempt(DealerSocket):
         if event & _HANDSHAKE_FAILED:
             return Unavailable(f"the handshake with {self._display_address} failed: its key may have changed")
         if self._connection is None:
-            return super()._event_to_error(event)
+            return Unavailable(f"no process is listening on {self._display_address}")
         return Unavailable(f"the connection to {self._display_address} was closed by the other end")
 
     def _fail(self, error: SwarmError) -> None:

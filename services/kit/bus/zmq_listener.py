@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ctypes
+import math
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -31,7 +32,7 @@ from swarmbus.kit.bus.local_connect import is_uid_allowed
 from swarmbus.kit.bus.local_socket import ClaimedSocket
 from swarmbus.kit.bus.ports import format_address
 from swarmbus.kit.bus.rpc import Table
-from swarmbus.kit.bus.server_connection import ServerConnection, get_peer_limits
+from swarmbus.kit.bus.server_connection import ServerConnection, get_peer_limits, is_anonymous
 from swarmbus.kit.bus.zmq_admission import Authenticator, CurveAuthenticator, ZapHandler
 from swarmbus.kit.bus.zmq_descriptors import PendingConnections, disconnect, get_inode, is_near_file_limit, peer_uid
 from swarmbus.kit.bus.zmq_socket import (
@@ -83,7 +84,7 @@ class ListenerDependencies(NamedTuple):
 
 
 class RouterSocket(ABC):
-    """A ROUTER socket that limits its connections. Subclasses read its messages.
+    """A ROUTER or STREAM socket that limits its connections. Subclasses read its messages.
 
     libzmq accepts connections in its own thread, can't be paused, and aborts the process if ``accept(2)`` on a Unix
     socket fails with EMFILE. A process that listens therefore raises its open file limit, and ``PendingConnections``
@@ -167,6 +168,7 @@ class ZmqListener(RouterSocket):
         socket = open_socket(setup.context, zmq.ROUTER, options, frame_bytes_max=limits.frame_bytes_max)
         super().__init__(socket, pending_s=limits.hello_timeout_s, pending_max=limits.pending_peers_max)
         self.connections = AcceptedConnections(limits)
+        self._anonymous = PendingConnections(self._monitor.catch_up, timeout_s=math.inf, limit=limits.pending_peers_max)
         self._table = table
         self._on_broken = setup.on_broken
         self._release_authenticator = partial(setup.zap.release, authenticator)
@@ -229,6 +231,7 @@ class ZmqListener(RouterSocket):
 
     def _release_resources(self) -> None:
         super()._release_resources()
+        self._anonymous.clear()
         self._release_authenticator()
 
     def _disconnect_peer(self, peer: _PeerConnection) -> None:
@@ -283,6 +286,8 @@ class ZmqListener(RouterSocket):
             peer, self._table, peer=caller, limits=limits, inside=self._trusted, on_broken=self._on_broken
         )
         self.connections.add(peer.end)
+        if is_anonymous(caller):
+            self._anonymous.add(descriptor)
 
     def _accept_hello(self, first: zmq.Frame) -> tuple[Caller, bytes]:
         hello = read_hello(first.bytes)
@@ -297,6 +302,7 @@ class ZmqListener(RouterSocket):
     def _on_event(self, event: int, descriptor: int) -> None:
         super()._on_event(event, descriptor)
         if event == zmq.EVENT_DISCONNECTED and (peer := self._by_descriptor.pop(descriptor, None)):
+            self._anonymous.remove(descriptor)
             self._peer_disconnected.set()
             self._loop.call_soon(self._remove_peer, peer)
 

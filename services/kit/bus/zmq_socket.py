@@ -33,6 +33,8 @@ LINGER_MS = 200
 """How long queued frames can take to be sent after a socket is closed."""
 ZAP_ENFORCE_DOMAIN = 93
 """Without this option, a CURVE server without a ZAP handler admits every peer. pyzmq has no constant for it."""
+ZERO_COPY_RECV = 10
+"""With this context option, which is on by default, each small message can keep a whole read buffer allocated."""
 
 Socket = zmq.Socket[bytes]
 Context = zmq.Context[zmq.Socket[bytes]]
@@ -175,6 +177,7 @@ def new_context() -> Context:
     require_spare_descriptors()
     context: Context = zmq.Context(io_threads=1)
     context.set(zmq.MAX_SOCKETS, MAX_SOCKETS)
+    context.set(ZERO_COPY_RECV, 0)
     # Start libzmq's threads now, while file descriptors are available. libzmq aborts the process if starting them fails
     # with EMFILE.
     context.socket(zmq.PAIR).close(0)

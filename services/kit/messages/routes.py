@@ -109,6 +109,8 @@ class Route(Value, frozen=True, kw_only=True):
     """The spec version of the canary tasks, or 0 if no canary release is in progress."""
     canary_percent: float = 0.0
     """The share of requests, or of TCP connections, that go to canary tasks."""
+    stack: str = ""
+    """The service's stack, if the route has basic authentication."""
 
     @property
     def port_key(self) -> str:

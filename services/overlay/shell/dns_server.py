@@ -269,7 +269,8 @@ class _Datagrams(asyncio.DatagramProtocol):
 
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
         def respond(found: bytes) -> None:
-            if not self._out.is_closing():
+            # Drop the response if earlier ones are still unsent, because asyncio's send queue has no limit.
+            if not self._out.is_closing() and self._out.get_write_buffer_size() < dns.STREAM_BYTES_MAX:  # type: ignore[attr-defined]
                 self._out.sendto(found, addr)
 
         self._server.handle_udp_query(data, addr[0], respond)

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import socket
 import ssl
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import closing, suppress
 from pathlib import Path
 
 from aiohttp import web
@@ -13,6 +16,7 @@ from swarmbus.client.client import Client
 from swarmbus.kit.bus.local_socket import BACKLOG, ClaimedSocket
 from swarmbus.kit.bus.ports import HostPort, parse_address
 from swarmbus.kit.bus.reconnect import BackOff
+from swarmbus.kit.bus.zmq_descriptors import PendingConnections
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Problem
 from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.runtime.files import make_directory
@@ -35,6 +39,19 @@ SHUTDOWN_TIMEOUT_S = 3.0
 TOKEN_BYTES_MAX = 4096
 LISTEN_RETRY_MAX_S = 10.0
 """The maximum delay between attempts to bind a port that is in use. The other listeners serve in the meantime."""
+UNAUTHENTICATED_MAX = 512
+"""The maximum number of TCP connections that haven't sent valid credentials. A new one evicts the oldest."""
+
+
+class _SocketHandover(asyncio.Protocol):
+    """Passes on an accepted socket, which asyncio otherwise exposes only after the TLS handshake."""
+
+    def __init__(self, serve: Callable[[socket.socket], object]) -> None:
+        self._serve = serve
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        with closing(transport), suppress(OSError):
+            self._serve(transport.get_extra_info("socket").dup())
 
 
 class WebApp:
@@ -59,6 +76,7 @@ class WebApp:
     async def start(self) -> None:
         if not self._settings.listen_addresses:
             raise _make_invalid_address_error("is empty", "", "use unix:///path or 127.0.0.1:2375")
+        self._unauthenticated = PendingConnections(lambda: None, timeout_s=math.inf, limit=UNAUTHENTICATED_MAX)
         token = _read_token_file(self._settings.token_file)
         for address in self._settings.listen_addresses:
             if address.startswith(UNIX):
@@ -72,9 +90,9 @@ class WebApp:
 
     async def stop(self) -> None:
         """Close the listeners, wait for in-flight requests, and remove the sockets."""
-        await self._owner.close()
         for listener in self._listeners:
             listener.close()
+        await self._owner.close()
         await self._engine.close()
         for runner in self._runners:
             await runner.cleanup()
@@ -131,9 +149,18 @@ class WebApp:
                 return await self._listen(runner, address, tls)
 
     async def _listen(self, runner: web.AppRunner, address: HostPort, tls: ssl.SSLContext | None) -> None:
-        assert runner.server is not None, "the runner is set up"
-        loop = asyncio.get_running_loop()
-        self._listeners.append(await loop.create_server(runner.server, address.host, address.port, ssl=tls))
+        server, loop = runner.server, asyncio.get_running_loop()
+        assert server is not None, "the runner is set up"
+
+        async def serve(connection: socket.socket) -> None:
+            self._unauthenticated.add(connection.fileno())
+            try:
+                await loop.connect_accepted_socket(server, connection, ssl=tls)
+            except OSError as error:  # The TLS handshake failed.
+                error.__traceback__ = None  # Break a reference cycle that holds asyncio's 256 KiB TLS buffer.
+
+        handover = _SocketHandover(lambda connection: self._owner.spawn("handshake", serve(connection)))
+        self._listeners.append(await loop.create_server(lambda: handover, address.host, address.port))
         self._log.info("listening for HTTP", addr=str(address), tls=tls is not None)
 
     async def _create_app_runner(self, kind: ListenerKind, token: str = "") -> web.AppRunner:
@@ -148,6 +175,7 @@ class WebApp:
             overlay_port=self._settings.overlay_port,
             engine=self._engine if kind is ListenerKind.SOCKET else None,
             containers=self._containers,
+            unauthenticated=self._unauthenticated,
         )
         runner = web.AppRunner(
             make_app(context),

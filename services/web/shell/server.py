@@ -8,6 +8,7 @@ variables. Every error response is in Docker's JSON format. Cross-origin browser
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable
 
 from aiohttp import web
@@ -53,6 +54,7 @@ HEADERS = {
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "no-referrer",
 }
+SIGN_IN_LOG_INTERVAL_S = 10.0
 LOG = Log("http")
 
 
@@ -136,6 +138,15 @@ def _build_routes(context: HandlerContext, streams: StreamHandlers) -> tuple[tup
 
 
 def _create_auth_middleware(context: HandlerContext) -> Middleware:
+    failures, next_log_at = 0, -math.inf
+
+    def log_failed_sign_in(request: web.Request) -> None:
+        nonlocal failures, next_log_at
+        failures += 1
+        if (now := context.clock.monotonic()) >= next_log_at:
+            next_log_at = now + SIGN_IN_LOG_INTERVAL_S
+            LOG.warning("sign-in failed", addr=request.remote or "", total=failures)
+
     @web.middleware
     async def authorize_and_handle(request: web.Request, handler: Handler) -> web.StreamResponse:
         response: web.StreamResponse
@@ -144,7 +155,11 @@ def _create_auth_middleware(context: HandlerContext) -> Middleware:
             _reject_cross_origin_request(context, request)
             # The dashboard's files need no sign-in, because the dashboard must load before it can prompt for the token.
             if not dashboard.is_auth_exempt(request):
-                await context.authenticate(request)
+                try:
+                    await context.authenticate(request)
+                finally:
+                    if "Authorization" in request.headers and context.get_caller(request) is None:
+                        log_failed_sign_in(request)
             if request.method not in READS:
                 context.require_write_access(request)
             response = await handler(request)

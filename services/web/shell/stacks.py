@@ -4,7 +4,7 @@ The command runs as a subprocess, so that it can be stopped at the timeout, howe
 
 Invariants:
 
-- Commands run one at a time, with a timeout.
+- The commands of each role run one at a time, with a timeout, so a viewer's plan doesn't delay a deployment.
 - The node's environment variables are never substituted into a stack file, not even those that the subprocess inherits.
 - The stack file of a signed-in user has no access to this host (``spec/stack/file_reader.py``).
 """
@@ -20,6 +20,8 @@ from aiohttp import web
 
 from swarmbus.client.connection import IN_NAME_OF, IN_NAME_OF_VARIABLE
 from swarmbus.kit.errors import DeadlineExceeded, Internal
+from swarmbus.kit.model.security.shared_pool import SharedPool
+from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations.command_result import CommandResult
@@ -30,18 +32,20 @@ _COMMAND = "swarmbus.cli.web_command"
 _VARIABLES = ("HOME", "LANG", "PATH", "PYTHONPATH", "TMPDIR")
 """The environment variables that swarmctl inherits from the node. None of them are substituted into stack files."""
 TIMEOUT_S = 60.0
+QUEUED_MAX = 8
+"""The number of running and waiting commands that the users of each role share."""
 
 
 class StackHandlers:
     def __init__(self, context: HandlerContext, owner: TaskOwner) -> None:
         self._context = context
         self._owner = owner
-        self._lock = asyncio.Lock()
+        self._queues = {role: (SharedPool("dashboard commands", QUEUED_MAX), asyncio.Lock()) for role in UserRole}
         self._log = Log("web")
 
     async def preview_deploy(self, request: web.Request) -> web.StreamResponse:
         """Return the changes that deploying a file would make, without applying them."""
-        return json_response({"said": await self._run_swarmctl_under_lock(*await self._parse_request(request, "plan"))})
+        return await self._run_queued(request, *await self._parse_request(request, "plan"))
 
     async def deploy(self, request: web.Request) -> web.StreamResponse:
         """Deploy a stack file, and return when the cluster has accepted it.
@@ -49,26 +53,20 @@ class StackHandlers:
         The deployment completes even if the user leaves the dashboard.
         """
         arguments, file = await self._parse_request(request, "deploy", "--detach")
-        return json_response(
-            {"said": await asyncio.shield(self._owner.spawn("deploy", self._run_swarmctl_under_lock(arguments, file)))}
-        )
+        return await asyncio.shield(self._owner.spawn("deploy", self._run_queued(request, arguments, file)))
 
     async def remove(self, request: web.Request) -> web.StreamResponse:
         """Remove a stack and its objects."""
         with read_object_strictly(await read_json_body(request)) as body:
             arguments = ("stack", "rm", _validate_name(body.get_str("stack"), "stack"))
-        return json_response(
-            {"said": await asyncio.shield(self._owner.spawn("remove", self._run_swarmctl_under_lock(arguments)))}
-        )
+        return await asyncio.shield(self._owner.spawn("remove", self._run_queued(request, arguments)))
 
     async def schedule_volume_backup(self, request: web.Request) -> web.StreamResponse:
         """Schedule backups of a volume, and run the first one immediately."""
         with read_object_strictly(await read_json_body(request)) as body:
             flags = (f"--{each}={body.get_str(each)}" for each in ("to", "schedule", "schedule-time-zone"))
             arguments = ("volume", "backup", "--detach", *flags, _validate_name(body.get_str("volume"), "volume"))
-        return json_response(
-            {"said": await asyncio.shield(self._owner.spawn("backup", self._run_swarmctl_under_lock(arguments)))}
-        )
+        return await asyncio.shield(self._owner.spawn("backup", self._run_queued(request, arguments)))
 
     async def _parse_request(self, request: web.Request, *subcommand: str) -> tuple[tuple[str, ...], str]:
         """Return the command's arguments and the stack file for its standard input."""
@@ -80,9 +78,12 @@ class StackHandlers:
         more = ("--prune",) if prune else ()
         return ("stack", *subcommand, "--no-environment", "--compose-file", "-", *more, name), file
 
-    async def _run_swarmctl_under_lock(self, arguments: tuple[str, ...], file: str = "") -> str:
-        async with self._lock:
-            return await self._run_swarmctl(arguments, file)
+    async def _run_queued(self, request: web.Request, arguments: tuple[str, ...], file: str = "") -> web.Response:
+        caller = self._context.require_caller(request)
+        pool, lock = self._queues[caller.role]
+        with pool.hold(caller.name):
+            async with lock:
+                return json_response({"said": await self._run_swarmctl(arguments, file)})
 
     async def _run_swarmctl(self, arguments: tuple[str, ...], file: str) -> str:
         """Return the output of ``swarmctl``, with its warnings first. Raises BadRequest with its error message."""

@@ -14,6 +14,7 @@ from swarmbus.client.connection import IN_NAME_OF
 from swarmbus.client.watch import ObjectChange, changes_of
 from swarmbus.kit.errors import SwarmError, Unauthenticated
 from swarmbus.kit.messages.control import WatchObjects
+from swarmbus.kit.model.security.shared_pool import SharedPool
 from swarmbus.kit.model.specs import TaskSpec
 from swarmbus.kit.model.states import LogStream
 from swarmbus.kit.runtime.log import Log
@@ -27,6 +28,8 @@ from swarmbus.web.shell.context import HandlerContext, get_by_ref, parse_bool_qu
 
 ACCESS_CHECK_S = 2.0
 """Interval for checking that a user with an open stream still has access."""
+ANONYMOUS_POOL_SIZE = 128
+"""Clients without a token count as one user. The gateway can't limit them, because their requests name no user."""
 MULTIPLEXED_SINCE = (1, 42)
 LOG = Log("http")
 
@@ -35,6 +38,7 @@ class StreamHandlers:
     def __init__(self, context: HandlerContext) -> None:
         self._context = context
         self._tasks: set[asyncio.Task[object]] = set()
+        self._anonymous = SharedPool("streams without a token", ANONYMOUS_POOL_SIZE)
         self.owner = TaskOwner("http")
         """Owns work that continues after its client disconnects."""
 
@@ -56,7 +60,8 @@ class StreamHandlers:
         self._tasks.add(task)
         access = self.owner.spawn("access", self._close_when_access_ends(request)) if IN_NAME_OF.get() else None
         try:
-            yield
+            with self._anonymous.hold("" if self._context.get_caller(request) is None else None):
+                yield
         except ConnectionError:
             pass  # The client has disconnected.
         except SwarmError as error:

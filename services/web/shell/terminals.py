@@ -15,8 +15,10 @@ from msgspec import Struct
 from swarmbus.client.connection import IN_NAME_OF
 from swarmbus.client.task_exec import ExecSession
 from swarmbus.kit.errors import NotFound, ResourceExhausted, SwarmError
+from swarmbus.kit.messages.control import CallerInfo
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.security.shared_pool import is_within_share
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.spec.json import read_object_strictly
 from swarmbus.web.shell.context import HandlerContext, get_by_ref, json_response, read_json_body
@@ -28,6 +30,7 @@ ENVIRONMENT = ("TERM=xterm-256color",)
 TICKET_BYTES = 24
 TICKET_S = 30.0
 TICKETS_MAX = 100
+"""The number of unused tickets that the users of each role share."""
 SIDE_MAX = 1000
 """Maximum number of rows or columns in a terminal."""
 HEARTBEAT_S = 25.0
@@ -44,6 +47,7 @@ class TerminalResizeMessage(Struct, frozen=True):
 class _TerminalSessionTicket(Struct, frozen=True):
     task: TaskId
     until: float
+    caller: CallerInfo
     in_name_of: bytes
     """The user who requested the ticket. The terminal runs with that user's permissions."""
 
@@ -61,10 +65,12 @@ class TerminalHandlers:
         task = (await get_by_ref("task", ref, self._context.client.tasks.get)).task
         now = self._context.clock.monotonic()
         self._tickets = {name: each for name, each in self._tickets.items() if each.until > now}
-        if len(self._tickets) >= TICKETS_MAX:
+        caller = self._context.require_caller(request)
+        owners = [each.caller.name for each in self._tickets.values() if each.caller.role is caller.role]
+        if not is_within_share(owners.count(caller.name), len(owners), TICKETS_MAX):
             raise ResourceExhausted("too many terminals are being opened: try again in half a minute")
         ticket = self._context.ids.generate_secret("ticket", TICKET_BYTES).hex()
-        self._tickets[ticket] = _TerminalSessionTicket(task.id, now + TICKET_S, IN_NAME_OF.get())
+        self._tickets[ticket] = _TerminalSessionTicket(task.id, now + TICKET_S, caller, IN_NAME_OF.get())
         return json_response({"ticket": ticket}, status=201)
 
     async def open(self, request: web.Request) -> web.StreamResponse:
@@ -72,6 +78,7 @@ class TerminalHandlers:
         if ticket is None or ticket.until <= self._context.clock.monotonic():
             raise NotFound("the terminal session's ticket does not exist or has expired: request a new one")
         IN_NAME_OF.set(ticket.in_name_of)
+        self._context.set_caller(request, ticket.caller)
         terminal = web.WebSocketResponse(heartbeat=HEARTBEAT_S)
         async with self._streams.open(request, terminal):
             await terminal.prepare(request)

@@ -319,3 +319,10 @@ def test_operator_cannot_change_or_reuse_authentication_of_service_requiring_adm
             CreateServiceRequest(spec=build_spec("forward-auth=ops_console:80")),
             *build_admin_service("http"),
         )
+
+
+def test_basic_auth_route_names_its_stack() -> None:
+    spec = build_spec("basic-auth=shop_users")
+    spec = replace(spec, annotations=replace(spec.annotations, labels={STACK_LABEL: "shop"}))
+    (route,) = RouteTableBuilder(build_state(build_secret(), build_service(spec))).build_full_table().routes
+    assert route.stack == "shop"

@@ -24,3 +24,5 @@ class HttpPolicySettings(NamedTuple):
     """The custom error page. Each character represents one byte."""
     maintenance: bool = False
     sticky_cookie: bool = False
+    stack: str = ""
+    """The stack whose share of password checks the route uses."""

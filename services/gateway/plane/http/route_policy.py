@@ -202,7 +202,8 @@ class RoutePolicy:
         is_valid = checker.get_cached_result(key)
         if is_valid is None:
             on_result = partial(self._finish_basic_login, admission, user)
-            if not checker.start_check(key, password, password_hash, admission.client_ip, on_result):
+            stack, client = self._settings.stack, admission.client_ip
+            if not checker.start_check(key, password, password_hash, on_result, stack=stack, client=client):
                 raise too_many_requests_response(1)
             admission.defer(partial(checker.cancel_check, key, on_result))
         elif is_valid and user in hashes:

@@ -5,6 +5,7 @@ Invariants:
 - Concurrent requests with the same credentials share one check, and later ones use its cached result.
 - A result is cached under a keyed hash of the password and its bcrypt hash, so a changed hash invalidates it.
 - Failed logins never evict successful ones from the cache.
+- Each stack has a share of the queue, and stacks take turns, so a slow hash delays other stacks' logins only briefly.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from typing import NamedTuple
 from swarmbus.gateway.plane.resources.optional_packages import import_installed
 from swarmbus.gateway.plane.transport.loop import READ, EpollEventLoop
 
-PENDING_MAX = 32
+PENDING_MAX = 64
 PENDING_PER_CLIENT_MAX = 4
 CACHED_MAX = 4096
 """The maximum number of cached results of each kind. The oldest is evicted first."""
@@ -29,7 +30,9 @@ OnResult = Callable[[bool], None]
 
 
 class _PendingCheck(NamedTuple):
+    stack: str
     client: str
+    turn: int
     waiters: dict[OnResult, None]
 
 
@@ -41,7 +44,7 @@ class PasswordChecker:
         self._secret = secrets.token_bytes(32)
         self._cached: dict[bool, dict[bytes, None]] = {True: {}, False: {}}
         self._pending: dict[bytes, _PendingCheck] = {}
-        self._jobs: queue.SimpleQueue[tuple[bytes, bytes, bytes]] = queue.SimpleQueue()
+        self._jobs: queue.PriorityQueue[tuple[int, bytes, bytes, bytes]] = queue.PriorityQueue()
         self._results: queue.SimpleQueue[tuple[bytes, bool]] = queue.SimpleQueue()
         self._wakeup = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         loop.watch_fd(self._wakeup, self._deliver_results, READ)
@@ -57,14 +60,20 @@ class PasswordChecker:
     def get_cached_result(self, key: bytes) -> bool | None:
         return True if key in self._cached[True] else False if key in self._cached[False] else None
 
-    def start_check(self, key: bytes, password: bytes, password_hash: str, client: str, on_result: OnResult) -> bool:
+    def start_check(
+        self, key: bytes, password: bytes, password_hash: str, on_result: OnResult, *, stack: str, client: str
+    ) -> bool:
         """Queue a check, and return whether the queue had space. ``on_result`` runs later on the event loop."""
         if key not in self._pending:
-            from_client = sum(each.client == client for each in self._pending.values())
-            if len(self._pending) >= PENDING_MAX or from_client >= PENDING_PER_CLIENT_MAX:
+            # Count a client separately for each stack, because a stack's trusted proxy can claim any address.
+            own = [each for each in self._pending.values() if each.stack == stack]
+            from_client = sum(each.client == client for each in own)
+            # The share is that of ``SharedPool``, which the data plane can't import because it depends on msgspec.
+            if from_client >= PENDING_PER_CLIENT_MAX or len(own) >= PENDING_MAX - len(self._pending):
                 return False
-            self._pending[key] = _PendingCheck(client, {})
-            self._jobs.put((key, password, password_hash.encode()))
+            turn = 1 + (own[-1].turn if own else min((each.turn for each in self._pending.values()), default=0))
+            self._pending[key] = _PendingCheck(stack, client, turn, {})
+            self._jobs.put((turn, key, password, password_hash.encode()))
         self._pending[key].waiters[on_result] = None
         return True
 
@@ -74,7 +83,7 @@ class PasswordChecker:
 
     def _run_checks(self) -> None:
         while True:
-            self._results.put(self._run_check(*self._jobs.get()))
+            self._results.put(self._run_check(*self._jobs.get()[1:]))
             os.eventfd_write(self._wakeup, 1)
 
     def _run_check(self, key: bytes, password: bytes, password_hash: bytes) -> tuple[bytes, bool]:

@@ -1,0 +1,64 @@
+"""Runs one listener on loopback under a memory limit, until standard input closes. Arguments: KIND DIRECTORY.
+
+Prints the port and the CURVE key.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import resource
+import sys
+import threading
+from pathlib import Path
+
+from swarmbus.addons.volume_backups.restic_rest_server import RepositoryServer
+from swarmbus.gateway.shell.dns import DnsServer
+from swarmbus.kit.bus.ports import parse_address
+from swarmbus.kit.bus.zmq import ZmqBus
+from swarmbus.kit.runtime.clock import SystemClock
+from swarmbus.kit.runtime.telemetry.http_server import HttpListener, PageResponse
+from tests.support.buses import Handlers
+from tests.support.pki import Authority
+from tests.support.ports import free_remote_api
+from tests.support.web_harness import WebHarness
+
+HOST = "127.0.0.1"
+MEMORY_BYTES_MAX = 1 << 30
+
+
+async def show_page(path: str) -> PageResponse:
+    return PageResponse(path)
+
+
+async def listen(kind: str, directory: Path, bus: ZmqBus) -> int:
+    if kind == "join":
+        return parse_address((await bus.open_public_endpoint(HOST, 0, b"roots")).endpoint).port
+    if kind == "curve":
+        return parse_address((await bus.listen_remote(HOST, 0, Handlers().table())).endpoint).port
+    if kind in {"tcp", "https"}:
+        address = free_remote_api()
+        await asyncio.to_thread(WebHarness, directory, f"{kind}://{address}")
+        return parse_address(address).port
+    if kind == "store":
+        store = RepositoryServer(0, directory, b"password")
+        threading.Thread(target=store.serve_forever).start()
+        return store.server_port
+    server = DnsServer(tuple, random.Random(0)) if kind == "dns" else HttpListener(kind, show_page)
+    await server.open(HOST, 0)
+    return server.port
+
+
+async def main() -> None:
+    bus = ZmqBus(Authority().manager(), clock=SystemClock())
+    print(await listen(sys.argv[1], Path(sys.argv[2]), bus), bus.identity.public_key.hex(), flush=True)  # noqa: T201
+    await asyncio.to_thread(sys.stdin.read)
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    threading.stack_size(1 << 20)  # Unused stack space counts toward the limit.
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
+    asyncio.run(main())
