@@ -195,10 +195,10 @@ GUARDS = (
         "shell/test_read_only_http_server.py",
     ),
     _guard(
-        "web/core/redaction.py",
+        "web/shell/context.py",
         "environment variable values are not redacted",
-        "        case list() if key in _LINES:",
-        "        case list() if False:",
+        "None if self.has_write_access(request) else",
+        "None if True else",
         "shell/test_web_access_control.py",
     ),
     _guard(
@@ -233,8 +233,8 @@ GUARDS = (
     _guard(
         "cli/formatting/redaction.py",
         "a support bundle contains label values",
-        'VALUE_KEYS = frozenset({"labels", ',
-        "VALUE_KEYS = frozenset({",
+        'key == "labels"',
+        "False",
         "unit/cli/test_redaction.py",
     ),
     _guard(

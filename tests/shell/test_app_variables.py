@@ -13,9 +13,9 @@ from msgspec.structs import replace
 
 from swarmbus import Client, deploy_stack
 from swarmbus.cli.swarmctl import main
-from swarmbus.gateway.core.authorization.redaction import redact_for_role
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied
 from swarmbus.kit.messages import secrets_configs
+from swarmbus.kit.messages.redaction import redact_for_role
 from swarmbus.kit.model.objects import Config
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ConfigSpec, SecretSpec, TaskSpec

@@ -333,10 +333,10 @@ async def wait_for_leader(swarm: DispatcherHarness) -> None:
 
 @asynccontextmanager
 async def house(
-    directory: Path, *, period_s: float = 5.0, store: OneMemberStore | None = None
+    directory: Path, *, period_s: float = 5.0, store: OneMemberStore | None = None, network: MemoryNetwork | None = None
 ) -> AsyncIterator[DispatcherHarness]:
     """Run a dispatcher that leads a cluster without nodes. ``store`` can contain existing state."""
-    network = MemoryNetwork()
+    network = network or MemoryNetwork()
     bus = MemoryBus(network, process="dispatcher")
     settings = DispatcherSettings(state_dir=directory)
     store = store or OneMemberStore("manager")

@@ -134,14 +134,15 @@ class OneMemberStore:
                 await self._changes.wait()
 
     async def _watch(self, context: Context, request: store.WatchRequest) -> AsyncIterator[store.WatchItem]:
-        seen = request.version
+        seen, tables = request.version, frozenset(request.tables or TYPES)
         if seen < self._first or seen == 0:
             seen = self.state.version
-            for item in iter_full_state_watch_items(self.state.take_snapshot(), frozenset(TYPES)):
+            for item in iter_full_state_watch_items(self.state.take_snapshot(), tables):
                 yield item
         while True:
             while seen < self.state.version:
                 changes, origin = self._log[seen - self._first]
+                changes = tuple(each for each in changes if each.table in tables)
                 seen += 1
                 for part in split_watch_item(store.WatchItem(version=seen, changes=changes, origin=origin)):
                     yield part

@@ -12,10 +12,10 @@ from swarmbus.cli import supervisor
 from swarmbus.cli.framework.command_registry import GROUPS, CommandGroup, build_command_parser
 from swarmbus.cli.framework.help_pages import EXAMPLES, wrap_example_command
 from swarmbus.gateway.core import discovery
-from swarmbus.gateway.core.authorization import redaction
 from swarmbus.gateway.core.authorization.role_permissions import MINIMUM_ROLE
 from swarmbus.gateway.core.authorization.stack_permissions import RULES
 from swarmbus.kit.lifecycle.settings import ENVIRONMENT_PREFIX
+from swarmbus.kit.messages import redaction
 from swarmbus.kit.messages.routes import IngressStatus
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.runtime.telemetry import metrics
@@ -143,7 +143,7 @@ def roles_page() -> str:
     """Return the page that lists the API methods of each role."""
     descriptions = {
         UserRole.VIEWER: "A viewer has read-only access. Responses omit the values of the fields "
-        + ", ".join(f"`{name}`" for name in sorted(redaction._VALUES))
+        + ", ".join(f"`{name}`" for name in sorted(redaction.SENSITIVE_FIELDS))
         + ", the contents of secrets and configs, and join tokens. A viewer can call these methods:",
         UserRole.OPERATOR: "An operator has a viewer's permissions and can also see values. Only admins can manage a service, secret, volume, or task that has "
         "[host access](../concepts/security.md#operator-permissions). An operator can also call these methods:",

@@ -16,9 +16,9 @@ import swarmbus
 from swarmbus.agent.core.driver_results import Exit
 from swarmbus.dispatcher.core.orchestrator.dependencies import WAITING
 from swarmbus.dispatcher.core.sessions.exec_broker import describe_exec_action
-from swarmbus.gateway.core.authorization.redaction import _redact_exec_command
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.messages.exec import RunCommand
+from swarmbus.kit.messages.redaction import _redact_exec_command
 from swarmbus.kit.model.objects import NO_DISK_SPACE_MESSAGE, TaskStatus
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import format_failure_cause
@@ -36,7 +36,7 @@ DOCKER_ERRORS = "web/core/errors.py"
 
 # Maps text to the files that produce or parse it. ^ and $ mark the start and end of a string, and {} is a placeholder.
 FROZEN = {
-    "^exec: runs $": ["gateway/core/authorization/redaction.py"],
+    "^exec: runs $": ["kit/messages/redaction.py"],
     "^ in stacks$": ["kit/model/security/users.py"],
     "^(withheld)$": ["kit/model/security/secret_fingerprints.py"],
     "^restarting, expected by $": [NODE_STATUS],

@@ -1,7 +1,7 @@
 """Redacts sensitive values before they leave the cluster in a support bundle. This module does no I/O.
 
 Invariant: the output never contains join tokens, credentials, keys, the contents of configs and resources, the values
-of environment variables, labels, or driver options, command arguments, HTTP headers, or logins in URLs. Names, numbers,
+of environment variables, labels, driver options, or HTTP headers, command arguments, or logins in URLs. Names, numbers,
 and states are kept.
 """
 
@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
+from swarmbus.kit.messages.redaction import SENSITIVE_FIELDS, redact_field
 from swarmbus.kit.model.languages.flatten import REDACTED, REGISTRY_AUTH
 
 SECRET_KEYS = frozenset(
@@ -23,19 +24,9 @@ SECRET_KEYS = frozenset(
         "join_tokens",
         "certificate",
         "public_key",
-        "before",
-        "after",
     }
 )
 """Fields that are redacted entirely."""
-VALUE_KEYS = frozenset({"labels", "options", "driver_options", "volume_driver_options", "context", "metrics"})
-"""Mappings whose keys are kept and whose values are redacted."""
-LINE_KEYS = frozenset({"env"})
-"""Fields that contain lists of ``NAME=value`` entries. The names are kept and the values are redacted."""
-COMMAND_KEYS = frozenset({"command", "test"})
-"""Argument lists of which only the first item (the executable, or the health check type) is kept."""
-ARGUMENT_KEYS = frozenset({"args", "request_headers", "response_headers"})
-"""Lists of arguments or HTTP headers that are redacted entirely."""
 _LOGIN = re.compile(r"(?<=:)//[^/\s@]+@")
 """The user name and optional password in a URL such as ``https://ana:secret@ca.example``."""
 
@@ -47,14 +38,8 @@ def redact_secrets(value: Any, key: str = "") -> Any:
     """
     if key in SECRET_KEYS and value:
         return REDACTED
-    if key in LINE_KEYS and isinstance(value, list):
-        return [f"{str(line).partition('=')[0]}={REDACTED}" for line in value]
-    if key in COMMAND_KEYS and isinstance(value, list):
-        return [*value[:1], *([REDACTED] if len(value) > 1 else [])]
-    if key in ARGUMENT_KEYS and isinstance(value, list):
-        return [REDACTED] * bool(value)
-    if key in VALUE_KEYS and isinstance(value, dict):
-        return dict.fromkeys(value, REDACTED)
+    if value and (key in SENSITIVE_FIELDS or key == "labels"):
+        return redact_field(key, value, REDACTED)
     if isinstance(value, dict):
         return {name: redact_secrets(each, name) for name, each in value.items()}
     if isinstance(value, list):

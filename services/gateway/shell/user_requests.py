@@ -13,12 +13,6 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from typing import Any, TypeVar
 
-from swarmbus.gateway.core.authorization.redaction import (
-    may_have_fingerprints,
-    needs_no_redaction,
-    redact_for_role,
-    without_system_fingerprints,
-)
 from swarmbus.gateway.shell.proxy import ApiProxy, ProxiedApiRequest
 from swarmbus.gateway.shell.stack_requests import QUERY_TIMEOUT_S, StackScopedRequestHandler
 from swarmbus.kit.bus.api import Meta
@@ -26,6 +20,12 @@ from swarmbus.kit.bus.requests import may_lack_multipart
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages import control, diagnosis, secrets_configs, volumes
 from swarmbus.kit.messages.method import Call, Feed
+from swarmbus.kit.messages.redaction import (
+    may_have_fingerprints,
+    needs_no_redaction,
+    redact_for_role,
+    without_system_fingerprints,
+)
 from swarmbus.kit.model.security.system_secrets import find_system_secrets
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.value import Value

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from swarmbus.kit.model.value import Value
 
+METRIC_LABEL = "swarmbus.metric."
+"""The prefix of the labels that hold metric commands in Docker's JSON."""
+
 
 class ScaleTarget(Value, frozen=True, kw_only=True):
     """The load per task that autoscaling aims for."""

@@ -14,6 +14,8 @@ STACK_LABEL: Final = "com.docker.stack.namespace"
 This is Docker's label, so Docker's tools recognize it.
 """
 
+DEPLOYED_LABEL = "swarmbus.deployed"
+"""The label with a hash of the spec that a service was last deployed with."""
 SHARED_LABEL: Final = "swarmbus.shared"
 """The label that shares a network, secret, config, or volume with stacks that don't own it.
 

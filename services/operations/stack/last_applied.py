@@ -15,25 +15,25 @@ from msgspec.structs import replace
 
 from swarmbus.kit.model.ids import ConfigId, NetworkId, SecretId
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.stacks import DEPLOYED_LABEL
 from swarmbus.kit.model.workloads.app_variables import without_app_variables
 from swarmbus.operations.stack.versions import PLATFORMS, PROGRAM, VERSIONS
 
-DEPLOYED: Final = "swarmbus.deployed"
-_INTERNAL_LABELS: Final = frozenset({DEPLOYED, PLATFORMS, PROGRAM, VERSIONS})
+_INTERNAL_LABELS: Final = frozenset({DEPLOYED_LABEL, PLATFORMS, PROGRAM, VERSIONS})
 """Labels that deployments set for their own bookkeeping."""
 _FINGERPRINT_LENGTH: Final = 16
 
 
 def with_fingerprint(spec: ServiceSpec, fingerprint: str) -> ServiceSpec:
     """Return the spec with the given fingerprint label. An empty fingerprint removes the label."""
-    labels = {name: value for name, value in spec.annotations.labels.items() if name != DEPLOYED}
-    labels |= {DEPLOYED: fingerprint} if fingerprint else {}
+    labels = {name: value for name, value in spec.annotations.labels.items() if name != DEPLOYED_LABEL}
+    labels |= {DEPLOYED_LABEL: fingerprint} if fingerprint else {}
     return replace(spec, annotations=replace(spec.annotations, labels=labels))
 
 
 def get_stored_fingerprint(spec: ServiceSpec) -> str:
     """Return the last deployment's fingerprint, or an empty string if swarmbus never deployed the service."""
-    return spec.annotations.labels.get(DEPLOYED, "")
+    return spec.annotations.labels.get(DEPLOYED_LABEL, "")
 
 
 def compute_fingerprint(spec: ServiceSpec) -> str:

@@ -25,7 +25,7 @@ from swarmbus.kit.model.languages.scaling_syntax import (
     parse_target_value,
 )
 from swarmbus.kit.model.languages.value_parsing import format_duration, parse_duration_s, parse_int, reject_value
-from swarmbus.kit.model.scaling_specs import Autoscale
+from swarmbus.kit.model.scaling_specs import METRIC_LABEL, Autoscale
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.scaling import get_active_autoscale, with_autoscale
 
@@ -35,7 +35,7 @@ MAX: Final = f"{AUTOSCALE}max"
 TARGET: Final = f"{AUTOSCALE}target."
 DELAY: Final = f"{AUTOSCALE}scale-down-delay"
 PINNED: Final = f"{AUTOSCALE}pinned"
-METRIC: Final = "swarmbus.metric."
+METRIC: Final = METRIC_LABEL
 CANARY: Final = "swarmbus.update.canary"
 _DEFAULTS: Final = Autoscale(max_replicas=1)
 _OPTIONAL: Final = (DELAY, PINNED, CANARY)

@@ -169,7 +169,7 @@ def _create_auth_middleware(context: HandlerContext) -> Middleware:
             response = json_response({"message": text}, status=status)
         except web.HTTPException as error:
             response = json_response({"message": error.reason}, status=error.status)
-        return await encode_response(response, is_authorized=context.has_write_access(request))
+        return await encode_response(response)
 
     return authorize_and_handle
 

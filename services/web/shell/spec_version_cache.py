@@ -11,7 +11,7 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from swarmbus.client.connection import IN_NAME_OF
+from swarmbus.client.connection import IN_NAME_OF, REDACT_REPLY
 from swarmbus.kit.errors import Conflict
 from swarmbus.kit.model.objects import Node, Service
 
@@ -30,6 +30,8 @@ class SpecVersionCache:
         """
 
     def record(self, current: Node | Service) -> None:
+        if REDACT_REPLY.get():  # An anonymous client has the same key as a client with the listener's token.
+            return
         self._specs[IN_NAME_OF.get(), current.id, current.meta.version] = current.spec
         if len(self._specs) > SPECS_MAX:
             self._specs.popitem(last=False)

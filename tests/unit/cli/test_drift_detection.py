@@ -14,7 +14,7 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Replicated, SecretReference, ServiceSpec
 from swarmbus.kit.state.tables import Table, encode_object
 from swarmbus.operations.stack.drift import REPLACED, STAYS, UNDONE, detect_manual_changes
-from swarmbus.operations.stack.last_applied import DEPLOYED, compute_fingerprint, get_stored_fingerprint
+from swarmbus.operations.stack.last_applied import compute_fingerprint, get_stored_fingerprint
 from swarmbus.operations.stack.plan import (
     DeploymentPlan,
     ManualChange,
@@ -156,7 +156,7 @@ def test_no_drift_is_reported_when_service_was_not_changed_manually() -> None:
     history = ServiceHistory()
     step = history.deploy(read())
     assert step.spec is not None
-    assert not any(DEPLOYED in each.field for each in history.plan(read("x:2")).differences)
+    assert not any("swarmbus.deployed" in each.field for each in history.plan(read("x:2")).differences)
     assert history.plan(read()).verb is PlanAction.LEAVE
     assert history.manual_changes(read("x:2")) == []
 

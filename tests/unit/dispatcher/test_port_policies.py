@@ -20,7 +20,6 @@ from swarmbus.dispatcher.core.control.secrets_configs import (
 )
 from swarmbus.dispatcher.core.control.services import create_service, update_service
 from swarmbus.dispatcher.core.sessions.routes import RouteTableBuilder, filter_table_for_node
-from swarmbus.gateway.core.authorization.redaction import redact_for_role
 from swarmbus.gateway.core.discovery import render_traefik_config
 from swarmbus.gateway.core.dns import Zone
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied
@@ -29,6 +28,7 @@ from swarmbus.kit.messages.control import CreateServiceRequest, UpdateServiceReq
 from swarmbus.kit.messages.deployments import CheckDeploymentRequest, PlannedSecret
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.messages.quotas import PlannedService
+from swarmbus.kit.messages.redaction import redact_for_role
 from swarmbus.kit.messages.routes import Backend, Route, RouteTable
 from swarmbus.kit.model.ids import ConfigId, NodeId, SecretId, ServiceId, TaskId
 from swarmbus.kit.model.networking.ingress import find_port_sharing_conflict, get_effective_ports

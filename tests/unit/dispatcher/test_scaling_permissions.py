@@ -9,9 +9,9 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
-from swarmbus.gateway.core.authorization.redaction import redact_for_role
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied
 from swarmbus.kit.messages.control import UPDATE_SERVICE, UpdateServiceRequest
+from swarmbus.kit.messages.redaction import redact_for_role
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.ingress_specs import HttpConfig, IngressConfig
 from swarmbus.kit.model.objects import CanaryStatus, Secret, Service, UpdateStatus

@@ -7,12 +7,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from swarmbus.cli.formatting import redaction
-from swarmbus.gateway.core.authorization.redaction import _VALUES, needs_no_redaction, redact_for_role
 from swarmbus.gateway.core.authorization.role_permissions import MINIMUM_ROLE
 from swarmbus.kit.messages.control import ClusterReply, ObjectEvent, ObjectEvents, ServiceList, TaskList
 from swarmbus.kit.messages.diagnosis import HistoryReply
 from swarmbus.kit.messages.logs import LogBatch
+from swarmbus.kit.messages.redaction import needs_no_redaction, redact_for_role
 from swarmbus.kit.messages.registry import METHODS
 from swarmbus.kit.model.extensions import ResourceSpec
 from swarmbus.kit.model.ids import ClusterId, ConfigId, ResourceId, SecretId, ServiceId
@@ -106,13 +105,6 @@ def test_response_types_without_sensitive_fields_skip_redaction() -> None:
         if method.name in MINIMUM_ROLE:
             for role in UserRole:  # the fields of every response type must be resolvable
                 needs_no_redaction(role, getattr(method, "reply", None) or method.item)
-
-
-def test_viewer_redaction_hides_every_field_that_support_bundles_redact() -> None:
-    """Cluster keys never appear in a response, and certificates are public."""
-    redacted_keys = redaction.SECRET_KEYS | redaction.LINE_KEYS | redaction.COMMAND_KEYS | redaction.ARGUMENT_KEYS
-    not_applicable = {"ca_key", "signing_ca_key", "unlock_key", "join_tokens", "certificate", "public_key"}
-    assert (redacted_keys | redaction.VALUE_KEYS) - not_applicable - {"labels"} == set(_VALUES)
 
 
 def test_fingerprint_of_rejected_config_is_hidden_from_viewer_role() -> None:

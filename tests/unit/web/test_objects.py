@@ -45,7 +45,6 @@ from swarmbus.web.core import to_docker
 from swarmbus.web.core.attachments import NetworkAddressFormatter
 from swarmbus.web.core.dashboard_state import build_dashboard_state
 from swarmbus.web.core.from_docker import parse_swarm_spec
-from swarmbus.web.core.redaction import REDACTED, has_redacted_values, redact
 
 
 def test_desired_task_count_of_global_job_excludes_completed_tasks() -> None:
@@ -162,21 +161,3 @@ def test_node_addr_has_no_port_or_brackets(remote: str, expected: str) -> None:
         node_id=NodeId("n"), cluster_id=ClusterId("c"), role=Role.WORKER, certificates_dir="", remote_addr=remote
     )
     assert to_docker.build_swarm_info(facts, None, ())["NodeAddr"] == expected
-
-
-def test_redaction_preserves_document_structure() -> None:
-    container = {"Env": ["A=1", "B"], "Command": ["sh", "-c", "x"], "Args": ["y"], "Labels": {"tier": "front"}}
-    document = redact({"Spec": [{"ContainerSpec": container, "Replicas": 3, "DriverConfig": {"Options": {"o": "z"}}}]})
-    assert document["Spec"][0] == {
-        "ContainerSpec": {
-            "Env": [f"A={REDACTED}", f"B={REDACTED}"],
-            "Command": ["sh", REDACTED],
-            "Args": [REDACTED],
-            "Labels": {"tier": "front"},
-        },
-        "Replicas": 3,
-        "DriverConfig": {"Options": {"o": REDACTED}},
-    }
-    assert has_redacted_values(json.dumps(document).encode())
-    assert has_redacted_values(json.dumps(redact({"Data": "AAE="})).encode())
-    assert not has_redacted_values(json.dumps(container).encode())

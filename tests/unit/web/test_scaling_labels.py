@@ -11,9 +11,11 @@ from msgspec.structs import replace
 from swarmbus.client.watch import ObjectChange
 from swarmbus.dispatcher.core.permissions.reserved_labels import service_label_denial
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.messages.redaction import redact_for_role
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Meta, Service, UpdateStatus
 from swarmbus.kit.model.scaling_specs import Autoscale, CanaryStatus, CanaryStep, ScaleStatus, ScaleTarget
+from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Annotations, Replicated, ServiceSpec
 from swarmbus.kit.model.states import UpdateState
 from swarmbus.kit.state.tables import Table
@@ -23,7 +25,6 @@ from swarmbus.spec.docker.to_docker import service_spec
 from swarmbus.spec.scaling_warnings import find_scaling_warnings
 from swarmbus.web.core.attachments import NetworkAddressFormatter
 from swarmbus.web.core.events import build_docker_event
-from swarmbus.web.core.redaction import REDACTED, redact
 from swarmbus.web.core.spec_changes import describe_change_effects, diff_service_specs
 from swarmbus.web.core.to_docker import is_awaiting_canary_result, service_to_json
 
@@ -144,8 +145,8 @@ def test_invalid_scaling_label_is_rejected(labels: dict[str, str], message: str)
 
 
 def test_metric_command_is_redacted_for_anonymous_clients() -> None:
-    labels = redact(inspect(running(parse(LABELS), 2)))["Spec"]["Labels"]
-    assert labels == {**LABELS, f"{METRIC}jobs": REDACTED}
+    labels = inspect(redact_for_role(UserRole.VIEWER, running(parse(LABELS), 2)))["Spec"]["Labels"]
+    assert labels == {**LABELS, f"{METRIC}jobs": "(withheld)"}
 
 
 def test_dashboard_plan_describes_autoscaling_and_canary() -> None:

@@ -1,16 +1,17 @@
 """Redacts cluster objects by user role. Only admins see join tokens, and viewers don't see potentially sensitive
 values.
 
-Every response to a non-admin user passes through this module.
+The gateway applies this module to every response to a non-admin user. The web process applies it to everything that it
+reads for an anonymous client, who sees no more than a viewer.
 
 Invariant: a viewer never receives secrets, the contents of configs and resources, the values of environment variables,
-driver options, and HTTP headers, metric commands, or command arguments. Names, other labels, numbers, and states
-remain visible.
+driver options, and HTTP headers, metric commands, command arguments, or a hash of any of these. Names, other labels,
+numbers, and states remain visible.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Container, Mapping
 from functools import cache, partial
 from typing import Any, TypeVar, get_args
 
@@ -20,6 +21,8 @@ from swarmbus.kit.messages.control import ObjectEvent, ObjectEvents
 from swarmbus.kit.model.extensions import ResourceSpec
 from swarmbus.kit.model.networking.ingress import HEADER_OPTIONS, LABELS
 from swarmbus.kit.model.objects import JoinTokens
+from swarmbus.kit.model.scaling_specs import METRIC_LABEL
+from swarmbus.kit.model.security.credential_text import redact_credentials
 from swarmbus.kit.model.security.secret_fingerprints import (
     FINGERPRINT,
     REDACTED_FINGERPRINT,
@@ -28,7 +31,8 @@ from swarmbus.kit.model.security.secret_fingerprints import (
     without_fingerprints,
 )
 from swarmbus.kit.model.security.users import KIND, UserRole
-from swarmbus.kit.model.specs import ConfigSpec, SecretSpec, ServiceSpec
+from swarmbus.kit.model.specs import SecretSpec
+from swarmbus.kit.model.stacks import DEPLOYED_LABEL
 from swarmbus.kit.model.status.alerts import ADDRESS_OF, ALERT_KIND
 from swarmbus.kit.state.tables import Table, decode_object, encode_object
 
@@ -38,34 +42,49 @@ _EXEC_CAUSE_PREFIX = "exec: runs "
 """The prefix of an event cause that contains a command. See the dispatcher's ``describe_exec_action``."""
 
 
-def _redact_env(lines: tuple[str, ...]) -> tuple[str, ...]:
-    return tuple(f"{line.partition('=')[0]}={REDACTED_VALUE}" for line in lines)
-
-
-def _redact_command(args: tuple[str, ...]) -> tuple[str, ...]:
-    return (*args[:1], *([REDACTED_VALUE] if len(args) > 1 else []))
-
-
-def _redact_args(args: tuple[str, ...]) -> tuple[str, ...]:
-    return (REDACTED_VALUE,) if args else ()
-
-
-def _redact_options(options: Mapping[str, str]) -> dict[str, str]:
-    return dict.fromkeys(options, REDACTED_VALUE)
-
-
-def _redact_header_rules(rules: Iterable[str]) -> tuple[str, ...]:
-    parts = (rule.partition(":") for rule in rules)
-    return tuple(f"{name}: {REDACTED_VALUE}" if value.strip() else name + colon for name, colon, value in parts)
-
-
-def _redact_header_labels(labels: dict[str, str]) -> dict[str, str]:
-    redacted = {
-        key: "\n".join(_redact_header_rules(value.split("\n")))
-        for key, value in labels.items()
-        if key.startswith(LABELS) and key.rpartition(".")[2] in HEADER_OPTIONS
+SENSITIVE_FIELDS = frozenset(
+    {
+        "env", "command", "test", "args", "options", "driver_options", "volume_driver_options", "mount_flags",
+        "context", "metrics", "request_headers", "response_headers", "data", "payload", "registry_auth", "before",
+        "after",
     }
-    return labels | redacted if redacted else labels
+)  # fmt: skip
+"""The names of the model fields whose values are hidden from viewers."""
+_HASH_LABELS = frozenset({FINGERPRINT, REJECTED_FINGERPRINT_LABEL, DEPLOYED_LABEL})
+"""The labels with a hash of sensitive values, which a viewer could use to guess a weak password."""
+
+
+def redact_field(name: str, value: Any, placeholder: str = REDACTED_VALUE) -> Any:
+    """Return what may be shown of a non-empty sensitive field, which can also be in its JSON form."""
+    match name, value:
+        case _, dict():
+            return dict.fromkeys(value, placeholder)
+        case "env", [*lines]:
+            shown = [f"{line.partition('=')[0]}={placeholder}" for line in lines]
+        case "command" | "test", [executable, *arguments]:
+            shown = [executable, placeholder] if arguments else [executable]
+        case "request_headers" | "response_headers", [*rules]:
+            parts = (rule.partition(":") for rule in rules)
+            shown = [f"{header}: {placeholder}" if text.strip() else header + colon for header, colon, text in parts]
+        case _, [*_]:
+            shown = [placeholder]
+        case _:
+            return value[:0] if name in {"data", "payload", "registry_auth"} else placeholder
+    return type(value)(shown)
+
+
+def is_sensitive_label(key: str) -> bool:
+    """Return whether a label's value is hidden from viewers, on any type of object."""
+    is_header = key.startswith(LABELS) and key.rpartition(".")[2] in HEADER_OPTIONS
+    return is_header or key.startswith(METRIC_LABEL) or key in _HASH_LABELS
+
+
+def _redact_labels(labels: dict[str, str]) -> dict[str, str]:
+    shown = {key: value for key, value in labels.items() if key not in _HASH_LABELS}
+    for key in filter(is_sensitive_label, shown):
+        field = "request_headers" if key.startswith(LABELS) else "metrics"
+        shown[key] = "\n".join(redact_field(field, shown[key].split("\n")))
+    return shown
 
 
 def _redact_exec_command(cause: str) -> str:
@@ -74,26 +93,10 @@ def _redact_exec_command(cause: str) -> str:
 
 _CAUSE: Mapping[str, Callable[[Any], object]] = {"cause": _redact_exec_command}
 _VALUES: Mapping[str, Callable[[Any], object]] = {
-    "env": _redact_env,
-    "command": _redact_command,
-    "test": _redact_command,
-    "args": _redact_args,
-    "options": _redact_options,
-    "driver_options": _redact_options,
-    "volume_driver_options": _redact_options,
-    "context": _redact_options,
-    "metrics": _redact_options,
-    "request_headers": _redact_header_rules,
-    "response_headers": _redact_header_rules,
-    "data": lambda _: b"",
-    "payload": lambda _: b"",
-    "registry_auth": lambda _: "",
-    "before": lambda _: REDACTED_VALUE,
-    "after": lambda _: REDACTED_VALUE,
+    **{name: partial(redact_field, name) for name in SENSITIVE_FIELDS},
+    "labels": _redact_labels,
+    "url": redact_credentials,
 }
-"""The model fields that are hidden from viewers, each with the function that redacts it."""
-
-
 _ALWAYS_INSPECTED = frozenset({JoinTokens, ObjectEvent})
 """The record types that are inspected for every non-admin user."""
 
@@ -148,14 +151,6 @@ def _redact(value: Any, without_values: bool) -> Any:
         case ObjectEvent():
             redact_encoded = partial(_redact_encoded_object, Table(value.table), without_values=without_values)
             return msgspec.structs.replace(value, object=redact_encoded(value.object), old=redact_encoded(value.old))
-        case SecretSpec() | ConfigSpec() if without_values:
-            # Remove the hash of the data, because a viewer could use the hash to guess a weak password.
-            labels = without_fingerprints(value.annotations.labels)
-            named = msgspec.structs.replace(value.annotations, labels=labels)
-            return _redact_fields(msgspec.structs.replace(value, annotations=named), without_values)
-        case ServiceSpec() if without_values:
-            named = msgspec.structs.replace(value.annotations, labels=_redact_header_labels(value.annotations.labels))
-            return _redact_fields(msgspec.structs.replace(value, annotations=named), without_values)
         case ResourceSpec(kind=kind) if kind in {KIND, ALERT_KIND}:
             # Users and alerts need no redaction. A public key or token digest grants no access, and an alert's address
             # is stored in a secret.
@@ -164,6 +159,8 @@ def _redact(value: Any, without_values: bool) -> Any:
             return _redact_fields(value, without_values)
         case tuple():
             return tuple([_redact(each, without_values) for each in value])
+        case dict():
+            return {key: _redact(each, without_values) for key, each in value.items()}
         case _:
             return value
 
