@@ -209,6 +209,15 @@ def test_unread_request_body_does_not_reach_other_client(plane: SteppedPlane) ->
     assert plane.fetch() == plane.fetch(body="unread") == plane.fetch(body="unread") == "200 a"
 
 
+def test_clients_behind_trusted_proxy_do_not_share_task_connection_after_body(plane: SteppedPlane) -> None:
+    task = plane.add_task("a")
+    plane.route(HTTP._replace(trusted_proxies=["127.0.0.0/8"]), task)
+    proxy = plane.connect()
+    for address in ("192.0.2.1", "192.0.2.2") * 2:
+        assert plane.fetch("/", f"X-Forwarded-For: {address}", client=proxy, body="data") == "200 a"
+    assert task.accepted == 2
+
+
 def test_client_reuses_its_task_connection_for_requests_with_body(plane: SteppedPlane) -> None:
     task = plane.add_task("a")
     plane.route(HTTP, task)

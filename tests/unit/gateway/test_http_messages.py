@@ -55,8 +55,8 @@ def test_request_is_serialized_in_canonical_form() -> None:
     assert head == b"PUT /a HTTP/1.1\r\nX-y:z\r\nhost: b\r\ncontent-length: 03\r\n\r\n"
 
 
-def test_underscore_variants_of_reserved_headers_are_dropped() -> None:
-    data = b"GET / HTTP/1.1\r\nHost: a\r\nContent_Length: 5\r\nX_Forwarded-For: b\r\nX_Own: c\r\n\r\n"
+def test_punctuation_variants_of_reserved_headers_are_dropped() -> None:
+    data = b"GET / HTTP/1.1\r\nHost: a\r\nContent_Length: 5\r\nX_Forwarded-For: b\r\nX.Forwarded~For: b\r\nX_Own: c\r\n\r\n"
     request = reader(data).request()
     assert request is not None
     assert (request.known, request.lines) == ({b"host": b"a"}, b"\r\nX_Own: c")

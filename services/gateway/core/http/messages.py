@@ -51,11 +51,13 @@ _CONNECTION_AUTH = re.compile(rb"\r\n[Aa](?i:uthorization:[ \t]*+(?:ntlm|negotia
 _REQUEST_HEADERS = re.compile(_HEADERS)
 _RESPONSE = re.compile(rb"HTTP/([0-9]\.[0-9]) ([1-9][0-9]{2})(?: (" + _TEXT + rb"))?" + _HEADERS)
 _KNOWN_REQUEST_HEADERS = re.compile(
-    rb"(?i)\r\n(?=[cfhkptux])(" + b"|".join(FORWARDING_HEADERS + HOP_BY_HOP).replace(b"-", b"[-_]") + rb"):([^\r]*+)"
+    rb"(?i)\r\n(?=[cfhkptux])("
+    + b"|".join(FORWARDING_HEADERS + HOP_BY_HOP).replace(b"-", rb"[^a-z0-9:\r]")
+    + rb"):([^\r]*+)"
 )
 """Matches the request headers that the gateway interprets.
 
-It also matches ``_`` for ``-`` in their names, because CGI and WSGI treat the two as the same character.
+It also matches other punctuation for ``-`` in their names, because CGI, WSGI, and PHP convert it all to ``_``.
 """
 _KNOWN_RESPONSE_HEADERS = re.compile(rb"(?i)\r\n(?=[ckptu])(" + b"|".join(HOP_BY_HOP) + rb"):([^\r]*+)")
 """Matches the hop-by-hop headers of a response. The lookahead on the first letter only makes it faster."""
@@ -412,7 +414,7 @@ def _split_headers(wanted: re.Pattern[bytes], headers: bytes) -> tuple[dict[byte
     others = [next(parts)]
     for name, value, other in zip(parts, parts, parts, strict=True):
         name, value = name.lower(), value.strip(b" \t")
-        if b"_" not in name:
+        if name.replace(b"-", b"").isalnum():
             known[name] = known[name] + b", " + value if name in known else value
         others.append(other)
     lines = b"".join(others)

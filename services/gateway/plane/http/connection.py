@@ -153,7 +153,7 @@ class HttpConnection(HttpEndpoint):
 class TaskConnection(HttpConnection):
     """A connection to a task, which the worker's pool holds between requests."""
 
-    __slots__ = ("_pool", "reserved_for", "settings", "target")
+    __slots__ = ("_pool", "client_ip", "reserved_for", "settings", "target")
 
     def __init__(
         self,
@@ -167,6 +167,7 @@ class TaskConnection(HttpConnection):
         self._pool = connections.task_pool
         self.target = target
         self.reserved_for: object = None
+        self.client_ip = ""
         self.settings = settings
         """The route's settings when the connection was opened."""
         # Don't share a task connection between clients if it uses the PROXY protocol or transparent proxying, because

@@ -251,6 +251,7 @@ _NO_SERVICE = PortSettings()
 class HttpProxyFlow(ABC):
     __slots__ = (
         "_backend_request",
+        "_body_client_ip",
         "_client",
         "_connections",
         "_entry",
@@ -286,6 +287,7 @@ class HttpProxyFlow(ABC):
             format_date=info.format_date,
         )
         self._task: TaskConnection | None = None
+        self._body_client_ip = ""
         self._backend_request: HttpBackendDialer | None = None
         """The connection attempt to a task, while one is in progress."""
         self._entry: AccessLogEntry | None = None
@@ -684,8 +686,10 @@ class HttpProxyFlow(ABC):
             self._needs_task_since = connections.loop.now
         if target is None or not self._service.pool.is_eligible(target):
             target = self._choose_backend(exchanges.request, action.is_repeat)
+        if has_body := exchanges.request.length:
+            self._body_client_ip = self._info.get_client_ip(exchanges.request, exchanges.forwarding)
         if target is not None and not action.is_repeat:
-            task = connections.task_pool.take_reserved(target, self._info) if exchanges.request.length else None
+            task = connections.task_pool.take_reserved(target, self._info, self._body_client_ip) if has_body else None
             task = task or connections.task_pool.take(target, IDLE_S if exchanges.is_retryable else IDLE_REUSE_MAX_S)
             if task is not None:
                 target.open += 1
@@ -706,6 +710,7 @@ class HttpProxyFlow(ABC):
         assert task is not None, "a task has responded"
         task.owner = None
         task.reserved_for = self._info if task.has_sent_body else None
+        task.client_ip = self._body_client_ip
         self._connections.task_pool.add(task, self._service)
 
     def _write_access_log(self, log: WriteAccessLogAction) -> None:

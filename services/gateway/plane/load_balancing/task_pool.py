@@ -36,6 +36,8 @@ class PooledConnection(Protocol):
     may_read: bool
     reserved_for: object
     """The only client connection that may use this connection again, or None if any may."""
+    client_ip: str
+    """The client that sent the request body. A trusted proxy sends many clients' requests on one connection."""
 
     def is_quiet(self) -> bool:
         """Return whether the task has sent nothing, and hasn't closed the connection."""
@@ -96,10 +98,11 @@ class TaskConnectionPool:
         task.close()
         return None
 
-    def take_reserved(self, target: BackendTarget, client: object) -> Any:
+    def take_reserved(self, target: BackendTarget, client: object, client_ip: str) -> Any:
         """Remove and return a recent connection to a task that was kept for this client, or None."""
         for task, since in reversed(self._reserved.get(client, {}).items()):
-            if task.target is target and self._loop.now - since <= RESERVED_S and not target.ejected_until:
+            is_match = task.target is target and task.client_ip == client_ip
+            if is_match and self._loop.now - since <= RESERVED_S and not target.ejected_until:
                 self._remove(task)
                 return task
         return None
