@@ -23,7 +23,7 @@ from swarmbus.operations.ssh.addresses import NodeLogin, parse_ssh_target
 
 LOGINS_MAX = 10_000
 """The number of nodes to remember. The oldest entries are dropped first."""
-_REMOTE_HOST = re.compile(r"(?!127\.|::1$|localhost\b)[A-Za-z0-9:][\w.:-]*")
+_REMOTE_HOST = re.compile(r"(?!127\.|::1$|localhost\b)(?:[A-Za-z0-9][\w.-]*|(?:[0-9A-Fa-f]*:){2,}[0-9A-Fa-f.]*)")
 """Names and addresses that are safe to pass to ssh, and that can refer to another host."""
 
 
@@ -61,13 +61,14 @@ class KnownNodes(msgspec.Struct, kw_only=True):
             working._replace(target=target)
             for node in managers
             if node.id not in self.logins
-            for target in guess_targets(filter(_REMOTE_HOST.fullmatch, list_host_names(node)), working.target)
+            for target in guess_targets(list_host_names(node), working.target)
         ]
         return tuple(dict.fromkeys((working, *remembered, *guessed)))
 
 
 def list_host_names(node: Node) -> tuple[str, ...]:
-    return tuple(filter(None, dict.fromkeys((node.status.addr, node.description.hostname))))
+    """Return a node's address and host name, if they are safe to pass to ssh. The node itself reports them."""
+    return tuple(filter(_REMOTE_HOST.fullmatch, dict.fromkeys((node.status.addr, node.description.hostname))))
 
 
 def guess_targets(hosts: Iterable[str], like: str) -> list[str]:

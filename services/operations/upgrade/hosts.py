@@ -275,7 +275,7 @@ class NodeUpgrader:
                 self._hosts[node.id] = candidate, found[node.id]
                 return ""
             errors.append(f"the node is not running on {target}, or it runs in a container")
-        return f"{get_node_name(node)}: {', '.join(errors)}"
+        return f"{get_node_name(node)}: {', '.join(errors) or 'has no address or host name that ssh can use'}"
 
 
 def _read_package(path: str) -> bytes:

@@ -188,3 +188,8 @@ def test_node_needs_upgrade_when_dependency_differs_in_same_release() -> None:
     ):
         fleet._hosts[NodeId("w1")] = RemoteHost("w1"), running
         assert fleet.is_node_upgraded(node("w1")) is is_done
+
+
+@pytest.mark.parametrize("hostname", ["other@build.test:2222", "build.test:2222", "-oProxyCommand=x", "localhost"])
+def test_reported_host_name_cannot_choose_ssh_user_port_or_option(hostname: str) -> None:
+    assert list_ssh_targets(node(hostname), {}, "") == []
