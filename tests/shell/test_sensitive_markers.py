@@ -195,7 +195,7 @@ class Manager(msgspec.Struct):
 
 @asynccontextmanager
 async def run_manager(directory: Path) -> AsyncIterator[Manager]:
-    """Run a dispatcher, a gateway, and a web app, with an updated service and one that can't be scheduled."""
+    """Run a dispatcher, a gateway, and a web app, with an updated service and a pending service."""
     network, identity, address = MemoryNetwork(), Authority().manager("manager"), free_remote_api()
     save_root_certificates(directory / "certificates", identity.roots)
     save_key_and_certificate(directory / "certificates", identity.key, identity.certificate)

@@ -6,6 +6,7 @@ Invariants:
 - As on Heroku, only the first deployment adds variables. A deployed application may already depend on a variable being
   unset, for example because it encrypted data with a fallback key.
 - A generated secret is stored in the service specs, and later deployments retain it, even without ``app.json``.
+- An admin-only service receives generated secrets only from specs that are already admin-only.
 """
 
 from __future__ import annotations
@@ -17,13 +18,16 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.workloads.app_variables import (
     GENERATED_LABEL,
     escape_template,
     is_app_process,
     without_app_variables,
 )
+from swarmbus.operations.stack.variables_record import describe_privilege
 from swarmbus.spec.apps.app_json import APP_JSON, AppManifest
 from swarmbus.spec.stack.file import StackFile
 
@@ -61,6 +65,36 @@ def add_declared_variables(
     generated = [each.name for each in manifest.variables if each.is_generated and each.name in values]
     services = (_with_values(each, values, generated) if is_app_process(each) else each for each in file.services)
     return replace(file, services=tuple(services)), lines
+
+
+def select_trusted_specs(
+    spec: ServiceSpec,
+    existing: Collection[ServiceSpec],
+    already_set: Container[str],
+    system_secrets: Container[str],
+    declared: Iterable[str] = (),
+) -> Collection[ServiceSpec]:
+    """Return the specs whose generated secrets a process may receive. ``declared`` has their names in ``app.json``.
+
+    Raises FailedPrecondition if a service becomes admin-only and would lose a secret, which may be an admin's own.
+    """
+    if not (privilege := describe_privilege(spec.task, system_secrets)):
+        return existing
+    trusted = [each for each in existing if describe_privilege(each.task, system_secrets)]
+    names = {*declared, *(name for each in existing for name in _list_generated_names(each))}
+    missing = sorted(names - _collect_variables([spec, *trusted]).keys())
+    lost = [name for name in missing if name not in already_set and _find_generated_secret(list(existing), name)]
+    if lost and all(each.annotations.name != spec.annotations.name for each in trusted):
+        error = FailedPrecondition(
+            f"service {spec.annotations.name} {privilege}, so it cannot keep generated secrets that an operator "
+            f"could have chosen: {', '.join(map(repr, lost))}"
+        )
+        error.add_note(
+            f"as an admin, set each one with `swarmctl env set {spec.annotations.labels[STACK_LABEL]} NAME=VALUE`; "
+            "`swarmctl service inspect` shows the current values"
+        )
+        raise error
+    return trusted
 
 
 def retain_generated_secrets(spec: ServiceSpec, existing: Iterable[ServiceSpec]) -> ServiceSpec:

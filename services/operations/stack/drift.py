@@ -40,6 +40,17 @@ async def find_manual_changes(context: Context, plan: DeploymentPlan) -> tuple[M
     return tuple(found)
 
 
+async def fetch_deployed_spec(context: Context, step: ServiceStep) -> ServiceSpec | None:
+    """Return the spec that a service was last deployed with, or None if it is unknown."""
+    if step.old is None or step.service_id is None or not (fingerprint := get_stored_fingerprint(step.old)):
+        return None
+    if not _has_drifted(step.old):
+        return step.old
+    writes = list(_iter_spec_writes((await context.client.history(step.service_id)).steps, step))
+    # A rollback also restores a fingerprint, with any manual changes, so only a spec that matches it counts.
+    return next((spec for _, _, spec, _ in writes if compute_fingerprint(spec) == fingerprint), None)
+
+
 def _has_drifted(spec: ServiceSpec) -> bool:
     return get_stored_fingerprint(spec) not in {"", compute_fingerprint(spec)}
 

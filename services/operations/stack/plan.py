@@ -26,6 +26,7 @@ from swarmbus.kit.model.scaling_specs import CanaryStep, ScaleTarget
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
 from swarmbus.kit.model.specs import (
     ConfigReference,
+    ContainerSpec,
     Dependency,
     GlobalJob,
     HealthCheck,
@@ -36,7 +37,7 @@ from swarmbus.kit.model.specs import (
     UpdateConfig,
     format_mode,
 )
-from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.stacks import DEPLOYED_LABEL, STACK_LABEL
 from swarmbus.kit.model.states import UpdateOrder
 from swarmbus.kit.model.status.display_text import format_status_message
 from swarmbus.kit.model.value import Value
@@ -45,7 +46,7 @@ from swarmbus.kit.model.workloads.scaling import get_active_autoscale, get_desir
 from swarmbus.kit.model.workloads.scaling_text import describe_canary_plan
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, with_default_timings
 from swarmbus.operations.stack.last_applied import compute_fingerprint, get_stored_fingerprint, with_fingerprint
-from swarmbus.operations.stack.versions import build_version_labels, format_short_image
+from swarmbus.operations.stack.versions import PROGRAM, build_version_labels, format_short_image
 from swarmbus.spec.stack.networks import DEFAULT, StackNetwork, with_network_ids
 from swarmbus.spec.stack.secrets_configs import ObjectDeployStep, resolve_secret_and_config_ids
 
@@ -233,7 +234,7 @@ class DeploymentPlan(Value, frozen=True, kw_only=True):
     apart: tuple[str, ...] = ()
     """Warnings about services that share a bridge network, which connects only the tasks on one node."""
     remarks: tuple[str, ...] = ()
-    """Warnings about the drivers of the stack's networks."""
+    """Warnings about the drivers of the stack's networks, and about changes that affect security."""
     notices: tuple[str, ...] = ()
     """Warnings about the services' volume data."""
     by_hand: tuple[ManualChange, ...] = ()
@@ -281,18 +282,21 @@ def resolve_service_references(
 
 
 def plan_services(
-    specs: Iterable[ServiceSpec], existing: Iterable[Service], *, prune: bool, by_default: Container[str] = ()
+    specs: Iterable[ServiceSpec],
+    existing: Iterable[Service],
+    *,
+    prune: bool,
+    by_default: Container[str] = (),
+    promoted: Container[str] = (),
 ) -> tuple[ServiceStep, ...]:
     """Return the steps that make a stack's services match its file. With ``prune``, other services are removed last.
 
     Services in ``by_default`` use only the implicit default network, and their tasks aren't replaced just to join it.
+    Services in ``promoted`` become admin-only, so their current specs aren't trusted.
     Raises FailedPrecondition if a service's mode would change.
     """
     left = {service.name: service for service in existing}
-    steps = [
-        _plan_service_step(spec, left.pop(spec.annotations.name, None), by_default=spec.annotations.name in by_default)
-        for spec in specs
-    ]
+    steps = [_plan_service_step(spec, left.pop(spec.annotations.name, None), by_default, promoted) for spec in specs]
     if prune:
         steps += [
             ServiceStep(verb=PlanAction.REMOVE, name=name, service_id=left[name].id, old=left[name].spec)
@@ -313,7 +317,9 @@ def select_networks_to_create(
     return tuple(each for each in networks if not each.implied or each.name in names)
 
 
-def _plan_service_step(wanted: ServiceSpec, old: Service | None, *, by_default: bool) -> ServiceStep:
+def _plan_service_step(
+    wanted: ServiceSpec, old: Service | None, by_default: Container[str], promoted: Container[str]
+) -> ServiceStep:
     name = wanted.annotations.name
     if old is None:
         spec = with_default_isolation(wanted, None)
@@ -323,9 +329,9 @@ def _plan_service_step(wanted: ServiceSpec, old: Service | None, *, by_default: 
         raise FailedPrecondition(
             f"service {name} is {modes}, and the mode cannot change: run `swarmctl service rm {name}` first"
         )
-    spec = _merge_with_current(old.spec, wanted)
+    spec = _merge_with_current(_without_untrusted_values(old.spec) if name in promoted else old.spec, wanted)
     off = replace(spec, task=replace(spec.task, networks=()))
-    joins_later = by_default and is_same_work(old.spec, off)
+    joins_later = name in by_default and is_same_work(old.spec, off)
     spec = off if joins_later else spec
     stays = spec == old.spec
     return ServiceStep(
@@ -338,6 +344,13 @@ def _plan_service_step(wanted: ServiceSpec, old: Service | None, *, by_default: 
         joins_later=joins_later,
         current_replicas=get_desired_replicas(old) if get_active_autoscale(spec) and not stays else None,
     )
+
+
+def _without_untrusted_values(old: ServiceSpec) -> ServiceSpec:
+    """Return only the bookkeeping of a spec, and nothing that affects what a task runs now or after a rollback."""
+    labels = {key: value for key, value in old.annotations.labels.items() if key in {PROGRAM, DEPLOYED_LABEL}}
+    task = replace(old.task, container=ContainerSpec(isolation=old.task.container.isolation))
+    return ServiceSpec(annotations=replace(old.annotations, labels=labels), task=task)
 
 
 def _merge_with_current(old: ServiceSpec, wanted: ServiceSpec) -> ServiceSpec:

@@ -7,7 +7,7 @@ application.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -33,6 +33,7 @@ from swarmbus.kit.model.workloads.app_variables import (
     with_app_variables,
 )
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, expiry_label_value
+from swarmbus.operations.context import Context
 
 WRITE_ATTEMPTS_MAX: Final = 10
 
@@ -45,20 +46,21 @@ class AppVariables(Value, frozen=True, kw_only=True):
     """The names of the variables that a user other than an admin may have set."""
 
 
-async def fetch_system_secrets(client: Client, variables: AppVariables) -> SystemSecrets:
-    """Return the system secrets for ``add_variables``. The result is empty if the check isn't needed.
+async def fetch_system_secrets(context: Context, specs: Iterable[ServiceSpec]) -> SystemSecrets:
+    """Return the system secrets for ``describe_privilege``. The result is empty if these specs don't need it.
 
     Only admins need it, because the gateway denies other users any service that mounts a system secret.
     """
-    if not variables.unapproved or (await client.whoami()).role is not UserRole.ADMIN:
+    if not any(each.task.container.secrets for each in specs) or await context.get_role() is not UserRole.ADMIN:
         return {}
+    client = context.client
     cluster, services = await client.clusters.get(), await client.services.list()
     return find_system_secrets(cluster.spec, services, await client.secrets.list(), await client.volumes.list())
 
 
 def add_variables(spec: ServiceSpec, variables: AppVariables, system_secrets: Container[str] = ()) -> ServiceSpec:
     """Return a process's spec with the variables. Raises PermissionDenied if it must not receive one of them."""
-    if variables.unapproved and (privilege := _describe_privilege(spec.task, system_secrets)):
+    if variables.unapproved and (privilege := describe_privilege(spec.task, system_secrets)):
         app, names = spec.annotations.labels.get(STACK_LABEL, ""), ", ".join(sorted(variables.unapproved))
         error = PermissionDenied(
             f"service {spec.annotations.name} {privilege}, so it can receive only variables that an "
@@ -71,12 +73,20 @@ def add_variables(spec: ServiceSpec, variables: AppVariables, system_secrets: Co
     return with_app_variables(spec, variables.values)
 
 
-def _describe_privilege(task: TaskSpec, system_secrets: Container[str]) -> str:
+def describe_privilege(task: TaskSpec, system_secrets: Container[str]) -> str:
     """Return what makes a task admin-only, or an empty string."""
     if access := task_host_access(task):
         return f"has host access ({access})"
     names = (each.secret_name for each in task.container.secrets)
     return next((f"uses the system secret {name}" for name in names if name.lower() in system_secrets), "")
+
+
+def find_promoted_services(
+    specs: Iterable[ServiceSpec], existing: Mapping[str, ServiceSpec], system_secrets: Container[str]
+) -> set[str]:
+    """Return the names of the services that become admin-only. An operator may have written their current specs."""
+    names = {each.annotations.name for each in specs if describe_privilege(each.task, system_secrets)}
+    return {name for name in names & existing.keys() if not describe_privilege(existing[name].task, system_secrets)}
 
 
 async def fetch_variables(client: Client, app: str) -> AppVariables:

@@ -10,6 +10,8 @@ from shutil import which
 from typing import Final
 
 from swarmbus.kit.errors import InvalidArgument, Problem
+from swarmbus.kit.model.networking.ingress import LABELS, effective_port
+from swarmbus.kit.model.networking.port_policies import format_access_options
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.spec.apps.detection import detect_start_command
 from swarmbus.spec.stack.scaling import render_scaling_keys
@@ -120,6 +122,13 @@ def collect_command_warnings(processes: Mapping[str, str], directory: Path) -> l
     return found
 
 
+def _build_access_labels(spec: ServiceSpec, target: int) -> dict[str, str]:
+    """Return the labels that give a target port the access controls of the service's closest current port."""
+    ports = sorted(spec.endpoint.ports, key=lambda each: (each.target_port != target, each.published_port))
+    options = format_access_options(effective_port(ports[0], spec.annotations.labels).ingress) if ports else {}
+    return {f"{LABELS}{target}.{name}": value for name, value in options.items()}
+
+
 def render_stack_file(
     name: str,
     processes: Iterable[str],
@@ -131,7 +140,7 @@ def render_stack_file(
 
     ``replicas`` has the current replica count of each process type. The commands aren't copied, and are still read from
     the Procfile. With ``container_port``, the services run the image of the Dockerfile, which listens on that port.
-    ``deployed`` has the current specs, whose autoscaling settings, metrics, and canary steps are copied.
+    ``deployed`` has the current specs, whose autoscaling settings, metrics, canary steps, and access controls are copied.
     """
     port = container_port or 80
     header = (_DOCKERFILE_HEADER if container_port else _PROCFILE_HEADER) + _EXAMPLES.replace("PORT", str(port))
@@ -147,7 +156,9 @@ def render_stack_file(
         if process_type == RELEASE:
             lines += ["    deploy: {mode: replicated-job, restart_policy: {condition: none}}"]
             continue
-        keys = render_scaling_keys((deployed or {}).get(process_type))
+        keys = render_scaling_keys(current := (deployed or {}).get(process_type))
+        if process_type == WEB and current and (labels := _build_access_labels(current, port)):
+            keys["labels"] = json.dumps(labels).replace("$", "$$")
         canary = f", x-canary: {keys.pop('x-canary')}" if "x-canary" in keys else ""
         if "x-autoscale" not in keys:
             keys = {"replicas": str(replicas.get(process_type, 1)), **keys}

@@ -114,6 +114,22 @@ def list_access_controls(ingress: IngressConfig) -> list[str]:
     return [name for name, value in options.items() if value]
 
 
+def format_access_options(ingress: IngressConfig) -> dict[str, str]:
+    """Return the options that restrict or identify a port's clients, with their values as in a label."""
+    http = ingress.http or _NO_HTTP
+    options = {
+        "address": ingress.addresses,
+        "allow": ingress.allow,
+        "basic-auth": (http.basic_auth_secret,),
+        "forward-auth": (http.forward_auth,),
+        "forward-auth-header": http.forward_auth_headers,
+        "maintenance": ("true",) if http.maintenance else (),
+        "proxy-from": ingress.proxy_from,
+        "trusted-proxy": http.trusted_proxies,
+    }
+    return {name: ",".join(sorted(values)) for name, values in options.items() if any(values)}
+
+
 def list_required_options(ingress: IngressConfig) -> list[str]:
     """Return the names of the options without which a gateway must not forward a port's traffic."""
     http = ingress.http or _NO_HTTP

@@ -1,0 +1,159 @@
+"""A redeployment keeps access controls, and gives an admin-only service nothing that an operator could have written."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from swarmbus import Replicated, deploy_directory, deploy_stack
+from swarmbus.cli.swarmctl import main
+from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.networking.ingress import get_effective_ports
+from swarmbus.kit.model.networking.port_policies import format_access_options
+from swarmbus.kit.model.specs import Annotations, SecretSpec, ServiceSpec
+from swarmbus.kit.model.storage.volume_backups import KEY as BACKUP_KEY
+from swarmbus.kit.model.workloads.app_variables import GENERATED_LABEL, PROGRAM
+from swarmbus.operations.stack.versions import VERSIONS
+from swarmbus.spec.stack.file import parse_stack_files
+from swarmbus.spec.stack.local_files import LOCAL_FILES
+from tests.shell.test_app_variables import deploy, effective_env, env, with_client
+from tests.shell.test_app_variables import server as server
+from tests.shell.test_sensitive_markers import run_manager
+from tests.support.control_server import ControlServer
+from tests.support.running import run_async
+
+PLANTED, OWN = "ab" * 32, "cd" * 32
+HOST_ACCESS = {"cap_add": ["SYS_ADMIN"]}
+NATIVE = {"x-driver": "process", "command": "serve", "image": ""}
+ALLOW = "swarmbus.ingress.80.allow"
+
+
+def process(key: str = "", labels: dict[str, str] | None = None, **settings: Any) -> dict[str, Any]:
+    labels = {PROGRAM: "here", **({GENERATED_LABEL: "KEY"} if key else {}), **(labels or {})}
+    service = {"image": "web:1", "environment": key and {"KEY": key}, "deploy": {"labels": labels}, **settings}
+    return {name: value for name, value in service.items() if value}
+
+
+def deploy_services(secrets: Any = None, **services: Any) -> str:
+    """Deploy a stack, and return the messages."""
+    messages: list[str] = []
+    content = json.dumps({"services": services, "secrets": secrets or {}})
+    deploy(content, resolve_image="never", wait=False, progress=lambda event: messages.append(event.message))
+    return "\n".join(messages)
+
+
+def get_spec(server: ControlServer) -> ServiceSpec:
+    return server.state.find_service_by_name("shop_web").spec
+
+
+def update(*flags: str) -> None:
+    assert main(["service", "update", "--detach", *flags, "shop_web"]) == 0
+
+
+@pytest.mark.parametrize("source", ["web", "other"])
+@pytest.mark.parametrize("privilege", [HOST_ACCESS, {"secrets": [BACKUP_KEY]}])
+def test_admin_must_choose_generated_secret_when_service_becomes_admin_only(
+    server: ControlServer, source: str, privilege: dict[str, Any]
+) -> None:
+    with_client(lambda client: client.secrets.create(SecretSpec(annotations=Annotations(name=BACKUP_KEY), data=b"a")))
+    secrets = {BACKUP_KEY: {"external": True}}
+    deploy_services(**{source: process(PLANTED)})
+    with pytest.raises(FailedPrecondition, match="KEY"):
+        deploy_services(secrets, web=process(**privilege))
+    assert effective_env(server, f"shop_{source}") == {"KEY": PLANTED}
+    assert env("set", f"KEY={OWN}") == 0
+    deploy_services(secrets, web=process(**privilege))
+    assert get_spec(server).task.container.env == (f"KEY={OWN}",)
+
+
+def test_admin_only_service_keeps_own_generated_secret_despite_planted_sibling(server: ControlServer) -> None:
+    deploy_services(web=process(OWN, **HOST_ACCESS), first=process(PLANTED))
+    deploy_services(web=process(**HOST_ACCESS), worker=process(**HOST_ACCESS))
+    assert effective_env(server) == effective_env(server, "shop_worker") == {"KEY": OWN}
+
+
+@pytest.mark.parametrize("planted", [process(PLANTED), process(environment={"KEY": PLANTED})])
+def test_app_json_does_not_copy_planted_secret(server: ControlServer, tmp_path: Path, planted: Any) -> None:
+    deploy_services(web=planted)
+    (tmp_path / "stack.yaml").write_text(json.dumps({"services": {"web": process(**HOST_ACCESS)}}))
+    (tmp_path / "app.json").write_text('{"env": {"KEY": {"generator": "secret"}}}')
+    with pytest.raises(FailedPrecondition, match="KEY"):
+        with_client(lambda client: deploy_directory(client, tmp_path, name="shop", dry_run=True))
+
+
+def test_service_that_becomes_admin_only_keeps_no_digest_login_or_versions(server: ControlServer) -> None:
+    def add_login(spec: ServiceSpec) -> ServiceSpec:
+        return replace(spec, task=replace(spec.task, container=replace(spec.task.container, registry_auth=PLANTED)))
+
+    deploy_services(web=process(labels={VERSIONS: PLANTED}, image=f"web:1@sha256:{PLANTED}"))
+    with_client(lambda client: client.services.update("shop_web", add_login))
+    assert "shop_web becomes admin-only" in deploy_services(web=process(**HOST_ACCESS))
+    assert PLANTED not in repr(get_spec(server))
+    assert not get_spec(server).task.container.registry_auth
+
+
+@pytest.mark.parametrize("port", ["8080:80", "8081:80", "8080:81"])
+@pytest.mark.parametrize(
+    "flags",
+    [
+        ("--label-add", f"{ALLOW}=10.0.0.0/8"),
+        ("--label-add", "swarmbus.ingress.80.address=127.0.0.1"),
+        ("--publish-rm", "80", "--publish-add", "published=8080,target=80,maintenance"),
+    ],
+)
+def test_deploy_rejects_dropping_manual_access_control(server: ControlServer, port: str, flags: Any) -> None:
+    deploy_services(web=process(ports=["8080:80"]))
+    update(*flags)
+    protected = get_effective_ports(get_spec(server))
+    assert env("set", "A=b") == 0
+    with pytest.raises(FailedPrecondition, match="on port 80 of shop_web"):
+        deploy_services(web=process(ports=[port]))
+    assert get_effective_ports(get_spec(server)) == protected
+    deploy_services(web=process())  # Closing the port exposes nothing.
+
+
+def test_stack_file_can_adopt_access_control_and_remove_it_with_warning(server: ControlServer) -> None:
+    deploy_services(web=process(ports=["80"]))
+    update("--label-add", f"{ALLOW}=10.0.0.0/8")
+    deploy_services(web=process(ports=[{"target": 80, "x-ingress": {"allow": "10.0.0.0/8"}}]))
+    assert "removes or changes allow=10.0.0.0/8" in deploy_services(web=process(ports=["80"]))
+
+
+@pytest.mark.parametrize("login", [{"basic-auth": "users"}, {"forward-auth": "shop_login:80/$a"}])
+def test_procfile_keeps_access_controls(
+    login: dict[str, str],
+    server: ControlServer,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    users = SecretSpec(annotations=Annotations(name="users"), data=b"ana:$2y$05$" + b"a" * 53)
+    with_client(lambda client: client.secrets.create(users))
+    deploy_services(web=process(ports=["80"], **NATIVE), login=process(ports=["80"]))
+    options = {"allow": "10.0.0.0/8,192.168.0.0/16", **login}
+    update(*(f"--label-add=swarmbus.ingress.80.{name}={value}" for name, value in options.items()))
+    (tmp_path / "Procfile").write_text("web: serve\n")
+    monkeypatch.chdir(tmp_path)
+    capsys.readouterr()
+    assert main(["deploy", "--print", "--name", "shop"]) == 0
+    source = str(tmp_path / "compose.yaml"), capsys.readouterr().out
+    (web,) = parse_stack_files([source], "", {}, reader=LOCAL_FILES).services
+    assert [format_access_options(each.ingress) for each in get_effective_ports(web)] == [options]
+
+
+def test_stack_file_can_remove_own_access_control_after_manual_scaling(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with run_manager(tmp_path) as manager:
+            for labels in {ALLOW: "10.0.0.0/8"}, {}:
+                content = json.dumps({"services": {"web": process(labels=labels, ports=["80"])}})
+                await deploy_stack(manager.client, content=content, name="blog", resolve_image="never", wait=False)
+                web = await manager.client.services.update(
+                    "blog_web", lambda spec: replace(spec, mode=Replicated(replicas=2))
+                )
+                assert (ALLOW in web.spec.annotations.labels) == bool(labels)
+
+    run_async(scenario())
