@@ -211,6 +211,6 @@ def test_operator_has_same_permissions_through_upgraded_follower_of_previous_lea
             command = ("service", "create", "-d", "--name", name, "--driver", driver, "--", "true")
             return run_release(ROOT, *SWARMCTL, "-s", str(file), *command, code=code)
 
-        assert "host access" in create("native", "process", code=7)
+        assert "(driver process)" in create("native", "process", code=7)
         create("isolated", "fake", code=0)
         assert swarm.swarmctl("service", "ls", "--format", "{{.Name}}").split() == ["isolated"]
