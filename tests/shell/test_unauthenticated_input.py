@@ -9,15 +9,21 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 import pytest
 import zmq
+from msgspec.structs import replace
 
+from swarmbus.kit.bus.api import Limits, RemoteAddress
+from swarmbus.kit.bus.ports import parse_address
+from swarmbus.kit.bus.zmq import ZmqBus
 from swarmbus.kit.bus.zmq_descriptors import INPUT_BYTES_MAX
 from swarmbus.kit.bus.zmq_join_endpoint import fetch_join_info
-from swarmbus.kit.errors import Unavailable
+from swarmbus.kit.errors import ResourceExhausted, Unavailable
+from swarmbus.kit.messages.method import USER, WORKER
+from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.host.processes import raise_descriptor_limit
 from swarmbus.kit.state.transaction import create
 from swarmbus.kit.wire import frames
@@ -29,7 +35,8 @@ from swarmbus.web.shell.tls import SELF_SIGNED_FILE
 from tests.shell.test_signed_in_users import RECORD, TOKEN, USER_EXTENSION
 from tests.shell.test_web_https import trust_certificate
 from tests.support.buses import ECHO, Word, line
-from tests.support.capped_listener import HOST
+from tests.support.capped_listener import HOST, build_user_table
+from tests.support.pki import Authority
 from tests.support.ports import free_port
 from tests.support.running import run_async
 from tests.support.waiting import eventually, scaled
@@ -86,10 +93,10 @@ def test_unfinished_requests_use_limited_memory(
                 client.sendall(data)
 
 
-@pytest.mark.parametrize("sends_hello", [False, True])
-def test_curve_listener_disconnects_unknown_key_during_multipart_message(tmp_path: Path, sends_hello: bool) -> None:
+@pytest.mark.parametrize(("kind", "sends_hello"), [("curve", False), ("curve", True), ("users", True)])
+def test_curve_listener_disconnects_peer_during_multipart_message(tmp_path: Path, kind: str, sends_hello: bool) -> None:
     with (
-        capped_listener("curve", tmp_path) as (port, key),
+        capped_listener(kind, tmp_path) as (port, key),
         zmq.Context() as context,
         context.socket(zmq.DEALER) as peer,
     ):
@@ -187,5 +194,30 @@ def test_join_client_rejects_response_at_first_frame_header(frame: bytes) -> Non
             server = opened.enter_context(closing(await asyncio.start_server(respond, HOST, 0)))
             with pytest.raises(Unavailable, match="no join endpoint"):
                 await fetch_join_info(HOST, server.sockets[0].getsockname()[1], scaled(10))
+
+    run_async(scenario())
+
+
+def test_user_has_limited_connections_but_can_send_any_amount() -> None:
+    async def scenario() -> None:
+        authority, limits = Authority(), Limits(user_connections_max=2)
+        server = ZmqBus(authority.manager(), clock=SystemClock(), limits=limits)
+        client = ZmqBus(authority.identity("node-1", WORKER), clock=SystemClock())
+        table = build_user_table()
+
+        async def discard(context: object, word: Word) -> Word:
+            return Word()
+
+        table.on_call(replace(ECHO, roles=frozenset({USER})), discard)
+        async with AsyncExitStack() as opened:
+            opened.push_async_callback(server.close)
+            opened.push_async_callback(client.close)
+            port = parse_address((await server.listen_remote(HOST, 0, table)).endpoint).port
+            address = RemoteAddress(host=HOST, port=port, certificate=server.identity.certificate)
+            connections = [await client.dial(address, timeout_s=scaled(10)) for _ in range(2)]
+            with pytest.raises(ResourceExhausted, match="too many open connections"):
+                await client.dial(address, timeout_s=scaled(10))
+            for _ in range(3 * INPUT_BYTES_MAX // MIB):
+                await connections[0].call(ECHO, Word(data=bytes(MIB)))
 
     run_async(scenario())

@@ -13,10 +13,14 @@ import sys
 import threading
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from swarmbus.addons.volume_backups.restic_rest_server import RepositoryServer
 from swarmbus.gateway.shell.dns import DnsServer
 from swarmbus.kit.bus.ports import parse_address
+from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.bus.zmq import ZmqBus
+from swarmbus.kit.messages.method import USER
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.telemetry.http_server import HttpListener, PageResponse
 from tests.support.buses import Handlers
@@ -32,11 +36,17 @@ async def show_page(path: str) -> PageResponse:
     return PageResponse(path)
 
 
+def build_user_table() -> Table:
+    """Return a table whose listener treats every peer as a user."""
+    return Table(introduce=lambda caller: replace(caller, role=USER))
+
+
 async def listen(kind: str, directory: Path, bus: ZmqBus) -> int:
     if kind == "join":
         return parse_address((await bus.open_public_endpoint(HOST, 0, b"roots")).endpoint).port
-    if kind == "curve":
-        return parse_address((await bus.listen_remote(HOST, 0, Handlers().table())).endpoint).port
+    if kind in {"curve", "users"}:
+        table = build_user_table() if kind == "users" else Handlers().table()
+        return parse_address((await bus.listen_remote(HOST, 0, table)).endpoint).port
     if kind in {"tcp", "https"}:
         address = free_remote_api()
         await asyncio.to_thread(WebHarness, directory, f"{kind}://{address}")

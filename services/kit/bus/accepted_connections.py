@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from swarmbus.kit.bus.call_types import Caller, Limits
 from swarmbus.kit.bus.server_connection import ServerConnection, is_anonymous
 from swarmbus.kit.errors import ResourceExhausted, SwarmError
+from swarmbus.kit.messages.method import USER
 
 
 class AcceptedConnections:
@@ -29,7 +30,10 @@ class AcceptedConnections:
         return iter(self._live)
 
     def check_capacity(self, caller: Caller) -> None:
-        """Raise ResourceExhausted if the caller is anonymous and the limit for anonymous peers is reached."""
+        """Raise ResourceExhausted if a user, or all anonymous peers together, have too many connections."""
+        same_key = (each.peer.public_key == caller.public_key for each in self._live)
+        if caller.role == USER and sum(same_key) >= self._limits.user_connections_max:
+            raise ResourceExhausted("connection rejected: you have too many open connections to this manager")
         if is_anonymous(caller) and self._anonymous >= self._limits.anonymous_peers_max:
             raise ResourceExhausted("connection rejected: too many peers without a certificate are connected")
 

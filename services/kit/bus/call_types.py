@@ -83,6 +83,8 @@ class Limits(Struct, frozen=True, kw_only=True):
     The limit is low because such peers only need to send small join requests, and many of them could otherwise use a
     lot of memory.
     """
+    user_connections_max: int = 256
+    """The maximum number of one user's connections per listener. Further connections are rejected."""
     anonymous_peers_max: int = 64
     """The maximum number of peers without a certificate per listener. Further peers are rejected."""
     outbox_bytes_max: int = 8 << 20

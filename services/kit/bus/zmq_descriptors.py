@@ -24,6 +24,7 @@ up.
 """
 INPUT_BYTES_MAX = 32 << 20
 INPUT_CHECK_INTERVAL_S = 0.05
+_CURVE_OVERHEAD_BYTES_MAX = 42
 _WARNING_INTERVAL_S = 10.0
 _TCP_INFO = struct.Struct("=128xQ")
 """The field ``tcpi_bytes_received`` of Linux's ``struct tcp_info``."""
@@ -93,13 +94,13 @@ def _wrap_fd_as_socket(descriptor: int) -> Iterator[socket.socket]:
 
 
 class PendingConnections:
-    """Tracks accepted connections that aren't authenticated, oldest first.
+    """Tracks accepted connections that aren't trusted, oldest first.
 
     A connection that isn't removed from this set is closed when its timeout expires. If the set is full, the oldest
     connection is closed to make space. The set holds at most a quarter of the open file limit, so that idle peers can't
     lock others out.
 
-    If the connections have together received more than ``INPUT_BYTES_MAX``, those that received the most are closed.
+    If the connections together have more than ``INPUT_BYTES_MAX`` of unread input, those with the most are closed.
     The kernel's counters are polled for this, because libzmq buffers an unfinished message without reporting it.
 
     While the process uses three quarters of its open file limit, each new connection is closed immediately. The last
@@ -115,6 +116,7 @@ class PendingConnections:
         self._next_warning_at = 0.0
         self._input_timer: asyncio.TimerHandle | None = None
         self._known: dict[int, tuple[int | None, asyncio.TimerHandle]] = {}
+        self._read_bytes: dict[int, int] = {}
 
     def __len__(self) -> int:
         return len(self._known)
@@ -138,6 +140,17 @@ class PendingConnections:
     def remove(self, descriptor: int) -> None:
         if descriptor in self._known:
             self._known.pop(descriptor)[1].cancel()
+            self._read_bytes.pop(descriptor, None)
+
+    def record_message(self, descriptor: int, size: int) -> None:
+        """Stop counting a complete message toward the input limit."""
+        if descriptor in self._known:
+            self._read_bytes[descriptor] = self._read_bytes.get(descriptor, 0) + size + _CURVE_OVERHEAD_BYTES_MAX
+
+    def _count_unread_bytes(self, descriptor: int) -> int:
+        received = _count_received_bytes(descriptor)
+        read = self._read_bytes[descriptor] = min(received, self._read_bytes.get(descriptor, 0))
+        return received - read
 
     def clear(self) -> None:
         for descriptor in list(self._known):
@@ -152,7 +165,7 @@ class PendingConnections:
     def _check_input(self) -> None:
         self._catch_up()
         self._input_timer, total = None, 0
-        for size, descriptor in sorted((_count_received_bytes(each), each) for each in self._known):
+        for size, descriptor in sorted((self._count_unread_bytes(each), each) for each in self._known):
             is_open = get_inode(descriptor) == self._known[descriptor][0]
             total += size if is_open else 0
             if not is_open or total > INPUT_BYTES_MAX:

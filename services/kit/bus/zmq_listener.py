@@ -56,6 +56,7 @@ from swarmbus.kit.errors import (
     Unauthenticated,
     Unavailable,
 )
+from swarmbus.kit.messages.method import USER
 from swarmbus.kit.runtime.host.processes import raise_descriptor_limit
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.wire import frames
@@ -169,6 +170,7 @@ class ZmqListener(RouterSocket):
         super().__init__(socket, pending_s=limits.hello_timeout_s, pending_max=limits.pending_peers_max)
         self.connections = AcceptedConnections(limits)
         self._anonymous = PendingConnections(self._monitor.catch_up, timeout_s=math.inf, limit=limits.pending_peers_max)
+        self._users = PendingConnections(self._monitor.catch_up, timeout_s=math.inf, limit=limits.pending_peers_max)
         self._table = table
         self._on_broken = setup.on_broken
         self._release_authenticator = partial(setup.zap.release, authenticator)
@@ -232,6 +234,7 @@ class ZmqListener(RouterSocket):
     def _release_resources(self) -> None:
         super()._release_resources()
         self._anonymous.clear()
+        self._users.clear()
         self._release_authenticator()
 
     def _disconnect_peer(self, peer: _PeerConnection) -> None:
@@ -253,6 +256,7 @@ class ZmqListener(RouterSocket):
         if is_multipart:
             peer.end.kill(InvalidArgument("the peer sent an unexpected multipart ZeroMQ message"))
         else:
+            self._users.record_message(peer.descriptor, len(data))
             peer.end.feed(data)
 
     def _on_first_frame(self, routing_id: bytes, first: zmq.Frame) -> None:
@@ -288,6 +292,8 @@ class ZmqListener(RouterSocket):
         self.connections.add(peer.end)
         if is_anonymous(caller):
             self._anonymous.add(descriptor)
+        elif caller.role == USER:
+            self._users.add(descriptor)
 
     def _accept_hello(self, first: zmq.Frame) -> tuple[Caller, bytes]:
         hello = read_hello(first.bytes)
@@ -303,6 +309,7 @@ class ZmqListener(RouterSocket):
         super()._on_event(event, descriptor)
         if event == zmq.EVENT_DISCONNECTED and (peer := self._by_descriptor.pop(descriptor, None)):
             self._anonymous.remove(descriptor)
+            self._users.remove(descriptor)
             self._peer_disconnected.set()
             self._loop.call_soon(self._remove_peer, peer)
 

@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.control.object_lookup import NamedT
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages.control import Filters, ListRequest
-from swarmbus.kit.messages.redaction import is_sensitive_label
 from swarmbus.kit.model.objects import (
     Config,
     Extension,
@@ -125,13 +124,7 @@ def matches_id_prefix(filters: Filters, object_id: str) -> bool:
 
 
 def matches_labels(wanted: Mapping[str, str], labels: Mapping[str, str]) -> bool:
-    """Return whether the labels match. An empty filter value requires only that the key exists.
-
-    Raises InvalidArgument for the value of a sensitive label, because the result would confirm a guess.
-    """
-    for key, value in wanted.items():
-        if value and is_sensitive_label(key):
-            raise InvalidArgument.at("filters.labels", "cannot match a sensitive value", key, "filter by the key alone")
+    """Return whether the labels match. An empty filter value requires only that the key exists."""
     return all(key in labels and (not value or labels[key] == value) for key, value in wanted.items())
 
 
