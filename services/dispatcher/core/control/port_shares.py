@@ -14,6 +14,7 @@ from swarmbus.dispatcher.core.sessions.routes import CONFIG_BYTES_MAX
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.networking import route_costs as costs
 from swarmbus.kit.model.objects import Config, Secret, Service, get_stack_name
+from swarmbus.kit.model.security.claims import Claims
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.state.state import StoreState
@@ -112,7 +113,7 @@ def _compute_peak_cost(service: Service) -> costs.RouteCost:
     """Return a cost that also covers an automatic rollback, which isn't checked."""
     cost: costs.RouteCost = Counter()
     for spec in current_and_rollback_specs(service):
-        cost |= costs.compute_route_cost(spec)
+        cost |= Claims(spec).costs
     return cost
 
 

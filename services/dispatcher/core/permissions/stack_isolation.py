@@ -17,6 +17,7 @@ from swarmbus.dispatcher.core.permissions.images import collect_images, find_for
 from swarmbus.dispatcher.core.permissions.network_names import NeighborNames, find_dns_name_conflicts
 from swarmbus.dispatcher.core.permissions.routes import RouteClaims
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied, Problem, reject
+from swarmbus.kit.model.networking.route_costs import PROXY_LABELS
 from swarmbus.kit.model.objects import Config, Network, Secret, Service, get_stack_name
 from swarmbus.kit.model.security.certificates import ORDERED_FROM
 from swarmbus.kit.model.security.claims import Claims, Reference
@@ -28,9 +29,6 @@ from swarmbus.kit.model.workloads.stack_expiry import ANY_SLOT, VOLUMES
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import TABLE_OF, Table
 from swarmbus.kit.state.transaction_checks import current_and_rollback_specs
-
-_PROXY_LABELS = "traefik."
-"""The prefix of labels from which an external reverse proxy reads a service's hostnames."""
 
 
 class StackIsolation(StackOwnership):
@@ -160,7 +158,7 @@ def _find_admin_settings(spec: ServiceSpec, before: ServiceSpec) -> Iterator[Pro
         reason = "could preempt other services"
         yield Problem(path="task.placement.priority", reason=reason, value=str(priority), hint="ask an admin")
     for label, _ in sorted(_list_spec_labels(spec) - _list_spec_labels(before)):
-        if label.lower().startswith(_PROXY_LABELS):
+        if label.lower().startswith(PROXY_LABELS):
             reason = "configures hostnames in an external proxy, which cannot be checked for conflicts"
             hint = "ask an admin to deploy the service with this label once; after that, you can keep it"
             yield Problem(path="annotations.labels", reason=reason, value=label, hint=hint)

@@ -12,6 +12,7 @@ from functools import cached_property
 from typing import Literal, NamedTuple
 
 from swarmbus.kit.model.networking.ingress import get_acme_hosts_by_secret
+from swarmbus.kit.model.networking.route_costs import RouteCost, compute_route_cost
 from swarmbus.kit.model.networking.served_ports import list_served_ports
 from swarmbus.kit.model.security.host_access import (
     UNDECLARED_FIELDS,
@@ -58,6 +59,11 @@ class Claims:
     def ports(self) -> tuple[PortConfig, ...]:
         """The ports and hostnames that the service serves, including derived ones."""
         return list_served_ports(self.spec)
+
+    @cached_property
+    def costs(self) -> RouteCost:
+        """What the ports take from the pools that all stacks share."""
+        return compute_route_cost(self.spec)
 
     @cached_property
     def certificate_orders(self) -> Mapping[str, frozenset[str]]:
