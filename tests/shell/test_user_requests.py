@@ -252,3 +252,12 @@ def test_log_stream_fails_when_service_leaves_allowed_stack_or_backend_errors(
     with pytest.raises(Unavailable if error is None else FailedPrecondition, match=r"moved out|its node is gone"):
         run_async(scenario())
     assert lines == expected_lines
+
+
+@pytest.mark.parametrize("role", [UserRole.OPERATOR, UserRole.ADMIN])
+def test_user_who_can_read_sensitive_label_can_filter_by_its_value(role: UserRole) -> None:
+    labels = {"swarmbus.deployed": "abc"}
+    service = Service(id=ServiceId("s"), spec=ServiceSpec(annotations=Annotations(name="web", labels=labels)))
+    request = control.ListRequest(filters=control.Filters(labels=labels))
+    user = msgspec.structs.replace(OPERATOR, role=role)
+    assert send(user, control.LIST_SERVICES, request, service).services == (service,)

@@ -21,6 +21,7 @@ from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages import control, diagnosis, secrets_configs, volumes
 from swarmbus.kit.messages.method import Call, Feed
 from swarmbus.kit.messages.redaction import (
+    check_viewer_filters,
     may_have_fingerprints,
     needs_no_redaction,
     redact_for_role,
@@ -52,6 +53,7 @@ class UserRequestHandler:
 
     async def call(self, method: Call[Any, Any], request: ProxiedApiRequest, user: User) -> bytes:
         """Return the reply body, redacted for this user. Raises the SwarmError to send to the user."""
+        _check_filters(user.role, method.request, request.body)
         if user.stacks:
             reply = encode(redact_for_role(user.role, await self._stacks.call(method, request, user)))
         else:
@@ -62,6 +64,7 @@ class UserRequestHandler:
         self, method: Call[Any, Any], request: ProxiedApiRequest, user: User
     ) -> AsyncGenerator[bytes, None]:
         """Yield the parts of the reply, each redacted for this user."""
+        _check_filters(user.role, method.request, request.body)
         if user.stacks:
             for part in encode_in_parts(redact_for_role(user.role, await self._stacks.call(method, request, user))):
                 yield await self._hide_system_secret_fingerprints(method.reply, part, request, user)
@@ -132,3 +135,8 @@ class UserRequestHandler:
 
 def _redact_body(role: UserRole, kind: type[Value], body: bytes) -> bytes:
     return body if needs_no_redaction(role, kind) else encode(redact_for_role(role, decode(kind, body)))
+
+
+def _check_filters(role: UserRole, kind: type[Value], body: bytes) -> None:
+    if role is UserRole.VIEWER and kind is control.ListRequest:
+        check_viewer_filters(decode(control.ListRequest, body).filters)

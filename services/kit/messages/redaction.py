@@ -17,7 +17,8 @@ from typing import Any, TypeVar, get_args
 
 import msgspec
 
-from swarmbus.kit.messages.control import ObjectEvent, ObjectEvents
+from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.messages.control import Filters, ObjectEvent, ObjectEvents
 from swarmbus.kit.model.extensions import ResourceSpec
 from swarmbus.kit.model.networking.ingress import HEADER_OPTIONS, LABELS
 from swarmbus.kit.model.objects import JoinTokens
@@ -71,6 +72,13 @@ def redact_field(name: str, value: Any, placeholder: str = REDACTED_VALUE) -> An
         case _:
             return value[:0] if name in {"data", "payload", "registry_auth"} else placeholder
     return type(value)(shown)
+
+
+def check_viewer_filters(filters: Filters) -> None:
+    """Reject a filter on the value of a sensitive label, because the result would confirm a guess."""
+    for key, value in (*filters.labels.items(), *filters.node_labels.items()):
+        if value and is_sensitive_label(key):
+            raise InvalidArgument.at("filters.labels", "cannot match a sensitive value", key, "filter by the key alone")
 
 
 def is_sensitive_label(key: str) -> bool:

@@ -49,7 +49,7 @@ class AppVariables(Value, frozen=True, kw_only=True):
 async def fetch_system_secrets(context: Context, specs: Iterable[ServiceSpec]) -> SystemSecrets:
     """Return the system secrets for ``describe_privilege``. The result is empty if these specs don't need it.
 
-    Only admins need it, because the gateway denies other users any service that mounts a system secret.
+    Only admins need it, because the leader denies other users any service that mounts a system secret.
     """
     if not any(each.task.container.secrets for each in specs) or await context.get_role() is not UserRole.ADMIN:
         return {}
