@@ -9,18 +9,19 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from swarmbus import Replicated, deploy_directory, deploy_stack
+from swarmbus import Client, Replicated, deploy_directory, deploy_stack
 from swarmbus.cli.swarmctl import main
-from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.errors import FailedPrecondition, PermissionDenied
 from swarmbus.kit.model.networking.ingress import get_effective_ports
 from swarmbus.kit.model.networking.port_policies import format_access_options
-from swarmbus.kit.model.specs import Annotations, SecretSpec, ServiceSpec
+from swarmbus.kit.model.security.secret_fingerprints import FINGERPRINT, compute_fingerprint, with_rejected_fingerprint
+from swarmbus.kit.model.specs import Annotations, ConfigSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.storage.volume_backups import KEY as BACKUP_KEY
 from swarmbus.kit.model.workloads.app_variables import GENERATED_LABEL, PROGRAM
 from swarmbus.operations.stack.versions import VERSIONS
 from swarmbus.spec.stack.file import parse_stack_files
 from swarmbus.spec.stack.local_files import LOCAL_FILES
-from tests.shell.test_app_variables import deploy, effective_env, env, with_client
+from tests.shell.test_app_variables import deploy, effective_env, env, store, with_client
 from tests.shell.test_app_variables import server as server
 from tests.shell.test_sensitive_markers import run_manager
 from tests.support.control_server import ControlServer
@@ -44,6 +45,10 @@ def deploy_services(secrets: Any = None, **services: Any) -> str:
     content = json.dumps({"services": services, "secrets": secrets or {}})
     deploy(content, resolve_image="never", wait=False, progress=lambda event: messages.append(event.message))
     return "\n".join(messages)
+
+
+async def deploy_blog(client: Client, **file: Any) -> None:
+    await deploy_stack(client, content=json.dumps(file), name="blog", resolve_image="never", wait=False)
 
 
 def get_spec(server: ControlServer) -> ServiceSpec:
@@ -149,11 +154,80 @@ def test_stack_file_can_remove_own_access_control_after_manual_scaling(tmp_path:
     async def scenario() -> None:
         async with run_manager(tmp_path) as manager:
             for labels in {ALLOW: "10.0.0.0/8"}, {}:
-                content = json.dumps({"services": {"web": process(labels=labels, ports=["80"])}})
-                await deploy_stack(manager.client, content=content, name="blog", resolve_image="never", wait=False)
+                await deploy_blog(manager.client, services={"web": process(labels=labels, ports=["80"])})
                 web = await manager.client.services.update(
                     "blog_web", lambda spec: replace(spec, mode=Replicated(replicas=2))
                 )
                 assert (ALLOW in web.spec.annotations.labels) == bool(labels)
+
+    run_async(scenario())
+
+
+@pytest.mark.parametrize("flags", [("--replicas", "2"), ("--label-add", f"{ALLOW}=10.1.0.0/16")])
+def test_stack_file_can_change_access_control_without_history(server: ControlServer, flags: Any) -> None:
+    deploy_services(web=process(labels={ALLOW: "10.0.0.0/8"}, ports=["80"]))
+    update(*flags)
+    assert "removes or changes allow=" in deploy_services(web=process(labels={ALLOW: "10.2.0.0/16"}, ports=["80"]))
+
+
+def test_stack_file_can_edit_manual_access_control_but_not_revert_it(tmp_path: Path) -> None:
+    def restrict(spec: ServiceSpec) -> ServiceSpec:
+        labels = {**spec.annotations.labels, ALLOW: "10.1.0.0/16"}
+        return replace(spec, annotations=replace(spec.annotations, labels=labels))
+
+    async def scenario() -> None:
+        async with run_manager(tmp_path) as manager:
+
+            async def allow(network: str) -> None:
+                await deploy_blog(manager.client, services={"web": process(labels={ALLOW: network}, ports=["80"])})
+
+            await allow("10.0.0.0/8")
+            await manager.client.services.update("blog_web", restrict)
+            with pytest.raises(FailedPrecondition, match="allow="):
+                await allow("10.0.0.0/8")
+            await allow("10.1.0.0/16")  # This changes nothing, so the last deployed spec stays the same.
+            await allow("10.2.0.0/16")
+
+    run_async(scenario())
+
+
+def test_change_of_driver_does_not_drop_access_control(server: ControlServer) -> None:
+    deploy_services(web=process(labels={ALLOW: "10.0.0.0/8"}, ports=["80"]))
+    with pytest.raises(FailedPrecondition, match="allow="):
+        deploy_services(web=process(ports=["80"], **NATIVE))
+
+
+def test_login_service_of_admin_only_service_keeps_nothing_from_operators(server: ControlServer) -> None:
+    def guarded(login: str, **settings: Any) -> dict[str, Any]:
+        ingress = {"forward-auth": f"shop_{login}:80/"}
+        return {"image": "web:1", "ports": [{"target": 80, "x-ingress": ingress}], **settings}
+
+    services = {"panel": guarded("gate", **HOST_ACCESS), "gate": guarded("web"), "web": process(ports=["80"])}
+    deploy_services(web=process(PLANTED, ports=["80"]))
+    with pytest.raises(FailedPrecondition, match="KEY"):
+        deploy_services(**services)
+    with_client(lambda client: store(client, is_admin=False, KEY=PLANTED))
+    with pytest.raises(PermissionDenied, match="KEY"):
+        deploy_services(**services)
+    assert env("set", f"KEY={OWN}") == 0
+    assert "shop_web becomes admin-only" in deploy_services(**services)
+    assert PLANTED not in repr(get_spec(server))
+    assert "admin-only" not in deploy_services(**services)
+
+
+def test_secret_and_config_that_become_admin_only_get_data_from_file(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with run_manager(tmp_path) as manager:
+            client, payloads = manager.client, {"key": {"content": OWN}}
+            labels = {FINGERPRINT: compute_fingerprint(OWN.encode(), b"salt")}
+            planted = Annotations(name="blog_key", labels=with_rejected_fingerprint(labels, OWN.encode(), "salt"))
+            await client.secrets.create(SecretSpec(annotations=planted, data=PLANTED.encode()))
+            await client.configs.create(ConfigSpec(annotations=planted, data=PLANTED.encode()))
+            for privilege, version in ({}, 1), (HOST_ACCESS, 2), (HOST_ACCESS, 2):
+                web = process(secrets=["key"], configs=["key"], **privilege)
+                await deploy_blog(client, services={"web": web}, secrets=payloads, configs=payloads)
+                container = (await client.services.get("blog_web")).spec.task.container
+                assert (await client.secrets.get(container.secrets[0].secret_id)).number == version
+                assert (await client.configs.get(container.configs[0].config_id)).number == version
 
     run_async(scenario())

@@ -1,6 +1,6 @@
 """Keeps a deployment from silently removing a port's access controls.
 
-Invariant: a stack file can change or remove only the controls that the previous deployment set.
+Invariant: a stack file can remove only controls that the previous deployment set, and can't revert a known manual change.
 """
 
 from __future__ import annotations
@@ -31,21 +31,23 @@ async def check_access_controls(context: Context, steps: Iterable[ServiceStep]) 
     for step in steps:
         if not (step.old and step.spec and (dropped := sorted(set(_find_dropped_controls(step.old, step.spec))))):
             continue
-        deployed = await fetch_deployed_spec(context, step)
+        # A generated stack file has copies of manual controls, but omits them when the driver changes.
+        deployed = await fetch_deployed_spec(context, step) if step.old.task.driver == step.spec.task.driver else None
         in_file = {} if deployed is None else _get_controls_by_route(deployed)
-        for route, name, value in dropped:
+        for route, name, value, wanted in dropped:
+            last = in_file.get(route, {}).get(name)
             change = f"removes or changes {name}={value} on port {route.target} of {step.name}"
             # A viewer can only plan, and can't see which spec was deployed.
-            if in_file.get(route, {}).get(name) != value and await context.get_role() is not UserRole.VIEWER:
+            if last != value and wanted in {"", last} and await context.get_role() is not UserRole.VIEWER:
                 error = FailedPrecondition(f"the deployment {change}, which may have been set outside the stack file")
-                error.add_note("add the option to the stack file, or first change it with `swarmctl service update`")
+                error.add_note("put this value in the stack file, or first change it with `swarmctl service update`")
                 raise error
             warnings.append(f"the deployment {change}")
     return warnings
 
 
-def _find_dropped_controls(old: ServiceSpec, new: ServiceSpec) -> Iterator[tuple[_Route, str, str]]:
-    """Yield each control of an old route that a route in its place doesn't have. Closing a port drops no control."""
+def _find_dropped_controls(old: ServiceSpec, new: ServiceSpec) -> Iterator[tuple[_Route, str, str, str]]:
+    """Yield each control that a route's successor lacks, with its old and new value. Closing a port drops none."""
     before, after = _get_controls_by_route(old), _get_controls_by_route(new)
     for route, controls in before.items():
         successors = (
@@ -54,8 +56,8 @@ def _find_dropped_controls(old: ServiceSpec, new: ServiceSpec) -> Iterator[tuple
             else [each for each in after if each not in before or each.published == route.published != 0]
         )
         for name, value in controls.items():
-            if any(after[each].get(name) != value for each in successors):
-                yield route, name, value
+            for wanted in {after[each].get(name, "") for each in successors} - {value}:
+                yield route, name, value, wanted
 
 
 def _get_controls_by_route(spec: ServiceSpec) -> dict[_Route, dict[str, str]]:

@@ -27,7 +27,7 @@ from swarmbus.kit.model.workloads.app_variables import (
     is_app_process,
     without_app_variables,
 )
-from swarmbus.operations.stack.variables_record import describe_privilege
+from swarmbus.operations.stack.admin_only import AdminOnly
 from swarmbus.spec.apps.app_json import APP_JSON, AppManifest
 from swarmbus.spec.stack.file import StackFile
 
@@ -71,16 +71,16 @@ def select_trusted_specs(
     spec: ServiceSpec,
     existing: Collection[ServiceSpec],
     already_set: Container[str],
-    system_secrets: Container[str],
+    admin_only: AdminOnly,
     declared: Iterable[str] = (),
 ) -> Collection[ServiceSpec]:
     """Return the specs whose generated secrets a process may receive. ``declared`` has their names in ``app.json``.
 
     Raises FailedPrecondition if a service becomes admin-only and would lose a secret, which may be an admin's own.
     """
-    if not (privilege := describe_privilege(spec.task, system_secrets)):
+    if not (privilege := admin_only.describe(spec)):
         return existing
-    trusted = [each for each in existing if describe_privilege(each.task, system_secrets)]
+    trusted = [each for each in existing if admin_only.describe(each, is_current=True)]
     names = {*declared, *(name for each in existing for name in _list_generated_names(each))}
     missing = sorted(names - _collect_variables([spec, *trusted]).keys())
     lost = [name for name in missing if name not in already_set and _find_generated_secret(list(existing), name)]

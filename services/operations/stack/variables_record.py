@@ -1,13 +1,12 @@
 """Reads and writes an application's variables record. See ``kit/model/workloads/app_variables.py``.
 
-Invariant: a process with host access or a system secret receives only variables that an admin set. A variable such as
-``LD_PRELOAD`` can run code, so an operator could otherwise gain that access by setting one before an admin deploys the
-application.
+Invariant: an admin-only process receives only variables that an admin set. A variable such as ``LD_PRELOAD`` can run
+code, so an operator could otherwise control the process by setting one before an admin deploys the application.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -18,11 +17,8 @@ from swarmbus.client.client import Client
 from swarmbus.kit.errors import AlreadyExists, Conflict, FailedPrecondition, NotFound, PermissionDenied
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Config
-from swarmbus.kit.model.security.host_access import task_host_access
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
-from swarmbus.kit.model.security.system_secrets import SystemSecrets, find_system_secrets
-from swarmbus.kit.model.security.users import UserRole
-from swarmbus.kit.model.specs import Annotations, ConfigSpec, ServiceSpec, TaskSpec
+from swarmbus.kit.model.specs import Annotations, ConfigSpec, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.app_variables import (
@@ -33,7 +29,7 @@ from swarmbus.kit.model.workloads.app_variables import (
     with_app_variables,
 )
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, expiry_label_value
-from swarmbus.operations.context import Context
+from swarmbus.operations.stack.admin_only import HOST_ACCESS_ONLY, AdminOnly
 
 WRITE_ATTEMPTS_MAX: Final = 10
 
@@ -46,21 +42,9 @@ class AppVariables(Value, frozen=True, kw_only=True):
     """The names of the variables that a user other than an admin may have set."""
 
 
-async def fetch_system_secrets(context: Context, specs: Iterable[ServiceSpec]) -> SystemSecrets:
-    """Return the system secrets for ``describe_privilege``. The result is empty if these specs don't need it.
-
-    Only admins need it, because the leader denies other users any service that mounts a system secret.
-    """
-    if not any(each.task.container.secrets for each in specs) or await context.get_role() is not UserRole.ADMIN:
-        return {}
-    client = context.client
-    cluster, services = await client.clusters.get(), await client.services.list()
-    return find_system_secrets(cluster.spec, services, await client.secrets.list(), await client.volumes.list())
-
-
-def add_variables(spec: ServiceSpec, variables: AppVariables, system_secrets: Container[str] = ()) -> ServiceSpec:
+def add_variables(spec: ServiceSpec, variables: AppVariables, admin_only: AdminOnly = HOST_ACCESS_ONLY) -> ServiceSpec:
     """Return a process's spec with the variables. Raises PermissionDenied if it must not receive one of them."""
-    if variables.unapproved and (privilege := describe_privilege(spec.task, system_secrets)):
+    if variables.unapproved and (privilege := admin_only.describe(spec)):
         app, names = spec.annotations.labels.get(STACK_LABEL, ""), ", ".join(sorted(variables.unapproved))
         error = PermissionDenied(
             f"service {spec.annotations.name} {privilege}, so it can receive only variables that an "
@@ -71,22 +55,6 @@ def add_variables(spec: ServiceSpec, variables: AppVariables, system_secrets: Co
         )
         raise error
     return with_app_variables(spec, variables.values)
-
-
-def describe_privilege(task: TaskSpec, system_secrets: Container[str]) -> str:
-    """Return what makes a task admin-only, or an empty string."""
-    if access := task_host_access(task):
-        return f"has host access ({access})"
-    names = (each.secret_name for each in task.container.secrets)
-    return next((f"uses the system secret {name}" for name in names if name.lower() in system_secrets), "")
-
-
-def find_promoted_services(
-    specs: Iterable[ServiceSpec], existing: Mapping[str, ServiceSpec], system_secrets: Container[str]
-) -> set[str]:
-    """Return the names of the services that become admin-only. An operator may have written their current specs."""
-    names = {each.annotations.name for each in specs if describe_privilege(each.task, system_secrets)}
-    return {name for name in names & existing.keys() if not describe_privilege(existing[name].task, system_secrets)}
 
 
 async def fetch_variables(client: Client, app: str) -> AppVariables:

@@ -7,7 +7,7 @@ Invariant: secret data is never returned by the cluster, so changes are detected
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 
 from msgspec.structs import replace
 
@@ -177,18 +177,20 @@ class ObjectDeployStep(Value, frozen=True, kw_only=True):
     noun: str
     name: str
     why: str = ""
-    """Why the object is left unchanged even though the file changes or omits it."""
+    """The reason for a step that the file alone doesn't explain."""
 
 
 def plan_secret_or_config_changes(
     wanted: Iterable[StackSecretOrConfig],
     existing: Mapping[tuple[str, str], Secret | Config],
     gone: Iterable[tuple[str, str]],
+    untrusted: Container[tuple[str, str]] = (),
 ) -> tuple[ObjectDeployStep, ...]:
     """Return a deployment step for each secret and config.
 
     ``existing`` has the current objects by object type and name, and ``gone`` lists those that were removed from the
-    stack. Raises FailedPrecondition if the file changes an immutable field.
+    stack. The fingerprints of ``untrusted`` objects, whose names are in lowercase, are ignored.
+    Raises FailedPrecondition if the file changes an immutable field.
     """
     steps = []
     for payload in wanted:
@@ -197,7 +199,10 @@ def plan_secret_or_config_changes(
         known = existing.get((payload.noun, payload.name))
         verb, why = _choose_deploy_action(payload, known), ""
         labels = {} if known is None else known.spec.annotations.labels
-        if verb == "rotate" and labels.get(FINGERPRINT) == REDACTED_FINGERPRINT:
+        may_differ = verb == "rotate" or (isinstance(known, Secret) and not payload.driver.name)
+        if may_differ and (payload.noun, payload.name.lower()) in untrusted:
+            verb, why = "rotate", "it becomes admin-only, and an operator could have chosen its current data"
+        elif verb == "rotate" and labels.get(FINGERPRINT) == REDACTED_FINGERPRINT:
             verb, why = "leave", "it is a system secret, and only an admin can compare it with the file or rotate it"
         elif verb == "rotate" and is_content_rejected(labels, payload.data):
             retry = f"swarmctl {payload.noun} rotate {payload.name} FILE"

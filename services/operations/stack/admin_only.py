@@ -1,0 +1,62 @@
+"""Predicts which objects a deployment makes admin-only. An operator may have written their current state."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import Final, NamedTuple
+
+from swarmbus.kit.model.security.claims import Claims
+from swarmbus.kit.model.security.host_access import task_host_access
+from swarmbus.kit.model.security.system_secrets import find_system_secrets
+from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.operations.context import Context
+
+
+class AdminOnly(NamedTuple):
+    system_secrets: Collection[str] = ()
+    trusted: Collection[tuple[str, str]] = ()
+    """The type and lowercase name of each object that an admin-only service trusts after the deployment."""
+    newly_trusted: Collection[tuple[str, str]] = ()
+
+    def describe(self, spec: ServiceSpec, *, is_current: bool = False) -> str:
+        """Return the reason that a planned or current spec is admin-only, or an empty string."""
+        if access := task_host_access(spec.task):
+            return f"has host access ({access})"
+        key = "service", spec.annotations.name.lower()
+        if key in self.trusted and not (is_current and key in self.newly_trusted):
+            return "is the login service of an admin-only service"
+        names = (each.secret_name for each in spec.task.container.secrets)
+        return next((f"uses the system secret {name}" for name in names if name.lower() in self.system_secrets), "")
+
+    def find_promoted(self, specs: Iterable[ServiceSpec], existing: Mapping[str, ServiceSpec]) -> set[str]:
+        """Return the names of the existing services that become admin-only."""
+        names = {each.annotations.name for each in specs if self.describe(each)}
+        return {name for name in names & existing.keys() if not self.describe(existing[name], is_current=True)}
+
+
+HOST_ACCESS_ONLY: Final = AdminOnly()
+
+
+async def fetch_admin_only(context: Context, specs: Collection[ServiceSpec]) -> AdminOnly:
+    """Predict the effect of deploying specs. Only admins need this, because the leader denies such writes to others."""
+    is_needed = any(each.task.container.secrets or each.task.container.configs or each.endpoint.ports for each in specs)
+    if not is_needed or await context.get_role() is not UserRole.ADMIN:
+        return HOST_ACCESS_ONLY
+    client = context.client
+    cluster, services = await client.clusters.get(), await client.services.list()
+    system = find_system_secrets(cluster.spec, services, await client.secrets.list(), await client.volumes.list())
+    current = [each.spec for each in services]
+    trusted = _find_trusted([*current, *specs], system)
+    return AdminOnly(system, trusted, trusted - _find_trusted(current, system))
+
+
+def _find_trusted(specs: Iterable[ServiceSpec], system_secrets: Collection[str]) -> set[tuple[str, str]]:
+    by_key = {("service", each.annotations.name.lower()): each for each in specs}
+    trusted = {("secret", name) for name in system_secrets}
+    pending = list(filter(AdminOnly(system_secrets).describe, by_key.values()))
+    while pending:
+        found = {(each.kind, each.name.lower()) for each in Claims(pending.pop()).references if each.is_trusted}
+        pending += (by_key[key] for key in found if key in by_key and key not in trusted)
+        trusted |= found
+    return trusted
