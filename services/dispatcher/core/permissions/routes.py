@@ -10,6 +10,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from swarmbus.kit.model.networking.ingress import (
     ANY,
     WILDCARD,
@@ -52,6 +54,9 @@ class RouteClaims:
                 key = port.published_port, port.protocol
                 if port.published_port and (port.target_port or key not in self._ports):
                     self._ports[key] = service.name, port
+                elif not port.target_port and key in self._ports:
+                    name, known = self._ports[key]
+                    self._ports[key] = name, known if known.target_port else _merge_derived_ports(known, port)
                 for host in _list_hosts(port):
                     self._hosts[host][port.published_port] = self._domains[_wildcard_of(host)] = service.name
 
@@ -108,6 +113,14 @@ class RouteClaims:
         hint = "choose another port, or use 0 to allocate a free one"
         described = f"publishes port {port.published_port}/{port.protocol} and {reason}"
         return RouteConflict(service, described, hint) if reason else None
+
+
+def _merge_derived_ports(one: PortConfig, other: PortConfig) -> PortConfig:
+    """Keep only the restrictions that both ports have, as the route table does."""
+    ours, theirs = one.ingress, other.ingress
+    addresses = ours.addresses if set(ours.addresses) == set(theirs.addresses) else ()
+    nodes = ours.nodes if set(ours.nodes) == set(theirs.nodes) else ()
+    return replace(one, ingress=replace(ours, addresses=addresses, nodes=nodes))
 
 
 def _list_hosts(port: PortConfig) -> list[str]:
