@@ -11,6 +11,10 @@ from collections.abc import AsyncIterator, Iterable
 from types import SimpleNamespace
 from typing import Any
 
+from msgspec.structs import replace
+
+from swarmbus.client.parsing import port as parse_port
+from swarmbus.dispatcher.core.planning.pending_state import PendingState
 from swarmbus.dispatcher.core.specs import build_spec_version
 from swarmbus.dispatcher.shell.control import ControlApi
 from swarmbus.dispatcher.shell.images import ImageLookupBroker
@@ -22,6 +26,7 @@ from swarmbus.gateway.shell.proxy import ProxiedApiRequest
 from swarmbus.gateway.shell.user_requests import UserRequestHandler
 from swarmbus.kit.bus.api import Caller, Context, Meta
 from swarmbus.kit.bus.rpc import Table
+from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages import images
 from swarmbus.kit.messages.exec import ExecOutput, OpenExec
@@ -29,6 +34,8 @@ from swarmbus.kit.messages.method import MANAGER, Call
 from swarmbus.kit.model.cluster_specs import AcmeConfig, ClusterSpec
 from swarmbus.kit.model.objects import Cluster, Object, Resource, Service, Task
 from swarmbus.kit.model.security.users import User, UserRole, encode_user_resource
+from swarmbus.kit.model.specs import Annotations, ContainerSpec, EndpointSpec, ServiceSpec, TaskSpec
+from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import TABLE_OF, encode_object
 from swarmbus.kit.state.transaction import Action, Op, StoredObjectChange, Transaction, TxResult
@@ -37,12 +44,29 @@ from tests.support.replay import ManualClock, SeededIds
 from tests.support.running import run_async
 
 OPERATOR = User(name="otto", role=UserRole.OPERATOR, public_key=b"o" * 32, ends_at=4e9)
+SITE_OPERATOR = replace(OPERATOR, name="sam", public_key=b"s" * 32, stacks=("site",))
 CLUSTER = Cluster(
     id="c",
     spec=ClusterSpec(
         acme=AcmeConfig(directory="https://127.0.0.1:1/directory", contact="ops@example.org", dns_driver="dns")
     ),
 )
+
+
+def annotate(name: str) -> Annotations:
+    """Return the annotations of an object in the stack that its name starts with."""
+    return Annotations(name=name, labels={STACK_LABEL: name.partition("_")[0]})
+
+
+def build_spec(name: str, *ports: str, **container: Any) -> ServiceSpec:
+    """Return a container service. Each port is a published port number followed by options, as in ``80,host=a``."""
+    parsed = (parse_port(f"target={80 + index},published={each}", "--publish") for index, each in enumerate(ports))
+    task = TaskSpec(container=ContainerSpec(image="nginx", **container))
+    return ServiceSpec(annotations=annotate(name), task=task, endpoint=EndpointSpec(ports=tuple(parsed)))
+
+
+def list_objects(state: StoreState) -> list[Object]:
+    return [each for _, objects in state.take_snapshot().tables for each in objects]
 
 
 def build_state(*objects: Object) -> StoreState:
@@ -57,7 +81,7 @@ def build_state(*objects: Object) -> StoreState:
         for (table, _), each in stored.items()
     )
     state = StoreState()
-    state.apply_committed_changes(100, tuple(changes), 0.0)
+    state.apply_committed_changes(1 + max(each.meta.version for each in stored.values()), tuple(changes), 0.0)
     return state
 
 
@@ -88,6 +112,9 @@ class _Leader:
         """Return immediately."""
 
     reached = wait_for_initial_sync = ensure_leader = fresh
+
+    def planner_state(self) -> tuple[PendingState, None]:
+        return PendingState(self._state), None
 
     def safe_mode(self) -> None:
         return None
@@ -124,6 +151,13 @@ class Manager:
         if isinstance(method, Call):
             return decode(method.reply, await gateway.call(method, request, user))
         return [decode(method.item, each) async for each in gateway.feed(method, request, user)]
+
+    async def is_accepted(self, user: User, method: Any, message: Any) -> bool:
+        try:
+            await self.send(user, method, message)
+        except SwarmError:
+            return False
+        return True
 
     async def call(self, request: ProxiedApiRequest) -> bytes:
         entry = self._table.find(request.name)

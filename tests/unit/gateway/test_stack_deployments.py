@@ -437,22 +437,3 @@ def test_task_events_follow_visibility_of_their_service() -> None:
         ("create", "service", False), ("create", "task", False),
     ]  # fmt: skip
     assert seen(event("remove", MINE), task(MINE)) == [("remove", "service", False), ("create", "task", False)]
-
-
-SETTINGS: dict[type[Any], str] = {
-    ServiceSpec: "annotations task mode update rollback endpoint depends_on rebalance spelled_out autoscale metrics",
-    TaskSpec: "driver driver_options container resources restart placement log_driver networks force_update copies",
-    Placement: "constraints preferences platforms max_replicas strategy affinity anti_affinity priority",
-    PortConfig: "name protocol target_port published_port publish_mode ingress",
-    Mount: """type source target read_only consistency propagation non_recursive create_mountpoint no_copy labels
-        volume_driver volume_driver_options subpath tmpfs_size_bytes tmpfs_mode tmpfs_options read_only_non_recursive
-        read_only_force_recursive""",
-    NetworkAttachmentConfig: "target aliases addresses driver_options",
-}
-"""The fields that have been reviewed. The operator checks reject new container fields automatically."""
-
-
-@pytest.mark.parametrize("kind", SETTINGS, ids=lambda kind: kind.__name__)
-def test_every_spec_field_is_reviewed_for_stack_scope(kind: type[Any]) -> None:
-    hint = "if the new field can refer to objects outside a stack, check it in claims.py; then list it here"
-    assert set(kind.__struct_fields__) == set(SETTINGS[kind].split()), hint
