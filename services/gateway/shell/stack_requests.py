@@ -18,6 +18,7 @@ from typing import Any, Protocol, TypeVar
 
 from msgspec.structs import replace
 
+from swarmbus.gateway.core.authorization.role_permissions import CHECKED_BY_LEADER
 from swarmbus.gateway.core.authorization.stack_event_filter import StackEventFilter, filter_history
 from swarmbus.gateway.core.authorization.stack_permissions import EVERYTHING, get_stack_access_rule
 from swarmbus.gateway.core.authorization.stack_scope import ClusterObjectSnapshot, StackScope
@@ -144,7 +145,8 @@ class StackScopedRequestHandler:
         if isinstance(error, Unavailable | DeadlineExceeded | Cancelled):
             return error  # These errors need no masking, because they reveal nothing about cluster objects.
         annotations = getattr(getattr(message, "spec", None), "annotations", None)
-        bounds = await self.load_stack_scope(EVERYTHING, request, user, is_stale=True)
+        # The leader's denial can name an object that this manager hasn't received yet.
+        bounds = await self.load_stack_scope(EVERYTHING, request, user, is_stale=request.name not in CHECKED_BY_LEADER)
         return bounds.mask_names_in_error(error, "" if annotations is None else annotations.name)
 
     async def load_stack_scope(
