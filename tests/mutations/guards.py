@@ -265,7 +265,7 @@ GUARDS = (
         "an operator can run commands in a protected login service",
         'if reason := self._protection.get_reason("service", spec.annotations.name):',
         'if reason := "":',
-        "shell/test_permission_invariants.py",
+        "shell/test_leader_permissions.py",
     ),
     _guard(
         "dispatcher/core/permissions/routes.py",

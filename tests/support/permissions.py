@@ -124,7 +124,7 @@ class _Leader:
 
 
 class Manager:
-    """Connects the two shells in place of the gateway's proxy."""
+    """Connects the two shells without the gateway's proxy."""
 
     def __init__(self, state: StoreState) -> None:
         self.state = state
