@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, ExitStack, closing, suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -15,23 +16,27 @@ from aiohttp import ClientSession
 from msgspec.structs import replace
 
 from swarmbus import BlockingClient, service_spec
+from swarmbus.dispatcher.shell.images import ImageLookupBroker
 from swarmbus.gateway.core.user_shares import UserShares
 from swarmbus.kit.bus.api import Caller, Limits, Meta
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.errors import ResourceExhausted
 from swarmbus.kit.messages import control, logs, session
 from swarmbus.kit.messages.exec import OPEN, Measure, OpenExec
+from swarmbus.kit.messages.images import ResolveImage
 from swarmbus.kit.messages.method import Feed
 from swarmbus.kit.model.objects import NodeDescription
 from swarmbus.kit.model.security.shared_pool import SharedPool
 from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.specs import EndpointSpec, PortConfig
+from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime.log import LogEvent, set_log_sink
-from swarmbus.kit.state.transaction import create
+from swarmbus.kit.state.transaction import build_update_op, create
 from swarmbus.kit.wire.codec import encode
 from tests.shell.test_dashboard_terminal_tickets import ticket
 from tests.shell.test_gateway import swarm, worker_caller
 from tests.shell.test_signed_in_users import ANA, RECORD, TOKEN, UNKNOWN_TOKEN, USER_EXTENSION, fetch
-from tests.support.convergence import a_service_spec
+from tests.support.convergence import Swarm, a_service_spec
 from tests.support.dispatching import house, wait_for_leader
 from tests.support.ports import free_remote_api
 from tests.support.running import run_async
@@ -195,10 +200,64 @@ from swarmbus.gateway.plane.transport.loop import EpollEventLoop
 from swarmbus.kit.runtime.clock import SystemClock
 
 checker = PasswordChecker(EpollEventLoop(SystemClock()))
-for stack in "ab":
+for stack in "abcdefgh":
     keys = [f"{stack}{number}".encode() for number in range(99)]
     print(sum(checker.start_check(key, b"", "", print, stack=stack, client=key[1:].decode()) for key in keys))
 print(checker._pending[b"b0"].turn < checker._pending[b"a2"].turn, flush=True)
 os._exit(0)
 """
-    assert subprocess.check_output([sys.executable, "-c", script], text=True).split() == ["32", "16", "True"]
+    assert subprocess.check_output([sys.executable, "-c", script], text=True).split() == [
+        "32",
+        "16",
+        "8",
+        "4",
+        "2",
+        "1",
+        "1",
+        "1",
+        "True",
+    ]
+
+
+def test_image_lookups_of_one_user_leave_capacity_for_admins() -> None:
+    async def scenario() -> None:
+        cluster, sent = Swarm(), []
+        cluster.write(create(USER_EXTENSION), create(RECORD))
+        node = next(iter(cluster.state.nodes.values()))
+        engine = replace(node.description, drivers=("docker",))
+        cluster.write(build_update_op(replace(node, role=Role.MANAGER, description=engine)))
+        agents: Any = SimpleNamespace(
+            image_query_nodes=lambda: list(cluster.state.nodes), send_request=lambda _, query: sent.append(query.image)
+        )
+        ids: Any = SimpleNamespace(new=lambda _: str(len(sent)))
+        broker = ImageLookupBroker(cluster.state, ids, agents)
+        lookups = [
+            asyncio.create_task(
+                broker.resolve(SimpleNamespace(caller=Caller(addr=f"uid:{name}")), ResolveImage(image=name))
+            )
+            for name in ["ana"] * 300 + ["0"]
+        ]
+        await eventually(lambda: sent)
+        broker.close(ResourceExhausted("closed"))
+        await asyncio.gather(*lookups, return_exceptions=True)
+        assert sent == ["ana"] * 256 + ["0"]
+
+    run_async(scenario())
+
+
+def test_admin_write_does_not_wait_for_all_queued_writes_of_user(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with house(tmp_path) as cluster:
+            await wait_for_leader(cluster)
+            cluster.write(create(USER_EXTENSION), create(RECORD))
+
+            async def write(name: str, meta: Meta) -> int:
+                spec = a_service_spec(name, replicas=0, endpoint=EndpointSpec(ports=(PortConfig(target_port=80),)))
+                request = control.CreateServiceRequest(spec=spec)
+                return (await cluster.connection.call(control.CREATE_SERVICE, request, meta=meta)).service.meta.version
+
+            ana = Meta(caller=Caller(addr="uid:ana"))
+            *queued, admin = await asyncio.gather(*(write(f"s{n}", ana) for n in range(30)), write("a", cluster.user))
+            assert admin < max(queued)
+
+    run_async(scenario())

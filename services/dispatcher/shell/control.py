@@ -35,7 +35,6 @@ from swarmbus.dispatcher.core.control.rebalance import rebalance
 from swarmbus.dispatcher.core.control.results import RequestResult
 from swarmbus.dispatcher.core.control.task_list import count_tasks, list_tasks
 from swarmbus.dispatcher.core.control.volume_warnings import collect_volume_warnings
-from swarmbus.dispatcher.core.permissions.users import find_user
 from swarmbus.dispatcher.core.secret_rotation import CONFIGS, SECRETS, PayloadT, SecretOrConfigKind
 from swarmbus.dispatcher.core.volume_move_rules import plan_volume_move
 from swarmbus.dispatcher.shell.requests import RequestProcessor, describe_caller, empty_reply
@@ -49,7 +48,7 @@ from swarmbus.kit.messages import networks as network_messages
 from swarmbus.kit.messages import quotas as quota_messages
 from swarmbus.kit.messages import rebalance as moves
 from swarmbus.kit.messages import secrets_configs as payload_messages
-from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT, CheckDeploymentRequest
+from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT
 from swarmbus.kit.messages.host_usage import NODE_USAGE, NodeUsageList, NodeUsageRequest
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId
@@ -169,7 +168,10 @@ class ControlApi:
         on.create(control.CREATE_SERVICE, handle_create_service, build_service_reply)
         on.write(control.UPDATE_SERVICE, handle_update_service, build_service_reply)
         on.write(control.REMOVE_SERVICE, lambda request: services.remove_service(state, request), empty_reply)
-        on.table.on_call(CHECK_DEPLOYMENT, self._check_deployment)
+        on.check(
+            CHECK_DEPLOYMENT,
+            lambda plan, user: deployments.check_deployment(state, plan, on.now(), on.leader.raft, user),
+        )
         on.create(
             images.OPEN_STACK_STORE,
             lambda _, fresh: stack_images.ensure_stack_store(state, ServiceId(fresh), on.now()),
@@ -339,7 +341,7 @@ class ControlApi:
         on.write(quota_messages.SET_QUOTA, lambda request: quotas.set_quota(state, request.quota), empty_reply)
         on.write(quota_messages.REMOVE_QUOTA, lambda request: quotas.remove_quota(state, request.stack), empty_reply)
         on.read(quota_messages.LIST_QUOTAS, lambda request: quotas.list_quotas(state))
-        on.read(quota_messages.CHECK_QUOTAS, partial(quotas.check_deployment_quotas, state))
+        on.check(quota_messages.CHECK_QUOTAS, lambda plan, _: quotas.check_deployment_quotas(state, plan))
 
     # -- methods that need more than one read or write
 
@@ -348,13 +350,6 @@ class ControlApi:
     ) -> AsyncIterator[control.ObjectEvents]:
         async for item in self._watches.watch(request):
             yield item
-
-    async def _check_deployment(self, context: Context, plan: CheckDeploymentRequest) -> Empty:
-        requests = self._requests
-        await requests.readable(stale=False, remaining_s=context.remaining_s)
-        requests.check_safe_mode(context.method)
-        user = find_user(self._state, context.caller.addr)
-        return deployments.check_deployment(self._state, plan, requests.now(), requests.leader.raft, user)
 
     async def _handle_node_leave(self, context: Context, request: control.DepartRequest) -> control.DepartReply:
         """Drain the calling node, or remove it after it has stopped."""

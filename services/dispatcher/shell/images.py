@@ -16,12 +16,13 @@ from swarmbus.kit.errors import FailedPrecondition, NotFound, ResourceExhausted,
 from swarmbus.kit.messages.images import ImageQuestion, ImageResult, RegistryImage, ResolveImage
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.ids import NodeId, QuestionId
+from swarmbus.kit.model.security.shared_pool import SharedPool
 from swarmbus.kit.runtime.ids import IdSource
 from swarmbus.kit.state.state import StoreState
 
 RESPONSE_TIMEOUT_S = 8.5
 """The timeout for a node's response. The engine's timeout is slightly shorter, so that the node reports the cause."""
-LOOKUPS_MAX = 256
+LOOKUPS_MAX = 768
 """The maximum number of concurrent lookups. Further lookups are rejected."""
 
 
@@ -30,12 +31,17 @@ class ImageLookupBroker:
         self._state = state
         self._ids = ids
         self._agents = agents
+        self._pool = SharedPool("image lookups", LOOKUPS_MAX * 2 // 3)
         self._pending: dict[QuestionId, tuple[NodeId, asyncio.Future[ImageResult]]] = {}
 
     async def resolve(self, context: Context, request: ResolveImage) -> RegistryImage:
         """Resolve an image name in its registry. Raises FailedPrecondition with the reason if the lookup fails."""
         if (user := find_user(self._state, context.caller.addr)) is not None and user.stacks:
             reject(find_foreign_images(user, (request.image,), self._state.services.values()))
+        with self._pool.hold(None if user is None else user.name):
+            return await self._query_node(request)
+
+    async def _query_node(self, request: ResolveImage) -> RegistryImage:
         if len(self._pending) >= LOOKUPS_MAX:
             raise ResourceExhausted(f"too many concurrent image lookups: the limit is {LOOKUPS_MAX}")
         node = choose_resolver_node(self._state, self._agents.image_query_nodes())

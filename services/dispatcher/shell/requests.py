@@ -15,7 +15,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar, cast
+from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
@@ -28,6 +29,7 @@ from swarmbus.dispatcher.core.permissions.check import PermissionCheck
 from swarmbus.dispatcher.core.permissions.users import find_user
 from swarmbus.dispatcher.core.planning.control_loop import Key, PlannerView
 from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite, why_too_large
+from swarmbus.dispatcher.core.planning.time_slicing import Slices
 from swarmbus.dispatcher.core.safe_mode import SafeModeStatus
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
 from swarmbus.dispatcher.core.sessions.traffic import TrafficHistory
@@ -45,6 +47,7 @@ from swarmbus.kit.messages.session import DiskUsage
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume, Object
+from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import TABLE_OF, with_meta
@@ -147,6 +150,7 @@ class RequestProcessor:
         self._exclusive_lock = asyncio.Lock()
         self._node_lock = asyncio.Lock()
         self._admission_lock = asyncio.Lock()
+        self._user_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._unsettled: Identity | None = None
         self._referencing_count = 0
         self._no_references = asyncio.Event()
@@ -162,8 +166,28 @@ class RequestProcessor:
 
         async def handle(context: Context, request: RequestT) -> ReplyT:
             await self.readable(stale=getattr(request, "stale", False), remaining_s=context.remaining_s)
-            self.check_safe_mode(method.name)
+            self._check_safe_mode(method.name)
             return query(with_indexed_filters(request))
+
+        self.table.on_call(method, handle)
+
+    def check(self, method: Call[RequestT, ReplyT], start: Callable[[RequestT, User | None], Slices[ReplyT]]) -> None:
+        """Register a method that checks a plan. After each time slice, it leaves as much time for other work."""
+
+        async def handle(context: Context, request: RequestT) -> ReplyT:
+            async with self._get_user_lock(context):
+                await self.readable(stale=False, remaining_s=context.remaining_s)
+                self._check_safe_mode(method.name)
+                clock = asyncio.get_running_loop().time
+                work, since = start(request, find_user(self.state, context.caller.addr)), clock()
+                while True:
+                    try:
+                        next(work)
+                    except StopIteration as done:
+                        return cast("ReplyT", done.value)
+                    if (busy_s := clock() - since) >= SLICE_S:
+                        await asyncio.sleep(busy_s)
+                        since = clock()
 
         self.table.on_call(method, handle)
 
@@ -172,7 +196,7 @@ class RequestProcessor:
 
         async def handle(context: Context, request: RequestT) -> AsyncIterator[ReplyT]:
             await self.readable(stale=getattr(request, "stale", False), remaining_s=context.remaining_s)
-            self.check_safe_mode(method.name)
+            self._check_safe_mode(method.name)
             clock = asyncio.get_running_loop().time
             until = clock() + SLICE_S
             for batch in query(with_indexed_filters(request)):
@@ -216,7 +240,7 @@ class RequestProcessor:
 
     # -- request handling
 
-    def check_safe_mode(self, method: str) -> None:
+    def _check_safe_mode(self, method: str) -> None:
         """In safe mode, reject a read method that made the dispatcher fail.
 
         Dashboards repeat their reads, and would otherwise make the dispatcher fail again.
@@ -247,7 +271,7 @@ class RequestProcessor:
                 return evaluate()
             return self.permissions(context).evaluate(evaluate, request)
 
-        async with self._lock_conflicting_requests(context.method):
+        async with self._get_user_lock(context), self._lock_conflicting_requests(context.method):
             return await self._commit_with_retries(context, evaluate_and_authorize)
 
     async def change_with_result(
@@ -310,6 +334,11 @@ class RequestProcessor:
         )
         await self._reads.reached(result.version)
         return result
+
+    def _get_user_lock(self, context: Context) -> asyncio.Lock:
+        """Return a lock that keeps a user's queued requests from delaying other users. Admins never wait for theirs."""
+        user = find_user(self.state, context.caller.addr)
+        return asyncio.Lock() if user is None else self._user_locks.setdefault(user.name, asyncio.Lock())
 
     @asynccontextmanager
     async def _lock_admission(self) -> AsyncIterator[None]:

@@ -19,6 +19,7 @@ from swarmbus.dispatcher.core.control.secrets_configs import (
     rotate_secret_or_config,
 )
 from swarmbus.dispatcher.core.control.services import create_service, update_service
+from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.sessions.routes import RouteTableBuilder, filter_table_for_node
 from swarmbus.gateway.core.discovery import render_traefik_config
 from swarmbus.gateway.core.dns import Zone
@@ -166,7 +167,7 @@ def test_deployment_check_accepts_new_tls_and_htpasswd_secrets_without_seeing_th
     secrets = tuple(PlannedSecret(action="create", spec=build_secret(name, b"").spec) for name in ("cert", "users"))
     planned = PlannedService(name="shop_web", spec=build_spec("tls-secret=cert,basic-auth=users"))
     request = CheckDeploymentRequest(stack="shop", secrets=secrets, services=(planned,))
-    assert check_deployment(StoreState(), request, 1.0, None) == Empty()
+    assert run_to_completion(check_deployment(StoreState(), request, 1.0, None)) == Empty()
 
 
 def test_htpasswd_accepts_comments_crlf_and_byte_order_mark() -> None:

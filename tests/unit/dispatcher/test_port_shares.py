@@ -9,18 +9,25 @@ from msgspec.msgpack import encode
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.deployments import check_deployment
-from swarmbus.dispatcher.core.control.quotas import check_write_within_quota, is_subject_to_quota
+from swarmbus.dispatcher.core.control.quotas import (
+    check_deployment_quotas,
+    check_write_within_quota,
+    is_subject_to_quota,
+    set_quota,
+)
 from swarmbus.dispatcher.core.control.results import RequestResult
 from swarmbus.dispatcher.core.control.secrets_configs import create_secret_or_config, rotate_secret_or_config
 from swarmbus.dispatcher.core.control.services import create_service, update_service
+from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.secret_rotation import CONFIGS, SECRETS
 from swarmbus.dispatcher.core.sessions.routes import RouteTableBuilder
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import CreateServiceRequest, UpdateServiceRequest, build_spec_update
 from swarmbus.kit.messages.deployments import CheckDeploymentRequest
-from swarmbus.kit.messages.quotas import PlannedService
+from swarmbus.kit.messages.quotas import CheckQuotasRequest, PlannedService
 from swarmbus.kit.model import specs
 from swarmbus.kit.model.networking.route_costs import BYTES, compute_route_cost
+from swarmbus.kit.model.quotas import Quota, QuotaLimits
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.state.state import ObjectChangeEvent
@@ -74,7 +81,7 @@ def test_route_table_share_covers_all_stacks_of_pattern_and_leaves_reserve_for_a
         publish(swarm, site("e", 10, http=PAGE))
     plan = CheckDeploymentRequest(stack="e", services=(PlannedService(name="e_web", spec=site("e", 10, http=PAGE)),))
     with pytest.raises(FailedPrecondition, match="the cluster would use"):
-        check_deployment(swarm.state, plan, swarm.now, None)
+        run_to_completion(check_deployment(swarm.state, plan, swarm.now, None))
     assert not RouteTableBuilder(swarm.state).get_port_problems()
 
 
@@ -100,11 +107,20 @@ def test_route_table_share_applies_to_rotation_and_rollback_but_allows_reduction
         (site("a", 1025), "dynamic range"),
         (site("a", 1025, 30000), "dynamic range"),
         (site("a", 51, addresses=tuple(f"127.0.0.{n}" for n in range(100))), "listeners"),
+        (replace(site("a", 1000), mode=specs.Replicated(replicas=26)), "pairs of port and task"),
     ],
 )
 def test_port_numbers_and_listeners_have_shares(spec: specs.ServiceSpec, pool: str) -> None:
     with pytest.raises(FailedPrecondition, match=pool):
         publish(Swarm(), spec, OPERATOR)
+
+
+def test_deployment_and_quota_checks_pause_before_each_service() -> None:
+    swarm = Swarm()
+    swarm.write(*set_quota(swarm.state, Quota(stack="a", limits=QuotaLimits(tasks=1))).ops)
+    planned = tuple(PlannedService(name=f"{each}_web", spec=site(each, 1)) for each in "abc")
+    assert len(list(check_deployment(swarm.state, CheckDeploymentRequest(stack="a", services=planned), 0, None))) == 3
+    assert len(list(check_deployment_quotas(swarm.state, CheckQuotasRequest(stack="a", services=planned)))) == 3
 
 
 def test_settings_of_port_80_are_charged_for_every_redirect_route() -> None:

@@ -109,6 +109,7 @@ def with_port_labels(ports: int = 1, **counts: int) -> specs.ServiceSpec:
         (with_port_labels(host=1000), with_port_labels(host=1001), "1000 values"),
         (with_port_labels(20, sni=1000), with_port_labels(21, sni=1000), "values in total"),
         (with_port_labels(10, host=100, path=100), with_port_labels(11, host=100, path=100), "combinations"),
+        (with_port_labels(100, host=1), with_port_labels(100, **{"a" * 20_000: 1}), "with these labels"),
     ],
 )
 def test_list_limits_cover_port_labels_and_products(accepted: Any, rejected: Any, reason: str) -> None:

@@ -13,11 +13,12 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.networks import create_network
 from swarmbus.dispatcher.core.control.placeholders import PLACEHOLDER_DATA
-from swarmbus.dispatcher.core.control.port_shares import check_planned_port_shares
+from swarmbus.dispatcher.core.control.port_shares import check_port_usage, get_stored_cost, measure_port_usage
 from swarmbus.dispatcher.core.control.results import RequestResult, conflict_to_user_error
 from swarmbus.dispatcher.core.control.secrets_configs import create_secret_or_config, find_secret_or_config
 from swarmbus.dispatcher.core.control.services import create_service, remove_service, update_service
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
+from swarmbus.dispatcher.core.planning.time_slicing import Slices
 from swarmbus.dispatcher.core.secret_rotation import CONFIGS, SECRETS, PayloadT, SecretOrConfigKind
 from swarmbus.kit.messages.control import (
     CreateServiceRequest,
@@ -30,6 +31,7 @@ from swarmbus.kit.messages.networks import CreateNetworkRequest
 from swarmbus.kit.messages.quotas import PlannedService
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import NetworkId, ServiceId
+from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.validation.planned_writes import check_planned_counts, name_rejected_object
@@ -39,8 +41,8 @@ from swarmbus.kit.state.transaction import Transaction
 
 def check_deployment(
     state: StoreState, request: CheckDeploymentRequest, now: float, raft: RaftStatus | None, user: User | None = None
-) -> Empty:
-    """Raise the error of the first write that the cluster would reject. ``state`` isn't changed."""
+) -> Slices[Empty]:
+    """Raise the error of the first write that the cluster would reject. ``state`` is read only before the first pause."""
     check_planned_counts(
         CHECKED_OBJECTS_MAX,
         networks=request.networks,
@@ -48,19 +50,24 @@ def check_deployment(
         configs=request.configs,
         services=request.services,
     )
+    port_usage = measure_port_usage(state)
     trial = _Trial(state.copy_without_tasks(), now, raft, user)
     for network in request.networks:
+        yield
         with name_rejected_object("network", name := network.annotations.name):
             create = CreateNetworkRequest(spec=network)
             trial.commit(partial(create_network, trial.state, create, NetworkId(name)), create)
     for secret in request.secrets:
+        yield
         trial.write_secret_or_config(SECRETS, secret, b"" if secret.spec.driver.name else PLACEHOLDER_DATA)
     for config in request.configs:
+        yield
         trial.write_secret_or_config(CONFIGS, config, PLACEHOLDER_DATA)
     for planned in request.services:
+        yield
         with name_rejected_object("service", planned.name):
             trial.write_service(request.stack, planned)
-    check_planned_port_shares(state, trial.state, request.stack, user)
+    check_port_usage(f"deploy stack {request.stack}", request.stack, user, port_usage, measure_port_usage(trial.state))
     return Empty()
 
 
@@ -77,6 +84,8 @@ class _Trial:
         outcome, _ = state.apply(Transaction(client="check", sequence=state.version + 1, at=self._now, ops=result.ops))
         if outcome.conflict is not None:
             raise conflict_to_user_error(outcome.conflict)
+        if isinstance(result.obj, Service) and result.obj.id in state.services:
+            get_stored_cost(state, result.obj)  # Fill the cache now, because the final measurement can't pause.
 
     def write_secret_or_config(
         self, kind: SecretOrConfigKind[PayloadT], planned: PlannedSecret | PlannedConfig, data: bytes

@@ -26,6 +26,7 @@ POOLS: Final = {
     costs.BYTES: (3 << 20, 12 << 20, CONFIG_BYTES_MAX),
     costs.LISTENERS: (5000, 20_000, inf),
     costs.DYNAMIC: (1024, 2500, inf),
+    costs.BACKENDS: (25_000, 75_000, inf),
 }
 """The limits of each pool: a stack's share, the total for an operator's write, and the total for an admin's write."""
 MISSING_OBJECT_BYTES: Final = 8 << 10
@@ -39,10 +40,10 @@ def may_increase_port_usage(state: StoreState, result: RequestResult) -> bool:
         return False
     if not isinstance(new, Service):
         key = (TABLE_OF[type(new)], new.name.lower())
-        return any(key in _get_stored_cost(state, each) for each in state.services.values())
+        return any(key in get_stored_cost(state, each) for each in state.services.values())
     old, cost = state.services.get(new.id), _compute_peak_cost(new)
     if old is not None and get_stack_name(old) == get_stack_name(new):
-        cost -= _get_stored_cost(state, old)
+        cost -= get_stored_cost(state, old)
     return bool(cost)
 
 
@@ -52,16 +53,11 @@ def check_port_shares(state: StoreState, result: RequestResult, user: User | Non
         return
     new = result.obj
     assert isinstance(new, Service | Secret | Config)
-    before, after = _measure_stacks(state, None), _measure_stacks(state, new)
-    _check_usage(f"store {TABLE_OF[type(new)]} {new.name}", get_stack_name(new), user, before, after)
+    before, after = measure_port_usage(state), measure_port_usage(state, new)
+    check_port_usage(f"store {TABLE_OF[type(new)]} {new.name}", get_stack_name(new), user, before, after)
 
 
-def check_planned_port_shares(state: StoreState, planned: StoreState, stack: str, user: User | None) -> None:
-    """Check the result of a whole deployment. Checking each write would measure the cluster hundreds of times."""
-    _check_usage(f"deploy stack {stack}", stack, user, _measure_stacks(state, None), _measure_stacks(planned, None))
-
-
-def _check_usage(action: str, stack: str, user: User | None, before: _Usage, after: _Usage) -> None:
+def check_port_usage(action: str, stack: str, user: User | None, before: _Usage, after: _Usage) -> None:
     stacks, patterns = before.keys() | after.keys(), () if user is None else user.stacks
     own = {each for each in stacks if each == stack or matches_any_stack(each, patterns)}
     for pool, (share, operator_total, admin_total) in POOLS.items():
@@ -78,9 +74,9 @@ def _check_usage(action: str, stack: str, user: User | None, before: _Usage, aft
                 )
 
 
-def _measure_stacks(state: StoreState, written: Service | Secret | Config | None) -> _Usage:
+def measure_port_usage(state: StoreState, written: Service | Secret | Config | None = None) -> _Usage:
     """Return each stack's usage after an object is written. The bytes include the copies of other objects."""
-    services = {each.id: (each, _get_stored_cost(state, each)) for each in state.services.values()}
+    services = {each.id: (each, get_stored_cost(state, each)) for each in state.services.values()}
     if isinstance(written, Service):
         services[written.id] = (written, _compute_peak_cost(written))
     usage: _Usage = defaultdict(Counter)
@@ -90,6 +86,7 @@ def _measure_stacks(state: StoreState, written: Service | Secret | Config | None
     for cost in usage.values():
         copied = sum(copies * _measure_copy(state, key, written) for key, copies in cost.items())
         cost[costs.BYTES] += copied + cost[costs.NODE_LISTS] * node_list_bytes
+        cost[costs.BACKENDS] += cost[costs.NODE_BACKENDS] * len(state.nodes)
     if services:
         owner, cost = max(services.values(), key=lambda each: each[1][costs.REDIRECT_BYTES])
         redirects = sum(each[costs.REDIRECTS] for each in usage.values())
@@ -117,7 +114,7 @@ def _compute_peak_cost(service: Service) -> costs.RouteCost:
     return cost
 
 
-def _get_stored_cost(state: StoreState, service: Service) -> costs.RouteCost:
+def get_stored_cost(state: StoreState, service: Service) -> costs.RouteCost:
     if service.id not in state.ports.costs:
         state.ports.costs[service.id] = _compute_peak_cost(service)
     return state.ports.costs[service.id]

@@ -25,6 +25,7 @@ from swarmbus.dispatcher.core.control.object_lookup import find_cluster
 from swarmbus.dispatcher.core.control.port_shares import check_port_shares, may_increase_port_usage
 from swarmbus.dispatcher.core.control.results import RequestResult
 from swarmbus.dispatcher.core.orchestrator.task_replacement import may_still_be_running
+from swarmbus.dispatcher.core.planning.time_slicing import Slices
 from swarmbus.dispatcher.core.specs import needs_task_update
 from swarmbus.dispatcher.core.tasks import is_job, is_task_active
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, reject
@@ -193,10 +194,11 @@ def check_object_within_quota(view: StoreView, new: Counted, templates: Iterable
     _raise_if_quota_exceeded(f"{'create' if old is None else 'update'} {TABLE_OF[type(new)]} {new.name}", excess)
 
 
-def check_deployment_quotas(view: StoreState, request: CheckQuotasRequest) -> CheckQuotasReply:
+def check_deployment_quotas(view: StoreState, request: CheckQuotasRequest) -> Slices[CheckQuotasReply]:
     """Check a deployment's writes in order, as ``check_write_within_quota`` would when they arrive.
 
-    If the given order exceeds a quota, check again with the changes that only reduce usage moved to the front.
+    If the given order exceeds a quota, check again with the changes that only reduce usage moved to the front. The state
+    can change during a pause. That is harmless, because each write is checked again when it arrives.
     """
     quotas, meter = _find_stack_quotas(view, request.stack), _QuotaUsageMeter(view, view.templates.values())
     if not quotas:
@@ -207,9 +209,10 @@ def check_deployment_quotas(view: StoreState, request: CheckQuotasRequest) -> Ch
     payloads: Change = (Counter(), created)
     changes: dict[str, Change] = {}
     for planned in request.services:
+        yield
         old = view.find_service_by_name(planned.name)
         old = old if old is not None and get_stack_name(old) == request.stack else None
-        reject(() if planned.spec is None else list_limit_problems(planned.spec, planned.spec))
+        reject(() if planned.spec is None else list_limit_problems(planned.spec, old.spec if old else None))
         for quota in quotas:
             _reject_unlimited_usage(quota, planned.spec, None if old is None else old.spec)
         before, after = meter.object_usage(old), meter.object_usage(_apply_planned_change(old, planned))

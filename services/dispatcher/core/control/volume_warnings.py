@@ -6,7 +6,8 @@ pinning rules that ``core/volume_affinity.py`` defines.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import cache
 
 from msgspec.msgpack import encode
 
@@ -46,6 +47,7 @@ It is needed because even a user with the viewer role can send specs, which aren
 the leader's other work.
 """
 _SPEC_BYTES_MIN = 10_000
+_VolumeIndex = dict[tuple[str, str], LocalVolume]
 TOO_LARGE = "the volumes of some services were not checked, because the services are too large or too many"
 
 
@@ -53,6 +55,7 @@ def collect_volume_warnings(view: StoreView, specs: Iterable[ServiceSpec]) -> tu
     """Return one sentence for each new warning about the volumes of these specs."""
     notices: dict[str, None] = {}
     work = 0
+    get_unused = cache(lambda: _index_unused_volumes(view))
     for spec in specs:
         if is_global(spec) or not any(True for _ in find_local_volume_mounts(spec.task)):
             continue
@@ -64,7 +67,7 @@ def collect_volume_warnings(view: StoreView, specs: Iterable[ServiceSpec]) -> tu
             return (*notices, TOO_LARGE)
         known = set() if service is None else set(_collect_spec_warnings(view, service.spec, service))
         notices |= {fact: None for fact in _collect_spec_warnings(view, spec, service) if fact not in known}
-        notices |= dict.fromkeys(_empty_volume_notices(view, spec, service))
+        notices |= dict.fromkeys(_empty_volume_notices(view, spec, service, get_unused))
     return tuple(notices)
 
 
@@ -164,7 +167,9 @@ def _node_meets_constraint(node: Node, text: str) -> bool:
 # -- warnings about likely configuration errors
 
 
-def _empty_volume_notices(view: StoreView, spec: ServiceSpec, service: Service | None) -> Iterator[str]:
+def _empty_volume_notices(
+    view: StoreView, spec: ServiceSpec, service: Service | None, get_unused: Callable[[], _VolumeIndex]
+) -> Iterator[str]:
     """Yield a warning if a service would start with an empty volume while its data is under another name."""
     name = spec.annotations.name
     for mounted in list_slot_volume_mounts(spec, "" if service is None else service.id, 1):
@@ -177,7 +182,7 @@ def _empty_volume_notices(view: StoreView, spec: ServiceSpec, service: Service |
         old = (
             _previous_volume_at_target(view, mounted, service)
             if service is not None
-            else _unused_volume_with_similar_name(view, mounted)
+            else get_unused().get((mounted.key.engine, mounted.key.name.rpartition("_")[2]))
         )
         if old is not None:
             lead_in = "its data is in" if service is not None else "no service uses"
@@ -197,12 +202,7 @@ def _previous_volume_at_target(view: StoreView, mounted: DataMount, service: Ser
     return None
 
 
-def _unused_volume_with_similar_name(view: StoreView, mounted: DataMount) -> LocalVolume | None:
-    """Return an unused pinned volume that has the same name apart from the stack prefix."""
-    short = mounted.key.name.rpartition("_")[2]
-    for entry in list_local_volumes(view, Filters()):
-        volume = entry.volume
-        is_alike = volume.held.engine == mounted.key.engine and volume.name.rpartition("_")[2] == short
-        if volume.kept and is_alike and not entry.used_by:
-            return volume
-    return None
+def _index_unused_volumes(view: StoreView) -> _VolumeIndex:
+    """Return the first unused pinned volume for each engine and name without the stack prefix."""
+    unused = [each.volume for each in list_local_volumes(view, Filters()) if each.volume.kept and not each.used_by]
+    return {(each.held.engine, each.name.rpartition("_")[2]): each for each in reversed(unused)}

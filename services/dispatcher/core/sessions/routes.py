@@ -151,6 +151,7 @@ def _build_https_redirect_route(route: Route, http: HttpConfig, peer: Route) -> 
 
 
 _encode = msgspec.msgpack.Encoder().encode
+_ReportedPorts = dict[tuple[int, str, str | None], PortStatus]
 WEIGHT_MAX = 1000.0
 WAKE_HOLD_S = 60.0
 """How long clients wait for a task of a service that can scale to zero."""
@@ -370,8 +371,9 @@ class RouteTableBuilder:
         tasks.sort(key=lambda task: (task.slot, task.id))
         canary_tasks = find_canary_tasks(view, service, tasks)
         autoscale, canary = get_active_autoscale(service.spec), get_canary_status(service)
+        indexed = [(task, _index_reported_ports(task)) for task in tasks]
         for port in ports:
-            backends = list(self._build_backends(view, port, tasks, canary_tasks))
+            backends = list(self._build_backends(view, port, indexed, canary_tasks))
             http = port.ingress.http
             route = Route(
                 service_id=service.id,
@@ -401,11 +403,12 @@ class RouteTableBuilder:
         return replace(port.ingress, transparent=True)
 
     def _build_backends(
-        self, view: StoreView, port: PortConfig, tasks: Sequence[Task], canary_tasks: CanaryTasks
+        self, view: StoreView, port: PortConfig, tasks: Sequence[tuple[Task, _ReportedPorts]], canary_tasks: CanaryTasks
     ) -> Iterable[Backend]:
-        for task in tasks:
+        named, unnamed = ((port.target_port, port.protocol, name) for name in (port.name or None, ""))
+        for task, ports in tasks:
             node = None if task.node_id is None else view.nodes.get(task.node_id)
-            reported = _find_reported_port(port, task)
+            reported = ports.get(named) or ports.get(unnamed)
             if node is None or reported is None:
                 continue
             is_private = self._ingress_config.encrypted or _is_on_own_network(task, reported)
@@ -607,15 +610,10 @@ def _has_own_network_namespace(view: StoreView, task: Task, reported: PortStatus
     return bool(spec.task.networks) or spec.task.driver_options.get("network") != "host"
 
 
-def _find_reported_port(port: PortConfig, task: Task) -> PortStatus | None:
-    """Return the task's status entry for a published port, or None if its node reported no valid port."""
-    for reported in _get_task_ports(task):
-        if not 0 < reported.port <= PORT_MAX:
-            continue
-        same = reported.target_port == port.target_port and reported.protocol == port.protocol
-        if same and (not port.name or not reported.name or port.name == reported.name):
-            return reported
-    return None
+def _index_reported_ports(task: Task) -> _ReportedPorts:
+    """Return a task's valid ports by target port, protocol, and name. The name None selects the first of any name."""
+    valid = (each for each in reversed(_get_task_ports(task)) if 0 < each.port <= PORT_MAX)
+    return {(each.target_port, each.protocol, name): each for each in valid for name in (each.name, None)}
 
 
 def _is_on_own_network(task: Task, reported: PortStatus) -> bool:

@@ -69,7 +69,8 @@ class PasswordChecker:
             own = [each for each in self._pending.values() if each.stack == stack]
             from_client = sum(each.client == client for each in own)
             # The share is that of ``SharedPool``, which the data plane can't import because it depends on msgspec.
-            if from_client >= PENDING_PER_CLIENT_MAX or len(own) >= PENDING_MAX - len(self._pending):
+            # Every stack gets at least one slot, because one user can fill the queue with many stacks.
+            if from_client >= PENDING_PER_CLIENT_MAX or len(own) >= max(1, PENDING_MAX - len(self._pending)):
                 return False
             turn = 1 + (own[-1].turn if own else min((each.turn for each in self._pending.values()), default=0))
             self._pending[key] = _PendingCheck(stack, client, turn, {})

@@ -8,7 +8,7 @@ from typing import Final
 from msgspec.msgpack import encode
 
 from swarmbus.kit.model.networking.served_ports import REDIRECT_PORT, list_served_ports
-from swarmbus.kit.model.specs import HttpConfig, ServiceSpec
+from swarmbus.kit.model.specs import HttpConfig, Replicated, ReplicatedJob, ServiceSpec
 from swarmbus.kit.model.states import PublishMode
 
 DYNAMIC_PORTS: Final = range(30000, 32768)
@@ -21,6 +21,9 @@ RouteCost = Counter[tuple[str, str]]
 BYTES: Final = ("pool", "bytes in the route table")
 LISTENERS: Final = ("pool", "listeners")
 DYNAMIC: Final = ("pool", "ports in the dynamic range")
+BACKENDS: Final = ("pool", "pairs of port and task")
+"""Only services with several ports count, because a quota on tasks limits the others."""
+NODE_BACKENDS: Final = ("nodes", "backends")
 NODE_LISTS: Final = ("nodes", "")
 """The number of routes that list the nodes that serve them."""
 REDIRECTS: Final = ("redirect", "routes")
@@ -48,4 +51,10 @@ def compute_route_cost(spec: ServiceSpec) -> RouteCost:
             cost[REDIRECT_BYTES] = max(cost[REDIRECT_BYTES], len(shared))
         names = (("secret", ingress.tls_secret), ("secret", http.basic_auth_secret), ("config", http.error_page_config))
         cost.update((kind, name.lower()) for kind, name in names if name)
+    if (ports := sum(port.publish_mode is PublishMode.INGRESS for port in spec.endpoint.ports)) > 1:
+        match spec.mode:
+            case Replicated(replicas=tasks) | ReplicatedJob(max_concurrent=tasks):
+                cost[BACKENDS] = ports * max(tasks, spec.autoscale.max_replicas if spec.autoscale else 0)
+            case _:
+                cost[NODE_BACKENDS] = ports
     return +cost

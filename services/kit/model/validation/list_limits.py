@@ -30,6 +30,7 @@ NESTED_ITEMS_MAX: Final = 20_000
 COMBINATIONS_MAX: Final = 100_000
 LABEL_CHARACTERS: Final = 10
 """The number of characters in a port label's value that cost as much to apply as one more label."""
+FREE_KEY_LENGTH: Final = 200
 REFERRING_PORTS_MAX: Final = 100
 
 
@@ -62,7 +63,8 @@ def _count_items(spec: Value) -> Iterator[_Count]:
     if not isinstance(spec, ServiceSpec) or not spec.endpoint.ports:
         return
     path, labels = "endpoint.ports", spec.annotations.labels
-    work = len(labels) + sum(len(value) for key, value in labels.items() if key.startswith(LABELS)) // LABEL_CHARACTERS
+    lengths = (len(key[FREE_KEY_LENGTH:]) + len(value) for key, value in labels.items() if key.startswith(LABELS))
+    work = len(labels) + sum(lengths) // LABEL_CHARACTERS
     if work:
         yield _Count(
             path, "ports with these labels", len(spec.endpoint.ports), COMBINATIONS_MAX // work, is_strict=True
