@@ -67,7 +67,7 @@ class ChaosRun:
             with self.nodes[0].client() as client:
                 for key in self._registers.keys:
                     await asyncio.to_thread(client.services.create, self._registers.spec(key))
-            async with asyncio.timeout(WITHIN_S), asyncio.TaskGroup() as group:
+            async with asyncio.timeout(scaled(WITHIN_S)), asyncio.TaskGroup() as group:
                 users = [group.create_task(self._use(random.Random(n)), name=f"user {n}") for n in range(USERS)]
                 for fault, node in steps:
                     await asyncio.sleep(self.rng.uniform(0.2, 1.0))

@@ -13,7 +13,7 @@ from tests.chaos.story import ROUNDS, SEED, WITHIN_S, ChaosRun, Fault, wait
 from tests.support.builds import WrongClock
 from tests.support.faulty_proxy import FaultyProxy
 from tests.support.small_disk import SmallDisk, is_possible
-from tests.support.swarm import Swarm, SwarmNode
+from tests.support.swarm import UNSCALED_ELECTIONS, Swarm, SwarmNode
 
 pytestmark = [pytest.mark.process, pytest.mark.chaos, pytest.mark.timeout(WITHIN_S + 60.0)]
 DISK_BYTES = 24 << 20
@@ -36,7 +36,7 @@ class FaultyHost:
 
 @pytest.fixture
 def hosts(tmp_path: Path) -> Iterator[list[FaultyHost]]:
-    with Swarm(tmp_path) as swarm, ExitStack() as stack:
+    with Swarm(tmp_path, UNSCALED_ELECTIONS) as swarm, ExitStack() as stack:
         yield [FaultyHost(swarm, number, tmp_path, stack) for number in (1, 2, 3)]
         for node in reversed(swarm.nodes.values()):
             node.end()

@@ -19,7 +19,7 @@ from swarmbus.kit.model.states import TaskState
 from tests.chaos.story import ROUNDS, WITHIN_S, ChaosRun, halt_process, kill_node, kill_process, three_managers, wait
 from tests.support.meetings import is_rollback_detectable
 from tests.support.netns import BridgedHosts, unavailable_reason
-from tests.support.swarm import READY_S, Swarm, SwarmNode, processes_of, run_supervisor, send
+from tests.support.swarm import READY_S, UNSCALED_ELECTIONS, Swarm, SwarmNode, processes_of, run_supervisor, send
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.chaos, pytest.mark.timeout(WITHIN_S + 60.0)]
@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.process, pytest.mark.chaos, pytest.mark.timeout(WITHIN
 
 @pytest.fixture
 def swarm(tmp_path: Path) -> Iterator[Swarm]:
-    with Swarm(tmp_path) as swarm:
+    with Swarm(tmp_path, UNSCALED_ELECTIONS) as swarm:
         yield swarm
 
 

@@ -10,7 +10,7 @@ from swarmbus.client.blocking import BlockingClient
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.model.states import NodeState, TaskState
 from tests.support.swarm import Swarm
-from tests.support.waiting import wait_until
+from tests.support.waiting import scaled, wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(240)]
 
@@ -24,7 +24,9 @@ def runs_on(client: BlockingClient, node_id: str) -> bool:
 def test_archived_worker_returns_with_same_identity_and_can_be_removed(tmp_path: Path) -> None:
     with Swarm(tmp_path) as swarm:
         manager = swarm.start("m1")
-        manager.swarmctl("cluster", "update", "--dispatcher-heartbeat", "500ms", "--archive-nodes-after", "1s")
+        manager.swarmctl(
+            "cluster", "update", "--dispatcher-heartbeat", f"{scaled(0.5):g}s", "--archive-nodes-after", "1s"
+        )
         worker = swarm.join("w1", "--restart-grace", "1s")
         node_id = worker.status().node_id
         manager.swarmctl("node", "update", "w1", "--label-add", "rack=7")
@@ -37,7 +39,9 @@ def test_archived_worker_returns_with_same_identity_and_can_be_removed(tmp_path:
             assert "w1" not in manager.swarmctl("node", "ls").split()
             assert "Archived" in manager.swarmctl("node", "ls", "--all")
             assert manager.swarmctl("node", "ls", "-q", "--filter", "archived=true").split() == [node_id]
-            assert "is in its desired state" in manager.swarmctl("why", "everywhere")
+            wait_until(
+                lambda: "is in its desired state" in manager.swarmctl("why", "everywhere"), "the service has converged"
+            )
             worker.start()
             wait_until(lambda: "w1" in manager.swarmctl("node", "ls").split(), "the worker is listed again")
             known = client.nodes.get("w1")

@@ -10,16 +10,16 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.kit.bus.identity import load_identity
+from swarmbus.kit.bus.identity import look_at_identity
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.runtime.clock import SystemClock
 from tests.support.swarm import Swarm, SwarmNode
-from tests.support.waiting import wait_until
+from tests.support.waiting import scaled, wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(150)]
-LIFE_S = 8.0
+LIFE_S = scaled(8.0)
 CLOCK = SystemClock()
 
 
@@ -33,7 +33,7 @@ def swarm(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Swarm]:
 
 
 def expires_at(node: SwarmNode) -> float:
-    return load_identity(node.state_dir / "certificates").not_after
+    return look_at_identity(node.state_dir / "certificates").not_after
 
 
 def ready(node: SwarmNode) -> set[str]:
@@ -97,7 +97,7 @@ def test_force_new_cluster_keeps_services_when_all_certificates_expired(swarm: S
     )
     second.start("--force-new-cluster", wait=False)
     second.wait_ready(40)
-    assert expires_at(second) > CLOCK.wall(), "the manager must have renewed its own certificate"
+    wait_until(lambda: expires_at(second) > CLOCK.wall(), "the manager has renewed its own certificate")
     wait_until(lambda: ready(second) == {"n2"}, "the surviving manager is the only ready node", 30)
 
     def runs_on_survivor() -> bool:

@@ -126,7 +126,6 @@ def test_stack_file_over_http_cannot_read_or_run_node_files(
     """The node parses the file with its own privileges, and an operator could exec into the task that receives the
     data.
     """
-    node[0].wait_log("listening for HTTP")  # the web process starts after the node is ready
     (tmp_path / "kept").write_text("WORD=zanzibar")
     (tmp_path / "Dockerfile").write_text("FROM scratch")
     with node[0].client() as admin:
@@ -161,7 +160,6 @@ def test_removed_user_loses_open_http_streams(node: tuple[SwarmNode, str]) -> No
     """The web process shares one gateway connection among all users, so the gateway can't disconnect a single user's
     key.
     """
-    node[0].wait_log("listening for HTTP")  # the web process starts after the node is ready
     with node[0].client() as admin:
         credential = admin.users.create("eve", UserRole.VIEWER, ttl_s=600)
         headers = {"Authorization": f"Bearer {credential.token}"}

@@ -11,6 +11,7 @@ from urllib.request import urlopen
 import pytest
 
 from tests.support.ports import free_port
+from tests.support.servers import fetch_text
 from tests.support.swarm import Swarm, SwarmNode
 from tests.support.waiting import scaled, wait_until
 
@@ -46,6 +47,7 @@ def test_clusters_on_one_host_never_receive_traffic_meant_for_each_other(
             lambda: first.swarmctl("service", "ls", "--format", "{{.Replicas}}").startswith("1/1"),
             "the task is running",
         )
+        wait_until(lambda: fetch_text(f"http://127.0.0.1:{port}/whose"), "the first cluster has opened the port")
         publish(other, port)
         wait_until(
             lambda: "another program listens there: swarmbus.gateway" in why_output(other),

@@ -78,9 +78,10 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[SwarmNod
                 client.services.create(service_spec(f"{stack}_web", image="a", replicas=0, labels={STACK_LABEL: stack}))
         leader.swarmctl("user", "create", "vera", "--role", "viewer", "--output", str(tmp_path / "vera"))
         leader.swarmctl("user", "create", "ana", "--role=operator", "--stack=shop", "--output", str(tmp_path / "ana"))
-        follower.wait_log("listening for HTTP")
         tls = trust_certificate(follower.state_dir / SELF_SIGNED_FILE)
-        yield leader, tuple(UserSession(address, tmp_path / name, tls) for name in ("vera", "ana"))
+        users = tuple(UserSession(address, tmp_path / name, tls) for name in ("vera", "ana"))
+        wait_until(lambda: all(each.send("GET", "/services") == 200 for each in users), "the follower has the users")
+        yield leader, users
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="no browser is installed (Debian: chromium)")

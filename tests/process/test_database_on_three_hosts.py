@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 import urllib.error
 import urllib.request
+from http.client import HTTPException
 from pathlib import Path
 
 import pytest
@@ -54,7 +55,7 @@ class Shop:
             try:
                 with urllib.request.urlopen(url, order_text.encode() or None, timeout=scaled(20)) as response:
                     results.append(response.read().decode().splitlines())
-            except (urllib.error.URLError, ConnectionError, TimeoutError):
+            except (urllib.error.URLError, ConnectionError, TimeoutError, HTTPException):
                 return
 
         in_network(self._hosts.cables.namespace(number), visit)

@@ -18,7 +18,6 @@ from swarmbus.cli.formatting.tables import format_manager_status
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.lifecycle.exit_codes import ExitCode
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.runtime.encrypted_key_file import is_encrypted
 from tests.process.test_safe_mode import create_harmful_service, wait_for_safe_mode
 from tests.support.planted_bugs import BUG_LABEL, copy_with_bugs
 from tests.support.recovery_guide import (
@@ -31,7 +30,7 @@ from tests.support.recovery_guide import (
     list_blocks,
     read_sections,
 )
-from tests.support.swarm import SwarmNode, command_of, processes_of, run_supervisor, send
+from tests.support.swarm import SwarmNode, command_of, processes_of, run_supervisor, send, wait_for_autolock
 from tests.support.waiting import scaled, wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.system, pytest.mark.timeout(400)]
@@ -435,8 +434,7 @@ def leave_safe_mode(admin: Admin) -> None:
 
 def recover_and_rotate_unlock_key(admin: Admin) -> None:
     admin.swarmctl("cluster", "update", "--autolock")
-    files = [admin.manager.state_dir / name for name in ("raft/data.key", "certificates/swarm-node.key")]
-    wait_until(lambda: all(is_encrypted(each.read_bytes()) for each in files), "the manager's keys are encrypted")
+    wait_for_autolock(admin.manager.state_dir)
     key = admin.run(UNLOCK_KEY, "swarmctl cluster unlock-key").split()[0]
     admin.manager.stop()
     admin.manager.start("--unlock-key", key)

@@ -30,7 +30,7 @@ def test_services_of_each_driver_run_and_support_exec(tmp_path: Path) -> None:
         node = swarm.start("n1")
         for name, flags in kinds.items():
             node.swarmctl("service", "create", "--name", name, *flags, "--", "/bin/sh", "-c", "echo up; sleep 100000")
-            assert ("box" in node.swarmctl("exec", name, "hostname")) is (name != "plain")
+            assert (node.swarmctl("exec", name, "hostname") == "box\n") is (name != "plain")
         if "boxed" in kinds:
             assert node.swarmctl("exec", "boxed", "cat", "/data/here/note") == "hello\n"
             assert node.swarmctl("exec", "boxed", "sh", "-c", "ulimit -n").strip() == "64"

@@ -81,7 +81,7 @@ def swarmctl(
         env=clean_environment(),
         cwd=ROOT,
         capture_output=True,
-        timeout=timeout_s,
+        timeout=scaled(timeout_s),
         check=False,
     )
 

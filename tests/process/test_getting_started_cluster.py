@@ -25,6 +25,7 @@ from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.states import NodeState, TaskState
 from tests.support.ports import free_remote_api
+from tests.support.servers import fetch_text
 from tests.support.swarm import Swarm, SwarmNode, run_swarmctl
 from tests.support.waiting import scaled, wait_until
 
@@ -76,7 +77,12 @@ class SharedCluster:
             return set()
 
     def settled(self) -> bool:
-        return len(self.web()) == 3 and self.ready() == {"n1", "n2", "n3", "n4"}
+        tasks = self.web()  # A killed node's tasks are listed as running until its agent reports them.
+        return (
+            len(tasks) == 3
+            and all(alive(task.status.pid) for task in tasks)
+            and self.ready() == {"n1", "n2", "n3", "n4"}
+        )
 
 
 @pytest.fixture(scope="module")
@@ -92,6 +98,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedCluster]
             node.wait_ready()
         create = ("service", "create", "--name", "web", "--replicas", "3", "--publish", f"{cluster.port}:80")
         assert "3 out of 3 tasks, converged" in swarmctl_output(first, *create, "--driver", "process", "--", *WEB)
+        wait_until(lambda: fetch_text(f"http://127.0.0.1:{cluster.port}/"), "the service responds")
         yield cluster
 
 
@@ -191,7 +198,7 @@ def test_service_rm_removes_service_and_closes_port(cluster: SharedCluster) -> N
     def served() -> bool:
         try:
             return get(port) == 200
-        except ConnectionResetError:  # a task is running before its server listens
+        except ConnectionError:  # a task is running before its server listens
             return False
 
     wait_until(served, "the service's port responds")

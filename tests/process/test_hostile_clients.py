@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import socket
 import struct
 import threading
@@ -52,10 +51,10 @@ def test_syn_flood_does_not_affect_clients(tmp_path: Path) -> None:
             flood.start()
             request_count = 0
             while flood.is_alive() or request_count < 20:
-                async with asyncio.timeout(0.9):  # a dropped SYN would be retransmitted after one second
-                    visitor = await PlaneClient.connect(port, address)
-                    assert await visitor.send_line() == "a"
-                    await visitor.disconnect()
+                visitor = await PlaneClient.connect(port, address)
+                assert count_retransmissions(visitor.writer.get_extra_info("socket")) == 0, "the SYN was dropped"
+                assert await visitor.send_line() == "a"
+                await visitor.disconnect()
                 request_count += 1
             flood.join()
             (counts,) = await running.plane.collect_counters()
@@ -64,6 +63,11 @@ def test_syn_flood_does_not_affect_clients(tmp_path: Path) -> None:
     with BridgedHosts(1) as cables:
         address = cables.address(0)
         in_network(cables.wrapper(0)[3], lambda: run_async(scenario(address), timeout_s=50))
+
+
+def count_retransmissions(connection: socket.socket) -> int:
+    """Return the field ``tcpi_total_retrans`` of the kernel's ``tcp_info``."""
+    return struct.unpack("100xI", connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 104))[0]
 
 
 def send_syns(address: str, port: int, count: int) -> None:

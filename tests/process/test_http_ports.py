@@ -28,7 +28,7 @@ from tests.support.waiting import eventually, scaled
 
 pytestmark = pytest.mark.process
 
-HTTP = IngressConfig(http=HttpConfig(head_timeout_s=0.5, upgrades=("echo",)))
+HTTP = IngressConfig(http=HttpConfig(head_timeout_s=scaled(0.5), upgrades=("echo",)))
 
 
 class HttpTask(Server):

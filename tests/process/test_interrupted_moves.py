@@ -60,6 +60,10 @@ class MoveCluster:
         for node in self.swarm.nodes.values():
             if not node.running:
                 node.start()
+        wait_until(
+            lambda: self.running_manager().swarmctl("node", "ls").count(" Ready ") == len(self.swarm.nodes),
+            "every node has registered with the current leader",
+        )
 
     def running_manager(self) -> SwarmNode:
         """Return a running manager."""

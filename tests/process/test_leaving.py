@@ -15,7 +15,7 @@ from swarmbus.kit.lifecycle.exit_codes import ExitCode
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.states import TaskState
 from tests.support.docker_engine import IMAGE, docker_engine, missing
-from tests.support.swarm import Swarm, SwarmNode, processes_of, run_supervisor
+from tests.support.swarm import Swarm, SwarmNode, processes_of, run_supervisor, wait_for_autolock
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.process
@@ -58,7 +58,7 @@ def test_worker_leaves_cluster_after_draining_and_last_manager_needs_force_to_le
     )
     assert second.wait_exit() == 0
     assert worker not in {task.node_id for task in running(first)}
-    assert len(running(first)) == 4
+    wait_until(lambda: len(running(first)) == 4, "the replacement tasks run")
     assert "n2" not in first.swarmctl("node", "ls").split()
     assert [path.name for path in second.state_dir.iterdir() if path.name != ".lock"] == ["worker"]
     assert volume_dir.exists()
@@ -82,7 +82,9 @@ def test_manager_leaves_and_remaining_managers_continue(swarm: Swarm) -> None:
     first = swarm.start("n1")
     others = [swarm.join(name, role="manager") for name in ("n2", "n3")]
     gone = first.status().node_id
-    first.swarmctl("service", "create", "--name", "web", "--replicas", "3", "--driver", "process", "--", "sleep", "99")
+    first.swarmctl(
+        "service", "create", "--name", "web", "--replicas", "3", "--driver", "process", "--", "sleep", "9999"
+    )
     wait_until(lambda: len(running(first)) == 3, "all tasks run")
 
     assert "has left the cluster" in leave(first), "the leader must be able to leave"
@@ -98,6 +100,7 @@ def test_manager_leaves_and_remaining_managers_continue(swarm: Swarm) -> None:
 
 def test_autolocked_manager_needs_unlock_key_to_leave_cluster(swarm: Swarm) -> None:
     first = swarm.start("n1", "--autolock")
+    wait_for_autolock(first.state_dir)
     key = first.swarmctl("cluster", "unlock-key").strip()
     assert "provide it with --unlock-key" in leave(first, "--force", code=ExitCode.LOCKED)
     assert "has left the cluster" in leave(first, "--force", "--unlock-key", key)

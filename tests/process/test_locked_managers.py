@@ -12,14 +12,14 @@ import pytest
 from swarmbus.ca.shell.crypto import RootCaSigner, create_root_ca
 from swarmbus.ca.shell.keystore import RootCaKeystore
 from swarmbus.kit.bus.identity import save_key_and_certificate
-from swarmbus.kit.bus.node_key import generate_key
+from swarmbus.kit.bus.node_key import generate_key, load_key
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.lifecycle.exit_codes import ExitCode
 from swarmbus.kit.model.ids import ClusterId, NodeId
-from swarmbus.kit.model.security.unlock_key import format_unlock_key
+from swarmbus.kit.model.security.unlock_key import format_unlock_key, parse_unlock_key
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime.clock import SystemClock
-from swarmbus.kit.runtime.encrypted_key_file import KEY_BYTES, is_encrypted
+from swarmbus.kit.runtime.encrypted_key_file import KEY_BYTES, decrypt_keys, is_encrypted
 from tests.support.swarm import ROOT, SUPERVISOR, Swarm, SwarmNode, clean_environment, run_supervisor
 from tests.support.waiting import scaled, wait_until
 
@@ -52,6 +52,16 @@ def data_key(node: SwarmNode) -> bytes:
 
 def node_key(node: SwarmNode) -> bytes:
     return (node.state_dir / "certificates" / "swarm-node.key").read_bytes()
+
+
+def is_encrypted_with(node: SwarmNode, unlock_key: str) -> bool:
+    key = parse_unlock_key(unlock_key)
+    try:
+        decrypt_keys(data_key(node), key)
+        load_key(node.state_dir / "certificates" / "swarm-node.key", (key,))
+    except SwarmError:
+        return False
+    return True
 
 
 def is_locked(node: SwarmNode) -> bool:
@@ -147,12 +157,11 @@ def test_running_cluster_can_lock_unlock_and_rotate_unlock_key(swarm: Swarm) -> 
     wait_until(lambda: all(is_encrypted(data_key(node)) for node in managers), "both managers are locked")
     wait_until(lambda: all(is_encrypted(node_key(node)) for node in managers), "the managers' node keys are encrypted")
     old = first.swarmctl("cluster", "unlock-key").strip()
-    sealed = [data_key(node) for node in managers]
     new = second.swarmctl("cluster", "unlock-key", "--rotate").strip()
     assert new != old
     wait_until(
-        lambda: all(data_key(node) != before for node, before in zip(managers, sealed, strict=True)),
-        "both data keys are encrypted with the new unlock key",
+        lambda: all(is_encrypted_with(node, new) for node in managers),
+        "both managers' keys are encrypted with the new unlock key",
     )
     restart_locked(second)
     assert unlock(second, old)[0] != 0, "the old unlock key must be rejected"

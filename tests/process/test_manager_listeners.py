@@ -29,7 +29,7 @@ from swarmbus.kit.runtime.clock import SystemClock
 from tests.support.pki import Authority
 from tests.support.running import run_async
 from tests.support.swarm import Swarm, SwarmNode
-from tests.support.waiting import wait_until
+from tests.support.waiting import scaled, wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 DISCONNECT_TIMEOUT_S = 2.0
@@ -152,7 +152,7 @@ async def check_removal(removed: Identity, remove: Callable[[], object], *manage
         ]
         assert all(connection.lost is None for connection in live)
         await asyncio.to_thread(remove)
-        async with asyncio.timeout(DISCONNECT_TIMEOUT_S):
+        async with asyncio.timeout(scaled(DISCONNECT_TIMEOUT_S)):
             await asyncio.gather(*(connection.wait_lost() for connection in live))
         for name, address, certificate in listeners.endpoints():
             assert await listeners.rejects(removed, address, certificate), f"the {name} admitted a removed node"

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
+from swarmbus.kit.errors import NotFound
 from swarmbus.kit.messages.metrics_history import MetricsPoint
 from tests.support.ports import free_port
 from tests.support.servers import fetch_text
@@ -22,8 +24,9 @@ SERVER = ("--", sys.executable, "-m", "http.server", "--bind", "127.0.0.1", "{{.
 
 def read_points(node: SwarmNode) -> tuple[MetricsPoint, ...]:
     """Return the points in this manager's own copy."""
-    with node.client() as client:
+    with node.client() as client, suppress(NotFound):  # A follower may not have the service yet.
         return client.services.metrics("web", stale=True).services[0].points
+    return ()
 
 
 def test_metrics_history_survives_leader_change_and_restart(tmp_path: Path) -> None:

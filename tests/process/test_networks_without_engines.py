@@ -13,7 +13,7 @@ from swarmbus.kit.model.states import TaskState
 from tests.support import rootfs
 from tests.support.netns import BridgedHosts, unavailable_reason
 from tests.support.overlay_hosts import missing
-from tests.support.swarm import Swarm
+from tests.support.swarm import Swarm, SwarmNode, run_swarmctl
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(180)]
@@ -42,6 +42,14 @@ def published(cables: BridgedHosts, number: int) -> str:
     return run_on(cables, number, "python3", "-c", CLIENT_SCRIPT, cables.address(number), "8099")
 
 
+def wait_for_servers(node: SwarmNode) -> None:
+    probes = (("web", "python3", "-c", CLIENT_SCRIPT, "db", "6379"), ("contained", "sh", "-ec", WGET))
+    wait_until(
+        lambda: all(run_swarmctl("-s", node.control_socket, "exec", *each).returncode == 0 for each in probes),
+        "both servers listen, and the clients' node has their addresses",
+    )
+
+
 def test_process_and_container_resolve_services_on_other_node(tmp_path: Path) -> None:
     if reason := unavailable_reason() or missing() or rootfs.missing():
         pytest.skip(reason)
@@ -54,8 +62,7 @@ def test_process_and_container_resolve_services_on_other_node(tmp_path: Path) ->
         first = swarm.node("n1")
         first.remote_api, first.wrapper = f"{cables.address(0)}:4242", machine(0)
         first.start()
-        token = first.swarmctl("cluster", "join-token", "-q", "worker").strip()
-        second = swarm.node("n2", "--join-addr", first.remote_api, "--join-token", token)
+        second = swarm.joining("n2")
         second.remote_api, second.wrapper = f"{cables.address(1)}:4242", machine(1)
         second.start()
 
@@ -77,6 +84,7 @@ def test_process_and_container_resolve_services_on_other_node(tmp_path: Path) ->
             )
             spaces = [Path(f"/run/netns/swarmbus-task-{task.id}") for task in client.tasks.list()]
         try:
+            wait_for_servers(first)
             responses = [
                 first.swarmctl("exec", name, "python3", "-c", CLIENT_SCRIPT, db, "6379")
                 for name in ("web", "boxed")

@@ -37,7 +37,7 @@ def test_node_processes_get_low_oom_score_and_tasks_get_their_configured_oom_sco
         node = swarm.start("n1")
         killed = node.kill_process("dispatcher")  # so that a process from the latest fork server is checked too
         wait_until(
-            lambda: all(each.pid not in {0, killed} for each in node.status().processes),
+            lambda: all(each.pid != killed and each.state == "ready" for each in node.status().processes),
             "the killed process has restarted",
         )
         (own,) = set(scores(node).values())

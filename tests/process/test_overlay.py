@@ -36,6 +36,7 @@ def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EngineHosts]:
         create(hosts, "web", "n1", "sleep 1000000", "--hostname", "web")
         create(hosts, "stranger", "n1", "sleep 1000000", network="other")
         create(hosts, "db", "n2", SERVE.format("one"))
+        wait_until(lambda: _serves(hosts, "web", "db", 80), "db listens, and n1 has its address")
         yield hosts
 
 
@@ -135,6 +136,7 @@ def test_rolling_update_loses_no_request(hosts: EngineHosts) -> None:
         "--health-cmd",
         "nc -w 1 127.0.0.1 80 </dev/null",
     )
+    wait_until(lambda: _serves(hosts, "web", "shop", 80), "n1 has the address of shop")
     responses: list[str] = []
     failures: list[BaseException] = []
     is_over = threading.Event()
@@ -183,7 +185,7 @@ def test_service_is_reachable_again_after_node_failure(hosts: EngineHosts) -> No
         "node.hostname!=n2",
     )
     manager.swarmctl("service", "create", *args, IMAGE, "sh", "-c", SERVE.format("here"))
-    assert fetch(web, "cache") == "here\n"
+    wait_until(lambda: _responds(web, "cache"), "the task responds")
     manager.swarmctl("service", "update", "--detach", "--constraint-rm", "node.hostname!=n2", "cache")
     hosts.nodes[2].kill()
     wait_until(lambda: _responds(web, "cache"), "the task on the other node responds", 90)

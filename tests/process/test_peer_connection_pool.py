@@ -32,6 +32,7 @@ def test_sequential_clients_share_peer_connection(tmp_path: Path) -> None:
             (counts,) = await nodes.near.plane.collect_counters()
             assert counts.worker["calls"] < 5
             nodes.near.plane.set_mesh_identity(identity(tmp_path / "fresh", nodes.root, "n1"))
+            await nodes.near.plane.collect_counters()  # The worker responds after it has loaded the certificate.
             assert await request_once(port) == "a"
             (later,) = await nodes.near.plane.collect_counters()
             assert later.worker["calls"] > counts.worker["calls"], "a new certificate must cause a new connection"

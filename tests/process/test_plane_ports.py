@@ -172,7 +172,7 @@ def test_idle_connection_is_closed_on_both_sides_and_busy_one_stays(tmp_path: Pa
     async def scenario() -> None:
         port = free_port()
         async with plane(tmp_path) as running, tasks("a") as (task,):
-            await running.show(route(port, task.backend(), ingress=IngressConfig(idle_timeout_s=0.4)))
+            await running.show(route(port, task.backend(), ingress=IngressConfig(idle_timeout_s=scaled(1.0))))
             idle, busy = await PlaneClient.connect(port), await PlaneClient.connect(port)
             await idle.send_line()
             ended = asyncio.ensure_future(idle.reader.read())
@@ -498,7 +498,7 @@ def test_idle_udp_sessions_expire(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with plane(tmp_path) as running, udp_tasks("a") as (task,):
-            ingress = IngressConfig(idle_timeout_s=0.3)
+            ingress = IngressConfig(idle_timeout_s=scaled(1.0))
             await running.show(route(port, backend("a", task.port), protocol=Protocol.UDP, ingress=ingress))
             async with udp_visitors(port, 5) as visitors:
                 for visitor in visitors:

@@ -53,7 +53,7 @@ from tests.support.plane_home import (
 from tests.support.ports import free_port
 from tests.support.running import run_async
 from tests.support.seeds import SEED
-from tests.support.waiting import DEADLINE_S, eventually
+from tests.support.waiting import DEADLINE_S, eventually, scaled
 
 pytestmark = pytest.mark.process
 
@@ -233,7 +233,7 @@ def test_data_plane_exception_closes_only_affected_connection(tmp_path: Path) ->
 def test_unresponsive_worker_is_replaced_and_reported(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
-        async with plane(tmp_path, silent_s=0.4) as running, tasks("a") as (task,):
+        async with plane(tmp_path, silent_s=scaled(1.0)) as running, tasks("a") as (task,):
             await running.show(route(port, task.backend()))
             (pid,) = running.pids
             os.kill(pid, signal.SIGSTOP)

@@ -84,6 +84,10 @@ class MixedCluster:
         self.swarm.swarmctl("node", "upgrade", name, source=source)
         newest = max((self.swarm.state_dir(name) / "run" / "releases").iterdir(), key=lambda path: path.stat().st_mtime)
         assert compute_package_digest(newest / "swarmbus") == compute_package_digest(source / "swarmbus")
+        wait_until(
+            lambda: self.swarm.swarmctl("node", "ls").count(" Ready ") == len(self.swarm.names),
+            "every node has registered with the current leader",
+        )
         assert self.tasks() == before
         assert all(Path("/proc", str(pid)).exists() for pid in before.values())
 

@@ -389,9 +389,14 @@ def test_custom_stop_signal_is_sent_and_kill_follows_grace_period() -> None:
 
 def test_logs_filter_by_tail_since_and_stream() -> None:
     async def work(shop: ProcessDriverHarness) -> None:
-        controller = await shop.running(
-            bundle_of("t1", shell("echo a; sleep 0.05; echo b >&2; sleep 0.05; echo c; printf d"))
+        # The streams are separate pipes, so their order is fixed only if each line is logged before the next is written.
+        script = (
+            "after() { until [ -e $1 ]; do sleep 0.01; done; }; echo a; after a; echo b >&2; after b; echo c; printf d"
         )
+        controller = await shop.running(bundle_of("t1", shell(script)))
+        for text in "ab":
+            await logged(controller, text)
+            (shop.state_dir / "worker/process/t1/work" / text).touch()
         await controller.wait()
         lines = await lines_of(controller)
         assert [(line.stream, line.data) for line in lines] == [
@@ -413,7 +418,7 @@ def test_logs_without_follow_return_when_task_outpaces_reader() -> None:
         spec = TaskSpec(driver_options={"log_bytes_max": "65536"})
         controller = await shop.running(bundle_of("t1", shell("exec yes"), spec=spec))
         await logged(controller, "y")
-        async with asyncio.timeout(DEADLINE_S):
+        async with asyncio.timeout(scaled(DEADLINE_S)):
             assert await text_of(controller, LogOptions(tail=2)) == ["y", "y"]
             assert set(await text_of(controller, LogOptions())) == {"y"}
 
@@ -490,7 +495,7 @@ def test_last_output_is_kept_when_task_exits_while_taskd_is_down() -> None:
         # Block the event loop, so that the task exits before the driver notices that taskd is dead.
         os.kill(taskd, signal.SIGKILL)
         gate.write_text("go\n")
-        end_by = asyncio.get_running_loop().time() + 10
+        end_by = asyncio.get_running_loop().time() + scaled(10)
         while is_alive(pid):
             assert asyncio.get_running_loop().time() < end_by
         assert (await waiting).code == 3

@@ -13,6 +13,7 @@ import pytest
 from swarmbus import Client, Conflict, DeployFailed, DeployResult, ProgressEvent, deploy_directory, deploy_stack
 from tests.support.plan_count import recorded_plans
 from tests.support.swarm import Swarm, SwarmNode
+from tests.support.waiting import scaled
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
 STACK = """
@@ -47,7 +48,8 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SwarmNode]:
 
 def test_deploy_stack_function_raises_error_when_update_is_rolled_back(node: SwarmNode, tmp_path: Path) -> None:
     file, token = tmp_path / "stack.yaml", tmp_path / "token.txt"
-    file.write_text(STACK)
+    # A task that fails after half a second must be reported within the monitor period.
+    file.write_text(STACK.replace("monitor: 1s", f"monitor: {scaled(1.5):g}s"))
     token.write_text("good")
     events: list[ProgressEvent] = []
     with node.client() as client:

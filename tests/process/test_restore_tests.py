@@ -36,6 +36,7 @@ def test_restore_test_gives_native_process_restored_data_under_every_name(tmp_pa
             *("--mount", "type=volume,source=shop_cache,target=/cache", "--", "sh", "-c", script),
         )
         wait_until(lambda: node.swarmctl("volume", "ls").count("yes") == 2, "the volumes are pinned")
+        wait_until((live.with_name("shop_cache") / "log").exists, "the task has written its data")
         volume = ("-s", node.control_socket, "volume")
         backup = run_swarmctl(*volume, "backup", live.name, "--to", f"n1:{tmp_path}/backups", timeout_s=120.0)
         assert backup.returncode == 0, backup.stderr

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives import serialization
 
-from swarmbus.kit.bus.identity import load_identity
+from swarmbus.kit.bus.identity import load_identity, look_at_identity
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.objects import RootCa
 from swarmbus.kit.model.security.tokens import compute_root_ca_digest, parse_token
@@ -128,14 +128,14 @@ def test_root_ca_rotation_waits_for_down_nodes_and_can_be_aborted_and_restarted(
     wait_until(lambda: ready(first) == names, "all nodes are ready")
     offline.stop()
     old = root_of(first).ca_cert
-    leaf = load_identity(third.state_dir / "certificates").issuer
+    leaf = look_at_identity(third.state_dir / "certificates").issuer
     first.swarmctl("cluster", "rotate-ca")
     wait_until(lambda: root_of(first).rotation is not None, "the rotation has started")
     assert "rotating to" in first.swarmctl("cluster", "inspect")
     wait_until(
         lambda: (
-            len({load_identity(node.state_dir / "certificates").issuer for node in (first, second, third)}) == 1
-            and load_identity(third.state_dir / "certificates").issuer != leaf
+            len({look_at_identity(node.state_dir / "certificates").issuer for node in (first, second, third)}) == 1
+            and look_at_identity(third.state_dir / "certificates").issuer != leaf
         ),
         "the running nodes have renewed their certificates",
         30,
@@ -159,7 +159,7 @@ def test_root_ca_rotation_waits_for_down_nodes_and_can_be_aborted_and_restarted(
     wait_until(lambda: is_rotated(other, old), "the rotation completes after the last node returns", ROTATION_TIMEOUT_S)
     root = root_of(other).ca_cert
     wait_until(lambda: all_trust(nodes, root), "every node trusts the new root", 20)
-    assert ready(other) == names
+    wait_until(lambda: ready(other) == names, "every node has registered with the new leader")
 
 
 def test_node_offline_during_rotation_adopts_new_root_on_return(swarm: Swarm) -> None:

@@ -173,13 +173,19 @@ def test_safe_mode_ends_automatically_after_false_alarm(cluster: Swarm, source: 
 
 def test_dispatcher_paused_by_sigstop_does_not_trigger_safe_mode(cluster: Swarm, source: Path) -> None:
     nodes = start_managers(cluster, source, 3)
+
+    def count_elections() -> int:
+        return sum(count_lines(node, "became leader") for node in nodes)
+
     for _ in range(6):
         leader = cluster.leader()
         handovers = count_lines(leader, "dispatcher is unresponsive")
+        elections = count_elections()
         pid = leader.kill_process("dispatcher", signal.SIGSTOP)
         wait_until(
             lambda leader=leader, handovers=handovers: count_lines(leader, "dispatcher is unresponsive") > handovers,  # type: ignore[misc]
-            "leadership is handed over",
+            "the handover starts",
         )
+        wait_until(lambda elections=elections: count_elections() > elections, "another manager leads")
         send(pid, signal.SIGCONT)
     assert not any(count_lines(node, "dispatcher stalled") + count_lines(node, "safe mode") for node in nodes)

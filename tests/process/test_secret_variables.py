@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -40,7 +41,12 @@ def bundle(data: bytes, script: str, **fields: object) -> TaskBundle:
 
 
 def found_in(directory: Path, needle: bytes) -> list[Path]:
-    return [path for path in directory.rglob("*") if path.is_file() and needle in path.read_bytes()]
+    found = []
+    for path in (Path(parent, name) for parent, _, names in os.walk(directory) for name in names):
+        with suppress(FileNotFoundError):  # A running node renames and removes files.
+            if path.is_file() and needle in path.read_bytes():
+                found.append(path)
+    return found
 
 
 @pytest.mark.parametrize("isolation", ["none", "process"])

@@ -55,7 +55,7 @@ class Part:
 
 
 def http_part(task: HttpTask, *hosts: str, paths: tuple[str, ...] = ()) -> Part:
-    http = HttpConfig(hosts=hosts, paths=paths, head_timeout_s=2.0)
+    http = HttpConfig(hosts=hosts, paths=paths, head_timeout_s=scaled(2.0))
     return Part(task.name, backend(task.name, task.port), IngressConfig(http=http))
 
 
@@ -369,7 +369,7 @@ def test_partial_client_hello_times_out_without_affecting_others(tmp_path: Path)
     async def scenario() -> None:
         port = free_port()
         async with plane(tmp_path) as running, http_tasks("a") as (task,):
-            await running.show(https_part(task, "a.example", head_timeout_s=1.0).on(port))
+            await running.show(https_part(task, "a.example", head_timeout_s=scaled(1.0)).on(port))
             slow = [await PlaneClient.connect(port) for _ in range(50)]
             for visitor in slow:
                 visitor.writer.write(_hello("a.example")[:30])

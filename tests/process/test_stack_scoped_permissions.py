@@ -173,7 +173,9 @@ def build(admin: BlockingClient) -> Outside:
     (node,) = admin.nodes.list()
     admin.nodes.update(node.id, lambda spec: replace(spec, annotations=Annotations(labels={"place": MARK})))
     task = next(each for each in admin.tasks.list() if each.service_id == service.id)
-    wait_until(admin.volumes.list_local, "the node has reported the volume")
+    wait_until(
+        lambda: any(MARK in each.volume.name for each in admin.volumes.list_local()), "the node has reported the volume"
+    )
     local = next(each.volume for each in admin.volumes.list_local() if MARK in each.volume.name)
     return Outside(
         objects={**found, "task": task, "node": node, "extension": extension, "resource": resource, "volume": local}

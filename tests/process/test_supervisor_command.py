@@ -35,6 +35,7 @@ from tests.support.swarm import (
     processes_of,
     run_supervisor,
     run_swarmctl,
+    wait_for_autolock,
 )
 from tests.support.waiting import wait_until
 
@@ -288,6 +289,7 @@ def test_detached_node_drops_inherited_file_descriptors_and_unlock_key_argument(
     listen, directory = free_remote_api(), ("--state-dir", str(state_dir))
     try:
         assert detach("--autolock").returncode == 0
+        wait_for_autolock(state_dir)
         with BlockingClient(str(state_dir / "control.sock")) as client:
             key = client.clusters.unlock_key()
         assert run_supervisor("down", *directory).returncode == 0

@@ -23,7 +23,7 @@ from swarmbus.agent.drivers.taskd_client import MAIN_FILE
 from swarmbus.agent.taskd.records import TaskInfo
 from swarmbus.kit.errors import NotFound
 from tests.support.taskd_harness import TaskdHarness, is_alive, reaping_orphans, run
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, scaled
 
 pytestmark = pytest.mark.process
 FOREVER = "while :; do sleep 1; done"
@@ -174,13 +174,13 @@ def test_taskd_upgrade_does_not_extend_stop_grace_period() -> None:
         await harness.client.start(harness.shell("stubborn", f"trap '' TERM; echo armed; {FOREVER}"))
         await eventually(lambda: "armed" in harness.log("stubborn"))
         started = time.monotonic()
-        stopping = asyncio.ensure_future(harness.client.stop("stubborn", 1.0))
+        stopping = asyncio.ensure_future(harness.client.stop("stubborn", scaled(1.0)))
         await harness.client.inspect("stubborn")
         await harness.client._request("reexec", executable=sys.executable, main=str(MAIN_FILE))
         end = (await stopping).exit
         assert end is not None
         assert end.signal == signal.SIGKILL
-        assert 1.0 <= time.monotonic() - started < 1.9
+        assert scaled(1.0) <= time.monotonic() - started < scaled(1.9)
 
     run(work)
 

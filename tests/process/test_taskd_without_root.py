@@ -55,7 +55,7 @@ def test_task_exit_kills_only_its_own_background_processes() -> None:
         other = await harness.client.start(harness.shell("other", FOREVER))
         # One process has left the session, and another has cleared its environment.
         script = (
-            "setsid sleep 1000 & env -i sleep 1000 & setsid sh -c 'setsid sleep 1000 & sleep 1000' & echo grown; exit 3"
+            "setsid sleep 1717 & env -i sleep 1717 & setsid sh -c 'setsid sleep 1717 & sleep 1717' & echo grown; exit 3"
         )
         info = await ended(harness, harness.shell("family", script))
         assert info.exit is not None
@@ -69,7 +69,7 @@ def test_task_exit_kills_only_its_own_background_processes() -> None:
 
 def test_task_ignoring_stop_signal_is_killed_with_all_children() -> None:
     async def work(harness: TaskdHarness) -> None:
-        script = f"trap '' TERM; setsid sleep 1000 & sleep 1000 & echo armed; {FOREVER}"
+        script = f"trap '' TERM; setsid sleep 1717 & sleep 1717 & echo armed; {FOREVER}"
         await harness.client.start(harness.shell("stubborn", script))
         await eventually(lambda: "armed" in harness.log("stubborn"))
         info = await harness.client.stop("stubborn", 0.1)
@@ -85,7 +85,7 @@ def test_sandboxed_task_receives_signals_and_leaves_no_processes() -> None:
     sandbox = ("bwrap", "--unshare-pid", "--ro-bind", "/", "/", "--proc", "/proc", "--dev", "/dev", "--")
 
     async def work(harness: TaskdHarness) -> None:
-        script = f"trap 'exit 7' TERM; setsid sleep 1000 & sleep 1000 & echo armed; {FOREVER}"
+        script = f"trap 'exit 7' TERM; setsid sleep 1717 & sleep 1717 & echo armed; {FOREVER}"
         await harness.client.start(harness.shell("boxed", script)._replace(sandbox=sandbox))
         await eventually(lambda: "armed" in harness.log("boxed"))
         info = await harness.client.stop("boxed", 20.0)
@@ -124,6 +124,7 @@ def sleepers() -> list[int]:
                 command = Path(f"/proc/{entry}/cmdline").read_bytes()
             except OSError:
                 continue
-            if command == b"sleep\x001000\0" and Path(f"/proc/{entry}").stat().st_uid == UNPRIVILEGED_UID:
+            # Other test files run `sleep` as the same user at the same time, so this duration must be unique.
+            if command == b"sleep\x001717\0" and Path(f"/proc/{entry}").stat().st_uid == UNPRIVILEGED_UID:
                 found.append(int(entry))
     return found

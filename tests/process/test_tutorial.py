@@ -151,9 +151,11 @@ def _how_to_text() -> str:
 
 def _run_page(text: str, directory: Path, change: Callable[[str], str] = str, **environment: str) -> int:
     """Run a page's commands, with its ports replaced by free ones, and return the number of commands."""
-    page = re.sub(r"(~|\$HOME)/(swarm|tutorial)\b", str(directory), change(text))
-    for port in ("4242", "4343", "4444", "4545", "8080", "8081", "8090", "8091"):
-        page = page.replace(port, free_remote_api().rpartition(":")[2])
+    documented = ("4242", "4343", "4444", "4545", "8080", "8081", "8090", "8091")
+    ports = {port: free_remote_api().rpartition(":")[2] for port in documented}
+    # Replace the ports first and in one pass, because a new port or the directory can contain a documented port.
+    page = re.sub("|".join(ports), lambda port: ports[port[0]], text)
+    page = re.sub(r"(~|\$HOME)/(swarm|tutorial)\b", str(directory), change(page))
     shell = Shell(directory, environment)
     try:
         done = 0

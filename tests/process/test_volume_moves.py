@@ -99,6 +99,7 @@ def test_drain_with_move_volumes_moves_data(nodes: dict[str, SwarmNode]) -> None
     target = "n3" if source == "n2" else "n2"
     nodes["n1"].swarmctl("volume", "rm", "--force", "--on", target, "data")
     unrelated_dir = nodes[target].state_dir / "worker/volumes/data"
+    wait_until(lambda: not unrelated_dir.exists(), "the node has removed its old copy")
     unrelated_dir.mkdir()
     others = ("volume", "ls", "--local", "--filter", "kept=no", "--format", "{{.On}}")
     wait_until(

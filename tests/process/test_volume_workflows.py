@@ -38,6 +38,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
         options = ("--driver", "process", "--mount", "type=volume,source=data,target=/data")
         manager.swarmctl("service", "create", "--name", "db", *options, "--", "sh", "-c", PROGRAM)
         wait_until(lambda: "yes" in manager.swarmctl("volume", "ls"), "the volume is pinned")
+        wait_until(lambda: rows(manager).exists() and rows(manager).read_text(), "the task has written its data")
         worker = swarm.joining("n2")
         worker.state_dir.mkdir(mode=0o700, exist_ok=True)
         rows(worker).parent.mkdir(parents=True)

@@ -207,7 +207,7 @@ def _check_standalone_containers(address: str) -> None:
     docker_output(address, "run", "-d", "--name", "box", "--network", "lan", IMAGE, "sh", "-c", "echo up; sleep 1000")
     assert json.loads(docker_output(address, "inspect", "box"))[0]["Config"]["Image"] == IMAGE
     assert json.loads(docker_output(address, "inspect", "web"))[0]["Spec"]["Name"] == "web"
-    assert docker_output(address, "logs", "box") == "up\n"
+    wait_until(lambda: docker_output(address, "logs", "box") == "up\n", "the container has written its line")
     assert docker(address, "exec", "-i", "box", "cat", text="typed\n").stdout == "typed\n"
     assert docker(address, "run", "--rm", "-i", IMAGE, "sh", "-c", "cat; exit 3", text="end\n").returncode == 3
     assert "Successfully built" in docker(address, "build", "-t", "made", "-", text=f"FROM {IMAGE}\nENV A=1\n").stdout

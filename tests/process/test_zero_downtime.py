@@ -59,7 +59,7 @@ def web(
     update = UpdateConfig(parallelism=2, monitor_s=0.1, order=order)
     command = (sys.executable, str(TASK), "{{.Task.Port}}", version)
     spec = service_spec("web", command=command, ports=[f"{port}:80"], replicas=REPLICAS, update=update, labels=labels)
-    check = HealthCheck(test=("TCP", "80"), interval_s=0.2, start_interval_s=0.05, start_period_s=5.0)
+    check = HealthCheck(test=("TCP", "80"), interval_s=0.2, start_interval_s=0.05, start_period_s=scaled(30.0))
     container = _replace(spec.task.container, health_check=check)
     return _replace(spec, task=_replace(spec.task, container=container))
 
@@ -105,7 +105,7 @@ def run_rolling_updates(swarm: Swarm, order: UpdateOrder, times: int) -> None:
         wait_for_responses(load)
     assert load.failures == []
     assert set(load.responses) == {f"v{number}" for number in range(times + 1)}
-    assert load.slowest_s < 3.0
+    assert load.slowest_s < scaled(3.0)
     sys.stdout.write(
         f"{times} updates, {load.response_count} requests, none failed, the slowest took {load.slowest_s:.2f} s\n"
     )

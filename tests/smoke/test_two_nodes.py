@@ -12,7 +12,8 @@ import pytest
 
 from swarmbus.kit.lifecycle.exit_codes import ExitCode
 from tests.support.ports import free_port
-from tests.support.swarm import Swarm, processes_of, run_supervisor
+from tests.support.swarm import Swarm, command_of, processes_of, run_supervisor
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.process
 
@@ -24,6 +25,13 @@ def test_two_nodes_serve_requests_and_stop_completely(tmp_path: Path) -> None:
         manager.swarmctl(
             *("service", "create", "--name", "web", "--mode", "global", "--publish", f"{port}:80"),
             *("--driver", "process", "--", sys.executable, "-m", "http.server", "{{.Task.Port}}"),
+        )
+        wait_until(
+            lambda: all(
+                any("gateway.plane" in command_of(pid) for pid in processes_of(node.state_dir))
+                for node in (manager, worker)
+            ),
+            "both gateways have received the route",
         )
         direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         with direct.open(f"http://127.0.0.1:{port}") as response:

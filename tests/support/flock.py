@@ -18,8 +18,8 @@ from tests.support.waiting import wait_until
 
 SETTLE_S = 90.0
 SCRIPT = (
-    'echo $$ >> "$PLACE/$TASK"; '
     'code=$((SLOT % 100 + 1)); trap "exit $code" TERM; '
+    'echo $$ >> "$PLACE/$TASK"; '
     # A shell handles a signal between commands, or immediately during ``wait``.
     "sleep 1000000 & wait"
 )

@@ -6,11 +6,13 @@ import http.client
 import threading
 from collections import Counter
 from collections.abc import Sequence
+from functools import partial
 from types import TracebackType
 from typing import Self
 
 from swarmbus.kit.runtime.clock import SystemClock
-from tests.support.waiting import scaled
+from tests.support.servers import fetch_text
+from tests.support.waiting import scaled, wait_until
 
 CLOCK = SystemClock()
 TIMEOUT_S = 30.0
@@ -21,6 +23,7 @@ class HttpLoad:
     """One thread per client. Each address gets one client that reuses its connection and one that doesn't."""
 
     def __init__(self, addresses: Sequence[str], port: int, *, clients: int = 1, pause_s: float = PAUSE_S) -> None:
+        self._urls = [f"http://{address}:{port}/" for address in addresses]
         self._pause_s = pause_s
         self.responses: Counter[str] = Counter()
         self.failures: list[str] = []
@@ -41,6 +44,9 @@ class HttpLoad:
             return sum(self.responses.values())
 
     def __enter__(self) -> Self:
+        # A service can converge before its tasks listen, and before every gateway has its route.
+        for url in self._urls:
+            wait_until(partial(fetch_text, url), f"{url} responds")
         for thread in self._threads:
             thread.start()
         return self
@@ -50,7 +56,7 @@ class HttpLoad:
     ) -> None:
         self._stopping.set()
         for thread in self._threads:
-            thread.join(TIMEOUT_S + 1)
+            thread.join(scaled(TIMEOUT_S) + 1)
 
     def _run_client(self, address: str, port: int, keep_alive: bool) -> None:
         connection = http.client.HTTPConnection(address, port, timeout=scaled(TIMEOUT_S))

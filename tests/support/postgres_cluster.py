@@ -17,7 +17,7 @@ from tests.support.netns import unavailable_reason
 from tests.support.packages import ensure_installed
 from tests.support.running import run_async
 from tests.support.swarm import ROOT, SWARMCTL, clean_environment
-from tests.support.waiting import wait_until
+from tests.support.waiting import scaled, wait_until
 from tests.support.wired_swarm import WiredSwarm
 
 PACKAGES = {
@@ -152,7 +152,13 @@ class PostgresCluster:
         environment = {**clean_environment(), "ORDERS_DIR": str(self._orders), "PATH": os.environ["PATH"]}
         try:
             return subprocess.run(
-                command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=timeout_s, check=False
+                command,
+                cwd=ROOT,
+                env=environment,
+                capture_output=True,
+                text=True,
+                timeout=scaled(timeout_s),
+                check=False,
             )
         except subprocess.TimeoutExpired:
             return subprocess.CompletedProcess(command, 124, "", f"no end within {timeout_s:g} s")

@@ -8,6 +8,7 @@ import subprocess
 import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
+from http.client import HTTPException
 from pathlib import Path
 
 import pytest
@@ -37,5 +38,5 @@ def fetch_text(address: str) -> str | None:
     try:
         with urllib.request.urlopen(address, timeout=scaled(10)) as response:
             return str(response.read(), "utf-8")
-    except OSError:
+    except (OSError, HTTPException):
         return None

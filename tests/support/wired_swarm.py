@@ -65,7 +65,7 @@ class WiredSwarm:
     def run_on(self, number: int, *arguments: str, code: int = 0, timeout_s: float = 60) -> str:
         """Run a command on a host and return its output."""
         command = [*self._nsenter_prefix(number), *arguments]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=timeout_s, check=False)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=scaled(timeout_s), check=False)
         assert done.returncode == code, f"{' '.join(arguments)}: {done.stdout[-2000:]}{done.stderr[-2000:]}"
         return done.stdout
 
