@@ -227,15 +227,6 @@ def test_node_drain_waits_until_node_is_empty(served: ControlServer, capsys: Tex
         assert draining.stderr.read() == "alpha is empty\n"
 
 
-def test_node_drain_checks_each_node_however_short_timeout_is(served: ControlServer, capsys: Text) -> None:
-    create("web", "-q", "--replicas", "2")
-    capsys.readouterr()
-    assert main(["node", "drain", "-q", "--timeout", "0s", "alpha", "beta"]) == CommandExitCode.TIMED_OUT
-    errors = capsys.readouterr().err
-    assert "timed out. alpha: 1 task remaining" in errors
-    assert "timed out. beta: 1 task remaining" in errors
-
-
 @needs_root
 def test_permission_error_suggests_sudo(tmp_path: Path, served: ControlServer) -> None:
     script = (

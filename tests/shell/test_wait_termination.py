@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from argparse import Namespace
 from collections.abc import Awaitable, Callable
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from unittest.mock import Mock
@@ -257,6 +258,18 @@ def test_node_drain_timeout_applies_to_each_node() -> None:
         await bus.close()
 
     run_virtual(scenario)
+
+
+def test_node_drain_checks_each_node_however_short_timeout_is(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with closing(ServedSocket(tmp_path / "control.sock")) as served:
+        assert main(["-s", served.path, "service", "create", "--name=web", "--replicas=2", "--stable=0s", "web:1"]) == 0
+        drain = ["-s", served.path, "node", "drain", "-q", "--timeout=0s", "alpha", "beta"]
+        assert main(drain) == CommandExitCode.TIMED_OUT
+    errors = capsys.readouterr().err
+    assert "timed out. alpha: 1 task remaining" in errors
+    assert "timed out. beta: 1 task remaining" in errors
 
 
 def test_node_drain_still_waits_for_valid_nodes_when_one_name_is_unknown(
