@@ -35,6 +35,7 @@ PINNED_FILES = (
     "process/test_process_isolation.py",
     "process/test_sensitive_value_redaction.py",
     "process/test_stack_scoped_permissions.py",
+    "process/test_task_firewall.py",
     # Upgrades
     "chaos/test_upgrades.py",
     "process/test_previous_release.py",

@@ -1,5 +1,6 @@
 """Start the agent process."""
 
+from functools import partial
 from importlib import import_module
 
 from swarmbus.agent.config import AgentSettings
@@ -12,4 +13,4 @@ for driver_path in BUILT_IN.values():
     import_module(driver_path.partition(":")[0])
 
 if __name__ == "__main__":
-    run_process("agent", AgentSettings, AgentApp)
+    run_process("agent", AgentSettings, partial(AgentApp, use_firewall=True))

@@ -11,6 +11,7 @@ import socket
 import urllib.request
 from collections.abc import Iterator
 from contextlib import aclosing
+from ipaddress import IPv4Address
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -398,6 +399,23 @@ def test_container_cannot_publish_port_assigned_to_another_task(engine: DockerEn
             with socket.create_server(("127.0.0.1", number)), pytest.raises(Failed, match="assigned to another task"):
                 await prepare_and_start(controller)
             await controller.start()  # the other task has exited
+
+    run_async(scenario())
+
+
+@pytest.mark.system
+def test_firewall_endpoints_are_known_before_container_starts(engine: DockerEngine, tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with node_on(engine, tmp_path, PortRange(NodeId("n1"), "127.0.0.1")) as node:
+            controller = await node.task("sleep 999", options={}, ports=(PortConfig(target_port=80),))
+            await controller.prepare()
+            on_host, *free = await controller.list_endpoints()
+            await controller.start()
+            observed = await controller.inspect()
+            assert on_host.port == observed.ports[0].port
+            ranges = [map(IPv4Address, each.address.split("-")) for each in free]
+            assert any(first <= IPv4Address(observed.address) <= last for first, last in ranges)
+            assert [each.address for each in await controller.list_endpoints()] == ["", observed.address]
 
     run_async(scenario())
 

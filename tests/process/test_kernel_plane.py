@@ -70,7 +70,12 @@ class Greeter:
     def backend(self, *, draining: bool = False, node: str = NODE) -> Backend:
         """Return the task's route table entry."""
         return Backend(
-            task_id=TaskId(self.name), node_id=NodeId(node), addr=self._address, port=self.port, draining=draining
+            task_id=TaskId(self.name),
+            node_id=NodeId(node),
+            addr=self._address,
+            port=self.port,
+            draining=draining,
+            is_private=node == NODE,
         )
 
     async def _greet(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

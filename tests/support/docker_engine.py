@@ -255,6 +255,14 @@ class SwarmEngine(DockerEngine):
         return super()._spawn(log_name, *(argument for argument in command if argument != "--live-restore"))
 
 
+class IptablesEngine(DockerEngine):
+    """An engine with Docker's default DNAT and masquerading rules, and IPv6. Start it only in a network namespace."""
+
+    def _spawn(self, log_name: str, *command: str) -> subprocess.Popen[bytes]:
+        changes = {"--iptables=false": "--ipv6", "--ip-masq=false": "--fixed-cidr-v6=fd29::/64"}
+        return super()._spawn(log_name, *(changes.get(argument, argument) for argument in command))
+
+
 def _ip(*arguments: str) -> None:
     subprocess.run(["ip", *arguments], check=True, capture_output=True, timeout=scaled(10))
 

@@ -11,6 +11,7 @@ from swarmbus import VERSION
 from swarmbus.kit.errors import Problem, reject
 from swarmbus.kit.model.networking.engine_names import GLIBC_LABEL, normalize_architecture
 from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
+from swarmbus.kit.model.networking.port_policies import FIREWALL_PLUGIN
 from swarmbus.kit.model.objects import EngineDescription, NodeDescription
 from swarmbus.kit.model.specs import GenericResource, Platform, Resources
 from swarmbus.kit.model.storage.restore_tests import RESTORE_TEST_PLUGIN
@@ -53,6 +54,7 @@ def describe_node(
     volume_drivers: tuple[VolumeDriverNode, ...] = (),
     *,
     has_overlay: bool = False,
+    has_firewall: bool = False,
 ) -> NodeDescription:
     """Return the node's description. ``drivers`` has all loaded drivers by name. The result is deterministic."""
     ordered = sorted(drivers.items())
@@ -63,6 +65,8 @@ def describe_node(
     plugins = [OVERLAY_PLUGIN] if has_overlay else []
     if has_overlay and any(facts.can_confine for _, facts in ordered):
         plugins.append(CONFINEMENT_PLUGIN)
+    if has_firewall:
+        plugins.append(FIREWALL_PLUGIN)
     return NodeDescription(
         hostname=host.hostname,
         platform=get_host_platform(host),

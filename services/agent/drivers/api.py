@@ -28,6 +28,7 @@ from typing import ClassVar, Protocol, runtime_checkable
 
 from swarmbus.agent.core.credentials import Credentials
 from swarmbus.agent.core.driver_results import Exit, Handle, Observed
+from swarmbus.agent.core.firewall_rules import TaskEndpoint
 from swarmbus.agent.core.task_bundle import NodeFacts, TaskBundle
 from swarmbus.agent.core.volume_locks import EngineMounts
 from swarmbus.agent.drivers.task_ports import PortRange
@@ -70,6 +71,7 @@ __all__ = [
     "Stats",
     "SupportsAttach",
     "SupportsExec",
+    "SupportsFirewall",
     "SupportsForeignMounts",
     "SupportsHealth",
     "SupportsHealthWatch",
@@ -81,6 +83,7 @@ __all__ = [
     "SupportsVolumes",
     "SupportsWakePreparation",
     "TaskBundle",
+    "TaskEndpoint",
     "TaskGone",
     "Temporary",
     "Unsupported",
@@ -489,6 +492,15 @@ class SupportsProgress(Protocol):
 
     def on_progress(self, report: Callable[[str], None], /) -> None:
         """Register a callback for progress messages, to be called at most about once per second."""
+
+
+@runtime_checkable
+class SupportsFirewall(Protocol):
+    """A controller whose task has ports that the node's firewall must close to clients other than the gateway."""
+
+    async def list_endpoints(self) -> tuple[TaskEndpoint, ...]:
+        """Return the endpoints behind the task's ingress ports. Called before the task starts, and again afterward."""
+        ...
 
 
 @runtime_checkable

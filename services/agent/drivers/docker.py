@@ -292,6 +292,9 @@ class DockerEngineClient:
         with suppress(AlreadyExists):
             await self._call_in_thread_pool(lambda client: client.create_network(**config))
 
+    async def inspect_network(self, name: str) -> Mapping[str, Any]:
+        return await self._call_in_thread_pool(lambda client: client.inspect_network(name))
+
     async def connect(self, network: str, container: str, config: Json) -> None:
         """Connect a container to an additional network, unless it is already connected."""
         with suppress(AlreadyExists):

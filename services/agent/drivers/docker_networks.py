@@ -12,7 +12,8 @@ would resolve them only to tasks on this node.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_interface, ip_network
+from itertools import pairwise
 from typing import Any
 
 from swarmbus.agent.core.task_bundle import Attachment
@@ -45,6 +46,26 @@ def conflicting_networks(network: Network, existing: Iterable[Mapping[str, Any]]
             and find_overlapping_subnets(network.ipam, held)
         ):
             yield each["Name"]
+
+
+def list_free_address_ranges(network: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the ranges, as ``FIRST-LAST``, from which an inspected network assigns its next container's addresses."""
+    containers = (network.get("Containers") or {}).values()
+    used = [
+        ip_interface(each[key]).ip for each in containers for key in ("IPv4Address", "IPv6Address") if each.get(key)
+    ]
+    for config in (network.get("IPAM") or {}).get("Config") or ():
+        subnet = ip_network(config["Subnet"], strict=False)
+        gateway = ip_interface(config.get("Gateway") or subnet[1]).ip
+        taken = {subnet[0], subnet[-1], gateway, *(each for each in used if each in subnet)}
+        for low, high in pairwise(sorted(taken, key=int)):
+            if int(high) - int(low) > 1:
+                yield f"{low + 1}-{high - 1}"
+
+
+def is_overlay_bridge(network: Mapping[str, Any]) -> bool:
+    """Return whether an inspected network is the local part of an overlay network."""
+    return any(ROUTER in each.get("AuxiliaryAddresses", ()) for each in (network.get("IPAM") or {}).get("Config") or ())
 
 
 def is_overlay(attachment: Attachment) -> bool:

@@ -202,6 +202,15 @@ class ContainerNetworkEndpoint(msgspec.Struct, frozen=True):
     """A container's attachment to a network."""
 
     address: str = msgspec.field(default="", name="IPAddress")
+    ipv6_address: str = msgspec.field(default="", name="GlobalIPv6Address")
+    mac_address: str = msgspec.field(default="", name="MacAddress")
+
+    def list_addresses(self) -> list[str]:
+        """Return the IP addresses, including the link-local one that the kernel derives from the MAC address."""
+        found = [each for each in (self.address, self.ipv6_address) if each]
+        if self.ipv6_address and (mac := self.mac_address.replace(":", "")):
+            found.append(f"fe80::{int(mac[:4], 16) ^ 0x200:x}:{mac[4:6]}ff:fe{mac[6:8]}:{mac[8:]}")
+        return found
 
 
 class NetworkSettings(msgspec.Struct, frozen=True):
@@ -221,6 +230,7 @@ class ContainerLogConfig(msgspec.Struct, frozen=True):
 
 class ContainerHostConfig(msgspec.Struct, frozen=True):
     log: ContainerLogConfig | None = msgspec.field(default=None, name="LogConfig")
+    ports: dict[str, list[HostPortBinding] | None] | None = msgspec.field(default=None, name="PortBindings")
 
 
 class InspectedContainer(msgspec.Struct, frozen=True):

@@ -7,9 +7,14 @@ import re
 from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from msgspec import structs
+
+from swarmbus.agent.core.firewall_rules import TaskEndpoint
+from swarmbus.agent.core.ports import PortNeed
 from swarmbus.agent.core.task_bundle import Payload, PayloadKind
 from swarmbus.agent.drivers.api import (
     AlreadyPrepared,
@@ -35,7 +40,12 @@ from swarmbus.agent.drivers.docker import DockerEngineClient
 from swarmbus.agent.drivers.docker_devices import add_gpu_hint_to_error, allocated_devices
 from swarmbus.agent.drivers.docker_exec import DockerAttachSession, DockerExecSession
 from swarmbus.agent.drivers.docker_images import ImagePuller
-from swarmbus.agent.drivers.docker_networks import build_network_connect_options, build_network_create_options
+from swarmbus.agent.drivers.docker_networks import (
+    build_network_connect_options,
+    build_network_create_options,
+    is_overlay_bridge,
+    list_free_address_ranges,
+)
 from swarmbus.agent.drivers.docker_spec import (
     IMAGE_LABEL,
     RESOLVER,
@@ -54,15 +64,17 @@ from swarmbus.agent.drivers.docker_state import (
     build_port_statuses,
     convert_container_stats,
     exit_status,
+    format_port_and_protocol,
     parse_engine_timestamp,
 )
 from swarmbus.agent.drivers.task_files import TaskFile, TaskFileStore, files_by_index
+from swarmbus.agent.drivers.task_ports import ChosenPort
 from swarmbus.agent.taskd.cgroups import CgroupUsageFiles, find_cgroups_of_process
 from swarmbus.kit.errors import AlreadyExists, NotFound
 from swarmbus.kit.messages.logs import LogOptions
 from swarmbus.kit.model.networking.engine_names import to_engine_network_name
 from swarmbus.kit.model.specs import FileTarget
-from swarmbus.kit.model.states import LogStream, MountType
+from swarmbus.kit.model.states import LogStream, MountType, PublishMode
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 from swarmbus.kit.runtime.host.resolver import read_search_domains
 
@@ -189,6 +201,7 @@ class DockerController:
         self._bundle = bundle
         self._addr = context.addr
         self._node_ports = context.ports
+        self._host_ports: dict[PortNeed, ChosenPort] = {}
         self._credentials = context.credentials
         self._files = files
         self._name = bundle.name
@@ -218,6 +231,7 @@ class DockerController:
             ignored_log_options_note(bundle, engine),
         )
         note = "; ".join(filter(None, notes))
+        bundle = replace(bundle, ports=tuple(map(self._assign_host_port, bundle.ports)))
         config = build_container_config(
             bundle, addr=self._addr, files=self._write_secrets_and_configs(), note=note, engine=engine
         )
@@ -233,6 +247,45 @@ class DockerController:
             raise
         except (DriverError, NotFound) as error:
             raise build_prepare_error(str(error)) from error
+
+    def _assign_host_port(self, need: PortNeed) -> PortNeed:
+        """Choose the host port for an ingress port. The engine would choose it too late for the firewall."""
+        if self._node_ports is None or need.publish_mode is PublishMode.HOST:
+            return need
+        if need not in self._host_ports:
+            # A restarted agent has no record of the ports of created containers, so don't repeat its sequence.
+            self._node_ports.seek(self._bundle.id)
+            self._host_ports[need] = ChosenPort(need=need, number=self._node_ports.choose(need))
+        return structs.replace(need, fixed_port=self._host_ports[need].number)
+
+    async def list_endpoints(self) -> tuple[TaskEndpoint, ...]:
+        network = get_primary_network(self._bundle)
+        needs = {format_port_and_protocol(need): need for need in self._bundle.ports}
+        for need in self._bundle.ports:
+            if need.publish_mode is PublishMode.HOST:
+                needs.pop(format_port_and_protocol(need), None)
+        if not needs or network == "host" or (container := await self._find_container()) is None:
+            return ()
+        bindings = container.network.ports or container.host_config.ports or {}
+        addresses = await self._list_bridge_addresses(container)
+        found: list[TaskEndpoint] = []
+        for key, need in needs.items():
+            endpoint = partial(TaskEndpoint, protocol=need.protocol, is_open_to_network=network != "bridge")
+            found += [endpoint(port=int(each.port)) for each in bindings.get(key) or () if each.port]
+            found += [endpoint(port=need.target_port, address=address) for address in addresses]
+        return tuple(found)
+
+    async def _list_bridge_addresses(self, container: InspectedContainer) -> list[str]:
+        """Return the addresses that a container has or may get, except those that the overlay process protects."""
+        found: list[str] = []
+        allocated = {to_engine_network_name(each.network_id): each.addresses for each in self._bundle.task.networks}
+        for name, own in (container.network.networks or {}).items():
+            with suppress(NotFound):  # The container then fails to start.
+                details = await self._engine.inspect_network(name)
+                if not is_overlay_bridge(details):
+                    known = allocated.get(name) or own.list_addresses()
+                    found += known if known or container.started else list_free_address_ranges(details)
+        return found
 
     async def _create_container(self, config: Json) -> None:
         """Create the container's networks, and then the container."""
@@ -373,6 +426,9 @@ class DockerController:
                 raise Temporary(str(error), retry_after_s=0.5) from error
             except NotFound:
                 container = None
+        if self._node_ports is not None:
+            self._node_ports.release(tuple(self._host_ports.values()))
+            self._host_ports.clear()
         self._files.remove(self._bundle.id)
         await self._engine.remove_unused_networks(
             to_engine_network_name(each.target) for each in self._bundle.spec.task.networks

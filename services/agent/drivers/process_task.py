@@ -23,6 +23,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from swarmbus.agent.core.driver_results import exit_from_code
+from swarmbus.agent.core.firewall_rules import TaskEndpoint
 from swarmbus.agent.core.ports import PortNeed, find_port_placeholders, has_port_placeholders
 from swarmbus.agent.drivers.api import (
     AlreadyPrepared,
@@ -90,7 +91,7 @@ from swarmbus.kit.errors import Internal, InvalidArgument, NotFound, ResourceExh
 from swarmbus.kit.messages.logs import LogOptions
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.specs import Mount
-from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.states import MountType, PublishMode
 from swarmbus.kit.model.validation.secret_variables import find_secret_env_templates
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.runtime.files import make_directory, write_atomic
@@ -286,6 +287,14 @@ class ProcessController:
 
     async def locate_usage(self) -> UsageSource | None:
         return read_task_processes(self._task_dir)
+
+    async def list_endpoints(self) -> tuple[TaskEndpoint, ...]:
+        prepared = read_prepared_record(self._directory) or PreparedTaskRecord()
+        return tuple(
+            TaskEndpoint(protocol=port.need.protocol, port=port.number)
+            for port in prepared.ports
+            if port.published and not port.address and port.need.publish_mode is PublishMode.INGRESS
+        )
 
     def prepare_for_wake(self) -> None:
         bundle, prepared = self._require_bundle(), read_prepared_record(self._directory)

@@ -1,4 +1,4 @@
-"""Allocates the node's port numbers to tasks of the process driver.
+"""Allocates the node's port numbers to tasks.
 
 A port is tested by binding it, and then belongs to the task until the task is removed. A restarted task with the same
 ID therefore gets the same port.
@@ -44,8 +44,12 @@ class PortRange:
 
     def __init__(self, node_id: NodeId, addr: str) -> None:
         self._addr = addr
-        self._cursor = zlib.crc32(node_id.encode()) % _COUNT
+        self.seek(node_id)
         self._taken: set[int] = set()
+
+    def seek(self, key: str) -> None:
+        """Continue allocating at an offset that is derived from ``key``."""
+        self._cursor = zlib.crc32(key.encode()) % _COUNT
 
     def reserve(self, ports: tuple[ChosenPort, ...]) -> None:
         """Mark previously allocated ports as in use."""

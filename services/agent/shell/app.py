@@ -21,6 +21,7 @@ from swarmbus.agent.shell.backup_tasks import VolumeCopyContext
 from swarmbus.agent.shell.database import TaskDatabase
 from swarmbus.agent.shell.disk_usage import DiskUsageMonitor
 from swarmbus.agent.shell.drivers import TaskDriverRegistry
+from swarmbus.agent.shell.firewall import TaskFirewall
 from swarmbus.agent.shell.foreign_writers import ForeignWriterDetector
 from swarmbus.agent.shell.health import HealthCheckRunner
 from swarmbus.agent.shell.image_retention import ListedImageRetainer, retain_images
@@ -59,6 +60,7 @@ class AgentApp(DeferredReadinessMixin):
         *,
         volume_drivers: VolumeDriverRegistry | None = None,
         create_driver: Callable[[str], Driver] = create_driver,
+        use_firewall: bool = False,
     ) -> None:
         self._settings = settings
         self._runtime = runtime
@@ -94,7 +96,10 @@ class AgentApp(DeferredReadinessMixin):
             start=lambda: runtime.node.start_process("overlay"),
             join_requests=lambda: self.tasks.overlay_join_requests(),  # noqa: PLW0108 - the lambda defers access to self.tasks, which doesn't exist yet
         )
+        self._use_firewall = use_firewall
+        self._firewall = TaskFirewall(runtime.node.facts.node_id, settings.state_dir / "worker", self._owner)
         self.tasks = TaskRunner(
+            firewall=self._firewall,
             log_archive=LogArchive(settings, runtime.clock),
             clock=runtime.clock,
             owner=self._owner,
@@ -149,7 +154,14 @@ class AgentApp(DeferredReadinessMixin):
     def describe_node(self) -> NodeDescription:
         host_facts = read_host_facts(self._settings)
         facts, has_overlay = self._drivers.describe_drivers(), not missing_overlay_requirement()
-        return describe_node(host_facts, self._generic, facts, self._volumes.drivers, has_overlay=has_overlay)
+        return describe_node(
+            host_facts,
+            self._generic,
+            facts,
+            self._volumes.drivers,
+            has_overlay=has_overlay,
+            has_firewall=self._firewall.is_enabled,
+        )
 
     async def start(self) -> None:
         """Load the drivers and adopt all existing tasks."""
@@ -158,7 +170,10 @@ class AgentApp(DeferredReadinessMixin):
         self._volumes.load_recorded_volumes()
         self._local_volumes.load_records_and_scan()
         await self.tasks.log_archive.load()
-        await self.tasks.resume_stored_tasks(self._database.load())
+        stored = self._database.load()
+        if self._use_firewall:
+            await self._firewall.start({each.task.id for each in stored if not each.status.state.terminal})
+        await self.tasks.resume_stored_tasks(stored)
 
     async def serve(self) -> None:
         """Maintain a session with the leader, and keep the tasks running."""

@@ -20,6 +20,7 @@ from swarmbus.agent.drivers.task_files import TaskFileStore
 from swarmbus.agent.drivers.task_ports import PortRange
 from swarmbus.agent.shell.database import StoredTask, TaskDatabase
 from swarmbus.agent.shell.drivers import TaskDriverRegistry
+from swarmbus.agent.shell.firewall import remove_firewall
 from swarmbus.agent.shell.log_archive import LogArchive
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.lifecycle.settings import load_settings
@@ -89,6 +90,7 @@ async def stop_all_tasks(settings: AgentSettings, node_id: NodeId, cluster_id: C
     # reboot.
     if not remaining:
         shutil.rmtree(TaskFileStore.of(settings.state_dir).base_directory, ignore_errors=True)
+        await remove_firewall(node_id)
     return remaining
 
 

@@ -51,11 +51,20 @@ from swarmbus.agent.core.worker import (
     ResyncAssignments,
     WorkerAction,
 )
-from swarmbus.agent.drivers.api import Controller, Driver, Recovered, SupportsProgress, TaskGone, Temporary
+from swarmbus.agent.drivers.api import (
+    Controller,
+    Driver,
+    Recovered,
+    SupportsFirewall,
+    SupportsProgress,
+    TaskGone,
+    Temporary,
+)
 from swarmbus.agent.shell.backup_tasks import VolumeCopyContext, VolumeCopyController
 from swarmbus.agent.shell.database import StoredTask, TaskDatabase, TaskStatusChange
 from swarmbus.agent.shell.driver_calls import DISK_RETRY_S, error_to_event, run_driver_operation
 from swarmbus.agent.shell.drivers import NoSuchDriver, TaskDriverRegistry
+from swarmbus.agent.shell.firewall import TaskFirewall
 from swarmbus.agent.shell.health import HealthCheckRunner
 from swarmbus.agent.shell.log_archive import LogArchive
 from swarmbus.agent.shell.managed_task import ManagedTask
@@ -217,6 +226,7 @@ class TaskRunner:
         on_finished: Callable[[], None],
         on_mount: Callable[[], None],
         overlay: OverlayClient,
+        firewall: TaskFirewall,
         copies: VolumeCopyContext,
         log_archive: LogArchive,
     ) -> None:
@@ -236,6 +246,7 @@ class TaskRunner:
         self._on_finished = on_finished
         self._on_mount = on_mount
         self._overlay = overlay
+        self._firewall = firewall
         self.start_confirmation = TaskStartGate()
         self._copies = copies
         self.log_archive = log_archive
@@ -532,6 +543,8 @@ class TaskRunner:
 
     def _notify_task_state_listeners(self, entry: ManagedTask, *, ended: bool) -> None:
         """Notify the parts of the agent that depend on task states."""
+        if ended:
+            self._firewall.release(entry.task.id)
         if entry.task.volumes and ended:
             self._on_finished()
         if entry.task.networks and ended:
@@ -592,6 +605,7 @@ class TaskRunner:
                 await self._volume_gate.check_before_prepare(entry)
             elif operation is DriverOperation.REMOVE:
                 await entry.retain_log(controller, self.log_archive)
+            await self._update_firewall(entry, operation)
             started = entry.machine.status.state >= TaskState.STARTING
             return await run_driver_operation(
                 operation,
@@ -612,6 +626,15 @@ class TaskRunner:
                     f"the {task.driver} driver crashed in {operation}: {type(error).__name__}: {error}"
                 )
             return event
+
+    async def _update_firewall(self, entry: ManagedTask, operation: DriverOperation) -> None:
+        """Protect a task's ports before it starts, and update the rules once it has started or was adopted."""
+        if entry.firewall_source is None:
+            return
+        if operation is DriverOperation.START:
+            await self._firewall.protect(entry.task.id, entry.firewall_source)
+        elif operation in {DriverOperation.READY, DriverOperation.WAIT}:
+            self._firewall.refresh(entry.task.id, entry.firewall_source)
 
     def _handle_missing_controller(
         self, entry: ManagedTask, operation: DriverOperation, error: NoSuchDriver | TemplateError
@@ -661,6 +684,8 @@ class TaskRunner:
                 bundle = replace(bundle, overlay=await self._overlay.join(request))
             copy = entry.spec.task.copies
             entry.controller = await driver.controller(bundle, entry.machine.handle)
+            if self._firewall.is_enabled and bundle.ports and isinstance(entry.controller, SupportsFirewall):
+                entry.firewall_source = entry.controller
             if copy is not None:
                 entry.controller = VolumeCopyController(entry.controller, bundle, copy, self._copies)
             if isinstance(entry.controller, SupportsProgress):

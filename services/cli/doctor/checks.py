@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
 
+from swarmbus.agent.shell.firewall import find_firewall_problem
 from swarmbus.cli.doctor import host, network, volumes
 from swarmbus.cli.doctor.findings import DiagnosticFinding, error_finding, ok_finding, warning_finding
 from swarmbus.cli.doctor.overlay import run_overlay_checks
@@ -67,11 +68,22 @@ async def run_checks(settings: NodeSettings, bus: Bus, clock: Clock) -> tuple[Di
     node = None if status is None else status.node_id
     overlay_results = run_overlay_checks(bus, str(settings.run_dir / "overlay.sock"), node, clock.wall())
     findings += [finding async for finding in overlay_results]
+    findings.append(check_task_firewall(await find_firewall_problem()))
     findings += host.check_host_limits()
     findings.append(await check_sandbox_support())
     if status is not None and status.role is Role.MANAGER:
         findings += [finding async for finding in volumes.check_local_volumes(bus, status.control_socket)]
     return tuple(findings)
+
+
+def check_task_firewall(problem: str) -> DiagnosticFinding:
+    if not problem:
+        return ok_finding("firewall", "this node can block direct connections to the ports of its tasks")
+    return warning_finding(
+        "firewall",
+        f"clients can bypass the access controls of published ports by connecting to this node's tasks: {problem}",
+        "install nftables and restart the node as root, or block ports 20000-29999 in an external firewall",
+    )
 
 
 async def _query_supervisor_status(

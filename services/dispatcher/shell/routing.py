@@ -193,7 +193,8 @@ class RoutingTablePublisher:
             self.gateways_without_reports.discard(node)
         else:
             self.gateways_without_reports.add(node)
-        if request.mesh_port:
+        self._routes.builder.record_gateway_discovery(node, is_served=request.serves_discovery)
+        if request.mesh_port or self._routes.builder.is_stale:
             self._routes.builder.record_gateway_mesh_port(self._state, node, request.mesh_port)
             self._wake()
         try:

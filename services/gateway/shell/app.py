@@ -66,6 +66,7 @@ class GatewayApp:
             self._mesh_port,
             self._get_kernel_forwarding_status,
             self._get_data_plane_health,
+            serves_discovery=bool(settings.listen_discovery or settings.listen_dns),
         )
         self._mesh: MeshCertificate | None = None
         self._discovery: DiscoveryServer | None = None

@@ -6,7 +6,6 @@ This runs after the node itself has stopped.
 from __future__ import annotations
 
 import contextlib
-import os
 from pathlib import Path
 
 from swarmbus.gateway.core.load_balancing import nftables_rules, transparent_proxy
@@ -28,7 +27,7 @@ async def clean_up_data_plane(run_dir: Path, node: NodeId) -> None:
     for path, pid in _stop_workers(run_dir):
         if not await wait_for_exit(pid, timeout_s=EXIT_TIMEOUT_S):
             data_plane_process.kill_worker(path, pid)
-    if os.geteuid() != 0 or system_commands.find_command_path("nft") is None:
+    if not system_commands.can_run_nft():
         return  # Without root and nft, the node can't have loaded any rules.
     with contextlib.suppress(SystemCommandFailed):
         await system_commands.run("nft", "-f", "-", input_text=nftables_rules.build_nftables_script((), node, {}))

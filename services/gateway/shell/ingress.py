@@ -90,6 +90,8 @@ class IngressController:
         mesh_port: Callable[[], int] = lambda: 0,
         kernel: Callable[[], KernelForwardingStatus] = KernelForwardingStatus,
         health: Callable[[], DataPlaneHealth] = DataPlaneHealth,
+        *,
+        serves_discovery: bool = False,
     ) -> None:
         """``revoked`` is called with the public keys of removed nodes.
 
@@ -97,6 +99,7 @@ class IngressController:
         """
         self._kernel = kernel
         self._health = health
+        self._serves_discovery = serves_discovery
         self._mesh_port = mesh_port
         self.table = RouteTableReplica()
         self._traffic = TrafficReporter(self.table)
@@ -196,7 +199,13 @@ class IngressController:
         """Apply route table updates. If an update was missed, reopen the stream to get a full table."""
         back_off = BackOff()
         while True:
-            request = WatchRoutes(mesh_port=self._mesh_port(), in_parts=True, has_policies=True, reports_traffic=True)
+            request = WatchRoutes(
+                mesh_port=self._mesh_port(),
+                in_parts=True,
+                has_policies=True,
+                reports_traffic=True,
+                serves_discovery=self._serves_discovery,
+            )
             async with connection.open(routes.WATCH, request) as parts, aclosing(join_stream_parts(parts)) as updates:
                 async for update in updates:
                     change = self.table.apply(update)

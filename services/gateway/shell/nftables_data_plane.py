@@ -50,7 +50,7 @@ class NftablesDataPlane:
         self._log = Log("kernel")
 
     def start(self) -> None:
-        self._is_used = os.geteuid() == 0 and system_commands.find_command_path("nft") is not None
+        self._is_used = system_commands.can_run_nft()
         self._owner.spawn("keep", self._reconcile_loop())
 
     def apply(self, serial: int, routes: Sequence[Route], listen_addresses: Mapping[str, Sequence[str]]) -> None:
@@ -110,6 +110,8 @@ class NftablesDataPlane:
     async def _load_nftables_script(self, script: str) -> None:
         """Load an nftables script. If that fails, clear the rules, so that the gateway's workers handle all traffic."""
         is_requested = bool(nftables_rules.filter_nftables_routes(self._routes))
+        if nftables_rules.list_direct_ports(self._routes, self._node_id) and system_commands.can_run_nft():
+            is_requested = True
         if not is_requested and not self._is_used:
             self.failure = ""
             return

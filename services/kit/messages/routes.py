@@ -25,10 +25,12 @@ PROBLEMS_MAX = 64
 REPORT_INTERVAL_S = 10.0
 CAUSE_CHARACTERS_MAX = 300
 TASK_PORTS = range(20000, 30000)
-"""The ports that agents assign to tasks on the host network.
+"""The ports that agents assign to tasks on their hosts.
 
 Each is reserved for its task on all of the node's addresses.
 """
+DIRECT_ACCESS_MARK = 0x5B001000
+"""The firewall mark with which a gateway exempts packets from the agent's rules for task ports."""
 FAKE_CONTAINER_PREFIX = "fake-"
 """The prefix of the container ID that agents of all releases report for a simulated task, whose ports aren't real."""
 
@@ -67,6 +69,8 @@ class Backend(Value, frozen=True, kw_only=True):
     """
     is_canary: bool = False
     """Whether the task runs the new version of a canary release."""
+    is_discoverable: bool = False
+    """Whether service discovery sends external clients directly to the task's port on its node."""
 
 
 class Route(Value, frozen=True, kw_only=True):
@@ -144,6 +148,8 @@ class WatchRoutes(Value, frozen=True, kw_only=True):
     """Whether the gateway supports access controls and request rewriting. If not, such routes have no backends."""
     reports_traffic: bool = False
     """Whether the gateway reports load, wakes services, and splits traffic. If not, it can't select canary tasks."""
+    serves_discovery: bool = False
+    """Whether the gateway lists the addresses of tasks for external clients, over HTTP or DNS."""
 
 
 class RouteTable(Part, frozen=True, kw_only=True):

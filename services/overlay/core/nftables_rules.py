@@ -24,7 +24,7 @@ from swarmbus.overlay.core.kernel_state import network_device_name
 TABLE = "swarmbus"
 FAMILIES = ("ip", "ip6")
 _INWARD = "_inward"
-"""The suffix of an internal network's chain for packets that try to leave the network."""
+"""The suffix of a network's chain for packets that the host routes into or out of the network."""
 _UNREACHABLE = {"ip": "icmp type net-unreachable", "ip6": "icmpv6 type no-route"}
 UPLINK = "uplink"
 """The overlay namespace's device that connects to the node.
@@ -293,17 +293,24 @@ def build_bridge_rules(table: str, network: OverlayNetwork, bridge: str, plug: s
             f"add chain {family} {table} {chain} {{ type filter hook prerouting priority raw; }}",
             f"flush chain {family} {table} {chain}",
             f"add rule {family} {table} {chain} ether saddr {mac} notrack",
+            *_build_inbound_filter(f"{family} {table} {chain}{_INWARD}", f'oifname "{bridge}" iifname != "{bridge}"'),
         ]
         if network.internal:
             # Reject packets that try to leave an internal network. A container engine would drop them silently, and
             # clients would then wait for minutes.
             lines += [
-                f"add chain {family} {table} {chain}{_INWARD} {{ type filter hook forward priority filter - 5; }}",
-                f"flush chain {family} {table} {chain}{_INWARD}",
-                f'add rule {family} {table} {chain}{_INWARD} iifname "{bridge}" oifname != "{bridge}" ct state new'
+                f'insert rule {family} {table} {chain}{_INWARD} iifname "{bridge}" oifname != "{bridge}" ct state new'
                 f" reject with {_UNREACHABLE[family]}",
             ]
     return "\n".join(lines)
+
+
+def _build_inbound_filter(chain: str, match: str) -> Iterator[str]:
+    """Yield a chain that lets the host route only replies, and connections to published ports, to tasks' addresses."""
+    yield f"add chain {chain} {{ type filter hook forward priority filter - 5; }}"
+    yield f"flush chain {chain}"
+    for rule in ("ct state established,related accept", "ct status dnat accept", "ct state new reject", "drop"):
+        yield f"add rule {chain} {match} {rule}"
 
 
 def _build_anti_spoofing_rules(subnet: str) -> Iterator[str]:
@@ -345,13 +352,14 @@ def derive_uplink_addresses(node: NodeId) -> tuple[str, str]:
 
 
 def build_masquerade_rules(table: str, device: str) -> str:
-    """Return the rules that masquerade the outbound traffic of tasks without a container engine."""
+    """Return the rules for tasks without a container engine: masquerade outbound traffic, and filter inbound."""
     return "\n".join(
         (
             f"add table ip {table}",
             f"add chain ip {table} outward {{ type nat hook postrouting priority srcnat; }}",
             f"flush chain ip {table} outward",
             f'add rule ip {table} outward ip saddr 169.254.0.0/16 oifname != "{device}" masquerade',
+            *_build_inbound_filter(f"ip {table} inward", f'oifname "{device}"'),
         )
     )
 
@@ -382,8 +390,6 @@ def build_bridge_cleanup_rules(table: str, network: OverlayNetwork) -> str:
     chain = network_device_name(network.id)
     families = sorted({get_address_family(each.subnet) for each in network.subnets})
     chains = [(family, chain) for family in ("bridge", *families)]
-    # Remove the internal-network chains for every network, because the kernel state doesn't record which networks are
-    # internal.
     chains += [(family, f"{chain}{_INWARD}") for family in families]
     return "\n".join(
         f"add table {family} {table}\nadd chain {family} {table} {name}\ndelete chain {family} {table} {name}"

@@ -277,3 +277,20 @@ def test_route_backend_is_marked_isolated_unless_task_uses_host_network(
     harness = Harness(IngressConfig(), task)
     report(harness, "t1", ports=(PortStatus(target_port=80, port=20_001, address=address),))
     assert harness.route().backends[0].is_isolated is is_isolated
+
+
+@pytest.mark.parametrize("ingress", [IngressConfig(allow=("192.0.2.0/24",)), IngressConfig(addresses=("127.0.0.1",))])
+def test_restricted_port_is_never_reached_directly(ingress: IngressConfig) -> None:
+    harness = Harness(ingress)
+    harness.write(create(Cluster(id=ClusterId("c"), spec=ClusterSpec(ingress=ClusterIngressConfig(encrypted=False)))))
+    harness.builder.record_gateway_discovery(NodeId("n1"), is_served=True)
+    harness.builder.refresh(harness.state)
+    assert {(each.is_private, each.is_discoverable) for each in harness.route().backends} == {(True, False)}
+
+
+def test_task_ports_are_open_only_while_a_gateway_serves_discovery() -> None:
+    harness = Harness(IngressConfig())
+    for is_served in (False, True, False):
+        harness.builder.record_gateway_discovery(NodeId("n1"), is_served=is_served)
+        harness.builder.refresh(harness.state)
+        assert {each.is_discoverable for each in harness.route().backends} == {is_served}

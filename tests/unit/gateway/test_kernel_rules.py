@@ -17,7 +17,14 @@ EMPTY = "table inet swarmbus_n1\ndelete table inet swarmbus_n1\n"
 
 
 def task(name: str, addr: str = "10.0.0.1", *, node: str = "n1", draining: bool = False) -> Backend:
-    return Backend(task_id=TaskId(name), node_id=NodeId(node), addr=addr, port=20_000 + len(name), draining=draining)
+    return Backend(
+        is_private=True,
+        task_id=TaskId(name),
+        node_id=NodeId(node),
+        addr=addr,
+        port=20_000 + len(name),
+        draining=draining,
+    )
 
 
 def port(*backends: Backend, nodes: tuple[NodeId, ...] | None = None, **ingress: object) -> Route:
@@ -85,3 +92,8 @@ def test_port_is_left_to_userland_proxy_during_canary_release() -> None:
     assert text(replace(port(task("a"), replace(task("b"), is_canary=True)), canary_version=2)) == EMPTY
     assert text(replace(port(task("a")), canary_version=2)) == EMPTY
     assert rules(port(task("a"), replace(task("b", draining=True), is_canary=True))) == rules(port(task("a")))
+
+
+def test_task_port_is_opened_for_unencrypted_mesh_and_discovery() -> None:
+    for backend in (replace(task("a"), is_private=False), replace(task("a"), is_discoverable=True)):
+        assert "{ tcp . 20001 } fib daddr type local meta mark set" in text(port(backend, plane=DataPlane.USERLAND))

@@ -99,7 +99,7 @@ def test_host_nftables_rules_load_idempotently_and_can_be_removed_per_network(sp
         )
         load(space, nftables_rules.build_port_binding_rules("swarmbus_n", {}))
         assert f"chain {nftables_rules.network_device_name(network.id)} " in ruleset(space)
-        assert ("reject" in ruleset(space)) is network.internal, (
+        assert ("reject with" in ruleset(space)) is network.internal, (
             "traffic that leaves an internal network must be rejected immediately"
         )
         load(space, nftables_rules.build_bridge_cleanup_rules("swarmbus_n", network))

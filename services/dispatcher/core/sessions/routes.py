@@ -46,7 +46,7 @@ from swarmbus.kit.model.networking.ingress import (
     get_routed_paths,
     is_tls,
 )
-from swarmbus.kit.model.networking.port_policies import list_required_options
+from swarmbus.kit.model.networking.port_policies import is_restricted, list_required_options
 from swarmbus.kit.model.networking.route_costs import PROXY_LABELS
 from swarmbus.kit.model.networking.served_ports import REDIRECT_PORT, derive_redirect_port
 from swarmbus.kit.model.objects import (
@@ -190,6 +190,7 @@ class RouteTableBuilder:
         self._stale: dict[ServiceId, None] = dict.fromkeys(view.services)
         self._is_cluster_stale = True
         self._mesh_ports: dict[NodeId, int] = {}
+        self._discovery_nodes: set[NodeId] = set()
         self._ingress_config = _cluster_ingress_config(view)
         self.epoch = 0
         self.refresh(view)
@@ -319,6 +320,12 @@ class RouteTableBuilder:
             self._mesh_ports[node] = port
             self._mark_node_services_stale(view, node)
 
+    def record_gateway_discovery(self, node: NodeId, *, is_served: bool) -> None:
+        """Record whether a node's gateway serves service discovery to external clients."""
+        if is_served != (node in self._discovery_nodes):
+            self._discovery_nodes ^= {node}
+            self._stale |= dict.fromkeys(self._of_service)
+
     def _mark_node_services_stale(self, view: StoreView, node: NodeId) -> None:
         tasks = view.tasks_of_node(node).values()
         self._stale |= dict.fromkeys(t.service_id for t in tasks if t.service_id in self._of_service)
@@ -352,6 +359,8 @@ class RouteTableBuilder:
     def _on_node_change(self, view: StoreView, event: ObjectChangeEvent, node: Node) -> None:
         """Mark the routes that a node change affects: its tasks' backends, and ports that are limited to certain nodes."""
         old = event.old if event.new is not None else None
+        if event.new is None:
+            self.record_gateway_discovery(node.id, is_served=False)
         if not isinstance(old, Node) or _node_fields_for_backends(old) != _node_fields_for_backends(node):
             self._mark_node_services_stale(view, node.id)
         if not isinstance(old, Node) or _node_fields_for_constraints(old) != _node_fields_for_constraints(node):
@@ -371,9 +380,11 @@ class RouteTableBuilder:
         tasks.sort(key=lambda task: (task.slot, task.id))
         canary_tasks = find_canary_tasks(view, service, tasks)
         autoscale, canary = get_active_autoscale(service.spec), get_canary_status(service)
+        # Traefik keeps its configuration while no gateway serves discovery, as during a leader change.
+        is_listed = bool(self._discovery_nodes) or service.spec.annotations.labels.get("traefik.enable") == "true"
         indexed = [(task, _index_reported_ports(task)) for task in tasks]
         for port in ports:
-            backends = list(self._build_backends(view, port, indexed, canary_tasks))
+            backends = list(self._build_backends(view, port, indexed, canary_tasks, is_listed=is_listed))
             http = port.ingress.http
             route = Route(
                 service_id=service.id,
@@ -403,15 +414,23 @@ class RouteTableBuilder:
         return replace(port.ingress, transparent=True)
 
     def _build_backends(
-        self, view: StoreView, port: PortConfig, tasks: Sequence[tuple[Task, _ReportedPorts]], canary_tasks: CanaryTasks
+        self,
+        view: StoreView,
+        port: PortConfig,
+        tasks: Sequence[tuple[Task, _ReportedPorts]],
+        canary_tasks: CanaryTasks,
+        *,
+        is_listed: bool,
     ) -> Iterable[Backend]:
+        is_port_restricted = is_restricted(port.ingress)
         named, unnamed = ((port.target_port, port.protocol, name) for name in (port.name or None, ""))
         for task, ports in tasks:
             node = None if task.node_id is None else view.nodes.get(task.node_id)
             reported = ports.get(named) or ports.get(unnamed)
             if node is None or reported is None:
                 continue
-            is_private = self._ingress_config.encrypted or _is_on_own_network(task, reported)
+            needs_gateway = is_port_restricted or _is_on_own_network(task, reported)
+            is_private = self._ingress_config.encrypted or needs_gateway
             forwarded_port = get_forwarded_port(view, task, port) if is_private else 0
             yield Backend(
                 task_id=task.id,
@@ -426,6 +445,7 @@ class RouteTableBuilder:
                 weight=_get_node_backend_weight(node, port.ingress.weight_label) if port.ingress.weight_label else 1.0,
                 is_isolated=reported.port in TASK_PORTS and _has_own_network_namespace(view, task, reported),
                 is_canary=task.id in canary_tasks.current,
+                is_discoverable=is_listed and not needs_gateway,
             )
 
     def _get_gateway_mesh_address(self, node: Node) -> str:

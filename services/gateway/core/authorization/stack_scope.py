@@ -25,6 +25,7 @@ from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.kit.model.languages.wildcards import NameSet
 from swarmbus.kit.model.networking.engine_names import GLIBC_LABEL
 from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
+from swarmbus.kit.model.networking.port_policies import FIREWALL_PLUGIN
 from swarmbus.kit.model.objects import (
     Cluster,
     Config,
@@ -216,7 +217,9 @@ def _strip_node_details(node: Node) -> Node:
     """
     is_manager = node.role is Role.MANAGER
     description, status = node.description, node.status
-    plugins = tuple(each for each in description.engine.plugins if each in {OVERLAY_PLUGIN, CONFINEMENT_PLUGIN})
+    plugins = tuple(
+        each for each in description.engine.plugins if each in {OVERLAY_PLUGIN, CONFINEMENT_PLUGIN, FIREWALL_PLUGIN}
+    )
     labels = {name: value for name, value in description.engine.labels.items() if name == GLIBC_LABEL}
     return Node(
         id=node.id,

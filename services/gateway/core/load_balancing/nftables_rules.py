@@ -1,17 +1,17 @@
 """Generates nftables rules that forward new connections on published ports to local tasks in the kernel.
 
 This module does no I/O: it converts the route table to a script for ``nft -f -``. A connection that matches no rule
-reaches the gateway's own listener.
+reaches the gateway's own listener. The script also opens the task ports that other hosts connect to directly.
 
 Invariants:
 
-- No rule refers to a draining task.
+- No rule forwards to a draining task.
 - A port has no rule during a canary release, because only the gateway's workers can split and count its connections.
 - A node's whole nftables table is replaced in one transaction.
 - Rules refer only to tasks on this node. The client's address is preserved, so replies from a task on another node
   would bypass this node.
 - The only external input in the script is IP addresses, which this module formats itself.
-- A rule matches only traffic that the gateway's own listeners would receive. Other traffic for the same port may be
+- A rule forwards only traffic that the gateway's own listeners would receive. Other traffic for the same port may be
   meant for another process on this node, or for another host.
 """
 
@@ -21,7 +21,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
-from swarmbus.kit.messages.routes import Backend, Route
+from swarmbus.kit.messages.routes import DIRECT_ACCESS_MARK, Backend, Route
 from swarmbus.kit.model.states import BalanceAlgorithm, DataPlane, Protocol
 
 PRIORITY = -110
@@ -50,7 +50,17 @@ def local_backends(route: Route, node_id: str) -> Sequence[Backend]:
     return [each for each in ours if any(not address.is_loopback for address in _parse_rule_addresses((each.addr,)))]
 
 
-def build_nftables_script(routes: Iterable[Route], node_id: str, listen_addresses: Mapping[str, Sequence[str]]) -> str:
+def list_direct_ports(routes: Iterable[Route], node_id: str) -> list[str]:
+    """Return the ports of local tasks that the unencrypted mesh or service discovery uses, as nftables set elements."""
+    return [
+        f"{route.protocol} . {each.port}"
+        for route in routes
+        for each in local_backends(route, node_id)
+        if each.is_discoverable or not each.is_private
+    ]
+
+
+def build_nftables_script(routes: Sequence[Route], node_id: str, listen_addresses: Mapping[str, Sequence[str]]) -> str:
     """Return a script that replaces the node's table with the rules for these routes.
 
     ``listen_addresses`` maps each ``port/protocol`` key to the addresses that the gateway listens on.
@@ -70,6 +80,13 @@ def build_nftables_script(routes: Iterable[Route], node_id: str, listen_addresse
             *(f"    {rule}" for rule in rules),
             "  }",
             "}",
+        ]
+    if ports := ", ".join(list_direct_ports(routes, node_id)):
+        lines += [
+            f"add table inet {name}",
+            f"add chain inet {name} direct {{ type filter hook prerouting priority -160; }}",
+            f"add rule inet {name} direct meta l4proto . th dport {{ {ports} }} fib daddr type local "
+            f"meta mark set {DIRECT_ACCESS_MARK}",
         ]
     return "\n".join(lines) + "\n"
 

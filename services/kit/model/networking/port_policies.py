@@ -6,14 +6,16 @@ Invariant: a port with an access control is reachable only through a gateway tha
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from swarmbus.kit.model.networking.ingress import COOKIE, HEADER_OPTIONS, LABELS, effective_port, get_tls_secret_names
-from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.objects import Node, Service
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig, PortConfig, ServiceSpec
 from swarmbus.kit.model.states import Protocol, PublishMode
 
+FIREWALL_PLUGIN = "Firewall/task-ports"
+"""The engine plugin that a node reports if it blocks direct connections to the ports of its tasks."""
 PAYLOAD_BYTES_MAX = 64 << 10
 """The maximum size of an error page or an htpasswd file. The route table has a copy for each port."""
 BCRYPT_COST_MAX = 14
@@ -128,6 +130,27 @@ def format_access_options(ingress: IngressConfig) -> dict[str, str]:
         "trusted-proxy": http.trusted_proxies,
     }
     return {name: ",".join(sorted(values)) for name, values in options.items() if any(values)}
+
+
+def is_restricted(ingress: IngressConfig) -> bool:
+    """Return whether a direct connection to a port's tasks would admit clients that the port doesn't."""
+    return bool(ingress.addresses or list_access_controls(ingress))
+
+
+def find_bypass_warnings(specs: Iterable[ServiceSpec], nodes: Iterable[Node]) -> Iterator[str]:
+    """Yield a warning for each service with a restricted port whose tasks may accept direct connections."""
+    exposed = [each for each in nodes if FIREWALL_PLUGIN not in each.description.engine.plugins]
+    for spec in specs:
+        if not any(
+            is_restricted(effective_port(port, spec.annotations.labels).ingress) for port in spec.endpoint.ports
+        ):
+            continue
+        warning = f"warning: clients can bypass the access controls of {spec.annotations.name}"
+        if spec.task.driver_options.get("network") == "host":
+            yield f"{warning}, because its containers use the host's network"
+        elif names := sorted(each.name for each in exposed if spec.task.driver in each.description.drivers):
+            where = names[0] + (f" and {len(names) - 1} more" if names[1:] else "")
+            yield f"{warning} on nodes without a firewall for task ports ({where}); run `supervisor doctor` there"
 
 
 def list_required_options(ingress: IngressConfig) -> list[str]:

@@ -6,6 +6,8 @@ import asyncio
 import os
 import shutil
 
+from swarmbus.kit.runtime.host.process_capabilities import find_missing_capabilities
+
 TIMEOUT_S = 10.0
 _SBIN_PATH = "/usr/sbin:/sbin:/usr/local/sbin"
 
@@ -17,6 +19,10 @@ class SystemCommandFailed(Exception):
 def find_command_path(program: str) -> str | None:
     """Return the path of a command, or None if it isn't installed."""
     return shutil.which(program, path=os.environ.get("PATH", "") + ":" + _SBIN_PATH)
+
+
+def can_run_nft() -> bool:
+    return os.geteuid() == 0 and not find_missing_capabilities(("NET_ADMIN",)) and find_command_path("nft") is not None
 
 
 async def run(program: str, *arguments: str, input_text: str = "", namespace: str = "") -> str:

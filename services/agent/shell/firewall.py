@@ -1,0 +1,130 @@
+"""Keeps the firewall rules for the node's tasks in the kernel.
+
+Invariants:
+
+- A task starts only after the kernel has its rules.
+- The rules stay in the kernel while the agent is stopped, and are deleted with the last task that needs them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from swarmbus.agent.core.firewall_rules import TaskEndpoint, build_firewall_script, get_table_name
+from swarmbus.agent.drivers.api import SupportsFirewall, Temporary
+from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.states import Protocol
+from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed, can_run_nft, run
+from swarmbus.kit.runtime.log import Log
+from swarmbus.kit.runtime.tasks import TaskOwner
+
+VERIFY_INTERVAL_S = 2.0
+
+
+async def find_firewall_problem() -> str:
+    """Return the reason that this host can't load the rules, or an empty string if it can."""
+    if not can_run_nft():
+        return "the firewall requires root, the NET_ADMIN capability, and nftables"
+    samples = [TaskEndpoint(protocol=Protocol.UDP, port=1, address=address) for address in ("", "192.0.2.1")]
+    try:
+        await run("nft", "--check", "-f", "-", input_text=build_firewall_script("check", samples))
+    except SystemCommandFailed as error:
+        return str(error)
+    return ""
+
+
+async def remove_firewall(node_id: str) -> None:
+    """Delete a node's rules after its tasks have stopped. Idempotent."""
+    with suppress(SystemCommandFailed):  # A host that can't run nft has no rules.
+        await run("nft", "-f", "-", input_text=build_firewall_script(node_id, ()))
+
+
+class TaskFirewall:
+    def __init__(self, node_id: str, worker_dir: Path, owner: TaskOwner) -> None:
+        self.is_enabled = False
+        self._node_id = node_id
+        self._file = worker_dir / "firewall.json"
+        """Caches the endpoints, so that a restarted agent retains those of a driver that doesn't respond."""
+        self._owner = owner
+        self._endpoints: dict[TaskId, tuple[TaskEndpoint, ...]] = {}
+        self._refreshes: dict[TaskId, asyncio.Task[None]] = {}
+        self._loaded: set[TaskEndpoint] | None = set()
+        """The endpoints that have rules in the kernel, or None if that is unknown."""
+        self._lock = asyncio.Lock()
+        self._changed = asyncio.Event()
+        self._log = Log("firewall")
+
+    async def start(self, unfinished: Collection[TaskId]) -> None:
+        """Enable the firewall if the host supports it."""
+        if problem := await find_firewall_problem():
+            self._log.info("task ports are not protected", reason=problem)
+            return
+        self.is_enabled = True
+        with suppress(OSError, msgspec.DecodeError):
+            cached = msgspec.json.decode(self._file.read_bytes(), type=dict[TaskId, tuple[TaskEndpoint, ...]])
+            self._endpoints = {task_id: each for task_id, each in cached.items() if task_id in unfinished}
+            self._loaded = None
+        self._owner.spawn("firewall", self._reconcile_loop())
+
+    async def protect(self, task_id: TaskId, controller: SupportsFirewall) -> None:
+        """Return when the kernel has the rules for a task's current endpoints. Raises Temporary."""
+        self._endpoints[task_id] = await controller.list_endpoints()
+        try:
+            if self._endpoints[task_id]:
+                await self._load_rules()
+        except SystemCommandFailed as error:
+            raise Temporary(f"cannot load the firewall rules for the task's ports: {error}") from error
+
+    def refresh(self, task_id: TaskId, controller: SupportsFirewall) -> None:
+        """Update a started task's rules in the background, so that a failure doesn't affect the task."""
+        self._cancel_refresh(task_id)
+        self._refreshes[task_id] = self._owner.spawn("endpoints", self._protect_with_retries(task_id, controller))
+
+    def release(self, task_id: TaskId) -> None:
+        self._cancel_refresh(task_id)
+        if self._endpoints.pop(task_id, ()):
+            self._changed.set()
+
+    def _cancel_refresh(self, task_id: TaskId) -> None:
+        if (refresh := self._refreshes.pop(task_id, None)) is not None:
+            refresh.cancel()
+
+    async def _protect_with_retries(self, task_id: TaskId, controller: SupportsFirewall) -> None:
+        while True:
+            try:
+                return await self.protect(task_id, controller)
+            except Exception as error:  # noqa: BLE001 - a driver error must not stop the agent
+                self._log.debug("failed to update task's firewall rules", task=task_id, reason=str(error))
+            await asyncio.sleep(VERIFY_INTERVAL_S)
+
+    async def _reconcile_loop(self) -> None:
+        while True:
+            self._changed.clear()
+            try:
+                await self._load_rules(verify=True)
+            except SystemCommandFailed as error:
+                self._log.error("failed to load firewall rules for task ports", reason=str(error))
+            with suppress(TimeoutError):
+                async with asyncio.timeout(VERIFY_INTERVAL_S):
+                    await self._changed.wait()
+
+    async def _load_rules(self, *, verify: bool = False) -> None:
+        async with self._lock:
+            wanted = {each for endpoints in self._endpoints.values() for each in endpoints}
+            if wanted == self._loaded and not (verify and wanted and await self._is_flushed()):
+                return
+            self._loaded = None
+            with suppress(OSError):  # A full disk must not leave tasks unprotected.
+                self._file.write_bytes(msgspec.json.encode(self._endpoints))
+            await run("nft", "-f", "-", input_text=build_firewall_script(self._node_id, wanted))
+            self._loaded = wanted
+
+    async def _is_flushed(self) -> bool:
+        with suppress(SystemCommandFailed):
+            return "drop" not in await run("nft", "list", "table", "inet", get_table_name(self._node_id))
+        return True
