@@ -18,8 +18,11 @@ SITE = ServiceId("site")
 
 def with_hosts(count: int) -> ServiceSpec:
     hosts = tuple(f"{'x' * 60}.h{number:05}.example.org" for number in range(count))
-    port = PortConfig(target_port=80, published_port=8080, ingress=IngressConfig(http=HttpConfig(hosts=hosts)))
-    return a_service_spec("site", endpoint=EndpointSpec(ports=(port,)))
+    ports = tuple(
+        PortConfig(target_port=80, published_port=8080 + n, ingress=IngressConfig(http=HttpConfig(hosts=hosts[n::4])))
+        for n in range(4)
+    )
+    return a_service_spec("site", endpoint=EndpointSpec(ports=ports))
 
 
 def test_service_size_includes_allocated_ports() -> None:
@@ -36,7 +39,5 @@ def test_service_size_includes_allocated_ports() -> None:
     swarm.settle()
     service = swarm.state.services[SITE]
     assert service.endpoint is not None
-    http = service.endpoint.ports[0].ingress.http
-    assert http is not None
-    assert len(http.hosts) == 2_802
+    assert sum(len(port.ingress.http.hosts) for port in service.endpoint.ports) == 2_802
     assert len(encode_object(service)) < BYTES_MAX
