@@ -114,3 +114,11 @@ def test_failed_service_reverts_rotation_only_if_its_operators_could_rotate(user
     request = secrets_configs.RotateSecretRequest(secret_id="v1", data=b"new")
     run_async(Manager(state).send(ADMIN, secrets_configs.ROTATE_SECRET, request))
     assert bool(rotation_rollback_writes(state, state.services[failed], "", 2.0)) is is_reverted
+
+
+@pytest.mark.parametrize(("name", "is_denied"), [("site_panel", False), ("shop_panel", True)])
+def test_protected_login_service_of_other_stack_cannot_be_scaled(name, is_denied):
+    ingress = specs.IngressConfig(http=specs.HttpConfig(forward_auth="site_login:80/"))
+    login, panel = service("site_login"), service(name, specs.PortConfig(target_port=80, ingress=ingress), **PRIVILEGED)
+    with pytest.raises(PermissionDenied, match="authorizes the requests") if is_denied else nullcontext():
+        update(login, replace(login, spec=replace(login.spec, mode=specs.Replicated(replicas=0))), panel)

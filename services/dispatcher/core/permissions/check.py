@@ -178,9 +178,12 @@ class PermissionCheck:
         if old is not None and classify_system_task(old.spec) is not None:
             # Scaling a backup job stops its backups, and each restart can prune an older backup.
             yield f"service {old.name} is a system service"
+        reason = protection.get_reason("service", name)
+        if reason and self._scope is not None and ("service", name.lower()) in self._scope.trusted_by_others:
+            yield f"service {name} {reason}"  # Even scaling it could take another stack's site down.
         if old is not None and new is not None and _is_scaled_or_restarted(old.spec, new.spec):
             return
-        if reason := protection.get_reason("service", name):
+        if reason:
             if old is None or new is None:
                 yield f"service {name} {reason}"
             # An abort may restore only a privileged spec, which an admin must have written.

@@ -59,7 +59,7 @@ class StackIsolation(StackOwnership):
         if isinstance(new, Service):
             before = old.spec if isinstance(old, Service) else ServiceSpec(annotations=Annotations())
             reject(dict.fromkeys(self._find_problems(Claims(new.spec), Claims(before), get_stack_name(new))))
-        elif (old is None or old.id != new.id) and (TABLE_OF[type(new)], new.name.lower()) in self._read_by_others:
+        elif (old is None or old.id != new.id) and (TABLE_OF[type(new)], new.name.lower()) in self.trusted_by_others:
             raise PermissionDenied(
                 f"{new.name} is also used outside {self.stacks_description}: ask an admin to change its data"
             )
@@ -113,7 +113,7 @@ class StackIsolation(StackOwnership):
 
     def _may_order_certificate(self, name: str) -> bool:
         """Return whether the cluster may write a certificate to this secret for the user."""
-        if ("secret", name) in self._read_by_others:
+        if ("secret", name) in self.trusted_by_others:
             return False
         secret = self._find_object("secret", name)
         if secret is None:
@@ -121,7 +121,7 @@ class StackIsolation(StackOwnership):
         return self.owns(secret) or ORDERED_FROM in secret.spec.annotations.labels
 
     @cached_property
-    def _read_by_others(self) -> set[tuple[str, str]]:
+    def trusted_by_others(self) -> set[tuple[str, str]]:
         claims = (Claims(spec) for each in self.others for spec in current_and_rollback_specs(each))
         return {(used.kind, used.name.lower()) for each in claims for used in each.references if used.is_trusted}
 
