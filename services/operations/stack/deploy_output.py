@@ -8,7 +8,7 @@ from typing import Final
 
 from swarmbus.kit.model.languages.image_names import is_in_builtin_registry
 from swarmbus.kit.model.objects import Service
-from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.status.health_summary import format_count
 from swarmbus.kit.model.workloads.scaling import is_asleep
 from swarmbus.operations.stack.addresses import PublishedAddress, describe_address
@@ -99,6 +99,11 @@ def format_deploy_result(
     """Return the line that states which version runs, and where it can be reached."""
     services = tuple(services)
     state = "is asleep" if services and all(map(is_asleep, services)) else "is running" if is_ready else "is starting"
+    stopped = [each.name for each in services if each.spec.mode == Replicated(replicas=0)]
+    if stopped and (len(stopped) == len(services) or any(each.service in stopped for each in addresses)):
+        command = f"swarmctl service scale {' '.join(f'{each}=1' for each in stopped)}"
+        state = f"is deployed with 0 replicas of {', '.join(stopped)} (run `{command}`)"
+        addresses = [each for each in addresses if each.service not in stopped]
     images = {each.spec.task.container.image for each in services}
     versions = sorted(format_short_image(image) for image in images if is_in_builtin_registry(image))
     summary = f"{versions[0] if len(versions) == 1 else name} {state}"

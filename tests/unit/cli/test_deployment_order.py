@@ -7,8 +7,10 @@ from msgspec.structs import replace
 
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Endpoint, NodeStatus, Service
+from swarmbus.kit.model.specs import Annotations, Replicated, ServiceSpec
 from swarmbus.kit.model.states import NodeState
 from swarmbus.operations.stack.addresses import describe_address, list_published_addresses
+from swarmbus.operations.stack.deploy_output import format_deploy_result
 from swarmbus.operations.stack.order import move_steps_early, order_steps
 from swarmbus.operations.stack.plan import ServiceStep, plan_services
 from swarmbus.operations.stack.planner import find_unresolvable_names
@@ -138,3 +140,9 @@ def test_django_example_starts_database_then_migration_then_application() -> Non
     steps = order_steps(plan_services(file.services, (), prune=False), file, ())
     assert describe(steps) == ["db", "release db db?", "web release", "worker release", "nightly release"]
     assert not file.warnings
+
+
+def test_deploy_result_does_not_report_application_without_replicas_as_running() -> None:
+    spec = ServiceSpec(annotations=Annotations(name="blog_web"), mode=Replicated(replicas=0))
+    result = format_deploy_result("blog", [Service(id="s", spec=spec)], (), is_ready=True)
+    assert result == "blog is deployed with 0 replicas of blog_web (run `swarmctl service scale blog_web=1`)"
