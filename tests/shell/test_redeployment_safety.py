@@ -15,6 +15,7 @@ from swarmbus.kit.errors import FailedPrecondition, PermissionDenied
 from swarmbus.kit.model.networking.ingress import get_effective_ports
 from swarmbus.kit.model.networking.port_policies import format_access_options
 from swarmbus.kit.model.security.secret_fingerprints import FINGERPRINT, compute_fingerprint, with_rejected_fingerprint
+from swarmbus.kit.model.security.users import KIND_SPEC
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.storage.volume_backups import KEY as BACKUP_KEY
 from swarmbus.kit.model.workloads.app_variables import GENERATED_LABEL, PROGRAM
@@ -25,6 +26,7 @@ from tests.shell.test_app_variables import deploy, effective_env, env, store, wi
 from tests.shell.test_app_variables import server as server
 from tests.shell.test_sensitive_markers import run_manager
 from tests.support.control_server import ControlServer
+from tests.support.permissions import OPERATOR, build_account
 from tests.support.running import run_async
 
 PLANTED, OWN = "ab" * 32, "cd" * 32
@@ -213,6 +215,22 @@ def test_login_service_of_admin_only_service_keeps_nothing_from_operators(server
     assert "shop_web becomes admin-only" in deploy_services(**services)
     assert PLANTED not in repr(get_spec(server))
     assert "admin-only" not in deploy_services(**services)
+
+
+@pytest.mark.parametrize("stacks", [(), ("sh*",), ("other",)])
+def test_service_that_operator_can_change_does_not_become_login_service(server: ControlServer, stacks: Any) -> None:
+    with_client(lambda client: client.extensions.create(KIND_SPEC))
+    with_client(lambda client: client.resources.create(build_account(replace(OPERATOR, stacks=stacks)).spec))
+    login = {"image": "web:1", "ports": ["80"]}
+    panel = {**login, "ports": [{"target": 80, "x-ingress": {"forward-auth": "shop_web:80/"}}], **HOST_ACCESS}
+    deploy_services(web=login)
+    if stacks != ("other",):
+        with pytest.raises(FailedPrecondition, match="shop_web cannot become the login service"):
+            deploy_services(web=login, panel=panel)
+        assert server.state.find_service_by_name("shop_panel") is None
+        assert main(["service", "rm", "shop_web"]) == 0
+    deploy_services(web=login, panel=panel)
+    deploy_services(web={**login, "image": "web:2"}, panel=panel)
 
 
 def test_secret_and_config_that_become_admin_only_get_data_from_file(tmp_path: Path) -> None:

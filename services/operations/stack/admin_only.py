@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final, NamedTuple
 
+from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.security.claims import Claims
 from swarmbus.kit.model.security.host_access import task_host_access
 from swarmbus.kit.model.security.system_secrets import find_system_secrets
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.operations.context import Context
 
 
@@ -49,6 +51,20 @@ async def fetch_admin_only(context: Context, specs: Collection[ServiceSpec]) -> 
     current = [each.spec for each in services]
     trusted = _find_trusted([*current, *specs], system)
     return AdminOnly(system, trusted, trusted - _find_trusted(current, system))
+
+
+async def check_login_services(context: Context, stack: str, promoted: Iterable[str], admin_only: AdminOnly) -> None:
+    """Raise FailedPrecondition if a service that an operator can change would become a protected login service.
+
+    Updating it isn't enough, because a pause or a rollback would leave the operator's version to authorize requests.
+    """
+    name = min((each for each in promoted if ("service", each.lower()) in admin_only.newly_trusted), default="")
+    for user in await context.client.users.list() if name else ():
+        if user.role is UserRole.OPERATOR and (not user.stacks or matches_any_stack(stack, user.stacks)):
+            reason = f"operator {user.name} could have changed it"
+            error = FailedPrecondition(f"{name} cannot become the login service of an admin-only service: {reason}")
+            error.add_note(f"rename it in the stack file, or run `swarmctl service rm {name}`, and deploy again")
+            raise error
 
 
 def _find_trusted(specs: Iterable[ServiceSpec], system_secrets: Collection[str]) -> set[tuple[str, str]]:

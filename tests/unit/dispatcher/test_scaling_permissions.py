@@ -9,12 +9,13 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
+from swarmbus.dispatcher.core.specs import build_spec_version
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied
 from swarmbus.kit.messages.control import UPDATE_SERVICE, UpdateServiceRequest
 from swarmbus.kit.messages.redaction import redact_for_role
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.ingress_specs import HttpConfig, IngressConfig
-from swarmbus.kit.model.objects import CanaryStatus, Secret, Service, UpdateStatus
+from swarmbus.kit.model.objects import CanaryStatus, Secret, Service, Task, TaskStatus, UpdateStatus
 from swarmbus.kit.model.scaling_specs import Autoscale, CanaryStep, ScaleTarget
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import (
@@ -29,9 +30,10 @@ from swarmbus.kit.model.specs import (
     UpdateConfig,
 )
 from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.kit.model.states import MountType, UpdateState
+from swarmbus.kit.model.states import MountType, TaskState, UpdateState
 from swarmbus.kit.model.workloads.scaling import with_autoscale, with_fixed_replicas
-from tests.support.permissions import build_state, send
+from tests.support.permissions import Manager, build_account, build_spec, build_state, send
+from tests.support.running import run_async
 
 OPERATOR = User(name="otto", role=UserRole.OPERATOR, public_key=b"o" * 32, ends_at=1.0)
 VOLUME = Mount(type=MountType.VOLUME, source="site_data", target="/data")
@@ -115,6 +117,26 @@ def test_operator_cannot_abort_update_that_removes_host_access() -> None:
         with pytest.raises(PermissionDenied, match=f"would restore a version that has host access .{setting}"):
             check_update(current, previous, abort=True)
     check_update(mounted, NATIVE, abort=True)
+
+
+@pytest.mark.parametrize("task_state", [TaskState.RUNNING, TaskState.SHUTDOWN])
+@pytest.mark.parametrize("capabilities", [(), ("ALL",)])
+def test_restart_does_not_end_protection_of_old_task(task_state: TaskState, capabilities: tuple[str, ...]) -> None:
+    """The restart replaces the rollback target, so only the task still refers to the privileged spec."""
+    current = build_spec("site_web", capability_add=capabilities)
+    task = Task(id="old", service_id=WEB, spec_version=1, status=TaskStatus(state=task_state))
+    version = build_spec_version(Service(id=WEB, spec=NATIVE, spec_version=1))
+    state = build_state(build_account(OPERATOR), build_service(current, NATIVE), version, task)
+    restarted = replace(current, task=replace(current.task, force_update=1))
+    run_async(
+        Manager(state).send(OPERATOR, UPDATE_SERVICE, UpdateServiceRequest(service_id=WEB, version=0, spec=restarted))
+    )
+    changes = [(None, build_spec("site_own", mounts=(VOLUME,)))]
+    if not capabilities:
+        changes.append((state.services[WEB], build_spec("site_web", "8000")))
+    for old, spec in changes:
+        with pytest.raises(PermissionDenied) if task_state is TaskState.RUNNING else nullcontext():
+            PermissionCheck(OPERATOR, state).check_change(old, Service(id="new", spec=spec))
 
 
 def with_http(spec: ServiceSpec, **options: Any) -> ServiceSpec:

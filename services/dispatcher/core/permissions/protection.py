@@ -19,26 +19,28 @@ from swarmbus.kit.model.security.system_secrets import find_system_secrets
 from swarmbus.kit.model.security.users import UserRole, decode_user
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import matches_any_stack
+from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.state.transaction_checks import current_and_rollback_specs
 from swarmbus.kit.state.view import StoreView
 
 
 class Protection:
     def __init__(self, view: StoreView) -> None:
+        self._view = view
         cluster = ClusterSpec() if view.cluster is None else view.cluster.spec
         self.system_secrets = find_system_secrets(
             cluster, view.services.values(), view.secrets.values(), view.volumes.values()
         )
         self.services: list[Service] = []
         self._claims: list[Claims] = []
-        """The claims of the protected services. During an update, they include those of the previous spec."""
+        """The claims of the protected services, of their old tasks, and during an update, of their previous specs."""
         self._reasons: dict[tuple[str, str], str] = {}
         for service in view.services.values():
             if privilege := self.find_privilege(service):
                 self._reasons["service", service.name.lower()] = privilege
                 self.services.append(service)
         for service in self.services:  # The list grows as trusted services are found.
-            for claims in map(Claims, current_and_rollback_specs(service)):
+            for claims in map(Claims, (*current_and_rollback_specs(service), *self._list_old_task_specs(service))):
                 self._claims.append(claims)
                 self._protect_trusted_objects(view, service, claims)
 
@@ -56,8 +58,20 @@ class Protection:
 
     def find_privilege(self, service: Service) -> str:
         """Return a reason that a service is privileged. Its previous spec counts, because a rollback restores it."""
-        specs = filter(None, (service.spec, service.previous_spec))
+        specs = filter(None, (service.spec, service.previous_spec, *self._list_old_task_specs(service)))
         return next((each for spec in specs for each in self.list_privileges(spec)), "")
+
+    def _list_old_task_specs(self, service: Service) -> list[ServiceSpec]:
+        """Return the earlier privileged specs that tasks still run. A restart or rollback drops them from the service."""
+        specs = {
+            number: spec
+            for number, each in self._view.get_spec_versions(service.id).items()
+            if number != service.spec_version
+            and self.list_privileges(spec := ServiceSpec(annotations=each.annotations, task=each.task))
+        }
+        tasks = self._view.tasks_of_service(service.id).values() if specs else ()
+        in_use = {task.spec_version for task in tasks if task.status.state <= TaskState.RUNNING}
+        return [spec for number, spec in specs.items() if number in in_use]
 
     def list_privileges(self, spec: ServiceSpec) -> list[str]:
         """Return the reasons that a spec is privileged, worded to follow the service's name."""
