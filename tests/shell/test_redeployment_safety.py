@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from swarmbus import Client, Replicated, deploy_directory, deploy_stack
 from swarmbus.cli.swarmctl import main
-from swarmbus.kit.errors import FailedPrecondition, PermissionDenied
+from swarmbus.kit.errors import Conflict, FailedPrecondition, PermissionDenied
 from swarmbus.kit.model.networking.ingress import get_effective_ports
 from swarmbus.kit.model.networking.port_policies import format_access_options
 from swarmbus.kit.model.security.secret_fingerprints import FINGERPRINT, compute_fingerprint, with_rejected_fingerprint
@@ -19,6 +19,8 @@ from swarmbus.kit.model.security.users import KIND_SPEC
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.storage.volume_backups import KEY as BACKUP_KEY
 from swarmbus.kit.model.workloads.app_variables import GENERATED_LABEL, PROGRAM
+from swarmbus.operations.stack.apply import check_not_rotated
+from swarmbus.operations.stack.plan import DeploymentPlan, ObjectDeployStep
 from swarmbus.operations.stack.versions import VERSIONS
 from swarmbus.spec.stack.file import parse_stack_files
 from swarmbus.spec.stack.local_files import LOCAL_FILES
@@ -247,5 +249,28 @@ def test_secret_and_config_that_become_admin_only_get_data_from_file(tmp_path: P
                 container = (await client.services.get("blog_web")).spec.task.container
                 assert (await client.secrets.get(container.secrets[0].secret_id)).number == version
                 assert (await client.configs.get(container.configs[0].config_id)).number == version
+
+    run_async(scenario())
+
+
+def test_login_services_are_created_after_services_that_protect_them(server: ControlServer) -> None:
+    def guarded_by(login: str) -> dict[str, Any]:
+        return {"image": "web:1", "ports": [{"target": 80, "x-ingress": {"forward-auth": f"shop_{login}:80/"}}]}
+
+    deploy_services(a={"image": "web:1", "ports": ["80"]}, b=guarded_by("a"), c={**guarded_by("b"), **HOST_ACCESS})
+    assert [each.name for each in server.state.services.values()] == ["shop_c", "shop_b", "shop_a"]
+
+
+def test_deployment_fails_if_secret_is_rotated_before_it_is_protected(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with run_manager(tmp_path) as manager:
+            client, keys = manager.client, {("secret", "blog_key")}
+            own = await client.secrets.create(SecretSpec(annotations=Annotations(name="blog_key"), data=b"own"))
+            step = ObjectDeployStep(noun="secret", name="blog_key", verb="create")
+            plan = DeploymentPlan(stack="blog", payloads=(step,), versions={own.id: 1})
+            await check_not_rotated(client, plan, keys)
+            await client.secrets.rotate("blog_key", b"planted")
+            with pytest.raises(Conflict, match="rotated by another client"):
+                await check_not_rotated(client, plan, keys)
 
     run_async(scenario())

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from swarmbus.kit.model.languages.image_names import split_image
 from swarmbus.kit.model.networking.ingress import effective_port, find_port_sharing_conflict
+from swarmbus.kit.model.networking.port_policies import get_login_service_names
 from swarmbus.kit.model.specs import Dependency, GlobalJob, ReplicatedJob, ServiceSpec
 from swarmbus.kit.model.states import DependencyCondition
 from swarmbus.operations.stack.plan import PlanAction, ServiceStep, is_unscheduled_job
@@ -82,6 +83,23 @@ def move_steps_early(steps: Sequence[ServiceStep], names: Collection[str]) -> tu
         ordered.remove(step)
         needs = {*(each.service for each in step.after), *step.after_backing}
         ordered.insert(max((index + 1 for index, each in enumerate(ordered) if each.name in needs), default=0), step)
+    return tuple(ordered)
+
+
+def create_login_services_late(
+    steps: Sequence[ServiceStep], trusted: Container[tuple[str, str]]
+) -> tuple[ServiceStep, ...]:
+    """Create each ``trusted`` login service after the services that use it, so that operators can never change it."""
+    ordered = list(steps)
+    logins = [each for each in steps if each.verb is PlanAction.CREATE and ("service", each.name.lower()) in trusted]
+    for login in logins * len(logins):  # Repeat, because a login service can have a login service.
+        start = end = ordered.index(login)
+        for index, step in enumerate(ordered[start + 1 :], start + 1):
+            if login.name in (*(each.service for each in step.after), *step.after_backing):
+                break
+            if step.spec is not None and login.name.lower() in get_login_service_names(step.spec):
+                end = index
+        ordered.insert(end, ordered.pop(start))
     return tuple(ordered)
 
 

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.secret_rotation import rotation_rollback_writes
-from swarmbus.kit.errors import InvalidArgument, PermissionDenied
+from swarmbus.kit.errors import Conflict, InvalidArgument, PermissionDenied
 from swarmbus.kit.messages import control, networks, secrets_configs
 from swarmbus.kit.model import specs
 from swarmbus.kit.model.objects import Network, Secret, Service
@@ -122,3 +122,14 @@ def test_protected_login_service_of_other_stack_cannot_be_scaled(name, is_denied
     login, panel = service("site_login"), service(name, specs.PortConfig(target_port=80, ingress=ingress), **PRIVILEGED)
     with pytest.raises(PermissionDenied, match="authorizes the requests") if is_denied else nullcontext():
         update(login, replace(login, spec=replace(login.spec, mode=specs.Replicated(replicas=0))), panel)
+
+
+@pytest.mark.parametrize(
+    ("user", "settings", "is_rejected"),
+    [(OPERATOR, PRIVILEGED, True), (OPERATOR, {}, False), (ADMIN, PRIVILEGED, False)],
+)
+def test_new_privileged_service_does_not_get_version_that_operator_may_have_written(user, settings, is_rejected):
+    request = control.CreateServiceRequest(spec=service("shop_web", secrets=using_key("v1"), **settings).spec)
+    versions = key("v1", superseded_by="v2"), key("v2", number=2)
+    with pytest.raises(Conflict, match="was rotated") if is_rejected else nullcontext():
+        send(ADMIN, control.CREATE_SERVICE, request, build_account(user), *versions)

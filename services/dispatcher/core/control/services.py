@@ -29,6 +29,7 @@ from swarmbus.dispatcher.core.control.secrets_configs import use_latest_secrets_
 from swarmbus.dispatcher.core.orchestrator.backups import clear_backup_history
 from swarmbus.dispatcher.core.orchestrator.dependencies import find_dependency_cycle
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
+from swarmbus.dispatcher.core.permissions.protection import may_use_newer_versions
 from swarmbus.dispatcher.core.specs import (
     build_spec_version,
     get_rollback_target,
@@ -40,7 +41,7 @@ from swarmbus.dispatcher.core.specs import (
     roll_back_service,
 )
 from swarmbus.dispatcher.core.tasks import is_job
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Problem, Unimplemented, reject
+from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, Problem, Unimplemented, reject
 from swarmbus.kit.messages.control import (
     CreateServiceRequest,
     RemoveServiceRequest,
@@ -85,13 +86,15 @@ def create_service(
 ) -> RequestResult:
     """Return the writes that create a service, or no writes if this request already created it."""
     reject(list_limit_problems(request.spec))
-    spec = with_default_isolation(use_latest_secrets_and_configs(view, with_network_ids(view, request.spec)), None)
-    spec = normalize_replicas(spec, None)
+    latest = use_latest_secrets_and_configs(view, request.spec)
+    spec = normalize_replicas(with_default_isolation(with_network_ids(view, latest), None), None)
     _validate_spec(view, spec, raft)
     service_id = ServiceId(derive_object_id("service", request.request_id, fresh_id))
     known = view.services.get(service_id)
     if known is not None:
         return RequestResult(obj=known)
+    if latest != request.spec and not may_use_newer_versions(view, spec):
+        raise Conflict(f"a secret or config of service {spec.annotations.name} was rotated: review it, and try again")
     job_status = JobStatus(last_execution=now) if is_job(spec) else None
     service = Service(id=service_id, spec=spec, job_status=job_status, has_policy_labels=has_policy_labels(spec))
     return RequestResult(ops=(create(service), create(build_spec_version(service))), obj=service)

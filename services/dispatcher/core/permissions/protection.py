@@ -100,13 +100,31 @@ def may_revert_rotation(view: StoreView, failed: Service, kind: str, name: str, 
 
     An operator who controls the service can make it fail, and must not gain a write that they couldn't make directly.
     """
-    users = filter(None, map(decode_user, view.resources.values()))
-    scopes = [user.stacks for user in users if user.role is UserRole.OPERATOR]
-    scopes = [stacks for stacks in scopes if not stacks or matches_any_stack(get_stack_name(failed), stacks)]
+    scopes = [
+        stacks
+        for stacks in _list_operator_scopes(view)
+        if not stacks or matches_any_stack(get_stack_name(failed), stacks)
+    ]
     if not scopes or (protection := Protection(view)).get_reason("service", failed.name):
         return True
     is_within_scopes = all(matches_any_stack(get_stack_name(each), s) for each in readers for s in scopes if s)
     return is_within_scopes and not protection.get_reason(kind, name)
+
+
+def may_use_newer_versions(view: StoreView, spec: ServiceSpec) -> bool:
+    """Return whether a new service may get newer versions of secrets and configs than its spec names.
+
+    They aren't protected until the service exists, so an operator could have rotated them since the spec was built.
+    """
+    if not _list_operator_scopes(view):
+        return True
+    protection = Protection(view)
+    return not (protection.list_privileges(spec) or protection.get_reason("service", spec.annotations.name))
+
+
+def _list_operator_scopes(view: StoreView) -> list[tuple[str, ...]]:
+    users = filter(None, map(decode_user, view.resources.values()))
+    return [user.stacks for user in users if user.role is UserRole.OPERATOR]
 
 
 def describe_protected_service(name: str) -> str:
