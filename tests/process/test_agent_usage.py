@@ -170,7 +170,8 @@ def test_heartbeat_reports_length_of_redis_queue(tmp_path: Path) -> None:
         stop_all(tmp_path / "worker", tmp_path / "run" / "taskd.sock")
 
 
-def test_hanging_metric_commands_of_one_stack_do_not_delay_other_stacks() -> None:
+@pytest.mark.parametrize("hanging", [1, 2, 4])
+def test_hanging_metric_commands_do_not_delay_other_stacks(hanging: int) -> None:
     async def scenario() -> None:
         started: list[str] = []
 
@@ -181,7 +182,7 @@ def test_hanging_metric_commands_of_one_stack_do_not_delay_other_stacks() -> Non
         entries = {
             task_id(number): build_entry(number, Mock(spec=SupportsExec, open_exec=hang)) for number in range(20)
         }
-        stacks = dict.fromkeys(entries, "a") | {max(entries): "b"}
+        stacks = {key: f"a{number % hanging}" for number, key in enumerate(entries)} | {max(entries): "b"}
         for key, entry in entries.items():
             entry.spec = replace(
                 entry.spec, annotations=replace(entry.spec.annotations, labels={STACK_LABEL: stacks[key]})
@@ -189,7 +190,19 @@ def test_hanging_metric_commands_of_one_stack_do_not_delay_other_stacks() -> Non
         runner = MetricCommandRunner(SystemClock(), entries)
         runner.set_commands(MetricCommand(task_id=key, name="m", command=stack) for key, stack in stacks.items())
         await eventually(lambda: "b" in started)
-        assert started.count("a") < CONCURRENT_MAX
+        assert sum(each in stacks.values() for each in started[: started.index("b")]) < CONCURRENT_MAX
+        await runner.close()
+
+    run_async(scenario())
+
+
+def test_metric_commands_of_more_stacks_than_slots_all_run() -> None:
+    async def scenario() -> None:
+        failing = Mock(spec=SupportsExec, open_exec=Mock(side_effect=OSError))
+        entries = {task_id(number): build_entry(number, failing) for number in range(3 * CONCURRENT_MAX)}
+        runner = MetricCommandRunner(SystemClock(), entries)
+        runner.set_commands(MetricCommand(task_id=key, name=name, command="true") for key in entries for name in "ab")
+        await eventually(lambda: len(runner.get_latest_values()) == 2 * len(entries))
         await runner.close()
 
     run_async(scenario())

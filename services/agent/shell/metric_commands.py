@@ -15,8 +15,8 @@ import asyncio
 import os
 import secrets
 import signal
-from collections.abc import Iterable, Mapping
-from contextlib import aclosing, suppress
+from collections.abc import AsyncIterator, Iterable, Mapping
+from contextlib import aclosing, asynccontextmanager, suppress
 from weakref import WeakValueDictionary
 
 from swarmbus.agent.core.health import truncate_reason
@@ -42,12 +42,40 @@ CONCURRENT_MAX = 16
 """Health checks have a separate limit, so that slow metric commands can't delay them."""
 TASK_CONCURRENT_MAX = 4
 """The part of ``CONCURRENT_MAX`` that one task can use, so that its hanging commands don't delay other services."""
-STACK_CONCURRENT_MAX = 8
 RUN_VARIABLE = "SWARMBUS_METRIC_RUN"
 KILL_ROUNDS_MAX = 10
 _KILL_SCRIPT = 'for file in $(grep -ls "$1" /proc/[0-9]*/environ); do pid=${file%/*}; kill -9 "${pid##*/}"; done'
 
 _Key = tuple[TaskId, str]
+
+
+class _SharedSlots:
+    """Lets a stack take half of the slots that others leave. Stacks that have to wait take turns."""
+
+    def __init__(self) -> None:
+        self._holders: list[str] = []
+        self._waiting: dict[str, asyncio.Event] = {}
+        self._queues: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    @asynccontextmanager
+    async def hold(self, stack: str) -> AsyncIterator[None]:
+        """Wait for a slot. A canceled wait leaks its slot, so cancel only to shut down."""
+        async with self._queues.setdefault(stack, asyncio.Lock()):
+            granted = self._waiting[stack] = asyncio.Event()
+            self._grant_slots()
+            await granted.wait()
+        try:
+            yield
+        finally:
+            self._holders.remove(stack)
+            self._grant_slots()
+
+    def _grant_slots(self) -> None:
+        # Later stacks can't get a slot, because each of these already has one or takes one now.
+        for stack in list(self._waiting)[:CONCURRENT_MAX]:
+            if self._holders.count(stack) < CONCURRENT_MAX - len(self._holders):
+                self._holders.append(stack)
+                self._waiting.pop(stack).set()
 
 
 class MetricCommandRunner:
@@ -66,9 +94,8 @@ class MetricCommandRunner:
         self._commands: dict[_Key, MetricCommand] = {}
         self._active: set[_Key] = set()
         self._results: dict[MetricCommand, tuple[float, MetricValue]] = {}
-        self._slots = asyncio.Semaphore(CONCURRENT_MAX)
+        self._slots = _SharedSlots()
         self._task_slots: WeakValueDictionary[TaskId, asyncio.Semaphore] = WeakValueDictionary()
-        self._stack_slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
     def set_commands(self, commands: Iterable[MetricCommand]) -> None:
         """Replace the commands to run. A run in progress finishes first, and its result is discarded."""
@@ -92,8 +119,7 @@ class MetricCommandRunner:
         while key in self._commands:
             entry = self._tasks.get(key[0])
             stack = None if entry is None else entry.spec.annotations.labels.get(STACK_LABEL)
-            stack_slots = self._stack_slots.setdefault(stack or key[0], asyncio.Semaphore(STACK_CONCURRENT_MAX))
-            async with task_slots, stack_slots, self._slots:
+            async with task_slots, self._slots.hold(stack or key[0]):
                 started_at = self._clock.monotonic()
                 if (command := self._commands.get(key)) is not None:
                     value = await self._measure(command)
