@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import http.client
 import random
+import selectors
 import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, ExitStack, closing, contextmanager, suppress
 from pathlib import Path
+from typing import cast
 
 import pytest
 import zmq
@@ -43,6 +46,7 @@ from tests.support.waiting import eventually, scaled
 from tests.support.web_harness import WebHarness
 
 MIB = 1 << 20
+EXCESS_BYTES = INPUT_BYTES_MAX * 3 // 2
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\0"
 HANDSHAKE = (GREETING + b"NULL").ljust(64, b"\0") + b"\x04\x1c\x05READY\x0bSocket-Type\0\0\0\x06DEALER"
 GET = b"GET / HTTP/1.1\r\n"
@@ -68,7 +72,6 @@ def capped_listener(kind: str, directory: Path) -> Iterator[tuple[int, bytes]]:
     ("kind", "connections", "start", "unit", "count"),
     [
         pytest.param("join", 2, HANDSHAKE, b"\x01\0", 20 * MIB, id="join"),
-        pytest.param("tcp", 1000, GET, b"a: " + b"x" * 8000 + b"\r\n", 120, id="dashboard"),
         pytest.param("https", 1000, b"\x16\x03\x01\x40\0", b"\0", 16000, id="tls"),
         pytest.param("metrics", 200, GET, b"a: b\r\n", MIB, id="metrics"),
         pytest.param("dns", 200, b"", b"\xff", 6 * MIB, id="dns"),
@@ -93,23 +96,73 @@ def test_unfinished_requests_use_limited_memory(
                 client.sendall(data)
 
 
+def wait_for_input(*connections: socket.socket) -> socket.socket:
+    with selectors.DefaultSelector() as selector:
+        for each in connections:
+            selector.register(each, selectors.EVENT_READ, each)
+        ready = selector.select(scaled(40))
+    assert ready, "the listener neither responded nor disconnected"
+    return cast("socket.socket", ready[0][0].data)
+
+
+@pytest.mark.parametrize("end", [b"", b"\r\n"], ids=["unfinished", "finished"])
+def test_dashboard_disconnects_clients_with_large_headers(tmp_path: Path, end: bytes) -> None:
+    # Finished requests count too, because aiohttp keeps the last headers of an idle connection.
+    data = b"GET /_ping HTTP/1.1\r\nHost: localhost\r\n" + (b"a: " + b"x" * 8000 + b"\r\n") * 120 + end
+    with ExitStack() as opened, capped_listener("tcp", tmp_path) as (port, _):
+        clients = [
+            opened.enter_context(socket.create_connection((HOST, port), scaled(30)))
+            for _ in range(EXCESS_BYTES // len(data))
+        ]
+        with suppress(ConnectionError):
+            for client in clients:
+                client.sendall(data)
+            while wait_for_input(*clients).recv(MIB):
+                pass
+
+
+def test_anonymous_keep_alive_connection_can_send_any_number_of_requests(tmp_path: Path) -> None:
+    headers = dict.fromkeys("ab", "x" * 8000)
+    with capped_listener("tcp", tmp_path) as (port, _), closing(http.client.HTTPConnection(HOST, port)) as client:
+        for _ in range(EXCESS_BYTES // 16_000):
+            client.request("GET", "/_ping", headers=headers)
+            with client.getresponse() as response:
+                assert (response.read(), response.will_close) == (b"OK", False)
+
+
+def relay_until_disconnected(relay: socket.socket, port: int) -> None:
+    """Forward only the first ``EXCESS_BYTES`` of a client, because libzmq can't send part of a message."""
+    with relay.accept()[0] as client, socket.create_connection((HOST, port), scaled(40)) as server:
+        sent = 0
+        with suppress(ConnectionError):
+            while True:
+                source = wait_for_input(server, client) if sent < EXCESS_BYTES else wait_for_input(server)
+                if not (data := source.recv(MIB)):
+                    break
+                (server if source is client else client).sendall(data)
+                sent += len(data)
+    assert sent > INPUT_BYTES_MAX - MIB, "the connection was closed for another reason"
+
+
 @pytest.mark.parametrize(("kind", "sends_hello"), [("curve", False), ("curve", True), ("users", True)])
 def test_curve_listener_disconnects_peer_during_multipart_message(tmp_path: Path, kind: str, sends_hello: bool) -> None:
     with (
         capped_listener(kind, tmp_path) as (port, key),
         zmq.Context() as context,
         context.socket(zmq.DEALER) as peer,
+        socket.create_server((HOST, 0)) as relay,
+        ThreadPoolExecutor(1) as pool,
     ):
         peer.linger, peer.reconnect_ivl, peer.curve_serverkey = 0, -1, key
         peer.curve_publickey, peer.curve_secretkey = zmq.curve_keypair()
-        with peer.get_monitor_socket(zmq.EVENT_DISCONNECTED) as monitor:
-            peer.connect(f"tcp://{HOST}:{port}")
-            if sends_hello:
-                peer.send(encode_frame(frames.Hello(frames.VERSION, frames.VERSION, b"")))
-                assert peer.poll(int(scaled(20_000)))
-            peer.send_multipart([zmq.Frame(bytes(MIB), copy=True)] * 2000, copy=False)
-            assert monitor.poll(int(scaled(40_000)))
-            peer.disable_monitor()
+        relay.settimeout(scaled(40))
+        relaying = pool.submit(relay_until_disconnected, relay, port)
+        peer.connect(f"tcp://{HOST}:{relay.getsockname()[1]}")
+        if sends_hello:
+            peer.send(encode_frame(frames.Hello(frames.VERSION, frames.VERSION, b"")))
+            assert peer.poll(int(scaled(20_000)))
+        peer.send_multipart([bytes(MIB)] * (2 * INPUT_BYTES_MAX // MIB))
+        relaying.result()
 
 
 def test_overlay_dns_drops_responses_that_cannot_be_sent(tmp_path: Path) -> None:

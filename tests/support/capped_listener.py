@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from swarmbus.addons.volume_backups.restic_rest_server import RepositoryServer
 from swarmbus.gateway.shell.dns import DnsServer
+from swarmbus.kit.bus.api import Limits
 from swarmbus.kit.bus.ports import parse_address
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.bus.zmq import ZmqBus
@@ -61,7 +62,9 @@ async def listen(kind: str, directory: Path, bus: ZmqBus) -> int:
 
 
 async def main() -> None:
-    bus = ZmqBus(Authority().manager(), clock=SystemClock())
+    # A timeout must not close a connection that the input limit should close.
+    limits = Limits(heartbeat_interval_s=1000.0, hello_timeout_s=1000.0)
+    bus = ZmqBus(Authority().manager(), clock=SystemClock(), limits=limits)
     print(await listen(sys.argv[1], Path(sys.argv[2]), bus), bus.identity.public_key.hex(), flush=True)  # noqa: T201
     await asyncio.to_thread(sys.stdin.read)
     os._exit(0)

@@ -149,6 +149,7 @@ def _create_auth_middleware(context: HandlerContext) -> Middleware:
 
     @web.middleware
     async def authorize_and_handle(request: web.Request, handler: Handler) -> web.StreamResponse:
+        context.record_request(request)
         response: web.StreamResponse
         try:
             versions.split_api_version_prefix(request.path)
