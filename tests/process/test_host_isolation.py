@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from swarmbus.gateway.shell.data_plane_routes import to_data_plane_route
 from swarmbus.gateway.shell.data_plane_workers import ASSIGNED
 from swarmbus.kit.messages.exec import ForwardPort
-from swarmbus.kit.messages.routes import TASK_PORTS
+from swarmbus.kit.model.networking.route_costs import TASK_PORTS
 from swarmbus.kit.model.specs import ContainerSpec, EndpointSpec, HealthCheck, Mount, PortConfig
 from swarmbus.kit.model.states import MountType, Protocol, TaskState
 from tests.support.agents import make_spec, make_task, one_agent, task_id

@@ -36,7 +36,7 @@ from swarmbus.gateway.plane.messages import (
 )
 from swarmbus.gateway.shell import data_plane_process
 from swarmbus.gateway.shell.listeners import create_listening_socket
-from swarmbus.kit.messages.routes import TASK_PORTS
+from swarmbus.kit.model.networking.route_costs import TASK_PORTS
 from swarmbus.kit.model.states import Protocol
 from tests.support.plane_home import (
     HOST,

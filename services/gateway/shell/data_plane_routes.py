@@ -12,9 +12,10 @@ from swarmbus.gateway.plane.messages import (
     PortSettings,
     RouteScaling,
 )
-from swarmbus.kit.messages.routes import TASK_PORTS, Backend, Route
+from swarmbus.kit.messages.routes import Backend, Route
 from swarmbus.kit.model.networking.ingress import WEBSOCKET, is_tls, list_hostnames
 from swarmbus.kit.model.networking.port_policies import parse_forward_auth
+from swarmbus.kit.model.networking.route_costs import TASK_PORTS
 from swarmbus.kit.model.specs import HttpConfig
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 

@@ -24,11 +24,6 @@ from swarmbus.kit.model.value import Value
 PROBLEMS_MAX = 64
 REPORT_INTERVAL_S = 10.0
 CAUSE_CHARACTERS_MAX = 300
-TASK_PORTS = range(20000, 30000)
-"""The ports that agents assign to tasks on their hosts.
-
-Each is reserved for its task on all of the node's addresses.
-"""
 DIRECT_ACCESS_MARK = 0x5B001000
 """The firewall mark with which a gateway exempts packets from the agent's rules for task ports."""
 FAKE_CONTAINER_PREFIX = "fake-"

@@ -30,9 +30,11 @@ from swarmbus.kit.model.networking.route_costs import BYTES, compute_route_cost
 from swarmbus.kit.model.quotas import Quota, QuotaLimits
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.states import PublishMode
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction import Action
+from tests.support.call_count import count_calls
 from tests.support.convergence import Swarm, a_service_spec
 from tests.support.unvalidated import store_unvalidated
 
@@ -108,6 +110,8 @@ def test_route_table_share_applies_to_rotation_and_rollback_but_allows_reduction
         (site("a", 1025, 30000), "dynamic range"),
         (site("a", 51, addresses=tuple(f"127.0.0.{n}" for n in range(100))), "listeners"),
         (replace(site("a", 1000), mode=specs.Replicated(replicas=26)), "pairs of port and task"),
+        (replace(site("a", 1000), mode=specs.Replicated(replicas=3)), "task ports"),
+        (site("a", 2501, 20000), "task ports"),
     ],
 )
 def test_port_numbers_and_listeners_have_shares(spec: specs.ServiceSpec, pool: str) -> None:
@@ -161,3 +165,41 @@ def test_full_route_table_omits_largest_stack_under_every_leader() -> None:
     assert len(leader.refresh(swarm.state).removed) == 257
     for each in (leader, RouteTableBuilder(swarm.state)):
         assert [route.service_name for route in each.build_full_table().routes] == ["shop_web"]
+
+
+@pytest.mark.parametrize("mode", list(PublishMode))
+def test_task_ports_are_charged_for_the_tasks_that_can_share_a_node(mode: PublishMode) -> None:
+    ports = tuple(specs.PortConfig(target_port=n + 1, publish_mode=mode) for n in range(100))
+    spec = replace(site("a", 0), endpoint=specs.EndpointSpec(ports=ports), mode=specs.Replicated(replicas=30))
+    spread = replace(spec, task=replace(spec.task, placement=specs.Placement(max_replicas=2)))
+    small = replace(spec, endpoint=specs.EndpointSpec(ports=ports[:10]))
+    cases = (spec, spread, replace(spec, mode=specs.Global()), small)
+    assert [compute_route_cost(each)["pool", "task ports on one node"] for each in cases] == [3000, 200, 100, 0]
+
+
+def test_version_that_a_failed_rotation_would_restore_is_charged_until_it_is_removed() -> None:
+    swarm = with_page()
+    rotation, _ = rotate_secret_or_config(swarm.state, CONFIGS, "page", b"x", "", "second", swarm.now)
+    assert swarm.write(*rotation.ops).conflict is None
+    with pytest.raises(FailedPrecondition, match="route table"):
+        publish(swarm, site("a", 100, http=PAGE), OPERATOR)
+    swarm.advance_time(3600.0)
+    publish(swarm, site("a", 100, http=PAGE), OPERATOR)
+
+
+def test_reported_ports_of_a_task_are_read_once_for_all_routes() -> None:
+    swarm = Swarm()
+    publish(swarm, replace(site("a", 50), mode=specs.Replicated(replicas=2)))
+    assert 0 < count_calls(lambda: RouteTableBuilder(swarm.state).get_port_problems())["_get_task_ports"] < 50
+
+
+def test_quota_check_does_not_count_a_service_that_was_removed_during_a_pause() -> None:
+    swarm = Swarm()
+    swarm.write(*set_quota(swarm.state, Quota(stack="a", limits=QuotaLimits(tasks=1))).ops)
+    spec = replace(site("a", 0), mode=specs.Replicated(replicas=1))
+    publish(swarm, spec)
+    plan = CheckQuotasRequest(stack="a", services=(PlannedService(name="a_web", spec=spec),))
+    next(work := check_deployment_quotas(swarm.state, plan))
+    swarm.remove_service("a_web")
+    swarm.advance_time(60.0)
+    assert not run_to_completion(work).first

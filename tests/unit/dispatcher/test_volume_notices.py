@@ -9,6 +9,7 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.specs import Global, Placement, Replicated, ServiceSpec, UpdateConfig
 from swarmbus.kit.model.states import UpdateOrder
 from swarmbus.kit.model.storage.local_volumes import HeldVolume, get_volume_key
+from tests.support.call_count import count_calls
 from tests.support.convergence import Swarm
 from tests.unit.dispatcher.test_volume_pinning import a_database, drain, with_volume
 
@@ -125,3 +126,8 @@ def test_no_pinning_notice_is_shown_when_updating_service_whose_pinned_node_is_d
     swarm, node = a_database()
     drain(swarm, node)
     assert notices_for(swarm, with_volume()) == ()
+
+
+def test_notices_for_many_new_services_list_the_volumes_once() -> None:
+    state, specs = Swarm().state, [with_volume(f"db{number}", source=f"data{number}") for number in range(5)]
+    assert count_calls(lambda: collect_volume_warnings(state, specs))["list_local_volumes"] == 1

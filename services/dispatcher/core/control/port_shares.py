@@ -1,4 +1,4 @@
-"""Divides the route table, the gateways' listeners, and the dynamic ports among stacks, with a reserve for admins.
+"""Divides the route table, the gateways' listeners, and the port ranges among stacks, with a reserve for admins.
 
 Invariant: a write is rejected only for a pool whose usage it increases.
 """
@@ -18,7 +18,7 @@ from swarmbus.kit.model.security.claims import Claims
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.state.state import StoreState
-from swarmbus.kit.state.tables import TABLE_OF, Table, get_unique_name
+from swarmbus.kit.state.tables import TABLE_OF, Table
 from swarmbus.kit.state.transaction import Action
 from swarmbus.kit.state.transaction_checks import current_and_rollback_specs
 
@@ -27,6 +27,7 @@ POOLS: Final = {
     costs.LISTENERS: (5000, 20_000, inf),
     costs.DYNAMIC: (1024, 2500, inf),
     costs.BACKENDS: (25_000, 75_000, inf),
+    costs.NODE_PORTS: (2500, 7500, inf),
 }
 """The limits of each pool: a stack's share, the total for an operator's write, and the total for an admin's write."""
 MISSING_OBJECT_BYTES: Final = 8 << 10
@@ -83,8 +84,10 @@ def measure_port_usage(state: StoreState, written: Service | Secret | Config | N
     for service, cost in services.values():
         usage[get_stack_name(service)].update(cost)
     node_list_bytes = sum(len(node) + 2 for node in state.nodes)
+    sizes = _measure_largest_versions(state, written)
     for cost in usage.values():
-        copied = sum(copies * _measure_copy(state, key, written) for key, copies in cost.items())
+        objects = (key for key in cost if key[0] in {Table.SECRET, Table.CONFIG})
+        copied = sum(cost[key] * sizes.get(key, MISSING_OBJECT_BYTES) for key in objects)
         cost[costs.BYTES] += copied + cost[costs.NODE_LISTS] * node_list_bytes
         cost[costs.BACKENDS] += cost[costs.NODE_BACKENDS] * len(state.nodes)
     if services:
@@ -94,16 +97,15 @@ def measure_port_usage(state: StoreState, written: Service | Secret | Config | N
     return usage
 
 
-def _measure_copy(state: StoreState, key: tuple[str, str], written: Service | Secret | Config | None) -> int:
-    """Return the size of a secret or config in a route, or 0 for any other kind of cost."""
-    kind, name = key
-    if kind not in {Table.SECRET, Table.CONFIG}:
-        return 0
-    found = state.get(Table(kind), state.find_id_by_name(Table(kind), name) or "")
-    if written is not None and key == (TABLE_OF[type(written)], get_unique_name(written)):
-        found = written
-    # A parsed htpasswd file can be a few percent larger than its text.
-    return len(found.spec.data) * 21 // 20 if isinstance(found, Secret | Config) else MISSING_OBJECT_BYTES
+def _measure_largest_versions(state: StoreState, written: Service | Secret | Config | None) -> costs.RouteCost:
+    """Return the size of each secret and config in a route. A failed rotation can make any stored version current."""
+    sizes: costs.RouteCost = Counter()
+    for each in (*state.secrets.values(), *state.configs.values(), written):
+        if isinstance(each, Secret | Config):
+            key = (TABLE_OF[type(each)], each.name.lower())
+            # A parsed htpasswd file can be a few percent larger than its text.
+            sizes[key] = max(sizes[key], len(each.spec.data) * 21 // 20)
+    return sizes
 
 
 def _compute_peak_cost(service: Service) -> costs.RouteCost:

@@ -219,6 +219,7 @@ def check_deployment_quotas(view: StoreState, request: CheckQuotasRequest) -> Sl
         if old is not None and after["tasks"] < before["tasks"] and _get_stop_time_s(old.spec) > QUICK_STOP_S:
             after |= Counter({resource: before[resource] for resource in _TASK_RESOURCES})
         changes[planned.name] = (before, after)
+    meter = _QuotaUsageMeter(view, view.templates.values())  # The first one has the objects from before the pauses.
 
     def describe_violations(names: Iterable[str]) -> list[str]:
         ordered = [payloads, *(changes[name] for name in names)]

@@ -18,7 +18,6 @@ from typing import Final
 
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied, Problem
 from swarmbus.kit.messages.exec import Act, RunCommand
-from swarmbus.kit.messages.routes import TASK_PORTS
 from swarmbus.kit.model.languages.image_names import (
     CLUSTER_IMAGES_PORT,
     STACK_IMAGES_PORT,
@@ -26,6 +25,7 @@ from swarmbus.kit.model.languages.image_names import (
     is_stack_name,
     parse_registry_host,
 )
+from swarmbus.kit.model.networking.route_costs import TASK_PORTS
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import ServiceSpec

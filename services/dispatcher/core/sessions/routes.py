@@ -31,7 +31,6 @@ from swarmbus.dispatcher.core.sessions.route_policies import (
 )
 from swarmbus.kit.messages.routes import (
     FAKE_CONTAINER_PREFIX,
-    TASK_PORTS,
     Backend,
     MoreBackends,
     PortProblem,
@@ -47,7 +46,7 @@ from swarmbus.kit.model.networking.ingress import (
     is_tls,
 )
 from swarmbus.kit.model.networking.port_policies import is_restricted, list_required_options
-from swarmbus.kit.model.networking.route_costs import PROXY_LABELS
+from swarmbus.kit.model.networking.route_costs import PROXY_LABELS, TASK_PORTS
 from swarmbus.kit.model.networking.served_ports import REDIRECT_PORT, derive_redirect_port
 from swarmbus.kit.model.objects import (
     Cluster,

@@ -12,6 +12,13 @@ from swarmbus.kit.model.specs import HttpConfig, Replicated, ReplicatedJob, Serv
 from swarmbus.kit.model.states import PublishMode
 
 DYNAMIC_PORTS: Final = range(30000, 32768)
+TASK_PORTS: Final = range(20000, 30000)
+"""The ports that agents assign to tasks on their hosts.
+
+Each is reserved for its task on all of the node's addresses.
+"""
+UNCOUNTED_TASK_PORTS_MAX: Final = 10
+"""With this few ports for each task, it takes 1,000 tasks on a node to use all task ports. Quotas limit those."""
 PROXY_LABELS: Final = "traefik."
 ROUTE_BYTES: Final = 400
 """An upper bound for the names, IDs, and flags of one route."""
@@ -23,6 +30,7 @@ LISTENERS: Final = ("pool", "listeners")
 DYNAMIC: Final = ("pool", "ports in the dynamic range")
 BACKENDS: Final = ("pool", "pairs of port and task")
 """Only services with several ports count, because a quota on tasks limits the others."""
+NODE_PORTS: Final = ("pool", "task ports on one node")
 NODE_BACKENDS: Final = ("nodes", "backends")
 NODE_LISTS: Final = ("nodes", "")
 """The number of routes that list the nodes that serve them."""
@@ -38,6 +46,7 @@ def compute_route_cost(spec: ServiceSpec) -> RouteCost:
     )
     for port in list_served_ports(spec):
         cost[DYNAMIC] += port.published_port in DYNAMIC_PORTS
+        cost[NODE_PORTS] += port.published_port in TASK_PORTS
         if port.publish_mode is PublishMode.HOST:
             continue
         ingress, http = port.ingress, port.ingress.http or HttpConfig()
@@ -51,10 +60,19 @@ def compute_route_cost(spec: ServiceSpec) -> RouteCost:
             cost[REDIRECT_BYTES] = max(cost[REDIRECT_BYTES], len(shared))
         names = (("secret", ingress.tls_secret), ("secret", http.basic_auth_secret), ("config", http.error_page_config))
         cost.update((kind, name.lower()) for kind, name in names if name)
-    if (ports := sum(port.publish_mode is PublishMode.INGRESS for port in spec.endpoint.ports)) > 1:
-        match spec.mode:
-            case Replicated(replicas=tasks) | ReplicatedJob(max_concurrent=tasks):
-                cost[BACKENDS] = ports * max(tasks, spec.autoscale.max_replicas if spec.autoscale else 0)
-            case _:
-                cost[NODE_BACKENDS] = ports
-    return +cost
+    return cost + _compute_task_cost(spec)
+
+
+def _compute_task_cost(spec: ServiceSpec) -> RouteCost:
+    """Return the costs that grow with the number of tasks, assuming that as many as possible run on one node."""
+    routed = sum(port.publish_mode is PublishMode.INGRESS for port in spec.endpoint.ports)
+    assigned = sum(port.publish_mode is PublishMode.INGRESS or not port.published_port for port in spec.endpoint.ports)
+    backends = routed if routed > 1 else 0
+    ports = assigned if assigned > UNCOUNTED_TASK_PORTS_MAX else 0
+    match spec.mode:
+        case Replicated(replicas=tasks) | ReplicatedJob(max_concurrent=tasks):
+            tasks = max(tasks, spec.autoscale.max_replicas if spec.autoscale else 0)
+            on_one_node = min(tasks, spec.task.placement.max_replicas or tasks)
+            return Counter({BACKENDS: backends * tasks, NODE_PORTS: ports * on_one_node})
+        case _:
+            return Counter({NODE_BACKENDS: backends, NODE_PORTS: ports})
