@@ -420,6 +420,21 @@ def test_firewall_endpoints_are_known_before_container_starts(engine: DockerEngi
     run_async(scenario())
 
 
+@pytest.mark.system
+def test_finished_container_does_not_hold_host_port(engine: DockerEngine, tmp_path: Path) -> None:
+    async def scenario() -> None:
+        assigned = PortRange(NodeId("n1"), "127.0.0.1")
+        async with node_on(engine, tmp_path, assigned) as node:
+            controller = await node.task("sleep 999", options={}, ports=(PortConfig(target_port=80),))
+            await prepare_and_start(controller)
+            number = (await controller.inspect()).ports[0].port
+            await controller.terminate()
+            with socket.create_server(("127.0.0.1", number)):
+                assert not assigned.is_in_use(number, PortNeed(target_port=80).protocol)
+
+    run_async(scenario())
+
+
 def test_exec_forwards_input_and_output(engine: DockerEngine, tmp_path: Path) -> None:
     async def scenario() -> None:
         async with node_on(engine, tmp_path) as node:

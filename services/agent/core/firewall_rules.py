@@ -6,8 +6,8 @@ don't trust any source address, because masquerading gives a task the address of
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
-from itertools import groupby
+from collections import defaultdict
+from collections.abc import Collection, Iterable
 
 from swarmbus.kit.messages.routes import DIRECT_ACCESS_MARK
 from swarmbus.kit.model.states import Protocol
@@ -17,7 +17,7 @@ _HOOKS = {"inet": "prerouting priority -155", "bridge": "forward priority -155"}
 """The ``inet`` chain runs after connection tracking, and before the DNAT rules of Docker and of ``plane=nft``."""
 
 
-class TaskEndpoint(Value, frozen=True, kw_only=True, order=True):
+class TaskEndpoint(Value, frozen=True, kw_only=True):
     """A port of a task that clients must reach through a gateway."""
 
     protocol: Protocol
@@ -34,13 +34,7 @@ def get_table_name(node_id: str) -> str:
 
 def build_firewall_script(node_id: str, endpoints: Collection[TaskEndpoint]) -> str:
     """Return a script that replaces the node's tables in one transaction. A table without rules is only deleted."""
-    ordered = sorted(endpoints)
-    rules = {
-        "inet": list(_build_host_rules(ordered)),
-        "bridge": [
-            f"{_match_container(each)} drop" for each in ordered if each.address and not each.is_open_to_network
-        ],
-    }
+    rules = _build_drop_rules(endpoints)
     lines: list[str] = []
     for family, hook in _HOOKS.items():
         table = f"{family} {get_table_name(node_id)}"
@@ -52,19 +46,25 @@ def build_firewall_script(node_id: str, endpoints: Collection[TaskEndpoint]) -> 
     return "\n".join(lines) + "\n"
 
 
-def _build_host_rules(ordered: Iterable[TaskEndpoint]) -> Iterator[str]:
-    for protocol, group in groupby(ordered, lambda each: each.protocol):
-        endpoints = list(group)
+def _build_drop_rules(endpoints: Iterable[TaskEndpoint]) -> dict[str, list[str]]:
+    """Return the rules by table family. An address's ports share a rule, because a task can have thousands."""
+    groups: dict[tuple[Protocol, str, bool], set[int]] = defaultdict(set)
+    for each in endpoints:
+        groups[each.protocol, each.address, each.is_open_to_network].add(each.port)
+    rules: dict[str, list[str]] = {family: [] for family in _HOOKS}
+    for (protocol, address, is_open_to_network), ports in sorted(groups.items()):
+        # With the protocol in the key, the kernel uses a hash set. A set of bare ports takes much longer to load.
+        elements = ", ".join(f"{protocol} . {port}" for port in sorted(ports))
+        match = f"meta l4proto . th dport {{ {elements} }}"
+        if address:
+            match = f"{'ip6' if ':' in address else 'ip'} daddr {address} {match}"
+            if is_open_to_network:
+                match += " fib daddr . iif oif missing"
+            else:
+                rules["bridge"].append(f"{match} drop")
+        else:
+            match += f" meta mark != {DIRECT_ACCESS_MARK} fib daddr type != unicast"
         # Track connections only for protocols without a SYN flag, because tracking slows down all of the host's traffic.
-        drop = 'iif != "lo" drop' if protocol is Protocol.TCP else 'iif != "lo" ct state != established drop'
-        if ports := ", ".join(str(each.port) for each in endpoints if not each.address):
-            yield f"{protocol} dport {{ {ports} }} meta mark != {DIRECT_ACCESS_MARK} fib daddr type != unicast {drop}"
-        for each in endpoints:
-            if each.address:
-                from_other_device = "fib daddr . iif oif missing " if each.is_open_to_network else ""
-                yield f"{_match_container(each)} {from_other_device}{drop}"
-
-
-def _match_container(endpoint: TaskEndpoint) -> str:
-    family = "ip6" if ":" in endpoint.address else "ip"
-    return f"{endpoint.protocol} dport {endpoint.port} {family} daddr {endpoint.address}"
+        drop = "drop" if protocol is Protocol.TCP else "ct state != established drop"
+        rules["inet"].append(f'{match} iif != "lo" {drop}')
+    return rules

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncGenerator, Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -231,12 +231,14 @@ class DockerController:
             ignored_log_options_note(bundle, engine),
         )
         note = "; ".join(filter(None, notes))
-        bundle = replace(bundle, ports=tuple(map(self._assign_host_port, bundle.ports)))
-        config = build_container_config(
-            bundle, addr=self._addr, files=self._write_secrets_and_configs(), note=note, engine=engine
-        )
+        files = self._write_secrets_and_configs()
         try:
-            await self._create_container(config)
+            with ExitStack() as on_failure:
+                on_failure.callback(self._release_host_ports)
+                bundle = replace(bundle, ports=tuple(map(self._assign_host_port, bundle.ports)))
+                config = build_container_config(bundle, addr=self._addr, files=files, note=note, engine=engine)
+                await self._create_container(config)
+                on_failure.pop_all()
         except AlreadyExists as error:
             if await self._find_container() is None:
                 raise Rejected(
@@ -257,6 +259,11 @@ class DockerController:
             self._node_ports.seek(self._bundle.id)
             self._host_ports[need] = ChosenPort(need=need, number=self._node_ports.choose(need))
         return structs.replace(need, fixed_port=self._host_ports[need].number)
+
+    def _release_host_ports(self) -> None:
+        if self._node_ports is not None:
+            self._node_ports.release(tuple(self._host_ports.values()))
+            self._host_ports.clear()
 
     async def list_endpoints(self) -> tuple[TaskEndpoint, ...]:
         network = get_primary_network(self._bundle)
@@ -328,6 +335,9 @@ class DockerController:
             raise
         except (DriverError, NotFound, AlreadyExists) as error:
             raise Failed(add_gpu_hint_to_error(str(error))) from error
+        finally:
+            # The engine binds the ports while the container runs. Finished tasks must not use up the range.
+            self._release_host_ports()
         return handle
 
     async def ready(self) -> None:
@@ -426,9 +436,7 @@ class DockerController:
                 raise Temporary(str(error), retry_after_s=0.5) from error
             except NotFound:
                 container = None
-        if self._node_ports is not None:
-            self._node_ports.release(tuple(self._host_ports.values()))
-            self._host_ports.clear()
+        self._release_host_ports()
         self._files.remove(self._bundle.id)
         await self._engine.remove_unused_networks(
             to_engine_network_name(each.target) for each in self._bundle.spec.task.networks

@@ -160,7 +160,7 @@ class AgentApp(DeferredReadinessMixin):
             facts,
             self._volumes.drivers,
             has_overlay=has_overlay,
-            has_firewall=self._firewall.is_enabled,
+            has_firewall=not self._firewall.problem,
         )
 
     async def start(self) -> None:

@@ -2,7 +2,7 @@
 
 Invariants:
 
-- A task starts only after the kernel has its rules.
+- A task starts only after the kernel has its rules, if the host supports them.
 - The rules stay in the kernel while the agent is stopped, and are deleted with the last task that needs them.
 """
 
@@ -24,6 +24,7 @@ from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 
 VERIFY_INTERVAL_S = 2.0
+_PROBLEM_FILE = "firewall-problem"
 
 
 async def find_firewall_problem() -> str:
@@ -38,6 +39,13 @@ async def find_firewall_problem() -> str:
     return ""
 
 
+def read_firewall_problem(worker_dir: Path) -> str:
+    """Return the problem that a running agent recorded. Its privileges can differ from those of this process."""
+    with suppress(OSError):
+        return (worker_dir / _PROBLEM_FILE).read_text()
+    return ""
+
+
 async def remove_firewall(node_id: str) -> None:
     """Delete a node's rules after its tasks have stopped. Idempotent."""
     with suppress(SystemCommandFailed):  # A host that can't run nft has no rules.
@@ -47,6 +55,8 @@ async def remove_firewall(node_id: str) -> None:
 class TaskFirewall:
     def __init__(self, node_id: str, worker_dir: Path, owner: TaskOwner) -> None:
         self.is_enabled = False
+        self.problem = "the firewall has not started"
+        self._is_supported = False
         self._node_id = node_id
         self._file = worker_dir / "firewall.json"
         """Caches the endpoints, so that a restarted agent retains those of a driver that doesn't respond."""
@@ -61,8 +71,8 @@ class TaskFirewall:
 
     async def start(self, unfinished: Collection[TaskId]) -> None:
         """Enable the firewall if the host supports it."""
-        if problem := await find_firewall_problem():
-            self._log.info("task ports are not protected", reason=problem)
+        await self._check_support()
+        if not can_run_nft():
             return
         self.is_enabled = True
         with suppress(OSError, msgspec.DecodeError):
@@ -71,11 +81,25 @@ class TaskFirewall:
             self._loaded = None
         self._owner.spawn("firewall", self._reconcile_loop())
 
+    async def _check_support(self) -> None:
+        self._record_problem(await find_firewall_problem())
+        self._is_supported = not self.problem
+
+    def _record_problem(self, problem: str) -> None:
+        if problem == self.problem:
+            return
+        self.problem = problem
+        if problem:
+            log = self._log.error if self._is_supported else self._log.info
+            log("task ports are not protected", reason=problem)
+        with suppress(OSError):
+            self._file.with_name(_PROBLEM_FILE).write_text(problem)
+
     async def protect(self, task_id: TaskId, controller: SupportsFirewall) -> None:
         """Return when the kernel has the rules for a task's current endpoints. Raises Temporary."""
         self._endpoints[task_id] = await controller.list_endpoints()
         try:
-            if self._endpoints[task_id]:
+            if self._endpoints[task_id] and self._is_supported:
                 await self._load_rules()
         except SystemCommandFailed as error:
             raise Temporary(f"cannot load the firewall rules for the task's ports: {error}") from error
@@ -103,12 +127,16 @@ class TaskFirewall:
             await asyncio.sleep(VERIFY_INTERVAL_S)
 
     async def _reconcile_loop(self) -> None:
+        while not self._is_supported:  # nft can fail temporarily, as on an overloaded host.
+            await asyncio.sleep(VERIFY_INTERVAL_S)
+            await self._check_support()
         while True:
             self._changed.clear()
             try:
                 await self._load_rules(verify=True)
+                self._record_problem("")
             except SystemCommandFailed as error:
-                self._log.error("failed to load firewall rules for task ports", reason=str(error))
+                self._record_problem(str(error))
             with suppress(TimeoutError):
                 async with asyncio.timeout(VERIFY_INTERVAL_S):
                     await self._changed.wait()

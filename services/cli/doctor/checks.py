@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
 
-from swarmbus.agent.shell.firewall import find_firewall_problem
+from swarmbus.agent.shell.firewall import find_firewall_problem, read_firewall_problem
 from swarmbus.cli.doctor import host, network, volumes
 from swarmbus.cli.doctor.findings import DiagnosticFinding, error_finding, ok_finding, warning_finding
 from swarmbus.cli.doctor.overlay import run_overlay_checks
@@ -68,7 +68,8 @@ async def run_checks(settings: NodeSettings, bus: Bus, clock: Clock) -> tuple[Di
     node = None if status is None else status.node_id
     overlay_results = run_overlay_checks(bus, str(settings.run_dir / "overlay.sock"), node, clock.wall())
     findings += [finding async for finding in overlay_results]
-    findings.append(check_task_firewall(await find_firewall_problem()))
+    recorded = "" if status is None else read_firewall_problem(settings.state_dir / "worker")
+    findings.append(check_task_firewall(recorded or await find_firewall_problem()))
     findings += host.check_host_limits()
     findings.append(await check_sandbox_support())
     if status is not None and status.role is Role.MANAGER:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from swarmbus.agent.core.firewall_rules import TaskEndpoint, build_firewall_script
 from swarmbus.agent.core.node_description import DriverFacts, HostFacts, describe_node
 from swarmbus.agent.drivers.docker_networks import list_free_address_ranges
 from swarmbus.agent.drivers.docker_state import ContainerNetworkEndpoint
 from swarmbus.cli.doctor.checks import check_task_firewall
 from swarmbus.kit.model.networking.port_policies import find_bypass_warnings
 from swarmbus.kit.model.specs import EndpointSpec, IngressConfig, PortConfig, TaskSpec
+from swarmbus.kit.model.states import Protocol
 from tests.support.convergence import a_node, a_service_spec
 
 RESTRICTED = IngressConfig(allow=("192.0.2.0/24",))
@@ -47,3 +49,8 @@ def test_free_ranges_exclude_gateway_and_running_containers() -> None:
 def test_container_with_ipv6_has_link_local_address() -> None:
     endpoint = ContainerNetworkEndpoint(ipv6_address="fd00::2", mac_address="02:42:ac:11:00:02")
     assert endpoint.list_addresses() == ["fd00::2", "fe80::42:acff:fe11:0002"]
+
+
+def test_rule_count_does_not_grow_with_ports() -> None:
+    endpoints = [TaskEndpoint(protocol=Protocol.UDP, port=port, address="172.17.0.2") for port in range(1, 5001)]
+    assert build_firewall_script("n1", endpoints).count("drop") == 2

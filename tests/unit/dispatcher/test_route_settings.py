@@ -32,11 +32,11 @@ _replace = msgspec.structs.replace
 class Harness:
     """A store with a service on two nodes, and its route table builder."""
 
-    def __init__(self, ingress: IngressConfig, task: TaskSpec | None = None) -> None:
+    def __init__(self, ingress: IngressConfig, task: TaskSpec | None = None, *others: PortConfig) -> None:
         self._store = StoreState()
         self.state = StoreState()
         self._writes = 0
-        ports = (PortConfig(target_port=80, published_port=8080, ingress=ingress),)
+        ports = (PortConfig(target_port=80, published_port=8080, ingress=ingress), *others)
         spec = a_service_spec("web", task=task, endpoint=EndpointSpec(ports=ports))
         service = Service(
             id=ServiceId("s"), spec=spec, spec_version=1, endpoint=Endpoint(spec=spec.endpoint, ports=ports)
@@ -294,3 +294,12 @@ def test_task_ports_are_open_only_while_a_gateway_serves_discovery() -> None:
         harness.builder.record_gateway_discovery(NodeId("n1"), is_served=is_served)
         harness.builder.refresh(harness.state)
         assert {each.is_discoverable for each in harness.route().backends} == {is_served}
+
+
+def test_public_port_does_not_open_target_of_restricted_port() -> None:
+    harness = Harness(IngressConfig(allow=("192.0.2.0/24",)), None, PortConfig(target_port=80, published_port=8081))
+    harness.write(create(Cluster(id=ClusterId("c"), spec=ClusterSpec(ingress=ClusterIngressConfig(encrypted=False)))))
+    harness.builder.record_gateway_discovery(NodeId("n1"), is_served=True)
+    harness.builder.refresh(harness.state)
+    routes = harness.builder.build_full_table().routes
+    assert {(each.is_private, each.is_discoverable) for route in routes for each in route.backends} == {(True, False)}

@@ -382,8 +382,11 @@ class RouteTableBuilder:
         # Traefik keeps its configuration while no gateway serves discovery, as during a leader change.
         is_listed = bool(self._discovery_nodes) or service.spec.annotations.labels.get("traefik.enable") == "true"
         indexed = [(task, _index_reported_ports(task)) for task in tasks]
+        # Published ports with the same target share a port of the task, so one of them must not open it for the others.
+        restricted = {(port.target_port, port.protocol) for port in ports if is_restricted(port.ingress)}
+        build_backends = partial(self._build_backends, view, is_listed=is_listed, restricted=restricted)
         for port in ports:
-            backends = list(self._build_backends(view, port, indexed, canary_tasks, is_listed=is_listed))
+            backends = list(build_backends(port, indexed, canary_tasks))
             http = port.ingress.http
             route = Route(
                 service_id=service.id,
@@ -420,8 +423,9 @@ class RouteTableBuilder:
         canary_tasks: CanaryTasks,
         *,
         is_listed: bool,
+        restricted: set[tuple[int, Protocol]],
     ) -> Iterable[Backend]:
-        is_port_restricted = is_restricted(port.ingress)
+        is_port_restricted = (port.target_port, port.protocol) in restricted
         named, unnamed = ((port.target_port, port.protocol, name) for name in (port.name or None, ""))
         for task, ports in tasks:
             node = None if task.node_id is None else view.nodes.get(task.node_id)
