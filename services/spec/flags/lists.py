@@ -37,18 +37,22 @@ def apply_list_flags(reading: ErrorCollector, spec: ServiceSpec, flags: argparse
     removed_keys = {
         (port.target_port, port.protocol) for port in reading.parse_each(parsing.port, flags.publish_rm, "--publish-rm")
     }
+    # A replaced port keeps its position, because the first port determines a native process's $PORT.
+    positions = {_port_identity_key(port): index for index, port in enumerate(spec.endpoint.ports)}
     replaced = {_port_identity_key(port) for port in ports}
     remaining = (
         port
         for port in spec.endpoint.ports
         if (port.target_port, port.protocol) not in removed_keys and _port_identity_key(port) not in replaced
     )
+    last = len(spec.endpoint.ports)
+    merged = sorted((*remaining, *dict.fromkeys(ports)), key=lambda port: positions.get(_port_identity_key(port), last))
     return replace(
         spec,
         annotations=replace(
             spec.annotations, labels=_apply_key_value_flags(reading, spec.annotations.labels, flags, "label")
         ),
-        endpoint=replace(spec.endpoint, ports=(*remaining, *dict.fromkeys(ports))),
+        endpoint=replace(spec.endpoint, ports=tuple(merged)),
         task=_apply_task_list_flags(reading, spec.task, flags),
         metrics=_apply_key_value_flags(reading, spec.metrics, flags, "metric"),
     )
