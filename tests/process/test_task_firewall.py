@@ -268,6 +268,38 @@ def test_unencrypted_mesh_opens_only_unrestricted_ports(hosts: EngineHosts) -> N
     wait_until(lambda: not find_undocumented(hosts), "the ports close", 30)
 
 
+def test_adding_control_ends_direct_udp_flow_and_keeps_port_order(hosts: EngineHosts) -> None:
+    swarmctl, task = hosts.nodes[0].swarmctl, running_tasks(hosts)["native"]
+    opened: list[socket.socket] = []
+    in_network(get_namespace(hosts, "outside"), lambda: opened.append(socket.socket(type=socket.SOCK_DGRAM)))
+
+    def is_echoed() -> bool:
+        flow.sendto(b"hello", ("10.77.0.2", task.status.ports[1].port))
+        return bool(select.select([flow], [], [], RESPONSE_TIMEOUT_S)[0] and flow.recv(99))
+
+    with opened[0] as flow:
+        swarmctl("cluster", "update", "--ingress-encrypted", "false")
+        try:
+            wait_until(is_echoed, "the unrestricted port responds", 30)
+            for port in ("published=8053,target=53,protocol=udp", "published=8005,target=80"):
+                swarmctl("service", "update", "--detach", "--publish-add", f"{port},allow=10.77.0.4/32", "native")
+            wait_until(lambda: not is_echoed(), "the flow is blocked", 30)
+        finally:
+            swarmctl("cluster", "update", "--ingress-encrypted", "true")
+    with hosts.nodes[0].client() as client:
+        assert [port.target_port for port in client.services.get("native").spec.endpoint.ports] == [80, 53]
+    wait_until(lambda: not find_undocumented(hosts), "the ports close", 30)
+
+
+def test_restarted_container_of_finished_task_is_killed(hosts: EngineHosts) -> None:
+    task, docker = running_tasks(hosts)["near"], hosts.engines[1].cli
+    docker("kill", task.status.container_id)
+    wait_until(lambda: running_tasks(hosts).get("near", task).id != task.id, "the task is replaced", 60)
+    docker("start", task.status.container_id)
+    state = ("inspect", "-f", "{{.State.Status}}", task.status.container_id)
+    wait_until(lambda: docker(*state) == "exited", "the container is killed", 60)
+
+
 def test_rules_outlive_node_and_cover_adopted_tasks(hosts: EngineHosts) -> None:
     node, table, outside = hosts.nodes[2], get_firewall_table(hosts, 2), get_namespace(hosts, "outside")
     tasks = running_tasks(hosts)

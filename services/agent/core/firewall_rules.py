@@ -65,6 +65,6 @@ def _build_drop_rules(endpoints: Iterable[TaskEndpoint]) -> dict[str, list[str]]
         else:
             match += f" meta mark != {DIRECT_ACCESS_MARK} fib daddr type != unicast"
         # Track connections only for protocols without a SYN flag, because tracking slows down all of the host's traffic.
-        drop = "drop" if protocol is Protocol.TCP else "ct state != established drop"
-        rules["inet"].append(f'{match} iif != "lo" {drop}')
+        conditions = ("",) if protocol is Protocol.TCP else ("ct state != established ", "ct direction original ")
+        rules["inet"] += (f'{match} iif != "lo" {condition}drop' for condition in conditions)
     return rules

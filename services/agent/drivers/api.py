@@ -114,6 +114,8 @@ class DriverContext:
     """The port range for tasks on the node's network, shared by all drivers. If None, the driver uses its own range."""
     credentials: Credentials = field(default_factory=Credentials)
     """The cluster's image registry credentials."""
+    is_task_finished: Callable[[TaskId], bool] = lambda _: False
+    """Returns whether the agent has recorded a task's final state. Such a task must never run again."""
     clock: Clock
     log: Log
     tasks: TaskOwner

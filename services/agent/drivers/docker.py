@@ -50,7 +50,7 @@ from swarmbus.agent.drivers.docker_state import (
 )
 from swarmbus.kit.errors import AlreadyExists, NotFound
 from swarmbus.kit.messages.images import RegistryImage
-from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.languages.image_names import DEFAULT_TAG, split_image
 from swarmbus.kit.model.networking.engine_names import NODE_LABEL, STANDALONE_LABEL
 from swarmbus.kit.model.objects import Network
@@ -138,6 +138,7 @@ class DockerEngineClient:
         """Incremented on each reconnect, because the engine may have restarted."""
         self.run_with_unlimited_logs = -1
         """The value of ``run`` at which the engine's default log configuration was found to have no size limit."""
+        self.is_task_finished: Callable[[TaskId], bool] = lambda _: False
         self._no_gpus = ""
         """The error from a failed attempt to give a container GPUs.
 
@@ -503,6 +504,18 @@ class DockerEngineClient:
                 if event.get("Action") == "destroy" and standalone_task in self.reserved_networks:
                     self.removed_standalone_tasks.add(standalone_task)
                 self._wake_container_watchers(standalone_task or attributes.get("name"))
+                if event.get("Action") == "start":
+                    await self._kill_if_task_finished(attributes.get("name", ""), attributes)
+
+    async def _kill_if_task_finished(self, name: str, labels: Mapping[str, str]) -> None:
+        """Kill a container that was started again, as by ``docker restart``.
+
+        It would have no firewall rules, and would write to the same volumes as its replacement.
+        """
+        if self.is_task_finished(TaskId(labels.get(TASK_LABEL, ""))):
+            with suppress(DriverError, NotFound, AlreadyExists):  # The next poll tries again.
+                await self.kill(name, "SIGKILL")
+                self._log.warning("killed restarted container of finished task", container=name)
 
     async def _refresh_info(self) -> None:
         """Fetch the engine's system information, and notify waiters if it changed."""
@@ -522,7 +535,10 @@ class DockerEngineClient:
             await asyncio.sleep(REFRESH_INTERVAL_S)
             # Ignore errors here, because ``_watch_events`` detects and reports an unreachable engine.
             with suppress(DriverError):
-                now = {each.name: each.state_and_health for each in await self.find_task_containers()}
+                containers = await self.find_task_containers()
+                for running in (each for each in containers if each.state == "running"):
+                    await self._kill_if_task_finished(running.name, running.labels)
+                now = {each.name: each.state_and_health for each in containers}
                 for name in before.keys() | now.keys():
                     if before.get(name) != now.get(name):
                         self._wake_container_watchers(name)

@@ -248,6 +248,7 @@ class DockerDriver:
         from swarmbus.agent.drivers.docker import DockerEngineClient  # noqa: PLC0415 - the docker package is large, so it is imported only after the engine's socket appears
 
         engine = DockerEngineClient(context.docker_socket, context.node_id, self._changed, context.clock)
+        engine.is_task_finished = context.is_task_finished
         self._images = ImagePuller(engine, context.clock)
         self._engine = engine
         await engine.monitor_engine()

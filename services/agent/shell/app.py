@@ -265,6 +265,7 @@ class AgentApp(DeferredReadinessMixin):
     def _build_driver_context(self) -> DriverContext:
         facts = self._runtime.node.facts
         return DriverContext(
+            is_task_finished=lambda task_id: self.tasks.is_finished(task_id),  # noqa: PLW0108 - tasks is set later
             node_id=facts.node_id,
             cluster_id=facts.cluster_id,
             hostname=read_host_facts(self._settings).hostname,

@@ -287,6 +287,9 @@ class TaskRunner:
                     )
             await self._close_controller(entry)
 
+    def is_finished(self, task_id: TaskId) -> bool:
+        return task_id in self._entries and self._entries[task_id].machine.status.state.terminal
+
     async def recover_orphans(self) -> None:
         """List the tasks of drivers that just became healthy, discard unassigned ones, and resume tasks that were
         waiting.

@@ -53,4 +53,4 @@ def test_container_with_ipv6_has_link_local_address() -> None:
 
 def test_rule_count_does_not_grow_with_ports() -> None:
     endpoints = [TaskEndpoint(protocol=Protocol.UDP, port=port, address="172.17.0.2") for port in range(1, 5001)]
-    assert build_firewall_script("n1", endpoints).count("drop") == 2
+    assert build_firewall_script("n1", endpoints).count("drop") == 3
