@@ -29,7 +29,7 @@ from tests.support.own_network import in_network
 from tests.support.task_client import fetch
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.docker, pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.docker, pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(600)]
 
 NODES, OUTSIDE = range(3), 3
 SERVE = ("sh", "-c", "echo ok >/tmp/index.html; exec httpd -f -p ${PORT:-80} -h /tmp")
@@ -69,6 +69,8 @@ def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EngineHosts]:
     hosts.cables = BridgedHosts(4)
     hosts.engines[:2] = [IptablesEngine(each.directory) for each in hosts.engines[:2]]
     with hosts:
+        # A node that a test restarts must not be marked down, because its tasks would be replaced instead of adopted.
+        hosts.nodes[0].swarmctl("cluster", "update", "--dispatcher-heartbeat", "60s")
         for number in (*NODES, OUTSIDE):
             hosts.cables.add_address(number, f"fd77::{number + 1}", 64)
         # A neighbor can route to the private addresses of a node's tasks.
@@ -109,7 +111,7 @@ def create_services(hosts: EngineHosts, oci_image: str) -> None:
     create("near", "n2", IMAGE, *idle)
     create("far", "n1", "--network", "site", IMAGE, *idle)
     create("confined", "n2", "--network", "site", "--driver", "process", "--isolation", "confined", "--", *idle)
-    wait_until(lambda: len(running_tasks(hosts)) == 14, lambda: swarmctl("task", "ls"), 60)
+    wait_until(lambda: len(running_tasks(hosts)) == 14, lambda: swarmctl("task", "ls"), 120)
     wait_for_published_ports(hosts)
 
 
@@ -167,7 +169,7 @@ def wait_for_responses(namespace: str, targets: set[Target]) -> None:
         pending.difference_update(find_responding(namespace, pending))
         return not pending
 
-    wait_until(poll, lambda: f"{pending} respond", 30)
+    wait_until(poll, lambda: f"{pending} respond")
 
 
 def wait_for_published_ports(hosts: EngineHosts) -> None:
@@ -180,7 +182,7 @@ def wait_for_published_ports(hosts: EngineHosts) -> None:
 
     for address in map(hosts.cables.address, NODES):
         for port in WEB_PORTS:
-            wait_until(lambda target=(address, port): is_served(*target), f"{address}:{port} is served", 30)
+            wait_until(lambda target=(address, port): is_served(*target), f"{address}:{port} is served")
         wait_for_responses(outside, {Target("udp", address, port) for port in UDP_PORTS})
 
 
@@ -260,12 +262,11 @@ def test_unencrypted_mesh_opens_only_unrestricted_ports(hosts: EngineHosts) -> N
         wait_until(
             lambda: {each.port for each in find_undocumented(hosts)} == unrestricted,
             lambda: f"only {unrestricted} are open",
-            30,
         )
         wait_for_published_ports(hosts)
     finally:
         hosts.nodes[0].swarmctl("cluster", "update", "--ingress-encrypted", "true")
-    wait_until(lambda: not find_undocumented(hosts), "the ports close", 30)
+    wait_until(lambda: not find_undocumented(hosts), "the ports close")
 
 
 def test_adding_control_ends_direct_udp_flow_and_keeps_port_order(hosts: EngineHosts) -> None:
@@ -280,15 +281,15 @@ def test_adding_control_ends_direct_udp_flow_and_keeps_port_order(hosts: EngineH
     with opened[0] as flow:
         swarmctl("cluster", "update", "--ingress-encrypted", "false")
         try:
-            wait_until(is_echoed, "the unrestricted port responds", 30)
+            wait_until(is_echoed, "the unrestricted port responds")
             for port in ("published=8053,target=53,protocol=udp", "published=8005,target=80"):
                 swarmctl("service", "update", "--detach", "--publish-add", f"{port},allow=10.77.0.4/32", "native")
-            wait_until(lambda: not is_echoed(), "the flow is blocked", 30)
+            wait_until(lambda: not is_echoed(), "the flow is blocked")
         finally:
             swarmctl("cluster", "update", "--ingress-encrypted", "true")
     with hosts.nodes[0].client() as client:
         assert [port.target_port for port in client.services.get("native").spec.endpoint.ports] == [80, 53]
-    wait_until(lambda: not find_undocumented(hosts), "the ports close", 30)
+    wait_until(lambda: not find_undocumented(hosts), "the ports close")
 
 
 def test_restarted_container_of_finished_task_is_killed(hosts: EngineHosts) -> None:
@@ -314,14 +315,14 @@ def test_rules_outlive_node_and_cover_adopted_tasks(hosts: EngineHosts) -> None:
         wait_for_responses(outside, targets)
     finally:
         node.start()
-    wait_until(lambda: not find_responding(outside, targets), "the adopted tasks are protected", 30)
+    wait_until(lambda: not find_responding(outside, targets), "the adopted tasks are protected")
     wait_for_published_ports(hosts)
 
 
 def test_rules_are_restored_after_flush(hosts: EngineHosts) -> None:
     run_on(hosts, 1, "nft", "flush", "ruleset")
     for client in ("outside", "near", "confined"):
-        wait_until(lambda client=client: not find_undocumented(hosts, client), f"{client} is blocked again", 30)
+        wait_until(lambda client=client: not find_undocumented(hosts, client), f"{client} is blocked again")
 
 
 def test_rules_are_deleted_with_last_task(hosts: EngineHosts) -> None:

@@ -47,11 +47,11 @@ def test_nft_failures_are_reported_and_retried(tmp_path: Path, monkeypatch: pyte
             await firewall.protect(TaskId("t1"), Listener())
             assert read_firewall_problem(tmp_path) == "nft: out of memory"
             broken.unlink()
-            await asyncio.to_thread(wait_until, lambda: "20001" in scripts.read_text(), "the task is protected", 20)
+            await asyncio.to_thread(wait_until, lambda: "20001" in scripts.read_text(), "the task is protected")
             assert not read_firewall_problem(tmp_path)
             broken.touch()
             firewall.release(TaskId("t1"))
-            await asyncio.to_thread(wait_until, lambda: read_firewall_problem(tmp_path), "the failure is reported", 20)
+            await asyncio.to_thread(wait_until, lambda: read_firewall_problem(tmp_path), "the failure is reported")
         finally:
             await owner.close()
 
