@@ -120,6 +120,28 @@ def test_task_is_not_mistaken_for_standalone_container_because_of_image_label(
     run_async(scenario())
 
 
+def test_container_from_image_of_finished_task_is_not_killed(engine: DockerEngine, tmp_path: Path) -> None:
+    def get_state(name: str) -> str:
+        return engine.cli("inspect", "-f", "{{.State.Status}}", name)
+
+    async def scenario() -> None:
+        finished: set[str] = set()
+        async with node_on(engine, tmp_path, finished=finished) as node:
+            controller = await node.task("sleep 1000")
+            await prepare_and_start(controller)
+            (original,) = [each.handle.decode() async for each in node.driver.recover()]
+            await controller.terminate()
+            finished.add(task_id(1))
+            engine.cli("commit", original, "committed:latest")
+            copy = engine.cli("run", "-d", "--network", "none", "committed:latest")
+            # The driver handles events in order, so it has seen the copy when it kills the original.
+            engine.cli("start", original)
+            await eventually(lambda: get_state(original) == "exited")
+            assert get_state(copy) == "running"
+
+    run_async(scenario())
+
+
 def test_secret_and_config_files_are_removed_with_task(engine: DockerEngine, tmp_path: Path) -> None:
     async def scenario() -> None:
         async with node_on(engine, tmp_path) as node:

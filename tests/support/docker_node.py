@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Container
 from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 
@@ -100,7 +100,9 @@ async def lines_of(controller: DockerController) -> list[str]:
 
 
 @asynccontextmanager
-async def node_on(engine: DockerEngine, state_dir: Path, ports: PortRange | None = None) -> AsyncGenerator[Node]:
+async def node_on(
+    engine: DockerEngine, state_dir: Path, ports: PortRange | None = None, *, finished: Container[str] = ()
+) -> AsyncGenerator[Node]:
     async with TaskOwner("docker test") as owner:
         node_id = NodeId(SystemIds().new("node"))
         driver = DockerDriver()
@@ -114,6 +116,7 @@ async def node_on(engine: DockerEngine, state_dir: Path, ports: PortRange | None
                 state_dir=state_dir,
                 run_dir=state_dir,
                 ports=ports,
+                is_task_finished=lambda task: task in finished,
                 docker_socket=engine.socket,
                 credentials=credentials,
                 clock=SystemClock(),

@@ -512,7 +512,9 @@ class DockerEngineClient:
 
         It would have no firewall rules, and would write to the same volumes as its replacement.
         """
-        if self.is_task_finished(TaskId(labels.get(TASK_LABEL, ""))):
+        task_id = TaskId(labels.get(TASK_LABEL, ""))
+        # Check the name too, because a user's container inherits the labels through ``docker commit``.
+        if name.endswith(f".{task_id}") and self.is_task_finished(task_id):
             with suppress(DriverError, NotFound, AlreadyExists):  # The next poll tries again.
                 await self.kill(name, "SIGKILL")
                 self._log.warning("killed restarted container of finished task", container=name)
