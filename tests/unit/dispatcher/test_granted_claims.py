@@ -133,3 +133,13 @@ def test_new_privileged_service_does_not_get_version_that_operator_may_have_writ
     versions = key("v1", superseded_by="v2"), key("v2", number=2)
     with pytest.raises(Conflict, match="was rotated") if is_rejected else nullcontext():
         send(ADMIN, control.CREATE_SERVICE, request, build_account(user), *versions)
+
+
+@pytest.mark.parametrize("options", [{"forward_auth": "shop_login:80/"}, {"basic_auth_secret": "shop_key"}, {}])
+def test_secret_that_guards_protected_service_cannot_be_mounted(options):
+    port = specs.PortConfig(target_port=80, ingress=specs.IngressConfig(http=specs.HttpConfig(**options)))
+    login, reader = (service(name, secrets=using_key("v1")) for name in ("shop_login", "site_web"))
+    stored = key("v1"), login, service("shop_panel", port, secrets=using_key("v1"), **PRIVILEGED)
+    with pytest.raises(PermissionDenied, match="controls the access") if options else nullcontext():
+        send(OPERATOR, control.CREATE_SERVICE, control.CreateServiceRequest(spec=reader.spec), *stored)
+    update(reader, service("site_web", secrets=using_key("v1"), args=("new",)), *stored)

@@ -201,14 +201,7 @@ class PermissionCheck:
             yield f"the service would have host access ({found}), which exposes the node's keys{remedy}"
         yield service_label_denial(claims.spec, before)
         yield find_image_denial(claims.spec, before, self._state.services.values())
-        for reference in sorted(claims.references):
-            name = reference.name
-            if reference.kind == "secret" and (purpose := protection.system_secrets.get(name.lower())):
-                yield f"secret {name} {purpose}"
-            elif reference.option == "forward-auth" and reference not in granted.references:
-                login = self._state.find_service_by_name(name)
-                if login is not None and protection.find_privilege(login):
-                    yield f"forward-auth would send requests to {describe_protected_service(name)}"
+        yield from self._judge_references(claims, granted)
         yield from self._judge_volumes(claims)
         for name, hosts in claims.certificate_orders.items():
             if granted.certificate_orders.get(name) != hosts and (reason := protection.get_reason("secret", name)):
@@ -216,6 +209,21 @@ class PermissionCheck:
         if claims.ports != granted.ports:
             for conflict in protection.routes.find_conflicts(claims.ports, granted.ports, allow_broader=True):
                 yield f"{describe_protected_service(conflict.service)}, {conflict.reason}"
+
+    def _judge_references(self, claims: Claims, granted: Claims) -> Iterator[str]:
+        protection = self._protection
+        for reference in sorted(claims.references):
+            name = reference.name
+            if reference.kind == "secret" and (purpose := protection.system_secrets.get(name.lower())):
+                yield f"secret {name} {purpose}"
+            elif reference in granted.references:
+                continue
+            elif reference.kind == "secret" and not reference.option and name.lower() in protection.access_secrets:
+                yield f"secret {name} controls the access to a service that only admins can change"
+            elif reference.option == "forward-auth":
+                login = self._state.find_service_by_name(name)
+                if login is not None and protection.find_privilege(login):
+                    yield f"forward-auth would send requests to {describe_protected_service(name)}"
 
     def _judge_volumes(self, claims: Claims) -> Iterator[str]:
         for mount in claims.volumes:

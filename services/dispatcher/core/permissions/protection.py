@@ -87,6 +87,13 @@ class Protection:
         return purpose or self._reasons.get((kind, name.lower()), "")
 
     @cached_property
+    def access_secrets(self) -> set[str]:
+        """The lowercase names of the secrets that guard protected services: those of ports and of login services."""
+        uses = [(each.spec.annotations.name.lower(), used) for each in self._claims for used in each.references]
+        logins = {used.name.lower() for _, used in uses if used.option == "forward-auth"}
+        return {used.name.lower() for name, used in uses if used.kind == "secret" and (used.option or name in logins)}
+
+    @cached_property
     def volumes(self) -> MountedVolumes:
         return MountedVolumes(self._claims)
 
