@@ -11,7 +11,7 @@ from swarmbus.dispatcher.core.secret_rotation import rotation_rollback_writes
 from swarmbus.kit.errors import Conflict, InvalidArgument, PermissionDenied
 from swarmbus.kit.messages import control, networks, secrets_configs
 from swarmbus.kit.model import specs
-from swarmbus.kit.model.objects import Network, Secret, Service
+from swarmbus.kit.model.objects import Config, Network, Secret, Service
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.stacks import SHARED_LABEL, STACK_LABEL
 from swarmbus.kit.model.states import MountType
@@ -143,3 +143,28 @@ def test_secret_that_guards_protected_service_cannot_be_mounted(options):
     with pytest.raises(PermissionDenied, match="controls the access") if options else nullcontext():
         send(OPERATOR, control.CREATE_SERVICE, control.CreateServiceRequest(spec=reader.spec), *stored)
     update(reader, service("site_web", secrets=using_key("v1"), args=("new",)), *stored)
+
+
+@pytest.mark.parametrize("name", ["shop_key", "backup-key"])
+@pytest.mark.parametrize("guess", [b"x", b"wrong"])
+def test_denied_update_does_not_confirm_value_of_secret(name, guess):
+    secret = Secret(id="v1", spec=specs.SecretSpec(annotations=named(name), data=b"x"))
+    request = secrets_configs.UpdateSecretRequest(secret_id="v1", version=0, spec=replace(secret.spec, data=guess))
+    panel = service("shop_panel", secrets=using_key("v1"), **PRIVILEGED)
+    with pytest.raises(PermissionDenied):
+        send(OPERATOR, secrets_configs.UPDATE_SECRET, request, secret, panel)
+
+
+def test_template_cannot_test_value_of_secret_that_is_mounted_under_wrong_name():
+    def get_error(guess):
+        # The template exceeds the size limit only if the guess is right.
+        text = '{{if eq (secret "key") "' + guess + '"}}' + '{{config "c"}}' * 100 + "x" * 100_000 + "{{end}}"
+        spec = specs.ConfigSpec(annotations=named("site_c"), data=text.encode(), templating="golang")
+        config = specs.ConfigReference(config_id="c", config_name="site_c", target=specs.FileTarget(name="c"))
+        reader = service("site_web", secrets=(replace(*using_key("v1"), secret_name="other"),), configs=(config,))
+        request = control.CreateServiceRequest(spec=reader.spec)
+        with pytest.raises(InvalidArgument, match="different name") as error:
+            send(OPERATOR, control.CREATE_SERVICE, request, key("v1"), Config(id="c", spec=spec))
+        return str(error.value)
+
+    assert get_error("x") == get_error("y")

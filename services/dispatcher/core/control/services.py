@@ -330,7 +330,8 @@ def _validate_spec(
 
 def _mounted_secrets_and_configs(view: StoreView, spec: ServiceSpec) -> Iterable[MountedPayload]:
     for secret in spec.task.container.secrets:
-        if secret.secret_id in view.secrets:
+        # Permissions are checked by name. Under a false name, a template could test the value of a forbidden secret.
+        if secret.secret_id in view.secrets and view.secrets[secret.secret_id].name == secret.secret_name:
             yield MountedPayload("secret", secret.target.name, view.secrets[secret.secret_id].spec)
     for config in spec.task.container.configs:
         if config.target is not None and config.config_id in view.configs:

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.object_lookup import find_service, find_task
 from swarmbus.dispatcher.core.control.results import RequestResult, check_version
+from swarmbus.dispatcher.core.control.secrets_configs import find_secret_or_config
 from swarmbus.dispatcher.core.permissions.images import authorize_store_command, find_image_denial
 from swarmbus.dispatcher.core.permissions.protection import Protection, describe_protected_service
 from swarmbus.dispatcher.core.permissions.reserved_labels import (
@@ -28,10 +29,12 @@ from swarmbus.dispatcher.core.permissions.reserved_labels import (
     service_label_denial,
 )
 from swarmbus.dispatcher.core.permissions.stack_isolation import StackIsolation
+from swarmbus.dispatcher.core.secret_rotation import SECRETS
 from swarmbus.kit.errors import InvalidArgument, NotFound, PermissionDenied, reject
 from swarmbus.kit.messages.control import CreateServiceRequest, UpdateServiceRequest
 from swarmbus.kit.messages.exec import Measure, OpenExec, is_store_command
 from swarmbus.kit.messages.networks import CreateNetworkRequest
+from swarmbus.kit.messages.secrets_configs import UpdateSecretRequest
 from swarmbus.kit.model.ids import NetworkId, ServiceId
 from swarmbus.kit.model.networking.network_rules import BRIDGE, OVERLAY
 from swarmbus.kit.model.objects import (
@@ -89,6 +92,9 @@ class PermissionCheck:
             self.check_change(stored, Service(id=ServiceId(""), spec=request.spec))
         elif isinstance(request, CreateNetworkRequest):
             self.check_change(None, Network(id=NetworkId(""), spec=request.spec))
+        elif isinstance(request, UpdateSecretRequest):  # The handler's error would confirm a guess of the value.
+            secret = find_secret_or_config(state, SECRETS, request.secret_id)
+            self.check_change(secret, secret)
         result = handler()
         for op in result.ops:
             old = state.get(op.table, op.id)
