@@ -258,7 +258,7 @@ def test_user_has_limited_connections_but_can_send_any_amount() -> None:
         client = ZmqBus(authority.identity("node-1", WORKER), clock=SystemClock())
         table = build_user_table()
 
-        async def discard(context: object, word: Word) -> Word:
+        async def discard(context: object, message: Word) -> Word:
             return Word()
 
         table.on_call(replace(ECHO, roles=frozenset({USER})), discard)

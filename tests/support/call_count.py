@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 
 def count_calls(work: Callable[[], object]) -> Counter[str]:
-    """Return how often each Python function is called or resumed, by name."""
+    """Return the number of calls and resumptions of each Python function, by name."""
     calls, previous = Counter[str](), sys.getprofile()
     sys.setprofile(lambda frame, event, _: calls.update({frame.f_code.co_name: int(event == "call")}))
     try:

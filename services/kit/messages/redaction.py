@@ -56,22 +56,22 @@ _HASH_LABELS = frozenset({FINGERPRINT, REJECTED_FINGERPRINT_LABEL, DEPLOYED_LABE
 
 
 def redact_field(name: str, value: Any, placeholder: str = REDACTED_VALUE) -> Any:
-    """Return what may be shown of a non-empty sensitive field, which can also be in its JSON form."""
+    """Return the redacted value of a non-empty sensitive field, which can also be in its JSON form."""
     match name, value:
         case _, dict():
             return dict.fromkeys(value, placeholder)
         case "env", [*lines]:
-            shown = [f"{line.partition('=')[0]}={placeholder}" for line in lines]
+            redacted = [f"{line.partition('=')[0]}={placeholder}" for line in lines]
         case "command" | "test", [executable, *arguments]:
-            shown = [executable, placeholder] if arguments else [executable]
+            redacted = [executable, placeholder] if arguments else [executable]
         case "request_headers" | "response_headers", [*rules]:
             parts = (rule.partition(":") for rule in rules)
-            shown = [f"{header}: {placeholder}" if text.strip() else header + colon for header, colon, text in parts]
+            redacted = [f"{header}: {placeholder}" if text.strip() else header + colon for header, colon, text in parts]
         case _, [*_]:
-            shown = [placeholder]
+            redacted = [placeholder]
         case _:
             return value[:0] if name in {"data", "payload", "registry_auth"} else placeholder
-    return type(value)(shown)
+    return type(value)(redacted)
 
 
 def check_viewer_filters(filters: Filters) -> None:
@@ -88,11 +88,11 @@ def is_sensitive_label(key: str) -> bool:
 
 
 def _redact_labels(labels: dict[str, str]) -> dict[str, str]:
-    shown = {key: value for key, value in labels.items() if key not in _HASH_LABELS}
-    for key in filter(is_sensitive_label, shown):
+    redacted = {key: value for key, value in labels.items() if key not in _HASH_LABELS}
+    for key in filter(is_sensitive_label, redacted):
         field = "request_headers" if key.startswith(LABELS) else "metrics"
-        shown[key] = "\n".join(redact_field(field, shown[key].split("\n")))
-    return shown
+        redacted[key] = "\n".join(redact_field(field, redacted[key].split("\n")))
+    return redacted
 
 
 def _redact_exec_command(cause: str) -> str:

@@ -89,7 +89,7 @@ def move_steps_early(steps: Sequence[ServiceStep], names: Collection[str]) -> tu
 def create_login_services_late(
     steps: Sequence[ServiceStep], trusted: Container[tuple[str, str]]
 ) -> tuple[ServiceStep, ...]:
-    """Create each ``trusted`` login service after the services that use it, so that operators can never change it."""
+    """Create each ``trusted`` login service after the services that protect it, unless a step must wait for it."""
     ordered = list(steps)
     logins = [each for each in steps if each.verb is PlanAction.CREATE and ("service", each.name.lower()) in trusted]
     for login in logins * len(logins):  # Repeat, because a login service can have a login service.

@@ -1,6 +1,6 @@
 """Detects ports and hostnames that would take traffic from other services.
 
-The store rejects only routes that gateways couldn't tell apart. It accepts a more specific hostname or path, which
+The store rejects only routes that gateways couldn't distinguish. It accepts a more specific hostname or path, which
 takes part of another service's traffic, and the same hostname on another port, which receives its cookies.
 """
 
@@ -34,7 +34,7 @@ _WEB_PORTS = (80, 443)
 class RouteConflict(NamedTuple):
     service: str
     reason: str
-    """What the service does, worded to follow its name."""
+    """The conflicting claim, worded to follow the service's name."""
     hint: str = "use different hostnames, or ask an admin"
 
 

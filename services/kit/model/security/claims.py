@@ -62,7 +62,7 @@ class Claims:
 
     @cached_property
     def costs(self) -> RouteCost:
-        """What the ports take from the pools that all stacks share."""
+        """The ports' usage of the pools that all stacks share."""
         return compute_route_cost(self.spec)
 
     @cached_property
