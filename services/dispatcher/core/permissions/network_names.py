@@ -20,6 +20,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Iterator
+from functools import cached_property
 from typing import NamedTuple
 
 from swarmbus.kit.errors import Problem
@@ -63,7 +64,7 @@ class _DnsNameSet:
 
 
 class NeighborNames:
-    """The names that other stacks' services use on one network."""
+    """The names that other stacks' services use on one network. They are computed only if a write adds a name."""
 
     def __init__(self, bounds: StackOwnership, network: Network) -> None:
         self.network = network
@@ -71,8 +72,20 @@ class NeighborNames:
         patterns = get_allowed_stack_patterns(network.spec.annotations.labels)
         is_offered = not all(matches_any_stack(each, bounds.user.stacks) for each in patterns)
         self.is_shared = not bounds.owns(network) or bool(neighbors) or is_offered
-        self.taken = _DnsNameSet({name for each in neighbors for name in _get_dns_names_on_network(each.spec, network)})
-        self.shadowed = _DnsNameSet(_find_neighbor_dns_names(bounds, network, neighbors) if neighbors else set())
+        self._bounds = bounds
+        self._neighbors = neighbors
+
+    @cached_property
+    def taken(self) -> _DnsNameSet:
+        return _DnsNameSet(
+            {name for each in self._neighbors for name in _get_dns_names_on_network(each.spec, self.network)}
+        )
+
+    @cached_property
+    def shadowed(self) -> _DnsNameSet:
+        return _DnsNameSet(
+            _find_neighbor_dns_names(self._bounds, self.network, self._neighbors) if self._neighbors else set()
+        )
 
 
 def find_dns_name_conflicts(
