@@ -28,6 +28,7 @@ from swarmbus.agent.taskd.processes import all_pids
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.service_load import METRIC_COMMANDS_MAX, MetricCommand, MetricValue
 from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.security.shared_pool import is_within_share
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import LogStream, TaskState
 from swarmbus.kit.runtime.clock import Clock
@@ -73,7 +74,7 @@ class _SharedSlots:
     def _grant_slots(self) -> None:
         # Later stacks can't get a slot, because each of these already has one or takes one now.
         for stack in list(self._waiting)[:CONCURRENT_MAX]:
-            if self._holders.count(stack) < CONCURRENT_MAX - len(self._holders):
+            if is_within_share(self._holders.count(stack), len(self._holders), CONCURRENT_MAX):
                 self._holders.append(stack)
                 self._waiting.pop(stack).set()
 

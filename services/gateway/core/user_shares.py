@@ -13,7 +13,7 @@ from typing import Any
 from swarmbus.kit.messages import logs
 from swarmbus.kit.messages.method import Call, Feed
 from swarmbus.kit.model.security.shared_pool import SharedPool
-from swarmbus.kit.model.security.users import User, UserRole, is_user_name
+from swarmbus.kit.model.security.users import User, UserRole, parse_caller_name
 
 REQUESTS_MAX = 768
 LOG_STREAMS_MAX = 96
@@ -29,9 +29,8 @@ class UserShares:
     @contextmanager
     def hold(self, method: Call[Any, Any] | Feed[Any, Any], addr: str, users: Iterable[User]) -> Iterator[None]:
         """Count a request of the caller with this ``Caller.addr``. Raises ResourceExhausted."""
-        kind, _, name = addr.partition(":")
-        is_user = kind == "uid" and is_user_name(name)
-        is_limited = is_user and not any(each.name == name and each.role is UserRole.ADMIN for each in users)
+        name = parse_caller_name(addr)
+        is_limited = name is not None and not any(each.name == name and each.role is UserRole.ADMIN for each in users)
         owner = name if is_limited else None
         pool = self._calls if isinstance(method, Call) else self._streams
         with pool.hold(owner), self._logs.hold(owner if method.name == logs.SUBSCRIBE.name else None):

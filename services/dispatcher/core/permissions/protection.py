@@ -42,9 +42,9 @@ class Protection:
         for service in self.services:  # The list grows as trusted services are found.
             for claims in map(Claims, (*current_and_rollback_specs(service), *self._list_old_task_specs(service))):
                 self._claims.append(claims)
-                self._protect_trusted_objects(view, service, claims)
+                self._protect_trusted_objects(service, claims)
 
-    def _protect_trusted_objects(self, view: StoreView, service: Service, claims: Claims) -> None:
+    def _protect_trusted_objects(self, service: Service, claims: Claims) -> None:
         """Protect objects by name, so that an operator can't create one that doesn't exist yet."""
         for reference in sorted(claims.references):
             if not reference.is_trusted or self.get_reason(reference.kind, reference.name):
@@ -53,7 +53,7 @@ class Protection:
             self._reasons[reference.kind, reference.name.lower()] = (
                 f"{relation} {describe_protected_service(service.name)}"
             )
-            if reference.kind == "service" and (login := view.find_service_by_name(reference.name)) is not None:
+            if reference.kind == "service" and (login := self._view.find_service_by_name(reference.name)) is not None:
                 self.services.append(login)
 
     def find_privilege(self, service: Service) -> str:

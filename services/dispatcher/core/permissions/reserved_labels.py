@@ -30,10 +30,11 @@ from swarmbus.kit.model.networking.engine_names import (
 )
 from swarmbus.kit.model.networking.ingress import LABELS as INGRESS_PREFIX
 from swarmbus.kit.model.objects import Config
+from swarmbus.kit.model.scaling_specs import METRIC_LABEL
 from swarmbus.kit.model.security.certificates import ORDERED_FROM
 from swarmbus.kit.model.security.secret_fingerprints import FINGERPRINT, REJECTED_FINGERPRINT_LABEL
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, ServiceSpec
-from swarmbus.kit.model.stacks import SHARED_LABEL, STACK_LABEL
+from swarmbus.kit.model.stacks import DEPLOYED_LABEL, SHARED_LABEL, STACK_LABEL
 from swarmbus.kit.model.status.alerts import ADDRESS_OF
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL
 from swarmbus.kit.model.storage.restore_tests import ORIGINAL_LABEL
@@ -131,7 +132,7 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
     PIN_LABEL: LabelPermissions(set_on=(LabeledObjectType.MOUNT,), removable=True),
     # Operators can set ingress labels, because the port options that result from them are checked later.
     INGRESS_PREFIX: _ON_SERVICES,
-    "swarmbus.deployed": _ON_SERVICES,
+    DEPLOYED_LABEL: _ON_SERVICES,
     "swarmbus.program": _ON_SERVICES,
     # These two labels list the images that a rollback runs, so an operator can set them only on a confined process, for
     # which those images are checked.
@@ -139,7 +140,7 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
     "swarmbus.platforms": _REMOVABLE,
     # The web process converts these labels to spec fields, which have their own checks. A stored one has no effect.
     "swarmbus.autoscale.": _REMOVABLE,
-    "swarmbus.metric.": _REMOVABLE,
+    METRIC_LABEL: _REMOVABLE,
     "swarmbus.update.canary": _REMOVABLE,
     LEFT: _REMOVABLE,
     REJECTED_FINGERPRINT_LABEL: _REMOVABLE,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from swarmbus.kit.errors import Unauthenticated
 from swarmbus.kit.model.ids import ResourceId
-from swarmbus.kit.model.security.users import User, UserRole, decode_user, is_user_name, user_resource_name
+from swarmbus.kit.model.security.users import User, UserRole, decode_user, parse_caller_name, user_resource_name
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import Table
 
@@ -14,8 +14,7 @@ def find_user(state: StoreState, addr: str) -> User | None:
 
     Raises Unauthenticated if the user no longer exists.
     """
-    kind, _, name = addr.partition(":")
-    if kind != "uid" or not is_user_name(name):
+    if (name := parse_caller_name(addr)) is None:
         return None
     found = state.find_id_by_name(Table.RESOURCE, user_resource_name(name))
     user = None if found is None else decode_user(state.resources[ResourceId(found)])

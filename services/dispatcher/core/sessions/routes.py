@@ -60,7 +60,6 @@ from swarmbus.kit.model.objects import (
     get_stack_name,
 )
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig, PortConfig
-from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import NodeState, Protocol, PublishMode, TaskState
 from swarmbus.kit.model.validation.validate import PORT_MAX
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
@@ -403,7 +402,7 @@ class RouteTableBuilder:
                 is_watched=autoscale is not None or canary is not None,
                 hold_s=WAKE_HOLD_S if autoscale is not None and autoscale.min_replicas == 0 else 0.0,
                 is_asleep=is_asleep(service),
-                stack=service.spec.annotations.labels.get(STACK_LABEL, "") if http and http.basic_auth_secret else "",
+                stack=get_stack_name(service) if http and http.basic_auth_secret else "",
                 canary_version=0 if canary is None else service.spec_version,
                 canary_percent=0.0 if canary is None else canary.percent,
             )

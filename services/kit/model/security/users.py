@@ -98,6 +98,12 @@ def is_user_name(name: str) -> bool:
     return _NAME.fullmatch(name) is not None
 
 
+def parse_caller_name(addr: str) -> str | None:
+    """Return the user name in ``Caller.addr``, or None for a node or the control socket."""
+    kind, _, name = addr.partition(":")
+    return name if kind == "uid" and is_user_name(name) else None
+
+
 def user_resource_name(name: str) -> str:
     return _PREFIX + name
 
