@@ -7,6 +7,7 @@ import random
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -27,7 +28,7 @@ from swarmbus.kit.messages.control import (
 )
 from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT, CheckDeploymentRequest
 from swarmbus.kit.messages.exec import OPEN, OpenExec, RunCommand
-from swarmbus.kit.messages.method import USER
+from swarmbus.kit.messages.method import USER, Call
 from swarmbus.kit.messages.quotas import PlannedService
 from swarmbus.kit.messages.store import WatchItem, WatchRequest
 from swarmbus.kit.model.objects import Service
@@ -52,7 +53,11 @@ SERVICES = (
 
 
 class StoreWithTableFilter(OneMemberStore):
+    delays_dispatcher = False
+
     async def _watch(self, context: Context, request: WatchRequest) -> AsyncIterator[WatchItem]:
+        if self.delays_dispatcher and not request.tables:
+            await asyncio.Event().wait()
         async for item in super()._watch(context, request):
             wanted = (each for each in item.changes if not request.tables or each.table in request.tables)
             yield replace(item, changes=tuple(wanted))
@@ -74,7 +79,9 @@ class ManagerWithDispatcher(Manager):
 
 
 @asynccontextmanager
-async def run_managers(directory: Path) -> AsyncIterator[list[ManagerWithDispatcher]]:
+async def run_managers(
+    directory: Path, *, is_follower_starting: bool = False
+) -> AsyncIterator[list[ManagerWithDispatcher]]:
     """Run a leader, and a follower whose outdated store has no services and still has a removed user."""
     network, accounts = (
         MemoryNetwork(),
@@ -84,6 +91,7 @@ async def run_managers(directory: Path) -> AsyncIterator[list[ManagerWithDispatc
     leader.raft = StoreWithTableFilter(leader.node_id, build_state(*accounts, *SERVICES))
     follower.raft = StoreWithTableFilter(follower.node_id, build_state(*accounts, build_account(REMOVED)))
     follower.follow(leader.peer)
+    follower.raft.delays_dispatcher = is_follower_starting
     async with AsyncExitStack() as stack, TaskOwner("test") as tasks:
         for manager in managers:
             await manager.open((leader.peer, follower.peer))
@@ -124,6 +132,20 @@ def test_removed_user_cannot_write_through_follower_that_still_has_account(tmp_p
             with pytest.raises(Unauthenticated, match="user rex was removed"):
                 await connection.call(CREATE_SERVICE, CreateServiceRequest(spec=build_spec("site_web")))
             assert leader.raft.state.find_service_by_name("site_web") is None
+
+    run_async(scenario())
+
+
+@pytest.mark.parametrize("method", [CREATE_SERVICE, CHECK_DEPLOYMENT], ids=lambda method: method.name)
+def test_write_reaches_leader_when_dispatcher_of_follower_has_no_state_yet(
+    tmp_path: Path, method: Call[Any, Any]
+) -> None:
+    async def scenario() -> None:
+        async with run_managers(tmp_path, is_follower_starting=True) as (_, follower):
+            spec = build_spec("site_web")
+            plan = CheckDeploymentRequest(stack="site", services=(PlannedService(name="site_web", spec=spec),))
+            connection = await follower.connect(OPERATOR)
+            await connection.call(method, plan if method is CHECK_DEPLOYMENT else CreateServiceRequest(spec=spec))
 
     run_async(scenario())
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any, Protocol, TypeVar, cast
 from weakref import WeakValueDictionary
 
@@ -36,7 +36,7 @@ from swarmbus.dispatcher.core.sessions.traffic import TrafficHistory
 from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
 from swarmbus.kit.bus.api import Caller, Context
 from swarmbus.kit.bus.rpc import Table
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError, Unauthenticated
 from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages import backup, control, diagnosis, images, issues, secrets_configs, volumes
 from swarmbus.kit.messages.host_usage import NodeUsage
@@ -337,8 +337,10 @@ class RequestProcessor:
 
     def _get_user_lock(self, context: Context) -> asyncio.Lock:
         """Return a lock that keeps a user's queued requests from delaying other users. Admins never wait for theirs."""
-        user = find_user(self.state, context.caller.addr)
-        return asyncio.Lock() if user is None else self._user_locks.setdefault(user.name, asyncio.Lock())
+        with suppress(Unauthenticated):  # The state may not be loaded yet. The leader looks up the user again.
+            if (user := find_user(self.state, context.caller.addr)) is not None:
+                return self._user_locks.setdefault(user.name, asyncio.Lock())
+        return asyncio.Lock()
 
     @asynccontextmanager
     async def _lock_admission(self) -> AsyncIterator[None]:
