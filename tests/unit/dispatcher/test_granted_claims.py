@@ -117,11 +117,13 @@ def test_failed_service_reverts_rotation_only_if_its_operators_could_rotate(user
 
 
 @pytest.mark.parametrize(("name", "is_denied"), [("site_panel", False), ("shop_panel", True)])
-def test_protected_login_service_of_other_stack_cannot_be_scaled(name, is_denied):
+def test_protected_login_service_of_other_stack_cannot_be_scaled_or_restarted(name, is_denied):
     ingress = specs.IngressConfig(http=specs.HttpConfig(forward_auth="site_login:80/"))
     login, panel = service("site_login"), service(name, specs.PortConfig(target_port=80, ingress=ingress), **PRIVILEGED)
     with pytest.raises(PermissionDenied, match="authorizes the requests") if is_denied else nullcontext():
         update(login, replace(login, spec=replace(login.spec, mode=specs.Replicated(replicas=0))), panel)
+    with pytest.raises(PermissionDenied, match="authorizes the requests") if is_denied else nullcontext():
+        send(SITE, control.REMOVE_TASK, control.RemoveTaskRequest(task_id=login.id), login, panel)
 
 
 @pytest.mark.parametrize(

@@ -167,6 +167,8 @@ class PermissionCheck:
                 version = self._state.spec(changed.service_id, changed.spec_version)
                 if version is not None and classify_system_task(version.task) is not None:
                     yield f"service {version.annotations.name} is a system service"
+                restarted = self._state.services.get(changed.service_id) if new is None else None
+                yield from self._judge_service(restarted.name, restarted, restarted) if restarted else ()
             case LocalVolume(name=name):
                 if (scope := self._scope) and (not scope.is_own_name(name) or scope.is_mounted_by_other_stack(name)):
                     raise scope.not_found_error("volume", name)
