@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import re
-import tomllib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from swarmbus.kit.errors import InvalidArgument
-from swarmbus.kit.runtime.text_files import read_text
 from swarmbus.operations.images.python.project_files import find_dependency_file
 from swarmbus.spec.apps.detection import list_start_commands
 from swarmbus.spec.apps.dockerfile import DEFAULT_PORT, DOCKERFILE, find_exposed_port
@@ -117,15 +115,6 @@ def _build_missing_procfile_error(directory: Path, candidates: Sequence[StartCom
         f"no {PROCFILE} or stack file found, and {reason}",
         hint=f"create a file named {PROCFILE} with {hint}:{lines}\n    {PORT_HINT}",
     )
-
-
-def _read_project_table(directory: Path) -> dict[str, Any]:
-    try:
-        found = tomllib.loads(read_text(directory / "pyproject.toml")).get("project", {})
-    # Ignore a missing or invalid file here. The code that requires pyproject.toml reports the error.
-    except (OSError, ValueError):
-        return {}
-    return found if isinstance(found, dict) else {}
 
 
 def default_stack_name(directory: Path) -> str:
