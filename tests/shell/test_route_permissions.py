@@ -128,6 +128,9 @@ def test_accepted_port_takes_no_request_from_other_stack_or_protected_service(la
         ("80,http", "8443,host=example.test,tls=auto"),
         ("80,http", "80,host=example.test"),
         ("80,host=example.test", "8080,host=example.test"),
+        ("80,host=a.example.test", "8080,host=*.example.test"),
+        ("80,host=a.example.test", "443,sni=*.example.test"),
+        ("80,host=a.example.test", "443"),
     ],
 )
 def test_hostname_is_denied_when_served_by_catch_all_or_on_another_port(theirs: str, ours: str, user: User) -> None:

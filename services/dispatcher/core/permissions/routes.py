@@ -47,6 +47,8 @@ class RouteClaims:
         """The service that serves a hostname or pattern on each port."""
         self._domains: dict[str, str] = {}
         """A service that serves a name under each wildcard."""
+        self._matches: defaultdict[str | int, dict[str, None]] = defaultdict(dict)
+        """The hostnames under each wildcard, and on each port."""
         for service in services:
             allocated = () if service.endpoint is None else service.endpoint.ports
             served = (port for spec in current_and_rollback_specs(service) for port in list_served_ports(spec))
@@ -59,13 +61,15 @@ class RouteClaims:
                     self._ports[key] = name, known if known.target_port else _merge_derived_ports(known, port)
                 for host in _list_hosts(port):
                     self._hosts[host][port.published_port] = self._domains[_wildcard_of(host)] = service.name
+                    self._matches[_wildcard_of(host)][host] = self._matches[port.published_port][host] = None
 
     def find_conflicts(
         self, ports: Iterable[PortConfig], before: Iterable[PortConfig], *, allow_broader: bool
     ) -> Iterator[RouteConflict]:
         """Yield the first conflict of each port. A service keeps what it served ``before``.
 
-        ``allow_broader`` allows a wildcard or a catch-all route next to other services' more specific names.
+        ``allow_broader`` allows a wildcard or a catch-all route on a port where the more specific names of other
+        services take precedence.
         """
         unchanged = set(before)
         known = {(port.published_port, host, _get_paths(port)) for port in unchanged for host in _list_hosts(port)}
@@ -76,7 +80,7 @@ class RouteClaims:
                 is_shared = number and number in self._hosts.get(host, ())
                 if is_shared or known.isdisjoint(((number, host, paths), (number, host, _ALL_PATHS))):
                     conflict = conflict or self._find_owner(host, number)
-                    conflict = conflict or (None if allow_broader else self._find_narrower(host, number))
+                    conflict = conflict or (self._find_exposed if allow_broader else self._find_narrower)(host, number)
             port_conflict = self._find_port_conflict(port)
             if conflict := (conflict or port_conflict) if is_port_shareable(port) else (port_conflict or conflict):
                 yield conflict
@@ -99,6 +103,14 @@ class RouteClaims:
         for each in _list_site_ports(number) if pattern == ANY else ():
             if found := self._ports.get((each, Protocol.TCP)):
                 return RouteConflict(found[0], f"already serves a hostname on port {each}", "set the port option host")
+        return None
+
+    def _find_exposed(self, pattern: str, number: int) -> RouteConflict | None:
+        """Find a hostname that a pattern would serve, because the name has no route of its own on this port."""
+        for key in _list_site_ports(number) if pattern == ANY else (pattern,):
+            for host in self._matches.get(key, ()):
+                if not number or number not in self._hosts[host]:
+                    return RouteConflict(min(self._hosts[host].values()), f"already serves {host} on another port")
         return None
 
     def _find_port_conflict(self, port: PortConfig) -> RouteConflict | None:
