@@ -35,6 +35,8 @@ class ResponseCounts(Value, frozen=True, kw_only=True, array_like=True):
     """The number of 5xx statuses, including those that the gateway itself sent, and of failed connections."""
     latencies: dict[Annotated[int, Meta(ge=0, lt=BUCKETS)], Count] = {}
     """The time to the response head: the count in each nonempty bucket of ``kit/model/status/latency.py``."""
+    gateway_errors: Count = 0
+    """The part of ``errors`` that no task produced or caused. Gateways of earlier releases report 0."""
 
 
 class CanaryCounts(Value, frozen=True, kw_only=True, array_like=True):

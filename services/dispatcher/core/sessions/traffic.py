@@ -32,6 +32,8 @@ class ServerErrors(Struct, frozen=True, kw_only=True):
 
     responses: int
     errors: int
+    gateway_errors: int = 0
+    """The part of ``errors`` that no task produced or caused, such as requests for which there was no task."""
     since: float
 
 
@@ -41,20 +43,21 @@ class _Series(Struct):
     at: float = -inf
     responses: int = 0
     errors: int = 0
+    gateway_errors: int = 0
     earlier: array[float] = field(default_factory=lambda: array("d"))
-    """The time, the responses, and the errors of each point, oldest first."""
+    """The time, the responses, the errors, and the gateway errors of each point, oldest first."""
     failing_since: float = 0.0
 
     def start_point(self, now: float) -> None:
         if self.responses:
-            self.earlier.extend((self.at, self.responses, self.errors))
-            del self.earlier[: -3 * (POINTS_MAX - 1)]
-        self.at, self.responses, self.errors = now, 0, 0
+            self.earlier.extend((self.at, self.responses, self.errors, self.gateway_errors))
+            del self.earlier[: -4 * (POINTS_MAX - 1)]
+        self.at, self.responses, self.errors, self.gateway_errors = now, 0, 0, 0
 
-    def iter_points(self) -> Iterator[tuple[float, float, float]]:
+    def iter_points(self) -> Iterator[tuple[float, ...]]:
         """Yield the points, newest first."""
-        yield self.at, self.responses, self.errors
-        yield from zip(self.earlier[-3::-3], self.earlier[-2::-3], self.earlier[::-3], strict=True)
+        yield self.at, self.responses, self.errors, self.gateway_errors
+        yield from zip(*(self.earlier[start::-4] for start in (-4, -3, -2, -1)), strict=True)
 
 
 class TrafficHistory:
@@ -73,6 +76,7 @@ class TrafficHistory:
             series.responses += responses.total
             if responses.errors:
                 series.errors += responses.errors
+                series.gateway_errors += min(responses.gateway_errors, responses.errors)
                 # Sum the window only while the newest point is failing, because most services have a few errors.
                 if not series.failing_since and 2 * series.errors > series.responses:
                     found = self.find_server_errors(view.services[row.service_id], now)
@@ -91,20 +95,23 @@ class TrafficHistory:
         series = self._series.get(service.id)
         if series is None:
             return None
-        responses, errors = _sum_window(series.iter_points(), max(now - WINDOW_MAX_S, _get_update_end(service)), now)
+        not_before = max(now - WINDOW_MAX_S, _get_update_end(service))
+        responses, errors, gateway_errors = _sum_window(series.iter_points(), not_before, now)
         if errors < ERRORS_MIN or 2 * errors <= responses:
             return None
-        return ServerErrors(responses=responses, errors=errors, since=series.failing_since or now)
+        since = series.failing_since or now
+        return ServerErrors(responses=responses, errors=errors, gateway_errors=gateway_errors, since=since)
 
 
 def _get_update_end(service: Service) -> float:
     return 0.0 if service.update_status is None else service.update_status.completed_at
 
 
-def _sum_window(newest_first: Iterable[tuple[float, float, float]], not_before: float, now: float) -> tuple[int, int]:
-    responses = errors = 0.0
-    for at, point_responses, point_errors in newest_first:
+def _sum_window(newest_first: Iterable[tuple[float, ...]], not_before: float, now: float) -> tuple[int, int, int]:
+    responses = errors = gateway_errors = 0.0
+    for at, point_responses, point_errors, point_gateway_errors in newest_first:
         if at < not_before or (at < now - WINDOW_MIN_S and responses >= SAMPLE_SIZE):
             break
         responses, errors = responses + point_responses, errors + point_errors
-    return int(responses), int(errors)
+        gateway_errors += point_gateway_errors
+    return int(responses), int(errors), int(gateway_errors)
