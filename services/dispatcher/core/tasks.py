@@ -212,6 +212,11 @@ def exited_on_its_own(task: Task) -> bool:
     return task.status.state in {TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED}
 
 
+def was_stopped_by_node(task: Task) -> bool:
+    """Return whether a task terminated because its container engine stopped or its host restarted."""
+    return "the host was restarted" in task.status.error
+
+
 def is_job_task(view: PlannerView, task: Task) -> bool:
     service = view.services.get(task.service_id)
     return service is not None and is_job(service.spec)
