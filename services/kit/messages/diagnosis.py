@@ -7,7 +7,11 @@ from msgspec import field
 from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.messages.control import ObjectEvents
 from swarmbus.kit.messages.method import declare_user_list
+from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.value import Value
+
+FINAL_PREFIX = "nothing: "
+"""The start of a final finding's ``waits_for``, which earlier clients print after "waits for"."""
 
 
 class HistoryRequest(Value, frozen=True, kw_only=True):
@@ -50,7 +54,7 @@ class NearestMiss(Value, frozen=True, kw_only=True):
 
 @old_names(mend="remedy")
 class Finding(Value, frozen=True, kw_only=True):
-    """One problem that the diagnosis found."""
+    """One reason that an object isn't in its desired state. Only an ``Issue`` means that it needs attention."""
 
     about: str
     """The name of the affected task, slot, service, or node."""
@@ -78,6 +82,15 @@ class Finding(Value, frozen=True, kw_only=True):
     """The volumes whose backups are unreachable because of this node."""
     certificate: str = ""
     """The secret of a TLS certificate that has never been issued, so that its port can't serve HTTPS yet."""
+    is_final: bool = False
+    """Whether the finding reports an outcome, such as a task's exit, instead of a wait."""
+    issue: str = ""
+    """The key of the issue in the same reply that already states this finding."""
+
+    @property
+    def detail(self) -> str:
+        """The outcome, or the condition that the object is waiting for."""
+        return self.waits_for.removeprefix(FINAL_PREFIX) if self.is_final else self.waits_for
 
 
 class WhyRequest(Value, frozen=True, kw_only=True):
@@ -96,6 +109,8 @@ class WhyReply(Value, frozen=True, kw_only=True):
     findings: tuple[Finding, ...] = ()
     notes: tuple[str, ...] = ()
     """Explanations that aren't problems, such as the reason for an autoscaled service's number of replicas."""
+    issues: tuple[Issue, ...] = ()
+    """The object's issues and their root causes, as in the list of all issues. A task has those of its service."""
 
 
 HISTORY = declare_user_list("control.history", HistoryRequest, HistoryReply)

@@ -1,14 +1,22 @@
-"""Issues: problems in the cluster that need attention because they don't resolve automatically."""
+"""Issues: problems in the cluster that need attention because they don't resolve automatically.
+
+Only the leader decides what is an issue (``dispatcher/core/control/issues``). The functions here present its list.
+
+Invariant: a view shows an object as failing, or as needing attention, exactly if the object has an issue.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from msgspec import field
 
 from swarmbus.kit.deprecation import add_old_module_names, old_names
-from swarmbus.kit.model.status.health_summary import RANKS
+from swarmbus.kit.model.objects import Node, Service
+from swarmbus.kit.model.specs import GlobalJob, ReplicatedJob
+from swarmbus.kit.model.states import Availability, NodeState, UpdateState
+from swarmbus.kit.model.status.health_summary import DONE, GOOD, RANKS, WAIT, Counts
 from swarmbus.kit.model.value import Value
 
 ISSUE_KINDS: Final = ("service", "update", "port", "node", "certificate", "disk", "backup", "volume")
@@ -46,11 +54,63 @@ class Issue(Value, frozen=True, kw_only=True):
     """A task whose last log lines might show the cause."""
     caused_by: str = ""
     """The ``key`` of the issue that is the root cause of this one. Empty if this issue has no known cause."""
+    service_id: str = ""
+    """The service that a certificate or volume issue affects."""
+    is_unavailable: bool = False
+    """Whether the service has fewer running and reachable tasks than it should, so that it hasn't converged."""
 
     @property
     def key(self) -> str:
         """The identity of the issue, as ``kind:id``."""
         return f"{self.kind}:{self.id}"
+
+    @property
+    def object_id(self) -> str:
+        """The ID of the service or node whose health the issue affects. For other issues, it matches no object."""
+        return self.service_id or self.id.partition(":")[0]
+
+    @property
+    def short_text(self) -> str:
+        """The text for a view that shows the object's name next to it."""
+        prefixes = (f"{noun} {self.name}{colon} " for noun in ("service", "node") for colon in ("", ":"))
+        return self.text.removeprefix(next(filter(self.text.startswith, prefixes), ""))
+
+
+def group_by_object(issues: Iterable[Issue]) -> Mapping[str, Sequence[Issue]]:
+    """Return the issues by the ID of their service or node."""
+    found: dict[str, list[Issue]] = {}
+    for issue in issues:
+        found.setdefault(issue.object_id, []).append(issue)
+    return found
+
+
+def summarize_issues(issues: Sequence[Issue]) -> tuple[str, str]:
+    """Return the severity and text of the worst of an object's issues. Of equally severe ones, the first is used."""
+    worst = min(issues, key=lambda issue: RANKS[issue.severity])
+    return worst.severity, worst.short_text
+
+
+def summarize_service(service: Service, status: Counts, issues: Sequence[Issue]) -> tuple[str, str]:
+    """Return a service's health level and the reason. Without an issue, it is either in progress or healthy."""
+    if issues:
+        return summarize_issues(issues)
+    if status.unknown:
+        return WAIT, f"the node is not responding for {status.unknown} of its tasks"
+    if isinstance(service.spec.mode, ReplicatedJob | GlobalJob):
+        return (WAIT if status.running else GOOD), ""
+    state = None if service.update_status is None else service.update_status.state
+    is_updating = state in {UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED}
+    return (WAIT if is_updating or status.running < status.desired else GOOD), ""
+
+
+def summarize_node(node: Node, issues: Sequence[Issue]) -> tuple[str, str]:
+    """Return a node's health level and the reason. A node that is restarting, paused, or drained has no issue."""
+    if issues:
+        return summarize_issues(issues)
+    if node.status.archived:
+        return DONE, ""
+    is_active = node.status.state is NodeState.READY and node.spec.availability is Availability.ACTIVE
+    return (GOOD if is_active else WAIT), ""
 
 
 def order_by_cause(issues: Sequence[Issue]) -> Iterator[tuple[Issue, bool]]:
