@@ -53,6 +53,7 @@ from swarmbus.kit.model.states import (
     TaskState,
     UpdateState,
 )
+from swarmbus.kit.model.status.reasons import Reason, UpdateReason
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
 from swarmbus.kit.model.storage.volumes import Publication, VolumeDriverNode, VolumeInfo, VolumeSpec, VolumeUse
 from swarmbus.kit.model.value import Value
@@ -111,6 +112,8 @@ class NodeStatus(Value, frozen=True, kw_only=True):
     """When the node entered this state, in seconds since the epoch."""
     archived: bool = False
     """Whether the node has been down long enough to be archived. It retains its identity and spec, and can return."""
+    reason: Reason | None = None
+    """Not written yet. Read it with ``legacy_text.get_node_reason``."""
 
 
 class ManagerStatus(Value, frozen=True, kw_only=True):
@@ -184,6 +187,8 @@ class UpdateStatus(Value, frozen=True, kw_only=True):
     on_failure: FailureAction | None = None
     """Overrides the spec's failure action for this update."""
     canary: CanaryStatus | None = None
+    reason: UpdateReason | None = None
+    """Not written yet. Read it with ``legacy_text.get_update_reason``."""
 
 
 class NetworkAddresses(Value, frozen=True, kw_only=True):
@@ -290,6 +295,8 @@ class TaskStatus(Value, frozen=True, kw_only=True):
     """How long the task was RUNNING. Set when it leaves that state."""
     saved: tuple[SavedVolume, ...] = ()
     """For a backup task, all backups that are in the repository after it ran, oldest first."""
+    reason: Reason | None = None
+    """Not written yet. Read it with ``legacy_text.get_task_reason``."""
 
     @property
     def waiting(self) -> str:

@@ -301,7 +301,7 @@ _FIXED = attrgetter(*(name for name in Task.__struct_fields__ if name not in _CH
 
 def is_packable(before: Task, after: Task) -> bool:
     """Return whether a packed operation can express this change to a task. New tasks can always be packed."""
-    return _FIXED(before) == _FIXED(after) and not after.status.saved
+    return _FIXED(before) == _FIXED(after) and not after.status.saved and after.status.reason is None
 
 
 class TaskWritePacker:
