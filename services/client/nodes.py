@@ -37,7 +37,7 @@ class Nodes:
         return (await self._connection.call(control.LIST_NODES, request)).nodes
 
     async def list_usage(self) -> tuple[NodeUsage, ...]:
-        """Return the CPU and memory usage of each connected node's host, as of its last heartbeat.
+        """Return the CPU, memory, and disk usage of each connected node's host, as of its last heartbeat.
 
         Nodes of earlier releases are omitted. The result is empty for a user who is limited to certain stacks.
         """

@@ -118,7 +118,8 @@ def addresses(dashboard: Dashboard) -> Iterator[str]:
     """Yield the address of every view."""
     state = dashboard.web.server.state
     task = next(iter(state.tasks_of_service(dashboard.service("web").id)))
-    yield from ("", "jobs", "data", "nodes", "people", "new", "new/stack", "new/secret", "new/config")
+    yield from ("", "jobs", "data", "secrets", "nodes", "alerts", "people")
+    yield from ("new", "new/stack", "new/secret", "new/config")
     yield from (f"service/{dashboard.service('web').id}{view}" for view in ("", "/logs", "/versions", "/settings"))
     yield from (f"new/service/{dashboard.service('cache').id}", f"service/{dashboard.service('report').id}")
     yield from ("stack/shop", "stack/shop/logs", f"task/{task}", f"node/{dashboard.web.server.node}")
@@ -206,11 +207,13 @@ def test_screen_reader_finds_landmarks_status_and_issues(dashboard: Dashboard, b
         - link "Overview"
         - link "Jobs"
         - link "Storage"
+        - link "Secrets"
         - link "Nodes"
+        - link "Alerts"
         - link "Users"
       - button "Sign in"
       - main:
-        - heading /3 issues need attention/ [level=1]
+        - heading /1 of 3 services is failing, 1 volume needs attention/ [level=1]
         - region "Needs attention":
           - heading "Needs attention" [level=2]
           - list:
@@ -220,7 +223,7 @@ def test_screen_reader_finds_landmarks_status_and_issues(dashboard: Dashboard, b
               - paragraph: /exit code 1/
         - heading "shop" [level=2]
         - link "Logs for shop"
-      - status: /3 issues need attention/
+      - status: /1 of 3 services is failing, 1 volume needs attention/
     """)
     open_details(page, "web")
     expect(page.get_by_role("complementary", name="web")).to_be_visible()

@@ -79,14 +79,17 @@ def test_dashboard_updates_live(dashboard: Dashboard, browser: Browser) -> None:
             error="<b>exit status 3</b>",
         )
     )
-    expect(page.locator("h1")).to_have_text("1 of 2 services is failing, 1 service needs attention")
-    expect(page.locator("#health-status")).to_have_text("1 of 2 services is failing, 1 service needs attention")
+    expect(page.locator("h1")).to_have_text("1 of 2 services is failing, 1 node needs attention")
+    expect(page.locator("#health-status")).to_have_text("1 of 2 services is failing, 1 node needs attention")
     assert page.title().startswith("✗ 1 of 2 services is failing")
     expect(page.locator(".issue.bad")).to_contain_text("runs 4 of 5 tasks: <b>exit status 3</b>")
     expect(page.locator(".issue.bad .remedy code")).to_have_text("swarmctl why web")
-    expect(page.locator(".issue.warn")).to_contain_text(["a disk of node alpha runs full", "insufficient memory"])
+    expect(page.locator(".issue.warn")).to_contain_text(["a disk of node alpha runs full"])
+    expect(page.locator(".small", has_text="alpha").get_by_role("img", name="needs attention")).to_be_visible()
     expect(page.locator(".service", has_text="web")).to_contain_text("4 of 5")
     expect(page.locator(".side")).to_contain_text("cache.4 is pending")
+    open_details(page, "web")
+    expect(page.locator(".reasons.bad")).to_contain_text("Suggested fix: swarmctl why web")
     assert not console_messages
 
 
@@ -141,6 +144,7 @@ def test_service_view_shows_logs_task_history_and_findings(dashboard: Dashboard,
     expect(page.locator(".log p").last).to_contain_text("shutting down slowly")
     expect(page.locator(".log p", has_text="web.2")).to_contain_text('"GET / HTTP/1.1" 200 <b>')
     expect(page.locator(".log .bad")).to_have_text(["22:13:22web.3error: no such page"])
+    assert dashboard.web.server.log_requests[-1].selector.include_removed
     page.get_by_label("Errors and warnings only").check()
     expect(page.locator(".log p:visible")).to_have_count(1)
     page.get_by_role("link", name="Status").click()
@@ -151,6 +155,7 @@ def test_service_view_shows_logs_task_history_and_findings(dashboard: Dashboard,
     expect(reasons).to_contain_text("is waiting for memory.")
     expect(reasons).to_contain_text("Suggested fix: add a node")
     expect(reasons).to_contain_text("the last update failed and was rolled back, web.1 on")
+    expect(reasons).not_to_contain_text("nothing:")
     expect(reasons).to_contain_text("Last log lines")
     expect(reasons).to_contain_text("shutting down slowly")
     page.get_by_role("link", name="Settings").click()
@@ -180,6 +185,7 @@ def add_logs_and_finding(server: ControlServer, service: Service) -> None:
             about=f"service {service.spec.annotations.name}",
             state="rollback_completed",
             waits_for="nothing: the last update failed and was rolled back, web.1 on alpha: exit code 3",
+            is_final=True,
             failed_task=tasks[0].id,
         ),
     )

@@ -199,7 +199,7 @@ def test_stack_file_is_deployed_and_updated_after_plan_preview(dashboard: Dashbo
 def test_secrets_and_configs_are_created_and_replaced_without_showing_secret(
     dashboard: Dashboard, browser: Browser
 ) -> None:
-    page = opened(browser, f"{dashboard.address}#/data")
+    page = opened(browser, f"{dashboard.address}#/secrets")
     sign_in(page)
     for kind, label in (("secret", "Value"), ("config", "Content")):
         page.get_by_role("link", name=f"New {kind}").click()
@@ -257,7 +257,7 @@ def test_stack_scoped_user_creates_objects_in_that_stack(
 
 
 def test_alert_is_created_and_removed(dashboard: Dashboard, browser: Browser) -> None:
-    page = opened(browser, f"{dashboard.address}#/people")
+    page = opened(browser, f"{dashboard.address}#/alerts")
     sign_in(page)
     form = page.get_by_role("form", name="Add an alert")
     form.get_by_label("Name").fill("ops")

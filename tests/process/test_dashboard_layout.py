@@ -61,7 +61,7 @@ def build_state_with_long_text() -> dict[str, Any]:
 def test_long_names_and_messages_stay_inside_their_columns(browser: Browser) -> None:
     with served({"/ui/pictures": build_state_with_long_text()}) as address:
         page = opened(browser, address)
-        for tab in ("", "jobs", "data", "nodes"):
+        for tab in ("", "jobs", "data", "secrets", "nodes", "alerts"):
             page.locator(f"#place-{tab}").click()
             expect(page.locator(f"#place-{tab}")).to_have_attribute("aria-current", "page")
             for width, height in (PHONE, (900, 700), DESKTOP):
@@ -87,4 +87,34 @@ def test_system_objects_are_grouped_and_host_usage_is_labeled(browser: Browser) 
         expect(page.locator(".group", has_text="System")).to_contain_text("used by images, on alpha")
         page.locator("#place-nodes").click()
         expect(page.locator(".node", has_text="alpha")).to_contain_text("9.0 GB of 16 GB")
+        expect(page.locator(".node", has_text="alpha").locator(".measure", has_text="Disk")).to_contain_text(
+            "80 GB of 200 GB"
+        )
         expect(page.locator(".node", has_text="delta")).to_contain_text("Host CPU and memory usage is unknown.")
+
+
+def test_commands_do_not_wrap_inside_flags(browser: Browser) -> None:
+    state = sample_cluster(failing=True).dashboard_state()
+    state["needs"][0]["mend"] = f"run `swarmctl{' --force --move-volumes' * 20}`"
+    count_split_words = """code => {
+      const walker = document.createTreeWalker(code, NodeFilter.SHOW_TEXT), range = document.createRange();
+      let split = 0;
+      while (walker.nextNode()) for (const word of walker.currentNode.data.matchAll(/\\S+/g)) {
+        range.setStart(walker.currentNode, word.index);
+        range.setEnd(walker.currentNode, word.index + word[0].length);
+        split += range.getClientRects().length > 1;
+      }
+      return split;
+    }"""
+    with served({"/ui/pictures": state}) as address:
+        assert opened(browser, address, size=PHONE).locator(".remedy code").evaluate(count_split_words) == 0
+
+
+def test_error_axis_ends_at_100_percent(browser: Browser) -> None:
+    choose_ticks = """async value => {
+      const { chooseValueTicks, UNITS } = await import("/ui/chart.js");
+      return chooseValueTicks([value], UNITS.ratio);
+    }"""
+    with served({"/ui/pictures": sample_cluster().dashboard_state()}) as address:
+        page = opened(browser, address)
+        assert [page.evaluate(choose_ticks, value)[-1] for value in (0.6, 0.95, 1)] == [0.6, 1, 1]

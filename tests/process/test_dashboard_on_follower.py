@@ -112,6 +112,9 @@ def test_dashboard_on_follower_limits_host_usage_and_changes_by_user_role_and_st
     for host in state["use"]["hosts"].values():
         assert host["memory"] == os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
         assert 0 < host["memory_used"] < host["memory"], "no task runs, so this must be the host's usage"
+    wait_until(
+        lambda: all(host["disks"] for host in viewer.read_state()["use"]["hosts"].values()), "disks are reported"
+    )
     state = operator.read_state()
     assert ([each["name"] for each in state["services"]], state["use"]["hosts"]) == (["shop_web"], {})
     assert state["leader"] == "alpha"

@@ -103,8 +103,8 @@ class ControlServer:
         """The findings that ``why`` returns."""
         self.issues: tuple[issues.Issue, ...] = ()
         self.metrics: tuple[ServiceMetrics, ...] = ()
-        self.leader_issues: tuple[issues.Issue, ...] = ()
-        """Issues that only the leader knows, which a stale read lacks."""
+        self.leader_issues: tuple[issues.Issue, ...] | None = ()
+        """Issues that only the leader knows, which a stale read lacks. None if the leader is unavailable."""
         self.registry: dict[str, RegistryImage] | None = None
         """Images by name, for managers that resolve images."""
         self._unlock_keys = 1
@@ -166,13 +166,7 @@ class ControlServer:
             ),
         )
         self.register(table, diagnosis.WHY, self._why)
-        self.register(
-            table,
-            issues.LIST_ISSUES,
-            lambda context, request: issues.IssuesReply(
-                issues=self.issues + (() if request.stale else self.leader_issues)
-            ),
-        )
+        self.register(table, issues.LIST_ISSUES, self._list_issues)
         self.register(table, METRICS, lambda context, request: MetricsReply(services=self.metrics))
         self.register(table, RESOLVE, self._resolve_image)
         self.register(table, diagnosis.HISTORY, lambda context, request: diagnosis.HistoryReply())
@@ -501,14 +495,31 @@ class ControlServer:
         finally:
             self._watchers.discard(queue)
 
+    def _list_issues(self, context: Context, request: issues.IssuesRequest) -> issues.IssuesReply:
+        if request.stale:
+            return issues.IssuesReply(issues=self.issues)
+        if self.leader_issues is None:
+            raise Unavailable("the leader is not responding")
+        return issues.IssuesReply(issues=self.issues + self.leader_issues)
+
     def _why(self, context: Context, request: diagnosis.WhyRequest) -> diagnosis.WhyReply:
-        return diagnosis.WhyReply(noun="service", name=request.ref, findings=self.findings)
+        return diagnosis.WhyReply(
+            noun="service",
+            name=request.ref,
+            findings=self.findings,
+            issues=tuple(each for each in self.issues if each.object_id == request.ref),
+        )
 
     async def _open_exec(self, context: Context, request: commands.OpenExec) -> AsyncIterator[commands.ExecOutput]:
         """Serve an exec session that prints a greeting and exits."""
         self.stamps[context.caller.public_key] += 1
         session_id = ExecId(self.ids.new("talk"))
         yield commands.ExecOutput(conversation_id=session_id)
+        if isinstance(request.act, commands.Measure):
+            self.calls["measure"] += 1
+            at = float(self.calls["measure"])
+            sample = commands.Measured(at=at, cpu_s=at / 4, memory_bytes=1 << 20)
+            yield commands.ExecOutput(conversation_id=session_id, measured=sample)
         yield commands.ExecOutput(conversation_id=session_id, pieces=(commands.OutputChunk(data=b"hello"),))
         yield commands.ExecOutput(conversation_id=session_id, done=True, exit_code=0)
 

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from swarmbus import service_spec
 from swarmbus.client import parsing as text
 from swarmbus.kit.messages.control import ServiceStatus
-from swarmbus.kit.messages.host_usage import HostUsage, NodeUsage, TaskUsage
+from swarmbus.kit.messages.host_usage import DiskUsage, HostUsage, NodeUsage, TaskUsage
 from swarmbus.kit.messages.metrics_history import MetricsPoint, ServiceMetrics
 from swarmbus.kit.messages.volumes import LocalVolumeEntry
 from swarmbus.kit.model.ids import LocalVolumeId, NodeId, SecretId, ServiceId, TaskId, build_spec_version_id
@@ -49,12 +49,11 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import NodeState, Reachability, Role, TaskState
-from swarmbus.kit.model.status.health_summary import BAD, PENDING
+from swarmbus.kit.model.status.health_summary import BAD, PENDING, WAIT
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
 from swarmbus.web.core.activity_feed import ActivityFeed
 from swarmbus.web.core.dashboard_state import build_dashboard_state
-from swarmbus.web.core.issues import build_dashboard_issue_fields
 from swarmbus.web.core.metrics_charts import summarize_current_usage
 from swarmbus.web.core.storage_view import NO_STORAGE, StorageObjects
 from swarmbus.web.shell.server import HEADERS
@@ -81,15 +80,16 @@ class SampleCluster:
     tasks: list[Task] = field(default_factory=list)
     specs: list[SpecVersion] = field(default_factory=list)
     data: StorageObjects = NO_STORAGE
+    issues: tuple[Issue, ...] = ()
+    """The issues other than those of nodes that are down and of failing tasks."""
 
     def dashboard_state(self, *, is_whole: bool = True) -> dict[str, Any]:
         """Return the initial state that the dashboard receives."""
         objects = (self.nodes, self.services, self.statuses, self.tasks, self.specs)
-        state = build_dashboard_state(*objects, now=NOW, data=self.data, show_arguments=is_whole)
-        additions = build_dashboard_issue_fields(_issues(state), state)
+        issues = (*_issues(build_dashboard_state(*objects, now=NOW)), *self.issues)
+        state = build_dashboard_state(*objects, now=NOW, issues=issues, data=self.data, show_arguments=is_whole)
         return {
             **state,
-            **additions,
             "now": NOW,
             "news": ActivityFeed().update_and_list_entries(state, NOW),
             "use": self._use(),
@@ -119,6 +119,7 @@ class SampleCluster:
                 host=HostUsage(
                     cpus=8, busy_millicpus=5200 - 1500 * at, memory_bytes=16 << 30, used_memory_bytes=(9 - 2 * at) << 30
                 ),
+                disks=(DiskUsage(path="/var/lib/swarmbus", size_bytes=200 << 30, free_bytes=(120 + 20 * at) << 30),),
             )
             for at, node in enumerate(self.nodes[:3])
         )
@@ -168,13 +169,13 @@ LOG_LINES = ("INFO opening the database", "WARNING no cache yet", "ERROR cannot 
 def _issues(state: dict[str, Any]) -> Iterator[Issue]:
     """Yield the issues that the leader would report for failing services and nodes."""
     for node in state["nodes"]:
-        if node["standing"] == BAD:
+        if node["state"] == "down":
             text = f"node {node['name']} is down ({node['message']})"
             remedy = f"start it again; `swarmctl node rm {node['name']}` if it is permanently lost"
             issue = {"kind": "node", "id": node["id"], "name": node["name"], "severity": BAD}
             yield Issue(**issue, since=node["since"], text=text, remedy=remedy)
     for service in state["services"]:
-        if service["standing"] == BAD:
+        if service["standing"] == WAIT and service["why"]:
             text = (
                 f"service {service['name']} runs {service['running']} of {service['desired']} tasks: {service['why']}"
             )
@@ -220,10 +221,15 @@ def with_details(swarm: SampleCluster, service: str) -> dict[str, Any]:
         {"service": service, "slot": 1, "node": "n1", "stream": "stderr", "time": NOW - 3 + at, "text": text}
         for at, text in enumerate(LOG_LINES)
     ]
+    state = swarm.dashboard_state()
     return {
-        "/ui/pictures": swarm.dashboard_state(),
+        "/ui/pictures": state,
         "/ui/me": {"name": "ana", "role": "admin", "stacks": [], "ends_at": NOW + 90 * 86400},
-        f"/ui/why/{service}": {"findings": [], "last_words": LOG_LINES[-1:]},
+        f"/ui/why/{service}": {
+            "issues": [each for each in state["needs"] if each["id"] == service],
+            "findings": [],
+            "last_words": LOG_LINES[-1:],
+        },
         f"/ui/versions/{service}": [],
         f"/ui/settings/{service}": [{"field": "Environment", "before": "", "after": "DB_DIR=/var/lib/shop"}],
         "/ui/logs": lines,

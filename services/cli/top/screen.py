@@ -25,6 +25,7 @@ from swarmbus.cli.top.view_model import (
     build_service_rows,
     filter_and_sort_services,
     format_cluster_headline,
+    format_issue_lines,
     format_node_line,
 )
 from swarmbus.kit.errors import SwarmError
@@ -76,6 +77,7 @@ class TopApp(App[str]):
     #head { height: 1; }
     .title { color: $text-muted; text-style: bold; height: 1; margin-top: 1; }
     #services { height: 1fr; min-height: 5; }
+    #issues { height: auto; max-height: 30%; }
     #nodes { height: auto; max-height: 25%; }
     #news { height: auto; max-height: 20%; }
     #detail { display: none; height: 50%; border: round $accent; padding: 0 1; }
@@ -106,6 +108,8 @@ class TopApp(App[str]):
 
     def compose(self) -> ComposeResult:
         yield Static("connecting…", id="head")
+        with VerticalScroll(id="issues", can_focus=False):
+            yield Static(id="issue-lines")
         yield Static("SERVICES", classes="title", id="title")
         yield DataTable(id="services", cursor_type="row")
         yield RichLog(id="detail", max_lines=LINES_MAX, wrap=True)
@@ -140,6 +144,8 @@ class TopApp(App[str]):
         band = _BANDS.get(state["verdict"]["standing"])
         head.update(Text(text.plain, "bold white") if band else text)
         head.styles.background = band or "transparent"
+        issues = (_segments_to_rich_text([line]) for line in format_issue_lines(state))
+        self.query_one("#issue-lines", Static).update(Text("\n").join(issues))
         width = max(40, self.size.width - 2)
         grid = [_segments_to_rich_text(format_node_line(state, node, width=width)) for node in state["nodes"]]
         self.query_one("#grid", Static).update(Text("\n").join(grid))

@@ -40,6 +40,14 @@ def format_cluster_headline(dashboard: DashboardState) -> list[StyledTextSegment
     ]
 
 
+def format_issue_lines(dashboard: DashboardState) -> Iterator[StyledTextSegment]:
+    for issue in dashboard["needs"]:
+        prefix, indent = ("  as a result: ", "    ") if issue["effect"] else ("", "  ")
+        yield StyledTextSegment(f"{prefix}{issue['name']}: {issue['text']}", issue["severity"])
+        if issue["mend"]:
+            yield StyledTextSegment(f"{indent}to fix: {issue['mend']}", "faint")
+
+
 def format_node_line(dashboard: DashboardState, node: Mapping[str, Any], *, width: int) -> list[StyledTextSegment]:
     """Return a node's line: name, role, state, used or reserved resources, and the services with tasks on it."""
     state = node["state"] if node["availability"] == "active" else f"{node['state']}, {node['availability']}"
@@ -172,6 +180,7 @@ def _format_task_counts(service: Mapping[str, Any]) -> str:
 def render_as_plain_text(dashboard: DashboardState, *, width: int) -> Iterator[str]:
     """Yield the whole view as plain text, omitting empty columns."""
     yield "".join(segment.text for segment in format_cluster_headline(dashboard))
+    yield from (line.text for line in format_issue_lines(dashboard))
     yield ""
     rows = [[segment.text for segment in row] for row in build_service_rows(dashboard, dashboard["services"])]
     columns = [column for column in range(len(HEADER)) if column < 2 or any(row[column] for row in rows)]
@@ -179,9 +188,5 @@ def render_as_plain_text(dashboard: DashboardState, *, width: int) -> Iterator[s
         [HEADER[column] for column in columns], [[row[column] for column in columns] for row in rows]
     )
     yield ""
-    for problem in dashboard.get("data", ()):
-        yield f"{problem['what']}; to fix: {problem['mend']}"
-    if dashboard.get("data"):
-        yield ""
     for node in dashboard["nodes"]:
         yield "".join(segment.text for segment in format_node_line(dashboard, node, width=width)).rstrip()

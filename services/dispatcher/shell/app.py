@@ -244,11 +244,14 @@ class DispatcherApp:
         return {} if self._term is None else self._term.planning.rejections.get_unexpired(self._clock.wall())
 
     def list_node_usage(self) -> tuple[NodeUsage, ...]:
-        """Return the CPU and memory usage of the nodes. Only the leader has it."""
+        """Return the CPU, memory, and disk usage of the nodes. Only the leader has it."""
         if self._term is None:
             return ()
-        hosts, tasks = self._term.agents.host_usage, self._term.intake.task_usage
-        return tuple(NodeUsage(node_id=node, host=hosts[node], tasks=tasks.get(node)) for node in sorted(hosts))
+        hosts, tasks, disks = self._term.agents.host_usage, self._term.intake.task_usage, self.disks()
+        return tuple(
+            NodeUsage(node_id=node, host=hosts[node], tasks=tasks.get(node), disks=tuple(disks.get(node, ())))
+            for node in sorted(hosts)
+        )
 
     def disks(self) -> Mapping[NodeId, Sequence[session.DiskUsage]]:
         """Return the nodes' disk space. Only the leader has it."""

@@ -1,4 +1,4 @@
-"""Messages for the CPU and memory usage of whole hosts, which nodes report in heartbeats and only the leader retains.
+"""Messages for the resource usage of whole hosts, which nodes report in heartbeats and only the leader retains.
 
 Part of the control API.
 """
@@ -21,6 +21,15 @@ class HostUsage(Value, frozen=True, kw_only=True):
     """The memory that isn't available to new processes. Caches that the kernel can reclaim don't count."""
 
 
+class DiskUsage(Value, frozen=True, kw_only=True):
+    """The capacity of one of a node's disks."""
+
+    path: str
+    """A directory on the disk that the node uses."""
+    size_bytes: int
+    free_bytes: int
+
+
 class TaskUsage(Value, frozen=True, kw_only=True):
     """The total resource usage of a node's running tasks."""
 
@@ -35,10 +44,11 @@ class NodeUsage(Value, frozen=True, kw_only=True):
     host: HostUsage
     tasks: TaskUsage | None = None
     """None if the node doesn't report the usage of its tasks."""
+    disks: tuple[DiskUsage, ...] = ()
 
 
 class NodeUsageRequest(Value, frozen=True, kw_only=True):
-    """Request the CPU and memory usage of each node's host."""
+    """Request the CPU, memory, and disk usage of each node's host."""
 
 
 class NodeUsageList(Value, frozen=True, kw_only=True):

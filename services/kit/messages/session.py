@@ -8,6 +8,7 @@ session ID.
 from __future__ import annotations
 
 from swarmbus.kit.messages.exec import ExecRequest
+from swarmbus.kit.messages.host_usage import DiskUsage as DiskUsage
 from swarmbus.kit.messages.host_usage import HostUsage
 from swarmbus.kit.messages.images import ImageQuestion
 from swarmbus.kit.messages.logs import LogRequest
@@ -90,15 +91,6 @@ class SessionMessage(Value, frozen=True, kw_only=True):
     doomed_volumes: tuple[HeldVolume, ...] = ()
     """Local volumes to delete with their data, unless a task uses them. The node reports when they are deleted."""
     volume_pins: tuple[VolumePin, ...] = ()
-
-
-class DiskUsage(Value, frozen=True, kw_only=True):
-    """The capacity of one of a node's disks."""
-
-    path: str
-    """A directory on the disk that the node uses."""
-    size_bytes: int
-    free_bytes: int
 
 
 class Heartbeat(Value, frozen=True, kw_only=True):

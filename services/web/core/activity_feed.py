@@ -9,8 +9,10 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass, field
+from textwrap import shorten
 
 from swarmbus.kit.model.status.health_summary import BAD, DONE, GOOD, WAIT, format_count, format_occurrence_count
+from swarmbus.kit.model.status.reasons import Reason, ReasonCode, describe_reason
 from swarmbus.spec.json import Json
 
 LINES_MAX = 60
@@ -22,6 +24,7 @@ MERGE_WINDOW_S = 300.0
 """An event that repeats within this time is merged into the same line."""
 SCALING_MERGE_WINDOW_S = 3600.0
 """Autoscaling decisions within this time of each other are merged. It is longer than the default scale-down delay."""
+CAUSE_LENGTH_MAX = 80
 _ROUTINE_STATES = frozenset({"running", "shutdown"})
 _STATE_PHRASES = {
     "running": (GOOD, "started", "started"),
@@ -33,6 +36,16 @@ _STATE_PHRASES = {
     "pending": (WAIT, "is pending", "are pending"),
 }
 """The health and the singular and plural phrases for each task state. Other states are transient and aren't shown."""
+
+
+def summarize_reason(reason: Reason) -> str:
+    """Return a task's reason in a few words. The text of an engine's error is left to the task's own row."""
+    text = describe_reason(reason)
+    if reason.code is ReasonCode.NO_DISK_SPACE:
+        return "not enough disk space"
+    if reason.code is ReasonCode.IMAGE_UNAVAILABLE or len(text) > CAUSE_LENGTH_MAX:
+        return shorten(text.partition(": ")[0], CAUSE_LENGTH_MAX, placeholder="…", break_on_hyphens=False)
+    return text
 
 
 @dataclass(slots=True)
@@ -161,7 +174,7 @@ class ActivityFeed:
             line = self._add_or_merge_entry(task["service"], at, phrases, task["name"])
             if task["state"] == "failed":
                 line.times[task["name"]] = max(line.times[task["name"]], task["attempt"] + 1)
-            line.where, line.why = task["node_name"], task["why"] if phrases[0] != GOOD else ""
+            line.where, line.why = task["node_name"], task["cause"] if phrases[0] != GOOD else ""
 
     def _add_or_merge_entry(self, subject: str, at: float, phrases: tuple[str, str, str], name: str = "") -> _FeedEntry:
         health, singular, plural = phrases

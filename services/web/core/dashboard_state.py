@@ -10,6 +10,8 @@ import shlex
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 
+from msgspec.structs import replace
+
 from swarmbus.kit.messages.control import ServiceStatus
 from swarmbus.kit.model.ids import NodeId, ServiceId, SpecVersionId, build_spec_version_id
 from swarmbus.kit.model.networking.ingress import effective_port
@@ -20,11 +22,14 @@ from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import Reachability
 from swarmbus.kit.model.status import health_summary, node_status_messages
 from swarmbus.kit.model.status.display_text import format_status_message
+from swarmbus.kit.model.status.issues import Issue, group_by_object, summarize_node, summarize_service
+from swarmbus.kit.model.status.legacy_text import get_task_reason
 from swarmbus.kit.model.workloads.canary import can_abort_update, is_canary_task
 from swarmbus.kit.model.workloads.system_tasks import is_system_service
 from swarmbus.spec.json import Json
 from swarmbus.web.core import jobs, scaling_view, storage_view
-from swarmbus.web.core.cluster_health import summarize_cluster_health
+from swarmbus.web.core.activity_feed import summarize_reason
+from swarmbus.web.core.issues import build_headline, list_dashboard_issues
 from swarmbus.web.core.times import sanitize_timestamp
 from swarmbus.web.core.to_docker import get_service_mode_name, get_task_state_name
 
@@ -41,12 +46,13 @@ def build_dashboard_state(
     specs: Iterable[SpecVersion],
     *,
     now: float,
+    issues: Sequence[Issue] = (),
     data: storage_view.StorageObjects = storage_view.NO_STORAGE,
     show_arguments: bool = True,
 ) -> Json:
     """Return the dashboard state, with the least healthy objects first.
 
-    Without ``show_arguments``, command arguments are omitted.
+    Only ``issues`` make an object unhealthy. Without ``show_arguments``, command arguments are omitted.
     """
     all_nodes = tuple(nodes)
     owners = {service.id: service for service in services}
@@ -67,22 +73,25 @@ def build_dashboard_state(
         of_service[task.service_id].append((task, each))
         owner, template = owners.get(task.service_id), build_spec_version_id(task.service_id, task.spec_version)
         each["canary"] = owner is not None and is_canary_task(task, owner, templates.get(template))
-    without_data = {problem.service: problem.what for problem in reversed(data.problems) if problem.tasks}
+    without_data = {problem.service for problem in data.problems if problem.tasks}
+    issues_of = group_by_object(issues)
     managers = [node for node in all_nodes if node.manager_status is not None]
     reserved = _sum_reservations_by_node(visible, templates)
     parts: Json = {
         "leader": next((names[node.id] for node in managers if node.manager_status and node.manager_status.leader), ""),
         "managers": len(managers),
         "reachable": sum(_is_reachable_manager(node) for node in managers),
-        "nodes": _sort_unhealthy_first(_node_to_json(node, names[node.id], reserved[node.id]) for node in all_nodes),
+        "nodes": _sort_unhealthy_first(
+            _node_to_json(node, names[node.id], reserved[node.id], issues_of.get(node.id, ())) for node in all_nodes
+        ),
         "services": _sort_unhealthy_first(
             _service_to_json(
                 service,
                 counts.get(service.id, ServiceStatus(service_id=service.id, desired=0, running=0)),
                 of_service[service.id],
-                errors,
-                without_data.get(service.spec.annotations.name, ""),
+                issues_of.get(service.id, ()),
                 now,
+                lacks_data=service.name in without_data,
                 show_arguments=show_arguments,
             )
             for service in owners.values()
@@ -102,9 +111,14 @@ def build_dashboard_state(
         for each in data.problems
     ]
     is_unsteady = any(health_summary.has_recently_restarted(task, now) for task in visible)
-    state = {**parts, "verdict": summarize_cluster_health(**parts), "unsteady": is_unsteady, "tasks": rows}
-    state |= storage_view.build_storage_view(data, tuple(owners.values()), parts["services"], names)
-    return {**state, "next": jobs.list_upcoming_runs(state["services"], state["volumes"])}
+    state = {**parts, "unsteady": is_unsteady, "tasks": rows}
+    state |= storage_view.build_storage_view(data, tuple(owners.values()), parts["services"], names, issues)
+    state["needs"] = list_dashboard_issues(issues, state)
+    return {
+        **state,
+        "verdict": build_headline(state),
+        "next": jobs.list_upcoming_runs(state["services"], state["volumes"]),
+    }
 
 
 def _sort_unhealthy_first(items: Iterable[Json]) -> list[Json]:
@@ -139,13 +153,15 @@ def _sum_reservations_by_node(
     return total
 
 
-def _node_to_json(node: Node, name: str, reserved: Mapping[str, int]) -> Json:
+def _node_to_json(node: Node, name: str, reserved: Mapping[str, int], issues: Sequence[Issue]) -> Json:
+    health, why = summarize_node(node, issues)
     description = node.description
     resources = description.resources
     return {
         "id": node.id,
         "name": name,
-        "standing": health_summary.compute_node_health(node),
+        "standing": health,
+        "why": format_status_message(why),
         "role": node.role.value,
         "leader": node.manager_status is not None and node.manager_status.leader,
         "unreachable": node.manager_status is not None and not _is_reachable_manager(node),
@@ -169,10 +185,10 @@ def _service_to_json(
     service: Service,
     status: ServiceStatus,
     tasks: Sequence[tuple[Task, Json]],
-    errors: Mapping[health_summary.SlotKey, str],
-    without_data: str,
+    issues: Sequence[Issue],
     now: float,
     *,
+    lacks_data: bool,
     show_arguments: bool,
 ) -> Json:
     spec = service.spec
@@ -180,9 +196,13 @@ def _service_to_json(
     container = spec.task.container
     update = service.update_status
     argv = (*container.command, *container.args) if show_arguments else container.command[:1]
-    own = [health_summary.TaskHealth(each["wanted"], each["standing"], each["why"]) for _, each in tasks]
-    health, why = health_summary.compute_service_health(service, status, own, errors, without_data)
     unsteady = sum(each["state"] == "running" and each["standing"] == health_summary.BAD for _, each in tasks)
+    running = max(0, status.running - unsteady - (status.unknown if lacks_data else 0))
+    health, why = summarize_service(service, replace(status, running=running), issues)
+    if not issues and (
+        starting := [each["why"] for _, each in tasks if each["wanted"] and each["standing"] != health_summary.GOOD]
+    ):
+        health, why = health_summary.WAIT, why or next(filter(None, starting), "")
     return {
         "id": service.id,
         "name": spec.annotations.name,
@@ -191,7 +211,7 @@ def _service_to_json(
         "standing": health,
         "why": format_status_message(why),
         "mode": get_service_mode_name(spec),
-        "running": max(0, status.running - unsteady - (status.unknown if without_data else 0)),
+        "running": running,
         "desired": status.desired,
         "completed": status.completed if isinstance(spec.mode, ReplicatedJob | GlobalJob) else None,
         "runs": container.image or _truncate_text(f"{spec.task.driver}: {shlex.join(argv)}", RUNS_MAX),
@@ -241,6 +261,7 @@ def _task_to_json(
         "standing": health_summary.compute_task_health(task, why, now),
         "wanted": health_summary.should_task_run(task),
         "why": why,
+        "cause": summarize_reason(get_task_reason(task)) if why else "",
         "attempt": task.attempt,
         "since": sanitize_timestamp(task.status.timestamp),
         "created": sanitize_timestamp(task.meta.created_at),

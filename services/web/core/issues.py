@@ -1,127 +1,125 @@
-"""Formats the issues that need attention for the dashboard, each with the object that it links to."""
+"""Presents the leader's issues as the headline and the issue list of the dashboard and ``swarmctl top``.
+
+Invariant: the headline reports a problem exactly if the list has one. The only issues that don't come from the leader
+are the two that it can't report: that there is no leader, and that its list can't be read.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
 from swarmbus.kit.model.status.display_text import format_status_message
-from swarmbus.kit.model.status.health_summary import BAD, RANKS, WARN
+from swarmbus.kit.model.status.health_summary import BAD, DONE, GOOD, RANKS, WAIT, WARN, format_count
 from swarmbus.kit.model.status.issues import Issue, order_by_cause
 from swarmbus.spec.json import Json
-from swarmbus.web.core.cluster_health import format_attention_count
+
+UNREADABLE_ISSUES = Issue(
+    kind="node",
+    id="issues",
+    name="cluster",
+    severity=WARN,
+    text="the leader's list of issues cannot be read, so the cluster may have problems that aren't shown",
+    remedy="run `supervisor doctor` on the leader, and upgrade it if it runs an earlier release",
+)
+_SERVICE_NOUNS = ("service", "job", "system service")
+_KINDS = (("service", "services"), ("node", "nodes"), ("volume", "volumes"))
 
 
-def build_dashboard_issue_fields(issues: Iterable[Issue], state: Json) -> Json:
-    """Return the parts of the dashboard state that depend on issues, which can also concern disks and backups."""
-    issues = tuple(issues)
-    found, verdict = format_issues(issues, state), state["verdict"]
-    found = [*format_issues(_explain_managers(issues, state), state), *found]
-    found += format_issues(_explain_other_warnings(found, state), state)
-    if found and verdict["standing"] not in {BAD, WARN}:
-        # Replace the text, because "all services are healthy" would contradict an issue such as 5xx responses.
-        severity = min((each["severity"] for each in found), key=RANKS.__getitem__)
-        verdict = {**verdict, "standing": severity, "text": format_attention_count(len(found), "issue")}
-    return {
-        "needs": found,
-        "verdict": verdict,
-        "certificates": _add_certificate_warnings(issues, state["certificates"]),
-    }
-
-
-def _explain_managers(issues: Sequence[Issue], state: Json) -> Iterator[Issue]:
-    """Yield the reason for a headline about the leader or unreachable managers, unless an issue gives it."""
+def list_dashboard_issues(issues: Sequence[Issue], state: Json) -> list[Json]:
+    """Return the issue list, which starts with the lack of a leader if there is none."""
     if not state["leader"]:
         text = f"the cluster has no leader, and {state['reachable']} of {state['managers']} managers are reachable"
         remedy = "start the managers that are down, or restore the network between them"
-        yield Issue(kind="node", id="leader", name="cluster", severity=BAD, text=text, remedy=remedy)
-        return
-    reported = {issue.id for issue in issues if issue.kind == "node"}
-    for node in state["nodes"]:
-        if node["unreachable"] and node["standing"] != BAD and node["id"] not in reported:
-            text = "is a manager that the leader cannot reach"
-            yield Issue(kind="node", id=node["id"], name=node["name"], severity=WARN, text=text)
+        issues = (Issue(kind="node", id="leader", name="cluster", severity=BAD, text=text, remedy=remedy), *issues)
+    return format_issues(issues, state)
 
 
-def _explain_other_warnings(found: Sequence[Json], state: Json) -> Iterator[Issue]:
-    """Yield a reason for each object that the headline counts and no issue covers.
-
-    The leader reports some problems only after they have lasted a while, and never reports a volume without a backup.
-    """
-    covered = {each["id"] for each in found}
-    volumes = [each for each in state["volumes"] if each["id"] in covered]
-    covered |= {each["backup"]["job"] for each in volumes if each["backup"]}
-    for node in state["nodes"]:
-        if node["standing"] == BAD and node["id"] not in covered:
-            text = ": ".join(filter(None, (f"is {node['state']}", node["message"])))
-            yield Issue(kind="node", id=node["id"], name=node["name"], severity=BAD, text=text)
-    for service in state["services"]:
-        if service["standing"] in {BAD, WARN} and service["id"] not in covered:
-            name, text = service["name"], service["why"] or f"runs {service['running']} of {service['desired']} tasks"
-            remedy = f"run `swarmctl why {name}`"
-            yield Issue(
-                kind="service", id=service["id"], name=name, severity=service["standing"], text=text, remedy=remedy
-            )
-    texts = {each["text"] for each in found}
-    for number, problem in enumerate(state["data"]):
-        if not problem["waits"] and format_status_message(problem["what"]) not in texts:
-            name, text = problem["volumes"][0], problem["what"]
-            yield Issue(
-                kind="volume", id=f"{name}#{number}", name=name, severity=WARN, text=text, remedy=problem["mend"]
-            )
+def format_issues(issues: Sequence[Issue], state: Json) -> list[Json]:
+    """Format issues, each root cause before its effects. An issue whose object isn't in ``state`` has no link."""
+    kinds = {obj["id"]: kind for kind, name in _KINDS for obj in state[name]}
+    return [
+        {
+            "key": f"{issue.kind}-{issue.id}",
+            "id": (linked := _find_linked_object(issue, state)),
+            "kind": kinds.get(linked, ""),
+            "name": issue.name,
+            "severity": issue.severity,
+            "effect": is_effect,
+            "since": issue.since,
+            "text": format_status_message(issue.short_text),
+            "words": issue.last_log_lines,
+            "mend": issue.remedy,
+        }
+        for issue, is_effect in order_by_cause(issues)
+    ]
 
 
-def _add_certificate_warnings(issues: Iterable[Issue], health: Json) -> Json:
-    """Add expiry warnings from the issues to each certificate's status.
-
-    The dashboard state can't determine expiry itself, because it doesn't include the certificates' contents.
-    """
-    warnings = {issue.id: {"standing": WARN, "why": issue.text} for issue in issues if issue.kind == "certificate"}
-    return {name: {**each, **warnings.get(name.lower(), {})} for name, each in health.items()}
-
-
-def format_issues(issues: Iterable[Issue], state: Json) -> list[Json]:
-    """Format issues for the dashboard, each root cause before its effects.
-
-    An issue whose object isn't in ``state`` has no link.
-    """
+def _find_linked_object(issue: Issue, state: Json) -> str:
+    """Return the ID of the object that an issue links to."""
     found = []
-    for issue, is_effect in order_by_cause(tuple(issues)):
-        kind, obj = _find_linked_object(issue, state)
-        # Remove the object's name from the start of the text, because the dashboard shows the name next to it.
-        prefixes = (f"{noun} {issue.name}{colon} " for noun in ("service", "node") for colon in ("", ":"))
-        found.append(
-            {
-                "key": f"{issue.kind}-{issue.id}",
-                "kind": kind,
-                "id": obj,
-                "name": issue.name,
-                "severity": issue.severity,
-                "effect": is_effect,
-                "since": issue.since,
-                "text": format_status_message(
-                    issue.text.removeprefix(next(filter(issue.text.startswith, prefixes), ""))
-                ),
-                "words": issue.last_log_lines,
-                "mend": issue.remedy,
-            }
-        )
-    return found
+    if issue.kind == "certificate" and not issue.service_id:  # An earlier leader doesn't name the service.
+        found = [each for each in state["services"] if each["certificate"].lower() == issue.id]
+    elif issue.kind == "backup":
+        found = [each for each in state["volumes"] if each["backup"] and each["backup"]["job"] == issue.id]
+    elif issue.kind == "volume":
+        found = [each for each in state["volumes"] if each["name"] == issue.name]
+        found.sort(key=lambda each: not each["kept"])
+    return str(found[0]["id"]) if found else issue.object_id
 
 
-def _find_linked_object(issue: Issue, state: Json) -> tuple[str, str]:
-    """Return the kind and ID of the object that an issue links to."""
-    # For a port or disk issue, the part of the ID before the colon is the ID of its service or node.
-    first = issue.id.partition(":")[0]
-    by_id = {obj["id"]: kind for kind, name in _KINDS for obj in state[name]}
-    if issue.kind == "certificate":
-        first = next((each["id"] for each in state["services"] if each["certificate"].lower() == issue.id), first)
-    if issue.kind == "backup":
-        saved = (each for each in state["volumes"] if each["backup"] and each["backup"]["job"] == issue.id)
-        first = next((each["id"] for each in saved), first)
-    if issue.kind == "volume":
-        named = (each for each in state["volumes"] if each["name"] == issue.name)
-        first = next((each["id"] for each in sorted(named, key=lambda each: not each["kept"])), first)
-    return by_id.get(first, ""), first
+def build_headline(state: Json) -> Json:
+    """Return the severity of the worst issue, a sentence that counts the affected objects, and facts about the cluster.
+
+    Services, jobs, and system services are counted separately, because the dashboard lists them separately.
+    """
+    groups = {
+        "node": [node for node in state["nodes"] if node["standing"] != DONE],
+        **{noun: [each for each in state["services"] if _classify_row(each) == noun] for noun in _SERVICE_NOUNS},
+        "volume": state["volumes"],
+    }
+    services = len(groups["service"])
+    if state["needs"]:
+        health = min((each["severity"] for each in state["needs"]), key=RANKS.__getitem__)
+        text = ", ".join(_describe_issues(state["needs"], groups))
+    elif converging := sum(each["standing"] == WAIT for each in groups["service"]):
+        health, text = WAIT, f"{format_count(converging, 'service')} {'is' if converging == 1 else 'are'} converging"
+    else:
+        texts = {0: "no services yet", 1: "the service is healthy"}
+        health, text = GOOD, texts.get(services, f"all {services} services are healthy")
+    facts = [
+        f"{state['leader']} is the leader" if state["leader"] else "",
+        f"{state['reachable']} of {format_count(state['managers'], 'manager')} reachable",
+        *(format_count(len(groups[noun]), noun) for noun in ("node", "service")),
+        *(format_count(len(groups[noun]), noun) for noun in ("job", "system service") if groups[noun]),
+    ]
+    return {"standing": health, "text": text[:1].upper() + text[1:], "facts": " · ".join(filter(None, facts))}
 
 
-_KINDS = (("service", "services"), ("node", "nodes"), ("volume", "volumes"))
+def _describe_issues(issues: Sequence[Json], groups: dict[str, list[Json]]) -> Iterator[str]:
+    """Yield phrases that together cover every issue. An object counts once, with its worst issue."""
+    severities = {each["id"]: each["severity"] for each in sorted(issues, key=lambda each: -RANKS[each["severity"]])}
+    count = len(severities)
+    if severities.pop("leader", ""):
+        yield "no leader: tasks keep running, but changes are blocked"
+    if severities.pop(UNREADABLE_ISSUES.id, ""):
+        yield "the cluster's health is unknown"
+    for severity in (BAD, WARN):
+        for noun, rows in groups.items():
+            found = [row for row in rows if severities.get(row["id"]) == severity]
+            for row in found:
+                del severities[row["id"]]
+            if found and severity == BAD:
+                how = "down" if all(row.get("state") == "down" for row in found) else "failing"
+                yield f"{len(found)} of {format_count(len(rows), noun)} {'is' if len(found) == 1 else 'are'} {how}"
+            elif found:
+                yield _format_attention_count(len(found), noun)
+    if severities:
+        yield _format_attention_count(len(severities), "issue" if len(severities) == count else "other issue")
+
+
+def _format_attention_count(count: int, noun: str) -> str:
+    return f"{format_count(count, noun)} {'needs' if count == 1 else 'need'} attention"
+
+
+def _classify_row(service: Json) -> str:
+    return "system service" if service["system"] else "job" if service["schedule"] else "service"

@@ -100,6 +100,11 @@ def summarize_current_usage(services: Iterable[ServiceMetrics], nodes: Sequence[
                 "cpus_used": each.host.busy_millicpus / 1000,
                 "memory": each.host.memory_bytes,
                 "memory_used": each.host.used_memory_bytes,
+                "disks": [
+                    {"path": disk.path, "size": disk.size_bytes, "used": disk.size_bytes - disk.free_bytes}
+                    for disk in each.disks
+                    if disk.size_bytes > 0
+                ],
             }
             for each in nodes
             if each.host.cpus > 0 and each.host.memory_bytes > 0

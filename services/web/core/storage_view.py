@@ -19,7 +19,8 @@ from swarmbus.kit.model.objects import CertificateOrder, Config, Secret, Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.status.alerts import ADDRESS_OF
-from swarmbus.kit.model.status.health_summary import BAD, DONE, GOOD, RANKS, WAIT, WARN
+from swarmbus.kit.model.status.health_summary import DONE, GOOD, RANKS, WAIT, WARN
+from swarmbus.kit.model.status.issues import Issue, summarize_issues
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key
 from swarmbus.kit.model.workloads.system_tasks import Backup, classify_system_task, find_system_volume, is_system_volume
 from swarmbus.spec.json import Json
@@ -48,7 +49,11 @@ def list_tls_secret_names(spec: ServiceSpec) -> list[str]:
 
 
 def build_storage_view(
-    storage: StorageObjects, services: Sequence[Service], rows: Iterable[Json], names: Mapping[NodeId, str]
+    storage: StorageObjects,
+    services: Sequence[Service],
+    rows: Iterable[Json],
+    names: Mapping[NodeId, str],
+    issues: Sequence[Issue] = (),
 ) -> Json:
     """Return the storage parts of the dashboard state. ``rows`` has the services in the format of that state."""
     service_rows = {each["id"]: each for each in rows}
@@ -81,7 +86,7 @@ def build_storage_view(
     return {
         "volumes": [
             *_sort_unhealthy_first(
-                _local_volume_to_json(each, storage.problems, jobs, service_rows, names)
+                _local_volume_to_json(each, storage.problems, jobs, service_rows, names, issues)
                 | {"system": is_system_volume(each.volume, system_volumes)}
                 for each in storage.local
             ),
@@ -92,7 +97,7 @@ def build_storage_view(
         "secrets": [_secret_or_config_to_json(each, used["secret", each.name.lower()]) for each in present],
         "configs": [_secret_or_config_to_json(each, used["config", each.name.lower()]) for each in configs],
         "certificates": _build_certificate_statuses(
-            storage, services, {name for some in tls_secrets.values() for name in some}
+            storage, services, {name for some in tls_secrets.values() for name in some}, issues
         ),
     }
 
@@ -118,6 +123,7 @@ def _local_volume_to_json(
     jobs: Iterable[Service],
     service_rows: Mapping[str, Json],
     names: Mapping[NodeId, str],
+    issues: Iterable[Issue],
 ) -> Json:
     volume = entry.volume
     node = names.get(volume.node_id, "")
@@ -129,11 +135,8 @@ def _local_volume_to_json(
     )
     job = next((each for each in jobs if _is_backup_job_for_volume(each, key)), None) if volume.kept else None
     backup = None if job is None else _build_backup_status(job, service_rows.get(job.id), entry.backup_state)
-    health, why, remedy = (DONE if backup is None else GOOD), "", ""
-    if problem is not None:
-        health, why, remedy = (BAD if problem.tasks else WARN), problem.what, problem.remedy
-    elif backup is not None and backup["standing"] in {BAD, WARN}:
-        health, why = WARN, f"the last backup failed: {backup['why']}"
+    own = [each for each in issues if (job and each.object_id == job.id) or (problem and _is_issue_for(each, problem))]
+    health, why = summarize_issues(own) if own else (DONE if backup is None else GOOD, "")
     return {
         "id": volume.id,
         "name": volume.name,
@@ -144,10 +147,15 @@ def _local_volume_to_json(
         "driver": volume.held.engine,
         "used_by": list(entry.used_by),
         "standing": health,
-        "why": why,
-        "mend": remedy,
+        "why": why if problem is None else problem.what,
+        "mend": "" if problem is None else problem.remedy,
         "backup": backup,
     }
+
+
+def _is_issue_for(issue: Issue, problem: VolumeProblem) -> bool:
+    """Return whether an issue reports a volume's problem. If tasks wait for the volume, it is their service's issue."""
+    return (issue.kind, issue.name) == (("service", problem.service) if problem.tasks else ("volume", problem.volume))
 
 
 def is_problem_about_volume(problem: VolumeProblem, name: str, node: str) -> bool:
@@ -189,7 +197,7 @@ def _cluster_volume_to_json(volume: Volume, used_by: Sequence[str]) -> Json:
         "system": False,
         "driver": driver,
         "used_by": list(used_by),
-        "standing": WARN if volume.message else DONE if is_created else WAIT,
+        "standing": DONE if is_created and not volume.message else WAIT,
         "why": volume.message,
         "mend": "",
         "backup": None,
@@ -197,19 +205,20 @@ def _cluster_volume_to_json(volume: Volume, used_by: Sequence[str]) -> Json:
 
 
 def _build_certificate_statuses(
-    storage: StorageObjects, services: Iterable[Service], secret_names: Iterable[str]
+    storage: StorageObjects, services: Iterable[Service], secret_names: Iterable[str], issues: Iterable[Issue]
 ) -> Json:
     """Return the status of the certificate in each TLS secret in use: issued, pending, or failed."""
     secrets_by_name = {each.name.lower(): each for each in storage.secrets if not each.superseded_by}
     orders = {each.secret.lower(): each for each in storage.orders}
     ordered = {secret for service in services for secret in get_acme_hosts_by_secret(service.spec)}
+    warnings = {issue.id: issue.text for issue in issues if issue.kind == "certificate"}
     found: Json = {}
     for name in secret_names:
         secret, order = secrets_by_name.get(name.lower()), orders.get(name.lower())
-        problem = "" if order is None else order.problem
+        warning = warnings.get(name.lower(), "")
         found[name] = {
-            "standing": WARN if problem else GOOD if secret else WAIT,
-            "why": problem,
+            "standing": WARN if warning else GOOD if secret else WAIT,
+            "why": warning or ("" if order is None else order.problem),
             "since": 0 if secret is None else sanitize_timestamp(secret.meta.created_at),
             "renewed": name.lower() in ordered,
         }

@@ -5,8 +5,8 @@ import { create } from "./create.js";
 import { title } from "./lists.js";
 import { overview } from "./overview.js";
 import * as panel from "./panel.js";
-import { usersPage } from "./users_alerts.js";
-import { data, jobs, nodes } from "./views.js";
+import { alertsPage, usersPage } from "./users_alerts.js";
+import { data, jobs, nodes, secretsPage } from "./views.js";
 import { toast } from "./dialogs.js";
 import * as api from "./api.js";
 
@@ -14,7 +14,9 @@ const PAGES = {
   "": ["now", "Overview", overview],
   jobs: ["jobs", "Jobs", jobs],
   data: ["data", "Storage", data],
+  secrets: ["lock", "Secrets", secretsPage],
   nodes: ["nodes", "Nodes", nodes],
+  alerts: ["bell", "Alerts", alertsPage],
   people: ["people", "Users", usersPage],
 };
 const NODE_TOKEN_HINT = ", or the token from `--http-token-file`";
@@ -40,7 +42,7 @@ function renderNav(page) {
     "": worstStatus(services.filter((entry) => !entry.schedule || entry.system)),
     jobs: worstStatus(services.filter((entry) => entry.schedule)),
     data: worstStatus(volumes),
-    nodes: worstStatus(allNodes.filter((entry) => entry.standing === "bad")),
+    nodes: worstStatus(allNodes),
   };
   patch(
     byId("places"),
@@ -241,7 +243,7 @@ async function listen() {
         render();
       });
     try {
-      for await (const part of api.events("/ui/pictures", signal)) {
+      for await (const part of api.events("/ui/pictures?use-tasks=false", signal)) {
         lastEventAt = performance.now();
         showConnectionError("");
         state = { ...state, ...part };

@@ -16,12 +16,16 @@ const formatNumber = (number) =>
 const formatAbove = (number, least) => (number > 0 && number < least ? `<${least}` : formatNumber(number));
 const getBytePower = (bytes) => Math.min(4, Math.floor(Math.log2(Math.max(1, bytes)) / 10));
 
-// `least` is the smallest top of the axis, which stops noise from filling the chart.
+// `least` is the smallest top of the axis, which stops noise from filling the chart. `most` is the largest.
 export const UNITS = {
   number: { least: 1, format: (value) => formatAbove(value, 0.01) },
   count: { least: 1, isWhole: true, format: formatNumber },
   cores: { least: 0.1, format: (value) => formatAbove(Number(value.toFixed(3)), 0.01) },
-  ratio: { least: 0.01, format: (value) => `${formatAbove(round(value * 100, value < 0.1 ? 2 : 3), 0.01)}%` },
+  ratio: {
+    least: 0.01,
+    most: 1,
+    format: (value) => `${formatAbove(round(value * 100, value < 0.1 ? 2 : 3), 0.01)}%`,
+  },
   seconds: {
     least: 0.002,
     format: (value) =>
@@ -39,7 +43,7 @@ export const UNITS = {
 };
 
 // Returns round values from the bottom of the axis to its top. They include zero.
-export function chooseValueTicks(values, { least, isWhole, getBase, digits = [1, 2, 2.5, 3, 4, 5, 10] }) {
+export function chooseValueTicks(values, { least, most, isWhole, getBase, digits = [1, 2, 2.5, 3, 4, 5, 10] }) {
   const low = Math.min(0, ...values),
     high = Math.max(least, ...values),
     base = getBase?.(high) ?? 1;
@@ -49,6 +53,7 @@ export function chooseValueTicks(values, { least, isWhole, getBase, digits = [1,
   const size = sizes.find((entry) => entry >= rough * base * 0.999 && (!isWhole || Number.isInteger(entry))),
     first = Math.floor(low / size + 1e-9);
   const length = Math.ceil(high / size - 1e-9) - first + 1;
+  if ((first + length - 1) * size > most) return [0, most / 2, most];
   return Array.from({ length }, (_, at) => round((first + at) * size, 12));
 }
 

@@ -4,7 +4,7 @@ import { el, statusIcon, withInlineCode } from "./dom.js";
 import { cachedQuery } from "./query_cache.js";
 import { address, link } from "./lists.js";
 import { canEdit, diagnose } from "./api.js";
-import { ago, formatDuration, sentence } from "./format.js";
+import { ago, endSentence, formatDuration, sentence } from "./format.js";
 
 export const section = (name, ...children) => el("section", {}, el("h3", {}, name), ...children);
 
@@ -85,19 +85,20 @@ export function tasks(list, now, isOnNode) {
 
 // -- Diagnostics: findings, last log lines, and remedies
 
-const OUTCOME_PREFIX = "nothing: "; // prefix of a finding that reports a final outcome instead of a wait
 const ID_SUFFIX = /\.[a-z0-9]{25}\b/g,
   KIND_PREFIX = /(?<=^|, )(task|service) /g;
 
-function finding({ about, waits_for: cause, mend: remedy }) {
-  const verb = about.endsWith("others") ? "are waiting" : "is waiting";
-  const text = cause.startsWith(OUTCOME_PREFIX) ? cause.slice(OUTCOME_PREFIX.length) : `${verb} for ${cause}`;
-  return el(
+const reason = (subject, text, remedy, isEffect) =>
+  el(
     "li",
     {},
-    el("p", {}, el("b", {}, about.replace(ID_SUFFIX, "").replace(KIND_PREFIX, "")), ` ${text}.`),
+    el("p", {}, isEffect && "As a result: ", el("b", {}, subject), " ", withInlineCode(endSentence(text))),
     remedy && el("p", { class: "remedy" }, "Suggested fix: ", withInlineCode(remedy)),
   );
+
+function finding({ about, waits_for: cause, outcome, mend: remedy }) {
+  const verb = about.endsWith("others") ? "are waiting" : "is waiting";
+  return reason(about.replace(ID_SUFFIX, "").replace(KIND_PREFIX, ""), outcome || `${verb} for ${cause}`, remedy);
 }
 
 const readDiagnosis = (item, taskVersion) =>
@@ -111,15 +112,20 @@ export function notes(item, taskVersion) {
 }
 
 export function diagnostics(item, taskVersion) {
-  const { findings: all = [], last_words: logLines = [] } = readDiagnosis(item, taskVersion);
+  const { issues = [], findings: all = [], last_words: logLines = [] } = readDiagnosis(item, taskVersion);
   // The progress of a canary release has its own section.
-  const findings = all.filter(({ waits_for: cause }) => !item.canary || !cause.endsWith(item.update));
-  if (!findings.length && !logLines.length) return "";
+  const findings = all.filter((entry) => !entry.in_issue && !(item.canary && entry.waits_for.endsWith(item.update)));
+  if (!issues.length && !findings.length && !logLines.length) return "";
   const color = ["bad", "warn"].includes(item.standing) ? item.standing : "";
   return el(
     "section",
     { class: `reasons ${color}`, "aria-label": "Diagnostics" },
     logLines.length > 0 && [el("h3", {}, "Last log lines"), el("pre", {}, logLines.join("\n"))],
-    el("ul", {}, findings.map(finding)),
+    el(
+      "ul",
+      {},
+      issues.map(({ name, text, mend, effect }) => reason(`${name}:`, text, mend, effect)),
+      findings.map(finding),
+    ),
   );
 }

@@ -219,7 +219,7 @@ function payload(_, state, kind) {
     event.preventDefault();
     const spec = { ...scopedName(name.value.trim(), form.elements.stack?.value), Data: toBase64(value.value) };
     if (await runAction(() => request("POST", `/${kind}s/create`, spec), `Created ${spec.Name}`))
-      location.hash = "#/data";
+      location.hash = "#/secrets";
   };
   return form;
 }

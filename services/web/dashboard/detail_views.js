@@ -1,7 +1,7 @@
 // Detail panels for stacks, tasks, and nodes: status, actions, and tabs.
 
 import { button, el, statusIcon } from "./dom.js";
-import { link, menu, shortName } from "./lists.js";
+import { isNodeInactive, link, menu, shortName } from "./lists.js";
 import { logs } from "./logs.js";
 import { row } from "./overview.js";
 import { propertyList, SHORT_NAME, diagnostics, section, formatTaskAge, tasks } from "./components.js";
@@ -140,7 +140,7 @@ function nodeActions({ id, name, availability, standing: status }) {
 export const node = {
   find: (state, id) => state.nodes.find((entry) => entry.id === id),
   parentPage: () => "nodes",
-  status: (item, { now: at }) => [item.standing, nodeStatus(item, at)],
+  status: (item, { now: at }) => [isNodeInactive(item) ? "done" : item.standing, nodeStatus(item, at)],
   actions: nodeActions,
   views: () => ({ "": "Status" }),
   liveViews: {
@@ -149,7 +149,7 @@ export const node = {
       const role = item.leader ? "manager (leader)" : item.role;
       return [
         diagnostics(item, item.state),
-        item.standing === "good" && el("section", {}, meters(item, state)),
+        item.state === "ready" && el("section", {}, meters(item, state)),
         section(`Tasks (${nodeTasks.length})`, tasks(nodeTasks, state.now, true)),
         section(
           "Host",

@@ -30,9 +30,12 @@ export function field(label, input, hint) {
 export const button = (text, onClick, attributes = {}) =>
   el("button", { type: "button", onclick: onClick, ...attributes }, text);
 
+// Browsers wrap lines after a hyphen, which would split a flag such as --force, so each argument is its own box.
+export const commandWords = (text) => text.split(/(\s+)/).map((part, at) => (at % 2 ? part : el("span", {}, part)));
+
 // Renders text between backticks as inline code.
 export const withInlineCode = (text) =>
-  text.split(/`([^`]+)`/).map((part, at) => (at % 2 ? el("code", { class: "word" }, part) : part));
+  text.split(/`([^`]+)`/).map((part, at) => (at % 2 ? el("code", { class: "word" }, commandWords(part)) : part));
 
 // -- DOM patching. Unchanged elements are reused, which preserves focus, selection, and typed input.
 
@@ -98,6 +101,7 @@ const ICON_PATHS = {
   plus: "M10 4v12M4 10h12",
   close: "M5 5l10 10M15 5L5 15",
   lock: "M5 9h10v7.5H5zM7 9V6.5a3 3 0 0 1 6 0V9",
+  bell: "M3.5 14.5h13L15 12V8A5 5 0 0 0 5 8v4zM8.5 17.5h3",
   go: "M8 5l5 5l-5 5",
   more: "M4.5 10h.01M10 10h.01M15.5 10h.01",
 };

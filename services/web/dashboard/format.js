@@ -43,7 +43,9 @@ export function formatRelativeTime(seconds, now) {
   return days > 0 && days < 7 ? formatShortTime(seconds, now) : day(seconds);
 }
 
-export const sentence = (text) => `${text[0].toUpperCase()}${text.slice(1)}${/[.!?…`]$/.test(text) ? "" : "."}`;
+export const endSentence = (text) => (/[.!?…]$/.test(text) ? text : `${text}.`);
+export const capitalize = (text) => `${text.charAt(0).toUpperCase()}${text.slice(1)}`;
+export const sentence = (text) => `${capitalize(text)}${/[.!?…`]$/.test(text) ? "" : "."}`;
 
 export const ZONE = Intl.DateTimeFormat().resolvedOptions().timeZone || "UTC";
 // Formats a schedule, adding its time zone if it differs from the browser's.

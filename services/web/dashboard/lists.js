@@ -1,6 +1,6 @@
 // Components shared by the list pages: titles, groups, and rows that open a detail panel.
 
-import { button, byId, icon, el, statusIcon } from "./dom.js";
+import { button, byId, commandWords, icon, el, statusIcon } from "./dom.js";
 import { hasRole, me } from "./api.js";
 import { bytes } from "./format.js";
 
@@ -39,6 +39,10 @@ export function formatUsage(service, state) {
 // The usage of a node's whole host. It is undefined for nodes of earlier releases, while the cluster has no leader, and
 // for users who are limited to certain stacks.
 export const hostUsage = (node, state) => state.use.hosts[node.id];
+
+// A paused or drained node stays that way, so its icon doesn't show progress.
+export const isNodeInactive = (node) => node.standing === "wait" && node.state === "ready";
+export const nodeIcon = (node) => (isNodeInactive(node) ? statusIcon("done", "inactive") : statusIcon(node.standing));
 
 // Strips the stack prefix, because the heading already shows the stack name.
 export const shortName = ({ name, stack }) =>
@@ -181,7 +185,7 @@ export const copyBox = (text) =>
   el(
     "div",
     { class: "copy" },
-    el("code", {}, text),
+    el("code", { class: "word" }, commandWords(text)),
     button("Copy", async (event) => {
       const { target } = event;
       await navigator.clipboard?.writeText(text).catch(() => {});

@@ -10,6 +10,7 @@ import {
   group,
   link,
   meter,
+  nodeIcon,
   endpoints,
   shortName,
   filterTerms,
@@ -19,7 +20,7 @@ import {
   formatUsage,
 } from "./lists.js";
 import { hasRole } from "./api.js";
-import { formatSchedule, percent, pluralize, sentence, formatShortTime, formatDuration } from "./format.js";
+import { endSentence, formatSchedule, percent, pluralize, sentence, formatShortTime, formatDuration } from "./format.js";
 
 const MAX_ISSUES = 6; // more would push the services off the screen
 const MAX_EVENTS = 8;
@@ -41,7 +42,7 @@ function issueRow(entry, now) {
         "p",
         {},
         entry.effect && el("span", { class: "faint" }, "As a result: "),
-        withInlineCode(/[.!?…]$/.test(text) ? text : `${text}.`),
+        withInlineCode(endSentence(text)),
       ),
       entry.words && el("code", { class: "words" }, entry.words.split("\n").at(-1)),
       entry.mend && el("p", { class: "remedy" }, withInlineCode(sentence(entry.mend))),
@@ -178,11 +179,11 @@ const nodes = (state) =>
       return el(
         "li",
         { class: `row small${node.name.length > SHORT_NODE_NAME_MAX ? " stacked" : ""}` },
-        statusIcon(node.standing),
+        nodeIcon(node),
         link("node", node.id, node.name, { id: `side-${node.id}` }),
-        host && node.standing === "good"
+        host && status === "ready"
           ? [part("Host CPU", host.cpus_used, host.cpus), part("Host memory", host.memory_used, host.memory)]
-          : el("span", { class: `state ${node.standing}` }, node.standing === "good" ? "usage unknown" : status),
+          : el("span", { class: `state ${node.standing}` }, status === "ready" ? "usage unknown" : status),
       );
     });
 

@@ -11,7 +11,7 @@ import * as api from "./api.js";
 import { metricsTab } from "./metrics.js";
 import { canarySection, confirmAbort, describeScaling, scaleControl } from "./scaling.js";
 import { timeline } from "./timeline.js";
-import { pluralize, formatRelativeTime, formatSchedule, formatDuration } from "./format.js";
+import { capitalize, pluralize, formatRelativeTime, formatSchedule, formatDuration } from "./format.js";
 
 const { hasRole } = api;
 const NOTES_REFRESH_S = 5;
@@ -38,7 +38,7 @@ function website(item, state) {
       good: certificate.renewed
         ? "The certificate renews automatically"
         : "This custom certificate doesn't renew automatically",
-      wait: "The certificate is pending",
+      wait: `The certificate is pending${certificate.why && `: ${certificate.why}`}`,
       warn: certificate.why || "The certificate hasn't been issued yet, or renewal failed",
     }[certificate.standing];
   return section(
@@ -149,7 +149,7 @@ function settings(item, state) {
 function serviceStatus(item, { now: at }) {
   const { schedule, standing: status, why, running, desired, update } = item;
   if (schedule) {
-    if (status === "bad") return [status, why];
+    if (why) return [status, why];
     const next = schedule.next ? `, next run ${formatRelativeTime(schedule.next, at)}` : "";
     return [
       status,
@@ -157,6 +157,7 @@ function serviceStatus(item, { now: at }) {
     ];
   }
   if (item.scaling?.asleep && status === "good") return [status, "Asleep: scaled to zero until there is load"];
+  if (["bad", "warn"].includes(status)) return [status, capitalize(why)];
   const reason = why || (status === "wait" && update);
   return [status, `${running} of ${desired} running${reason ? `: ${reason}` : ""}`];
 }

@@ -163,7 +163,7 @@ function configForm(item) {
 
 const payload = (kind, plural, form) => ({
   find: (state, name) => state[plural].find((entry) => entry.name === name), // each version has its own ID
-  parentPage: () => "data",
+  parentPage: () => "secrets",
   status: (item, { now }) => [
     "",
     `Version ${item.version}${item.updated ? `, created ${ago(now - item.updated)}` : ""}`,

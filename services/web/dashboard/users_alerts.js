@@ -1,4 +1,4 @@
-// The Users page: manages users, their roles, and alerts.
+// The Users and Alerts pages.
 
 import { button, field, el, withInlineCode } from "./dom.js";
 import { cachedQuery } from "./query_cache.js";
@@ -184,7 +184,9 @@ const alertForm = () =>
     el("button", { class: "first" }, "Add and send a test"),
   );
 
-function alerts() {
+export function alertsPage() {
+  if (!hasRole("admin"))
+    return [title("", "Alerts", me.role ? "Only admins can manage alerts." : "Sign in to view alerts.")];
   const result = cachedQuery("alerts", revision, () => request("GET", "/ui/alerts")) ?? [];
   const none = el("li", { class: "none" }, "No alerts yet. Add an email address or the webhook URL of a chat channel.");
   const rows = result.loadError
@@ -192,7 +194,8 @@ function alerts() {
     : result.length
       ? result.map(alertRow)
       : [none];
-  return [group("Alerts", "", ...rows), alertForm()];
+  const subtitle = "An alert sends a notification when an issue lasts, and again when the issue is resolved.";
+  return [title("", "Alerts", subtitle), group("Destinations", "", ...rows), alertForm()];
 }
 
 export function usersPage({ now }) {
@@ -228,6 +231,5 @@ export function usersPage({ now }) {
     ),
     credentialBox(),
     userForm(),
-    alerts(),
   ];
 }

@@ -1,10 +1,23 @@
-// The Jobs, Storage, and Nodes pages. Each page's title is a one-line status summary.
+// The Jobs, Storage, Secrets, and Nodes pages. Each page's title is a one-line status summary.
 
-import { el, statusIcon } from "./dom.js";
+import { el, statusIcon, withInlineCode } from "./dom.js";
 import { cachedQuery } from "./query_cache.js";
-import { copyBox, matchesAll, group, hostUsage, link, meter, filterTerms, title, toolbar } from "./lists.js";
+import {
+  copyBox,
+  matchesAll,
+  group,
+  hostUsage,
+  isNodeInactive,
+  link,
+  meter,
+  nodeIcon,
+  filterTerms,
+  title,
+  toolbar,
+} from "./lists.js";
 import { request, hasRole, me } from "./api.js";
-import { ago, bytes, pluralize, day, formatRelativeTime, percent, formatSchedule, formatDuration } from "./format.js";
+import { ago, bytes, capitalize, pluralize, day, percent } from "./format.js";
+import { formatDuration, formatRelativeTime, formatSchedule } from "./format.js";
 
 // -- Jobs, ordered by next run
 
@@ -31,7 +44,7 @@ function when({ next, runs: [last] }, now) {
 
 // The reason for a warning, on its own line below the row.
 const reason = ({ standing: status, why }) =>
-  ["bad", "warn"].includes(status) && why && el("p", { class: `why ${status}` }, why);
+  ["bad", "warn", "wait"].includes(status) && why && el("p", { class: `why ${status}` }, withInlineCode(why));
 
 const jobRow = (job, now) =>
   el(
@@ -79,7 +92,7 @@ export function jobs(state) {
   ];
 }
 
-// -- Storage: volumes and their backups, secrets, and configs
+// -- Storage (volumes and their backups), and secrets and configs
 
 const usedBy = (names) => (names.length ? `used by ${names.join(", ")}` : "unused");
 
@@ -102,7 +115,7 @@ function volumeRow(volume, now) {
   );
 }
 
-function storageSummary(volumes, secrets, configs) {
+function storageSummary(volumes) {
   const unhealthy = volumes.filter((volume) => ["bad", "warn"].includes(volume.standing));
   if (unhealthy.length)
     return [
@@ -118,18 +131,27 @@ function storageSummary(volumes, secrets, configs) {
       "",
       `${saved.length || "None"} of ${pluralize(pinned.length, "volume")} ${saved.length > 1 ? "are" : "is"} backed up`,
     ];
+  return ["", volumes.length ? "No pinned volumes" : "No volumes yet"];
+}
+
+function filteredGroup(name, list, draw, emptyText, more) {
+  const terms = filterTerms(),
+    found = list.filter((item) => matchesAll(terms, item.name, ...item.used_by));
+  return group(name, more, ...(list.length ? found.map(draw) : [el("li", { class: "none" }, emptyText)]));
+}
+
+export function data({ volumes, now }) {
+  const system = volumes.filter((volume) => volume.system),
+    own = volumes.filter((volume) => !volume.system);
+  const draw = (volume) => volumeRow(volume, now);
   return [
-    "",
-    volumes.length + secrets.length + configs.length ? "No pinned volumes" : "No volumes, secrets, or configs yet",
+    title(...storageSummary(volumes), "Volumes and their backups.", ...toolbar()),
+    filteredGroup("Volumes", own, draw, "A volume is created when a service first mounts it."),
+    system.length > 0 && filteredGroup("System", system, draw),
   ];
 }
 
-export function data(state) {
-  const { volumes, secrets, configs, now } = state,
-    terms = filterTerms();
-  const system = volumes.filter((volume) => volume.system),
-    own = volumes.filter((volume) => !volume.system);
-  const matches = (item) => matchesAll(terms, item.name, ...item.used_by);
+export function secretsPage({ secrets, configs, now }) {
   const payload = (kind) => (item) =>
     el(
       "li",
@@ -138,32 +160,13 @@ export function data(state) {
       el("span", { class: "faint" }, usedBy(item.used_by)),
       el("span", { class: "when" }, item.updated ? `updated ${ago(now - item.updated)}` : ""),
     );
-  const none = (text) => el("li", { class: "none" }, text);
-  const part = (name, list, draw, emptyText, more) =>
-    group(name, hasRole("operator") && more, ...(list.length ? list.filter(matches).map(draw) : [none(emptyText)]));
-  const newLink = (kind) => el("a", { href: `#/new/${kind}`, "aria-label": `New ${kind}` }, "New");
+  const newLink = (kind) =>
+    hasRole("operator") && el("a", { href: `#/new/${kind}`, "aria-label": `New ${kind}` }, "New");
+  const part = (name, kind, list, emptyText) => filteredGroup(name, list, payload(kind), emptyText, newLink(kind));
   return [
-    title(
-      ...storageSummary(volumes, secrets, configs),
-      "Volumes, backups, secrets, and configs for your services.",
-      ...toolbar(),
-    ),
-    part("Volumes", own, (volume) => volumeRow(volume, now), "A volume is created when a service first mounts it."),
-    part(
-      "Secrets",
-      secrets,
-      payload("secret"),
-      "Secrets hold passwords and keys that tasks read as files.",
-      newLink("secret"),
-    ),
-    part(
-      "Configs",
-      configs,
-      payload("config"),
-      "Configs hold files that tasks read, such as nginx.conf.",
-      newLink("config"),
-    ),
-    system.length > 0 && part("System", system, (volume) => volumeRow(volume, now)),
+    title("", `${pluralize(secrets.length, "secret")} and ${pluralize(configs.length, "config")}`, "", ...toolbar()),
+    part("Secrets", "secret", secrets, "Secrets hold passwords and keys that tasks read as files."),
+    part("Configs", "config", configs, "Configs hold files that tasks read, such as nginx.conf."),
   ];
 }
 
@@ -192,17 +195,21 @@ export function meters(node, state) {
       `${bytes(host.memory_used)} of ${bytes(host.memory)}`,
       (node.memory_reserved * node.memory) / host.memory,
     ),
+    host.disks.map(({ path, size, used }) => [
+      meter("Disk", used / size, `${bytes(used)} of ${bytes(size)}`, 0, path),
+      host.disks.length > 1 && el("p", { class: "faint path", "aria-hidden": "true" }, path),
+    ]),
     tasks,
   ];
 }
 
 export function nodeStatus(node, now) {
   const since = node.since ? ` for ${formatDuration(now - node.since)}` : "";
-  if (node.standing === "bad") return `Unreachable${since}`;
+  if (node.why) return capitalize(node.why);
   if (node.standing === "done") return "Down for so long that it isn't expected to return";
   const inactive = { drain: "Drained: runs no tasks", pause: "Paused: accepts no new tasks" }[node.availability];
   if (inactive) return inactive;
-  return node.state === "ready" ? `Ready${since}` : `${node.state[0].toUpperCase()}${node.state.slice(1)}${since}`;
+  return `${capitalize(node.state)}${since}`;
 }
 
 function card(node, tasks, state) {
@@ -224,10 +231,9 @@ function card(node, tasks, state) {
   return el(
     "li",
     { class: `node ${node.standing}` },
-    el("div", { class: "head" }, statusIcon(node.standing), link("node", node.id, node.name), el("span", {}, role)),
-    node.standing === "good"
-      ? meters(node, state)
-      : el("p", { class: node.standing }, `${nodeStatus(node, state.now)}.`),
+    el("div", { class: "head" }, nodeIcon(node), link("node", node.id, node.name), el("span", {}, role)),
+    node.standing !== "good" && el("p", { class: node.standing }, withInlineCode(`${nodeStatus(node, state.now)}.`)),
+    node.state === "ready" && meters(node, state),
     el(
       "p",
       { class: "here" },
@@ -239,19 +245,22 @@ function card(node, tasks, state) {
 }
 
 function nodesSummary(nodes) {
-  const some = (found) => {
+  const some = (found, singular = "is", plural = "are") => {
     const more = found.length > 3 ? ` and ${found.length - 3} more` : "";
     return `${found
       .map((node) => node.name)
       .slice(0, 3)
-      .join(", ")}${more} ${found.length === 1 ? "is" : "are"}`;
+      .join(", ")}${more} ${found.length === 1 ? singular : plural}`;
   };
-  const down = nodes.filter((node) => node.standing === "bad"),
-    upcoming = nodes.filter((node) => node.standing === "wait");
-  if (down.length) return ["bad", `${some(down)} down`];
+  const failing = nodes.filter((node) => node.standing === "bad"),
+    warned = nodes.filter((node) => node.standing === "warn"),
+    upcoming = nodes.filter((node) => node.standing === "wait" && !isNodeInactive(node));
+  if (failing.length)
+    return ["bad", `${some(failing)} ${failing.every((node) => node.state === "down") ? "down" : "failing"}`];
+  if (warned.length) return ["warn", `${some(warned, "needs", "need")} attention`];
   if (upcoming.length)
     return ["wait", `${some(upcoming)} ${upcoming[0].state === "restarting" ? "restarting" : "not ready yet"}`];
-  const [inactive] = nodes.filter((node) => node.standing === "warn");
+  const inactive = nodes.find(isNodeInactive);
   if (inactive) return ["", `${inactive.name} isn't accepting new tasks`];
   if (nodes.length < 3) return ["", nodes.length === 1 ? "One node is ready" : "Both nodes are ready"];
   return ["", `All ${nodes.length} nodes are ready`];

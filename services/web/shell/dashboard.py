@@ -14,6 +14,7 @@ from aiohttp import web
 from swarmbus.client.connection import IN_NAME_OF
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, PermissionDenied, Unimplemented
 from swarmbus.kit.messages.logs import LogLine
+from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.networking.ingress import get_acme_hosts_by_secret
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.status.display_text import format_status_message
@@ -21,6 +22,7 @@ from swarmbus.kit.model.validation.validate import validate_service_spec
 from swarmbus.spec.docker.from_docker import parse_service_spec
 from swarmbus.spec.json import BadRequest, Json, read_object_strictly
 from swarmbus.web.core.errors import make_not_found_error
+from swarmbus.web.core.issues import format_issues
 from swarmbus.web.core.metrics_charts import RANGES_S, build_chart_data
 from swarmbus.web.core.scaling_view import find_stale_request_reason
 from swarmbus.web.core.spec_changes import build_spec_history, describe_change_effects, diff_service_specs
@@ -173,12 +175,15 @@ class DashboardHandlers:
                 "state": each.state,
                 "waits_for": format_status_message(each.waits_for),
                 "mend": each.remedy,
+                "outcome": format_status_message(each.detail) if each.is_final else "",
+                "in_issue": bool(each.issue),
             }
             for each in reply.findings
         ]
         failed = next((each.failed_task for each in reply.findings if each.failed_task), "")
         log_lines = await client.last_log_lines(failed) if failed and self._context.has_write_access(request) else ()
-        return json_response({"findings": findings, "last_words": log_lines, "notes": reply.notes})
+        issues = format_issues(reply.issues, {"services": (), "nodes": (), "volumes": ()})
+        return json_response({"issues": issues, "findings": findings, "last_words": log_lines, "notes": reply.notes})
 
     async def logs(self, request: web.Request) -> web.StreamResponse:
         services, tasks = (tuple(request.query.getall(noun, ())) for noun in ("service", "task"))
@@ -191,7 +196,7 @@ class DashboardHandlers:
             await get_by_ref("service", ref, client.services.get)
         for ref in tasks:
             await get_by_ref("task", ref, client.tasks.get)
-        batches = client.log_batches(services=services, tasks=tasks, follow=True, tail=LOG_LINES)
+        batches = client.log_batches(services=services, tasks=tasks, follow=True, tail=LOG_LINES, include_removed=True)
         response = _create_sse_response()
         async with self._streams.open(request, response), aclosing(batches):
             await response.prepare(request)
@@ -206,11 +211,15 @@ class DashboardHandlers:
         response = _create_sse_response()
         client, clock = self._context.client, self._context.clock
         usage = self._usage_readers.setdefault(IN_NAME_OF.get(), UsageReader(client, clock))
-        states = stream_dashboard_state(
-            client, clock, usage, show_sensitive=self._context.has_write_access(request), with_issues=True
-        )
+        states = stream_dashboard_state(client, clock, usage, show_sensitive=self._context.has_write_access(request))
+        running: set[TaskId] = set()
         async with self._streams.open(request, response), aclosing(states):
             async for state in states:
+                if request.query.get("use-tasks") != "false":  # The dashboard itself doesn't show a task's usage.
+                    if "tasks" in state:
+                        running = {task["id"] for task in state["tasks"] if task["state"] == "running"}
+                    self._streams.owner.spawn("measure tasks", usage.measure_tasks(running))
+                    state["use"] = {**state["use"], "tasks": usage.tasks}
                 if not response.prepared:
                     await response.prepare(request)
                 await response.write(f"data: {json.dumps(state)}\n\n".encode())

@@ -8,12 +8,13 @@ from contextlib import suppress
 from swarmbus.client.client import Client, watcher
 from swarmbus.kit.errors import Unimplemented
 from swarmbus.kit.messages.volumes import LocalVolumeEntry
+from swarmbus.kit.model.status.health_summary import GOOD
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.spec.json import Json
 from swarmbus.web.core.activity_feed import ActivityFeed
 from swarmbus.web.core.dashboard_state import TASKS_MAX, build_dashboard_state
-from swarmbus.web.core.issues import build_dashboard_issue_fields
+from swarmbus.web.core.issues import UNREADABLE_ISSUES, list_dashboard_issues
 from swarmbus.web.core.storage_view import StorageObjects
 from swarmbus.web.shell.leader_reads import read_from_leader
 from swarmbus.web.shell.usage_reader import INTERVAL_S, UsageReader
@@ -23,7 +24,7 @@ SETTLE_S = 0.15
 PACE_S = 1.0
 """The maximum interval between updates while changes are continuous."""
 ISSUES_INTERVAL_S = 14.0
-"""How often issues are read while the store doesn't change. A full disk or 5xx responses don't change the store."""
+"""How often a healthy cluster's issues are read while the store doesn't change, as with 5xx responses."""
 _TABLES = ("node", "service", "task", "cluster", "secret", "config", "volume")
 """The store tables to watch, limited to those that leaders of every release support.
 
@@ -31,25 +32,27 @@ Local volumes aren't listed, but a change to one also changes its service or tas
 """
 
 
-async def read_dashboard_state(client: Client, now: float, *, show_sensitive: bool = True) -> Json:
+async def read_dashboard_state(
+    client: Client, now: float, *, show_sensitive: bool = True, with_logs: bool = False
+) -> Json:
     """Return the current dashboard state. This also works without a leader."""
     nodes, services = await client.nodes.list(stale=True), await client.services.list(stale=True)
     tasks = await client.tasks.list_with_specs(stale=True, limit=TASKS_MAX)
     statuses = await client.services.statuses(stale=True) if services else ()
     data = await _fetch_storage_objects(client)
-    return build_dashboard_state(
-        nodes, services, statuses, tasks.tasks, tasks.specs, now=now, data=data, show_arguments=show_sensitive
-    )
+    has_leader = any(node.manager_status is not None and node.manager_status.leader for node in nodes)
+    issues = await _fetch_issues(client, has_leader=has_leader, with_logs=with_logs)
+    objects = (nodes, services, statuses, tasks.tasks, tasks.specs)
+    return build_dashboard_state(*objects, now=now, issues=issues, data=data, show_arguments=show_sensitive)
 
 
-async def _fetch_cluster_issues(client: Client, state: Json, *, with_logs: bool) -> tuple[Issue, ...]:
+async def _fetch_issues(client: Client, *, has_leader: bool, with_logs: bool) -> tuple[Issue, ...]:
     """Return the leader's issues, or else this manager's, which lack those about disks, ports, and 5xx responses."""
-    try:
-        issues = await read_from_leader(client.issues.list()) if state["leader"] else None
-        if issues is None:
-            issues = await client.issues.list(stale=True)
-    except Unimplemented:  # A manager of an older release doesn't report issues.
-        return ()
+    issues = await read_from_leader(client.issues.list()) if has_leader else None
+    if issues is None:
+        issues = (UNREADABLE_ISSUES,) if has_leader else ()
+        with suppress(Unimplemented):  # A manager of an older release doesn't report issues.
+            issues += await client.issues.list(stale=True)
     return await client.issues.add_logs(issues) if with_logs else issues
 
 
@@ -68,9 +71,9 @@ async def _fetch_storage_objects(client: Client) -> StorageObjects:
 
 
 async def stream_dashboard_state(
-    client: Client, clock: Clock, usage: UsageReader, *, show_sensitive: bool = True, with_issues: bool = False
+    client: Client, clock: Clock, usage: UsageReader, *, show_sensitive: bool = True
 ) -> AsyncGenerator[Json, None]:
-    """Yield the full dashboard state now and after each change. Between changes, yield usage and issues.
+    """Yield the full dashboard state now and after each change of the store or the issues. In between, yield usage.
 
     A partial update has only the changed keys, and the client merges it into its current state. Raises a SwarmError if
     the cluster stops responding.
@@ -80,30 +83,21 @@ async def stream_dashboard_state(
         await changes.next()
         while True:
             now = clock.wall()
-            state = await read_dashboard_state(client, now, show_sensitive=show_sensitive)
-            has_leader = bool(state["leader"])
-            with_logs, issues_read_at = show_sensitive and not is_first, clock.monotonic()
-            issues = await _fetch_cluster_issues(client, state, with_logs=with_logs) if with_issues else ()
+            with_logs = show_sensitive and not is_first
+            state = await read_dashboard_state(client, now, show_sensitive=show_sensitive, with_logs=with_logs)
+            has_leader, issues_read_at = bool(state["leader"]), clock.monotonic()
             activity = feed.update_and_list_entries(state, now)
-            yield {
-                **state,
-                **build_dashboard_issue_fields(issues, state),
-                "now": now,
-                "news": activity,
-                "use": await usage.read(has_leader=has_leader),
-            }
-            # Send the logs of failed tasks separately the first time, so that fetching them doesn't delay the first
-            # update.
-            if is_first and show_sensitive and issues:
-                yield build_dashboard_issue_fields(await client.issues.add_logs(issues), state)
+            yield {**state, "now": now, "news": activity, "use": await usage.read(has_leader=has_leader)}
             is_first = False
+            if show_sensitive and not with_logs and state["needs"]:
+                continue  # The first update doesn't wait for the logs of failed tasks, so send them now.
             while await changes.next(timeout_s=INTERVAL_S) is None and not state["unsteady"]:
-                update: Json = {"now": clock.wall(), "use": await usage.read(has_leader=has_leader)}
-                if with_issues and clock.monotonic() - issues_read_at >= ISSUES_INTERVAL_S:
+                if state["verdict"]["standing"] != GOOD or clock.monotonic() - issues_read_at >= ISSUES_INTERVAL_S:
                     issues_read_at = clock.monotonic()
-                    issues = await _fetch_cluster_issues(client, state, with_logs=show_sensitive)
-                    update |= build_dashboard_issue_fields(issues, state)
-                yield update
+                    issues = await _fetch_issues(client, has_leader=has_leader, with_logs=show_sensitive)
+                    if list_dashboard_issues(issues, state) != state["needs"]:
+                        break
+                yield {"now": clock.wall(), "use": await usage.read(has_leader=has_leader)}
             latest = clock.monotonic() + PACE_S
             while clock.monotonic() < latest and await changes.next(timeout_s=SETTLE_S) is not None:
                 continue

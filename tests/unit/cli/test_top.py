@@ -23,9 +23,13 @@ def test_plain_text_lists_problems_first() -> None:
     assert lines[0].startswith(
         "1 of 4 nodes is down, 2 of 5 services are failing  alpha is the leader · 3 of 3 managers reachable"
     )
-    assert lines[3].split()[:2] == ["report", "0/4"]
-    assert lines[3].endswith("no node can run it: insufficient memory on 3 nodes")
-    assert lines[4].endswith("failed 21 times: exit code 1")
+    assert lines[1:3] == [
+        "delta: is down (heartbeat failure)",
+        "  to fix: start it again; `swarmctl node rm delta` if it is permanently lost",
+    ]
+    assert lines[7].split()[:2] == ["report", "0/4"]
+    assert lines[7].endswith("no node can run it: insufficient memory on 3 nodes")
+    assert lines[8].endswith("failed 21 times: exit code 1")
     assert any(line.startswith("delta            worker  down") for line in lines)
 
 
@@ -133,6 +137,7 @@ def test_screen_shows_failures_first_and_merges_partial_updates() -> None:
         head = screen.query_one("#head", Static).content
         assert "2 of 5 services are failing" in str(head)
         assert (head.style, head.spans) == ("bold white", []), "the heading must be readable on a red background"
+        assert "to fix: start it again" in str(screen.query_one("#issue-lines", Static).content)
         assert first_name(screen) == "report"
         assert screen.query_one(DataTable).row_count == len(FEW)
         assert "shop_db: 3 tasks failed, 63 times in total: exit code 1" in str(

@@ -20,6 +20,7 @@ def task(
         "standing": status,
         "attempt": attempt,
         "why": why,
+        "cause": why,
         **location,
     }
 

@@ -17,6 +17,8 @@ from swarmbus.kit.model.objects import ManagerStatus, Node, NodeStatus, Service,
 from swarmbus.kit.model.specs import Annotations, NodeSpec, ReplicatedJob
 from swarmbus.kit.model.states import Availability, NodeState, Reachability, TaskState, UpdateState
 from swarmbus.kit.model.status.health_summary import PENDING, STEADY_S
+from swarmbus.kit.model.status.issues import Issue
+from swarmbus.web.core.activity_feed import ActivityFeed
 from swarmbus.web.core.dashboard_state import RUNS_MAX, build_dashboard_state
 from swarmbus.web.core.storage_view import StorageObjects
 
@@ -41,10 +43,12 @@ def task(
     )
 
 
-def drawn(*tasks: Task, service: Service = WEB, desired: int = 1, **counts: int) -> dict[str, Any]:
+def drawn(
+    *tasks: Task, service: Service = WEB, desired: int = 1, issues: tuple[Issue, ...] = (), **counts: int
+) -> dict[str, Any]:
     running = sum(each.status.state is TaskState.RUNNING for each in tasks)
     status = ServiceStatus(service_id=WEB.id, desired=desired, running=running, **counts)
-    return build_dashboard_state((), (service,), (status,), tasks, (), now=NOW)
+    return build_dashboard_state((), (service,), (status,), tasks, (), now=NOW, issues=issues)
 
 
 def reasons(*tasks: Task) -> dict[str, str]:
@@ -75,12 +79,9 @@ def test_restarting_task_reports_previous_failures() -> None:
 
 
 UNPLACED = "no suitable node (insufficient memory on 2 nodes)"
-STOPPED = UpdateStatus(state=UpdateState.PAUSED, message="too many failures")
 ROLLED_BACK = UpdateStatus(state=UpdateState.ROLLBACK_COMPLETED, message="rollback completed")
-AUTO_ROLLED_BACK = replace(
-    ROLLED_BACK,
-    message="rollback completed, due to failure or early termination of task u3dh (web.1 on n2): exit code 3",
-)
+FAILING = Issue(kind="service", id=WEB.id, name="web", severity="bad", text="service web runs 0 of 1 task")
+STOPPED = Issue(kind="update", id=WEB.id, name="web", severity="warn", text="service web: too many failures")
 UPDATING = UpdateStatus(state=UpdateState.UPDATING, message="update in progress")
 
 
@@ -90,13 +91,12 @@ UPDATING = UpdateStatus(state=UpdateState.UPDATING, message="update in progress"
         ("good", "", [task("c", TaskState.RUNNING)], {}),
         ("wait", "", [task("c", TaskState.STARTING)], {}),
         ("wait", "", [], {}),
-        ("bad", "failed 2 times: exit code 3", [task("c", TaskState.READY, attempt=2), SECOND, FIRST], {}),
-        ("bad", "failed 2 times: exit code 3", [task("c", TaskState.RUNNING, attempt=2, ago=1), SECOND, FIRST], {}),
+        ("wait", "failed 2 times: exit code 3", [task("c", TaskState.READY, attempt=2), SECOND, FIRST], {}),
+        ("wait", "failed 2 times: exit code 3", [task("c", TaskState.RUNNING, attempt=2, ago=1), SECOND, FIRST], {}),
         ("good", "", [task("c", TaskState.RUNNING, attempt=2, ago=STEADY_S), SECOND, FIRST], {}),
-        ("bad", "exit code 3; it will not be restarted", [SECOND], {}),
-        ("warn", "its tasks have exited; it will not be restarted", [task("c", TaskState.COMPLETE)], {}),
+        ("bad", "runs 0 of 1 task", [SECOND], {"issues": (STOPPED, FAILING)}),
         (
-            "bad",
+            "wait",
             "no node can run it: insufficient memory on 2 nodes",
             [task("c", TaskState.PENDING, message=PENDING, error=UNPLACED)],
             {},
@@ -104,27 +104,16 @@ UPDATING = UpdateStatus(state=UpdateState.UPDATING, message="update in progress"
         ("wait", "", [task("c", TaskState.PENDING, message=PENDING)], {}),
         ("wait", "waiting for service db", [task("c", TaskState.NEW, message="waiting for service db")], {}),
         ("good", "", [], {"desired": 0}),
-        ("warn", "too many failures", [task("c", TaskState.RUNNING)], {"service": replace(WEB, update_status=STOPPED)}),
+        ("warn", "too many failures", [task("c", TaskState.RUNNING)], {"issues": (STOPPED,)}),
         ("good", "", [task("c", TaskState.RUNNING)], {"service": replace(WEB, update_status=ROLLED_BACK)}),
-        (
-            "warn",
-            "the last update was rolled back because web.1 on n2 failed: exit code 3",
-            [task("c", TaskState.RUNNING)],
-            {"service": replace(WEB, update_status=AUTO_ROLLED_BACK)},
-        ),
-        (
-            "wait",
-            "update in progress",
-            [task("c", TaskState.RUNNING)],
-            {"service": replace(WEB, update_status=UPDATING)},
-        ),
+        ("wait", "", [task("c", TaskState.RUNNING)], {"service": replace(WEB, update_status=UPDATING)}),
         ("wait", "the node is not responding for 1 of its tasks", [task("c", TaskState.RUNNING)], {"unknown": 1}),
         ("good", "", [task("c", TaskState.COMPLETE)], {"service": JOB, "completed": 1}),
         ("wait", "", [task("c", TaskState.RUNNING)], {"service": JOB}),
-        ("bad", "failed 2 times: exit code 3", [task("c", TaskState.READY, attempt=2), SECOND], {"service": JOB}),
+        ("wait", "failed 2 times: exit code 3", [task("c", TaskState.READY, attempt=2), SECOND], {"service": JOB}),
     ],
 )
-def test_service_status_is_derived_from_tasks(
+def test_service_status_is_derived_from_issues_and_progress(
     expected_status: str, why: str, tasks: list[Task], more: dict[str, Any]
 ) -> None:
     (entry,) = drawn(*tasks, **more)["services"]
@@ -137,14 +126,17 @@ def test_restarted_task_counts_as_running_only_when_stable() -> None:
         assert entry["running"] == running
 
 
-def test_failure_reason_is_deduplicated_across_attempts() -> None:
-    again = [replace(task(str(slot), TaskState.READY, attempt=slot), slot=slot) for slot in (1, 2)]
-    ended = [replace(SECOND, id=TaskId(f"e{slot}"), slot=slot) for slot in (1, 2)]
-    (entry,) = drawn(*again, *ended, desired=2)["services"]
-    assert entry["why"] == "failed 2 times: exit code 3"
-    more = [replace(each, attempt=8 + each.slot) for each in again]
-    (entry,) = drawn(*more, *ended, desired=2)["services"]
-    assert entry["why"] == "failed 10 times: exit code 3"
+@pytest.mark.parametrize(
+    ("error", "cause"),
+    [
+        ("task: non-zero exit (3)", "exit code 3"),
+        ("cannot pull image shop:2: manifest for shop:2 not found: manifest unknown", "cannot pull image shop:2"),
+        ("cannot start the container: " + "failed to create shim task: " * 3, "cannot start the container"),
+    ],
+)
+def test_activity_feed_shortens_task_errors(error: str, cause: str) -> None:
+    [line] = ActivityFeed().update_and_list_entries(drawn(task("a", TaskState.FAILED, error=error)), NOW)
+    assert line["text"] == f"web.1 failed: {cause}"
 
 
 def node(name: str, state: NodeState = NodeState.READY, *, leads: bool | None = None, **status: Any) -> Node:
@@ -181,8 +173,8 @@ LEADER = node("a", leads=True)
         (
             [LEADER, node("b", NodeState.UNKNOWN, leads=False), node("d", leads=False)],
             [task("c", TaskState.RUNNING)],
-            "warn",
-            "1 of 3 managers is unreachable",
+            "bad",
+            "1 of 3 nodes is failing",
         ),
         ([LEADER, node("b", NodeState.DOWN, archived=True)], [task("c", TaskState.RUNNING)], "good", None),
         (
@@ -198,7 +190,10 @@ def test_health_summary_reflects_nodes_and_tasks(
 ) -> None:
     running = sum(each.status.state is TaskState.RUNNING for each in tasks)
     status = ServiceStatus(service_id=WEB.id, desired=1, running=running)
-    verdict = build_dashboard_state(nodes, (WEB,), (status,), tasks, (), now=NOW)["verdict"]
+    absent = (each for each in nodes if each.status.state is not NodeState.READY and not each.status.archived)
+    issues = [Issue(kind="node", id=each.id, name=each.name, severity="bad", text="is absent") for each in absent]
+    issues += [FAILING] if SECOND in tasks else []
+    verdict = build_dashboard_state(nodes, (WEB,), (status,), tasks, (), now=NOW, issues=issues)["verdict"]
     assert verdict["standing"] == expected_status
     assert text is None or verdict["text"] == text
 
@@ -208,7 +203,9 @@ def test_services_sort_by_severity_then_natural_order() -> None:
     services = [Service(id=ServiceId(name), spec=service_spec(name, command=["x"])) for name in names]
     failed = replace(SECOND, service_id=ServiceId("broken"))
     statuses = [ServiceStatus(service_id=each.id, desired=1, running=each.id != "broken") for each in services]
-    entries = build_dashboard_state((), services, statuses, (failed,), (), now=NOW)["services"]
+    entries = build_dashboard_state(
+        (), services, statuses, (failed,), (), now=NOW, issues=(replace(FAILING, id="broken"),)
+    )["services"]
     assert [each["name"] for each in entries] == ["broken", "all", "job-2", "job-10"]
 
 
@@ -230,15 +227,26 @@ def test_unavailable_volume_is_shown_as_failure_only_when_service_needs_it() -> 
     waits = VolumeProblem(volume="data", node="n2", what="web.1 waits", remedy="go", service="web", tasks=("web.1",))
     idle = VolumeProblem(volume="old", node="n2", what="volume old is away", remedy="look")
     status = ServiceStatus(service_id=WEB.id, desired=1, running=1, unknown=1)
+    issues = (
+        replace(FAILING, text=waits.what),
+        Issue(kind="volume", id="old@n2", name="old", severity="warn", text=idle.what, remedy=idle.remedy),
+    )
     seen = build_dashboard_state(
-        (), (WEB,), (status,), (task("c", TaskState.RUNNING),), (), now=NOW, data=StorageObjects(problems=(waits, idle))
+        (),
+        (WEB,),
+        (status,),
+        (task("c", TaskState.RUNNING),),
+        (),
+        now=NOW,
+        issues=issues,
+        data=StorageObjects(problems=(waits, idle)),
     )
     [web] = seen["services"]
     assert (web["standing"], web["why"], web["running"]) == ("bad", "web.1 waits", 0)
     assert "1 service is failing" in seen["verdict"]["text"].replace("1 of ", "")
-    assert "1 volume needs attention" in seen["verdict"]["text"]
+    assert "1 other issue needs attention" in seen["verdict"]["text"]
     assert seen["data"] == [
         {"what": "web.1 waits", "mend": "go", "waits": True, "volumes": ["data"], "service": "web"},
         {"what": "volume old is away", "mend": "look", "waits": False, "volumes": ["old"], "service": ""},
     ]
-    assert "volume old is away; to fix: look" in render_as_plain_text(seen, width=80)
+    assert "old: volume old is away\n  to fix: look" in "\n".join(render_as_plain_text(seen, width=80))

@@ -40,7 +40,6 @@ from swarmbus.kit.model.status.alerts import ADDRESS_OF
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
 from swarmbus.web.core.dashboard_state import build_dashboard_state
-from swarmbus.web.core.issues import build_dashboard_issue_fields
 from swarmbus.web.core.issues import format_issues as shown_needs
 from swarmbus.web.core.storage_view import StorageObjects
 
@@ -68,8 +67,8 @@ def secret(name: str, number: int = 1, newer: str = "") -> Secret:
     )
 
 
-def seen(*services: Service, **storage: Any) -> dict[str, Any]:
-    return build_dashboard_state((NODE,), services, (), (), (), now=NOW, data=StorageObjects(**storage))
+def seen(*services: Service, issues: tuple[Issue, ...] = (), **storage: Any) -> dict[str, Any]:
+    return build_dashboard_state((NODE,), services, (), (), (), now=NOW, issues=issues, data=StorageObjects(**storage))
 
 
 def test_secret_is_listed_once_with_its_services() -> None:
@@ -88,7 +87,8 @@ def test_secret_is_listed_once_with_its_services() -> None:
     [
         ({}, "wait"),
         ({"secrets": (secret("shop.example.org"),)}, "good"),
-        ({"orders": (CertificateOrder(secret="shop.example.org", names=(), problem="no such name"),)}, "warn"),
+        ({"orders": (CertificateOrder(secret="shop.example.org", names=(), problem="no such name"),)}, "wait"),
+        ({"issues": (Issue(kind="certificate", id="shop.example.org", name="", severity="bad", text="no"),)}, "warn"),
     ],
 )
 def test_certificate_status_is_issued_pending_or_failed(storage: dict[str, Any], status: str) -> None:
@@ -117,10 +117,21 @@ def test_volume_view_lists_backups_and_next_scheduled_backup() -> None:
 def test_volume_view_includes_problem_and_suggested_fix() -> None:
     bare = VolumeProblem(volume="data", node="", what="never backed up: data (db.1)", remedy="back it up")
     [volume] = seen(local=(VOLUME,), problems=(bare,))["volumes"]
-    assert (volume["standing"], volume["why"], volume["mend"]) == ("warn", bare.what, "back it up")
-    waits = VolumeProblem(volume="data, logs", node="alpha", what="db.1 waits", remedy="go", tasks=("db.1",))
-    [volume] = seen(local=(VOLUME,), problems=(waits,))["volumes"]
+    assert (volume["standing"], volume["why"], volume["mend"]) == ("done", bare.what, "back it up")
+    issue = Issue(kind="volume", id="data@", name="data", severity="warn", text=bare.what)
+    result = seen(local=(VOLUME,), problems=(bare,), issues=(issue,))
+    assert result["volumes"][0]["standing"] == "warn"
+    assert result["verdict"]["text"].endswith(", 1 volume needs attention")
+    waits = VolumeProblem(volume="data, logs", node="alpha", what="db.1 waits", service="db", tasks=("db.1",))
+    issue = Issue(kind="service", id="db", name="db", severity="bad", text=waits.what)
+    [volume] = seen(local=(VOLUME,), problems=(waits,), issues=(issue,))["volumes"]
     assert (volume["standing"], volume["why"]) == ("bad", "db.1 waits")
+
+
+def test_volume_has_issue_of_its_backup() -> None:
+    overdue = Issue(kind="backup", id="job", name="data", severity="warn", text="the backup of data is overdue")
+    [volume] = seen(backup(), local=(VOLUME,), issues=(overdue,))["volumes"]
+    assert (volume["standing"], volume["why"]) == ("warn", overdue.text)
 
 
 @pytest.mark.parametrize(
@@ -149,20 +160,7 @@ def test_issue_links_to_affected_object(issue: tuple[str, ...], opens: tuple[str
 
 
 def test_expiring_certificate_has_warning_status() -> None:
-    state = {**seen(SHOP), "verdict": {"standing": "good", "text": ""}}
-    [name] = state["certificates"]
+    [name] = seen(SHOP)["certificates"]
     expired = Issue(kind="certificate", id=name.lower(), name=name, severity="bad", text="it ran out")
-    [result] = build_dashboard_issue_fields((expired,), state)["certificates"].values()
+    [result] = seen(SHOP, issues=(expired,))["certificates"].values()
     assert (result["standing"], result["why"]) == ("warn", "it ran out")
-
-
-def test_health_summary_mentions_issues_when_no_service_fails() -> None:
-    full = Issue(kind="disk", id="n:/", name="alpha", severity="bad", text="a disk runs full")
-    state = {**seen(), "leader": "alpha", "verdict": {"standing": "good", "text": "All 2 services are healthy"}}
-    assert build_dashboard_issue_fields((full,), state)["verdict"] == {
-        "standing": "bad",
-        "text": "1 issue needs attention",
-    }
-    state["verdict"] = {"standing": "bad", "text": "1 of 2 services is failing"}
-    assert build_dashboard_issue_fields((full,), state)["verdict"] == state["verdict"]
-    assert build_dashboard_issue_fields((), state) == {"needs": [], "verdict": state["verdict"], "certificates": {}}

@@ -1,34 +1,68 @@
-"""Every warning in the dashboard's headline has a reason below it, and root causes come first."""
+"""The dashboard's headline, issue list, and icons agree, because all of them present the leader's issues."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from swarmbus.kit.messages.volumes import VolumeProblem
+import pytest
+
 from swarmbus.kit.model.status.issues import Issue
-from swarmbus.web.core.issues import build_dashboard_issue_fields
-from swarmbus.web.core.storage_view import StorageObjects
-from tests.support.sample_cluster import sample_cluster
+from swarmbus.web.core.dashboard_state import build_dashboard_state
+from swarmbus.web.core.issues import UNREADABLE_ISSUES, list_dashboard_issues
+from tests.support.sample_cluster import NOW, sample_cluster
+
+ERRORS = Issue(kind="service", id="s0", name="shop_web", severity="bad", text="service shop_web has 100% errors")
+ROLLBACK = Issue(kind="update", id="s0", name="shop_web", severity="warn", text="service shop_web: rolled back")
+DISK = Issue(kind="disk", id="n1:/", name="beta", severity="warn", text="node beta is low on disk space")
+ENGINE = Issue(kind="node", id="n2", name="gamma", severity="bad", text="node gamma cannot reach Docker")
+QUORUM = Issue(kind="node", id="quorum", name="quorum", severity="warn", text="one more failure loses the quorum")
 
 
 def list_reasons(state: dict[str, Any], *issues: Issue) -> list[tuple[str, str]]:
-    return [(each["name"], each["text"]) for each in build_dashboard_issue_fields(issues, state)["needs"]]
+    return [(each["name"], each["text"]) for each in list_dashboard_issues(issues, state)]
 
 
-def test_dashboard_shows_reasons_for_failures_before_leader_reports_issues() -> None:
-    reasons = list_reasons(sample_cluster(failing=True).dashboard_state())
-    assert [name for name, _ in reasons] == ["delta", "report", "shop_db"]
-    assert "insufficient memory" in dict(reasons)["report"]
+def list_unhealthy(state: dict[str, Any]) -> dict[str, tuple[str, str]]:
+    rows = (*state["nodes"], *state["services"])
+    return {row["name"]: (row["standing"], row["why"]) for row in rows if row["standing"] in {"bad", "warn"}}
 
 
-def test_volume_warning_is_listed_only_once() -> None:
-    swarm, text = sample_cluster(), "never backed up: data (db.1)"
-    swarm.data = StorageObjects(problems=(VolumeProblem(volume="data", node="", what=text),))
+@pytest.mark.parametrize(
+    ("issues", "level", "headline", "unhealthy"),
+    [
+        ((), "good", "All 5 services are healthy", {}),
+        ((ROLLBACK, ERRORS), "bad", "1 of 5 services is failing", {"shop_web": ("bad", "has 100% errors")}),
+        (
+            (ROLLBACK, DISK),
+            "warn",
+            "1 node needs attention, 1 service needs attention",
+            {"shop_web": ("warn", "rolled back"), "beta": ("warn", "is low on disk space")},
+        ),
+        (
+            (ENGINE, QUORUM),
+            "bad",
+            "1 of 4 nodes is failing, 1 other issue needs attention",
+            {"gamma": ("bad", "cannot reach Docker")},
+        ),
+        ((QUORUM,), "warn", "1 issue needs attention", {}),
+        ((UNREADABLE_ISSUES,), "warn", "The cluster's health is unknown", {}),
+    ],
+)
+def test_headline_and_icons_cover_every_issue(
+    issues: tuple[Issue, ...], level: str, headline: str, unhealthy: dict[str, tuple[str, str]]
+) -> None:
+    swarm = sample_cluster()
+    swarm.issues = issues
     state = swarm.dashboard_state()
-    assert (state["verdict"]["text"], list_reasons(state)) == ("1 volume needs attention", [("data", text)])
-    assert list_reasons(state, Issue(kind="volume", id="data@", name="data", severity="warn", text=text)) == [
-        ("data", text)
-    ]
+    assert (state["verdict"]["standing"], state["verdict"]["text"]) == (level, headline)
+    assert (len(state["needs"]), list_unhealthy(state)) == (len(issues), unhealthy)
+
+
+def test_dashboard_shows_failures_as_progress_until_leader_reports_issues() -> None:
+    swarm = sample_cluster(failing=True)
+    state = build_dashboard_state(swarm.nodes, swarm.services, swarm.statuses, swarm.tasks, swarm.specs, now=NOW)
+    assert (state["verdict"]["text"], state["needs"], list_unhealthy(state)) == ("2 services are converging", [], {})
+    assert "insufficient memory" in state["services"][0]["why"]
 
 
 def test_dashboard_lists_missing_leader_as_first_warning_reason() -> None:
@@ -39,5 +73,5 @@ def test_dashboard_lists_missing_leader_as_first_warning_reason() -> None:
 def test_root_cause_precedes_its_effects() -> None:
     effect = Issue(kind="service", id="s0", name="shop_web", severity="bad", text="waits", caused_by="node:n1")
     cause = Issue(kind="node", id="n1", name="beta", severity="bad", text="is down")
-    found = build_dashboard_issue_fields((effect, cause), sample_cluster().dashboard_state())["needs"]
+    found = list_dashboard_issues((effect, cause), sample_cluster().dashboard_state())
     assert [(each["name"], each["effect"]) for each in found] == [("beta", False), ("shop_web", True)]
