@@ -7,7 +7,7 @@ The bus converts an error to an ERROR frame, and back to the same class on the o
 from __future__ import annotations
 
 from collections.abc import Iterable
-from enum import IntEnum
+from enum import IntEnum, StrEnum
 from typing import ClassVar, Self
 
 import msgspec
@@ -30,6 +30,15 @@ class Code(IntEnum):
     UNAVAILABLE = 14
     DATA_LOSS = 15
     UNAUTHENTICATED = 16
+
+
+class ErrorReason(StrEnum):
+    """Distinguishes errors that have the same code."""
+
+    TIMED_OUT = "timed-out"
+    """A call on the bus exceeded its deadline."""
+    DUPLICATE_IDENTITY = "duplicate-identity"
+    """Another host is connected with this node's identity."""
 
 
 class Problem(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,6 +73,8 @@ class Details(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The minimum delay before a retry."""
     maybe_executed: bool = False
     """Whether the call may have taken effect."""
+    reason: str = ""
+    """An ``ErrorReason``, as a string so that later releases can add values. Use ``legacy_text.has_error_reason``."""
 
 
 NO_DETAILS = Details()

@@ -7,6 +7,8 @@ from signal import SIGKILL
 from typing import NewType
 
 from swarmbus.kit.model.objects import PortStatus, SavedVolume
+from swarmbus.kit.model.status.legacy_text import format_reason
+from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 
 Handle = NewType("Handle", bytes)
 """Opaque data, at most 4 KiB, that lets a driver find a started task again. It is stored before RUNNING is reported."""
@@ -50,10 +52,12 @@ class Exit:
         if self.message:
             return self.message
         if self.oom:
-            return "task: killed for exceeding its memory limit"
+            return format_reason(Reason(code=ReasonCode.OUT_OF_MEMORY))
         if self.signal is not None:
             return f"task: killed by signal {self.signal}"
-        return "task: exit status unknown" if self.code is None else f"task: non-zero exit ({self.code})"
+        if self.code is None:
+            return "task: exit status unknown"
+        return format_reason(Reason(code=ReasonCode.EXITED, exit_code=self.code))
 
 
 def exit_from_code(code: int, *, oom_killed: bool, finished_at: float, message: str = "") -> Exit:

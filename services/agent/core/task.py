@@ -454,6 +454,7 @@ class TaskStateMachine:
             timestamp=max(now.wall, status.timestamp),
             message=message,
             error=error,
+            reason=None,
             exit_code=status.exit_code if end is None else end.status,
             saved=status.saved if end is None else end.saved,
         )
@@ -464,7 +465,7 @@ class TaskStateMachine:
     ) -> list[Action]:
         """Update the status without a state transition, and report it only if it changed."""
         status = _add_runtime_info_to_status(self.status, observed)
-        status = msgspec.structs.replace(status, message=message or status.message, error=error)
+        status = msgspec.structs.replace(status, message=message or status.message, error=error, reason=None)
         if status == self.status and observed is NOT_OBSERVED:
             return []
         self.status = msgspec.structs.replace(status, timestamp=max(now.wall, status.timestamp))

@@ -75,6 +75,8 @@ from swarmbus.kit.messages.logs import LogOptions
 from swarmbus.kit.model.networking.engine_names import to_engine_network_name
 from swarmbus.kit.model.specs import FileTarget
 from swarmbus.kit.model.states import LogStream, MountType, PublishMode
+from swarmbus.kit.model.status.legacy_text import format_reason
+from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 from swarmbus.kit.runtime.host.resolver import read_search_domains
 
@@ -562,7 +564,8 @@ class DockerController:
         except Temporary:
             raise
         except (DriverError, NotFound, ValueError) as error:
-            raise build_prepare_error(f"cannot pull image {image}: {error}") from error
+            reason = Reason(code=ReasonCode.IMAGE_UNAVAILABLE, subject=image, detail=str(error))
+            raise build_prepare_error(format_reason(reason)) from error
 
     async def _volume_mismatch_note(self) -> str:
         """Return a status message that lists existing volumes whose settings differ from those in the task's mounts.

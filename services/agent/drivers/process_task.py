@@ -92,6 +92,8 @@ from swarmbus.kit.messages.logs import LogOptions
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.specs import Mount
 from swarmbus.kit.model.states import MountType, PublishMode
+from swarmbus.kit.model.status.legacy_text import format_reason
+from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 from swarmbus.kit.model.validation.secret_variables import find_secret_env_templates
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.runtime.files import make_directory, write_atomic
@@ -600,8 +602,10 @@ def exit_status(info: TaskInfo) -> Exit:
         killed = end.oom and end.signal == SIGKILL
         return Exit(signal=end.signal, oom=killed, finished_at=end.at, message=end.message)
     message = end.message
-    if end.code == LAUNCH_FAILED:
-        message = f"task: non-zero exit ({LAUNCH_FAILED}); check its log to see whether the command started"
-    elif end.code == NOT_FOUND:
-        message = f"task: non-zero exit ({NOT_FOUND}), which usually means that a command was not found; check its log"
+    hints = {
+        LAUNCH_FAILED: "; check its log to see whether the command started",
+        NOT_FOUND: ", which usually means that a command was not found; check its log",
+    }
+    if end.code in hints:
+        message = format_reason(Reason(code=ReasonCode.EXITED, exit_code=end.code, detail=hints[end.code]))
     return exit_from_code(end.code, oom_killed=end.oom, finished_at=end.at, message=message)

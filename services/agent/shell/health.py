@@ -31,6 +31,8 @@ from swarmbus.agent.drivers.api import (
 from swarmbus.agent.shell.port_locator import PortLocator
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.specs import ContainerSpec
+from swarmbus.kit.model.status.legacy_text import format_reason
+from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.tasks import TaskOwner
 
@@ -78,7 +80,7 @@ class HealthCheckRunner:
         if reason:
             on_stop()
             end = await _stop_task_and_wait(controller, container)
-            raise Failed(f"never healthy: {reason}", end)
+            raise Failed(format_reason(Reason(code=ReasonCode.NEVER_HEALTHY, detail=reason)), end)
 
     async def wait_for_exit(
         self, controller: Controller, container: ContainerSpec, on_stop: Callable[[], None] = lambda: None

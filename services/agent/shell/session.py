@@ -52,6 +52,7 @@ from swarmbus.kit.bus.session import ManagerLink
 from swarmbus.kit.errors import (
     DeadlineExceeded,
     Distrusted,
+    ErrorReason,
     InvalidArgument,
     NotFound,
     PermissionDenied,
@@ -66,7 +67,8 @@ from swarmbus.kit.messages.supervise import NodeReport, ShutdownNotice
 from swarmbus.kit.model.ids import SessionId
 from swarmbus.kit.model.objects import Node, NodeDescription
 from swarmbus.kit.model.states import IssuanceState
-from swarmbus.kit.model.status.node_status_messages import DUPLICATE_NODE_HINT, TWO_MACHINES, has_duplicate_identity
+from swarmbus.kit.model.status.legacy_text import has_error_reason
+from swarmbus.kit.model.status.node_status_messages import DUPLICATE_NODE_HINT, has_duplicate_identity
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 
@@ -289,7 +291,7 @@ class _SessionAttempt:
             await self._report_to_link(error)
             if isinstance(error, Distrusted):
                 await self._session._runtime.node.report_node(NodeReport(distrusts=True))
-            if str(error).startswith(TWO_MACHINES):
+            if has_error_reason(error, ErrorReason.DUPLICATE_IDENTITY):
                 await self._session.report_duplicate_node_identity(str(error))
             rejected = self._is_unknown_node_error(error)
             if rejected:

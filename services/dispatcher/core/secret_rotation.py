@@ -24,6 +24,8 @@ from swarmbus.kit.model.objects import Config, Object, Secret, Service, SpecVers
 from swarmbus.kit.model.security.secret_fingerprints import with_rejected_fingerprint
 from swarmbus.kit.model.specs import ConfigSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.states import UpdateState
+from swarmbus.kit.model.status.legacy_text import with_update_reason
+from swarmbus.kit.model.status.reasons import ReasonCode, UpdateReason
 from swarmbus.kit.model.validation.validate import validate_config_spec, validate_secret_spec
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
@@ -78,25 +80,25 @@ def replace_volume_secret(volume: Volume, old: set[str], new: SecretId) -> Volum
     return replace(volume, spec=replace(volume.spec, secrets=secrets))
 
 
-def rotation_rollback_writes(view: StoreView, failed: Service, message_prefix: str, now: float) -> tuple[Object, ...]:
+def rotation_rollback_writes(view: StoreView, failed: Service, now: float) -> tuple[Object, ...]:
     """Return the writes that undo a rotation when a service rolls back to its previous spec.
 
     There are none if the spec had other changes as well, because the cause of the failure is then unknown.
     """
-    return tuple(_build_rollback_writes(view, SECRETS, failed, message_prefix, now)) or tuple(
-        _build_rollback_writes(view, CONFIGS, failed, message_prefix, now)
+    return tuple(_build_rollback_writes(view, SECRETS, failed, now)) or tuple(
+        _build_rollback_writes(view, CONFIGS, failed, now)
     )
 
 
 def _build_rollback_writes(
-    view: StoreView, kind: SecretOrConfigKind[PayloadT], failed: Service, message_prefix: str, now: float
+    view: StoreView, kind: SecretOrConfigKind[PayloadT], failed: Service, now: float
 ) -> Iterator[Object]:
     rotation = _find_rotation(view, kind, failed)
     if rotation is None:
         return
     readers = (each for each in view.services.values() if rotation[0].id in kind.used_by(each.spec))
     if may_revert_rotation(view, failed, kind.noun, rotation[0].name, readers):
-        yield from _revert_version(view, kind, failed, *rotation, message_prefix=message_prefix, now=now)
+        yield from _revert_version(view, kind, failed, *rotation, now=now)
 
 
 def _find_rotation(
@@ -128,7 +130,6 @@ def _revert_version(
     new: PayloadT,
     old: PayloadT,
     *,
-    message_prefix: str,
     now: float,
 ) -> Iterator[Object]:
     """Yield the writes that make the old version current again and move all users off the new one."""
@@ -144,16 +145,17 @@ def _revert_version(
             replace_volume_secret(volume, {new.id}, SecretId(old.id))
             for volume in find_volumes_using_secrets(view, {new.id})
         )
-    message = f"{message_prefix}because service {failed.name} failed to start with version {new.number} of {kind.noun} {old.name}"
+    detail = f"service {failed.name} failed to start with version {new.number} of {kind.noun} {old.name}"
+    reason = UpdateReason(code=ReasonCode.ROTATION_FAILED, detail=detail)
     for service in view.services.values():
         if service.id != failed.id and new.id in kind.used_by(service.spec):
             yield from _service_rollback_writes(
-                view, service, kind.replace_version_references(service.spec, {new.id}, old.id), message, now
+                view, service, kind.replace_version_references(service.spec, {new.id}, old.id), reason, now
             )
 
 
 def _service_rollback_writes(
-    view: StoreView, service: Service, spec: ServiceSpec, message: str, now: float
+    view: StoreView, service: Service, spec: ServiceSpec, reason: UpdateReason, now: float
 ) -> Iterable[Object]:
     """Return the writes that roll a service back to this spec. Tasks with that spec may still be running."""
     before = service.previous_spec
@@ -168,7 +170,7 @@ def _service_rollback_writes(
         spec.endpoint,
         spec.annotations,
     )
-    status = UpdateStatus(state=UpdateState.ROLLBACK_STARTED, started_at=now, message=message)
+    status = with_update_reason(UpdateStatus(state=UpdateState.ROLLBACK_STARTED, started_at=now), reason)
     fresh = replace(
         service,
         spec=spec,

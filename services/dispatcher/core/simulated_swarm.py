@@ -148,7 +148,9 @@ class SimulatedSwarm:
                 self.report_volumes(node)
                 acted = True
             updates = [
-                StatusUpdate(task_id=task.id, status=replace(task.status, state=state, message=state.name.lower()))
+                StatusUpdate(
+                    task_id=task.id, status=replace(task.status, state=state, message=state.name.lower(), reason=None)
+                )
                 for task in self.state.tasks_of_node(node).values()
                 if (state := self._next_task_state(task)) is not None
             ]

@@ -129,7 +129,7 @@ def with_desired_state(task: Task, desired: TaskState, reason: str = "") -> Task
 
 def with_task_state(task: Task, state: TaskState, now: float, message: str, error: str = "") -> Task:
     """Return the task with a status that the dispatcher sets itself."""
-    status = replace(task.status, state=state, timestamp=now, message=message, error=error, applied_at=now)
+    status = replace(task.status, state=state, timestamp=now, message=message, error=error, reason=None, applied_at=now)
     return replace(task, status=status)
 
 

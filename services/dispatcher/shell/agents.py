@@ -40,7 +40,9 @@ from swarmbus.kit.model.ids import NodeId, SessionId
 from swarmbus.kit.model.objects import ManagerPeer, Node, Service, Task
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.status.legacy_text import format_reason
 from swarmbus.kit.model.status.node_status_messages import DUPLICATE_NODE_HINT, TWO_MACHINES, has_duplicate_identity
+from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
 from swarmbus.kit.model.validation.validate_ingress import is_ip_address
 from swarmbus.kit.runtime.clock import Clock
@@ -207,7 +209,7 @@ class AgentStreams:
             addresses = " and ".join(sorted({address for address in (known.status.addr, addr) if address}))
             if not has_duplicate_identity(known):
                 self._log.error(TWO_MACHINES, twice=node, places=addresses, remedy=DUPLICATE_NODE_HINT)
-            message = f"{TWO_MACHINES}: {addresses}"
+            message = format_reason(Reason(code=ReasonCode.DUPLICATE_IDENTITY, detail=addresses))
             await self._watcher.store_node_update(node, NodeUpdate(state=NodeState.READY, message=message))
 
     async def handle_heartbeat(self, context: Context, request: Heartbeat) -> HeartbeatReply:

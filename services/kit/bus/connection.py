@@ -25,6 +25,7 @@ from swarmbus.kit.errors import (
     Cancelled,
     DeadlineExceeded,
     Details,
+    ErrorReason,
     InvalidArgument,
     ResourceExhausted,
     SwarmError,
@@ -41,6 +42,7 @@ RequestT = TypeVar("RequestT", bound=Value)
 ReplyT = TypeVar("ReplyT", bound=Value)
 ItemT = TypeVar("ItemT", bound=Value)
 DecodedT = TypeVar("DecodedT")
+_TIMED_OUT = Details(maybe_executed=True, reason=ErrorReason.TIMED_OUT)
 
 
 class Connection(Channel):
@@ -117,7 +119,7 @@ class Connection(Channel):
                     scope.reschedule(min(self._loop.time() + timeout_s, last))
             return join_parts(received)
         except TimeoutError:
-            raise DeadlineExceeded(f"{method.name} took too long", MAYBE_EXECUTED) from None
+            raise DeadlineExceeded(f"{method.name} took too long", _TIMED_OUT) from None
 
     async def call_raw(self, name: str, body: bytes, *, timeout_s: float | None, meta: Meta | None = None) -> bytes:
         """Make a call with an encoded body, for proxies. ``timeout_s=None`` sets no deadline."""
@@ -267,7 +269,7 @@ class Connection(Channel):
 
     def _on_call_timeout(self, call: int, name: str) -> None:
         self._send(frames.Cancel(call))
-        self._deliver_result(call, DeadlineExceeded(f"{name} took too long", MAYBE_EXECUTED))
+        self._deliver_result(call, DeadlineExceeded(f"{name} took too long", _TIMED_OUT))
 
     def _on_frame(self, frame: frames.Frame) -> None:
         match frame:

@@ -26,6 +26,7 @@ from swarmbus.kit.errors import (
     Cancelled,
     DeadlineExceeded,
     Details,
+    ErrorReason,
     Internal,
     InvalidArgument,
     PermissionDenied,
@@ -285,7 +286,7 @@ class ServerConnection(Channel):
         self._stop_handler(work)
 
     def _on_request_deadline(self, work: _ActiveRequest, name: str) -> None:
-        details = MAYBE_EXECUTED if work.started else NO_DETAILS
+        details = Details(maybe_executed=work.started, reason=ErrorReason.TIMED_OUT)
         self._finish_with_error(work, DeadlineExceeded(f"{name} took too long", details))
         self._stop_handler(work)
 

@@ -53,7 +53,7 @@ from swarmbus.kit.model.states import (
     TaskState,
     UpdateState,
 )
-from swarmbus.kit.model.status.reasons import Reason, UpdateReason
+from swarmbus.kit.model.status.reasons import Reason, ReasonCode, UpdateReason
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
 from swarmbus.kit.model.storage.volumes import Publication, VolumeDriverNode, VolumeInfo, VolumeSpec, VolumeUse
 from swarmbus.kit.model.value import Value
@@ -310,6 +310,8 @@ class TaskStatus(Value, frozen=True, kw_only=True):
 
         Another node might have space.
         """
+        if self.reason is not None:
+            return self.reason.code is ReasonCode.NO_DISK_SPACE
         return self.state is TaskState.REJECTED and self.message == NO_DISK_SPACE_MESSAGE
 
 

@@ -18,7 +18,8 @@ from swarmbus.client.convergence import Progress, Stage
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import TaskState, UpdateState
-from swarmbus.kit.model.workloads.canary import CANARY_FAILED
+from swarmbus.kit.model.status.legacy_text import get_status_reason, get_update_reason, parse_task_error
+from swarmbus.kit.model.status.reasons import NO_REASON, ReasonCode, UpdateReason, describe_reason
 from swarmbus.operations.context import Context
 from swarmbus.operations.stack.app_detection import PORT_HINT
 from swarmbus.operations.stack.http_check import HttpResult
@@ -31,11 +32,6 @@ JOB_LINES: Final = 50
 UNRESPONSIVE_S: Final = 8.0
 """If an application doesn't respond within this time, it may be listening on the wrong port."""
 FAILURES_MAX: Final = 3
-_UNHEALTHY: Final = "never healthy"
-"""The prefix of the agent's error for a task that never passed its health check.
-
-The agent has already waited a long time before it reports this error, so one occurrence fails the deployment.
-"""
 _COMMAND_NOT_FOUND: Final = 127
 """The exit code of a shell that can't find a program."""
 _COLORS: Final = re.compile(r"\x1b\[[0-9;]*m")
@@ -100,7 +96,9 @@ class ServiceStartupMonitor:
             if before == slot.task_id or not slot.reason:
                 continue
             self._failures[slot_key] += 1
-            if self._failures[slot_key] >= self._failures_max or slot.reason.startswith(_UNHEALTHY):
+            # The agent waits a long time for a task to become healthy, so one such failure is enough.
+            was_never_healthy = parse_task_error(slot.reason).code is ReasonCode.NEVER_HEALTHY
+            if self._failures[slot_key] >= self._failures_max or was_never_healthy:
                 self.failed_task = before
                 raise FailedPrecondition(f"{progress.name} failed to start: {slot.reason}")
 
@@ -119,17 +117,18 @@ class ServiceStartupMonitor:
         is_rolled_back = (
             service.update_status is not None and service.update_status.state is UpdateState.ROLLBACK_COMPLETED
         )
+        update = UpdateReason() if service.update_status is None else get_update_reason(service.update_status)
         try:
             task = (await self._context.client.tasks.get(task_id)).task
         except NotFound:  # The task was removed in the meantime.
-            reason = self.last.message
+            reason, cause = self.last.message, NO_REASON
         else:
-            reason = await _describe_task_exit(self._context, name, task)
-        if CANARY_FAILED in self.last.message and reason != self.last.message:
-            reason = f"{self.last.message[self.last.message.index(CANARY_FAILED) :]}; {reason}"
+            reason, cause = await _describe_task_exit(self._context, name, task), get_status_reason(task.status)
+            if update.code is ReasonCode.CANARY_FAILED:
+                reason = f"{update.detail}; {reason}"
         error = StartupFailed(f"{name}: {'rolled back' if is_rolled_back else 'failed'}: {reason}")
         await _add_log_lines(self._context, error, task_id, JOB_LINES if self.last.job else LINES)
-        if self._needs_port and _UNHEALTHY in reason:
+        if self._needs_port and cause.code is ReasonCode.NEVER_HEALTHY:
             error.add_note(f"  hint: {PORT_HINT}")
         error.add_note(f"  hint: run `swarmctl logs {task_id}` for the full output")
         if is_rolled_back:
@@ -178,8 +177,7 @@ def _describe_exit(task: Task) -> str:
             f"exited with code {status.exit_code}: a program was not found; add it to the application's dependencies, "
             "or install it on the nodes"
         )
-    if "non-zero exit" in status.error or not status.error:
+    reason = get_status_reason(status)
+    if reason.code is ReasonCode.EXITED or not status.error:
         return f"exited with code {status.exit_code}"
-    if status.error.startswith(_UNHEALTHY):
-        return f"was {status.error}"
-    return f"failed: {status.error}"
+    return f"was {describe_reason(reason)}" if reason.code is ReasonCode.NEVER_HEALTHY else f"failed: {status.error}"

@@ -26,7 +26,8 @@ from swarmbus.kit.model.objects import (
 from swarmbus.kit.model.security.secret_fingerprints import without_fingerprints
 from swarmbus.kit.model.specs import GlobalJob, Replicated, ServiceSpec
 from swarmbus.kit.model.states import NodeState, PublishMode, Reachability, Role, TaskState, UpdateState
-from swarmbus.kit.model.workloads.canary import CANARY_FAILED
+from swarmbus.kit.model.status.legacy_text import get_update_reason
+from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.workloads.scaling import get_canary_status, get_desired_replicas
 from swarmbus.spec.docker import to_docker
 from swarmbus.spec.json import Json, omit_empty_values, seconds_to_nanoseconds
@@ -142,7 +143,7 @@ def is_awaiting_canary_result(service: Service, now: float) -> bool:
     if update is None or get_canary_status(service) is not None:
         return update is not None
     is_rollback = update.state in {UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_COMPLETED}
-    had_canary = bool(service.spec.update.canary) or CANARY_FAILED in update.message
+    had_canary = bool(service.spec.update.canary) or get_update_reason(update).code is ReasonCode.CANARY_FAILED
     return is_rollback and had_canary and abs(now - service.meta.updated_at) < ROLLBACK_NOTICE_S
 
 

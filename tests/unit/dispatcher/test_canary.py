@@ -8,7 +8,6 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.control.secrets_configs import create_secret_or_config, rotate_secret_or_config
 from swarmbus.dispatcher.core.control.services import compute_service_status, update_service
 from swarmbus.dispatcher.core.orchestrator.rebalance import find_best_task_moves
-from swarmbus.dispatcher.core.orchestrator.rolling_update import WAITING
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
 from swarmbus.dispatcher.core.secret_rotation import SECRETS
 from swarmbus.dispatcher.core.tasks import CANARY_ENDED_REASON, is_task_active
@@ -43,6 +42,7 @@ from swarmbus.kit.model.states import (
     TaskState,
     UpdateState,
 )
+from swarmbus.kit.model.status.legacy_text import get_update_reason
 from swarmbus.kit.model.workloads.canary import count_canary_tasks, is_waiting_for_promotion
 from swarmbus.kit.model.workloads.scaling import with_autoscale
 from swarmbus.kit.state.transaction import build_remove_op, build_update_op
@@ -394,7 +394,7 @@ def test_canary_without_capacity_waits_and_stops_no_stable_task(fields: dict[str
     swarm = start_release(nodes=4, **fields)
     swarm.run_traffic(100)
     assert (swarm.list_running_images(), swarm.canary.percent) == (STABLE, 0)
-    assert WAITING in swarm.status.message
+    assert get_update_reason(swarm.status).waiting_for_node
     swarm.add_node("n5")
     swarm.settle()
     assert (swarm.list_running_images(), swarm.canary.percent) == ([*STABLE, "v2"], 5)

@@ -5,8 +5,9 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.dispatcher.core.control.services import update_service
-from swarmbus.dispatcher.core.orchestrator.rolling_update import STARTED_SLOTS_MAX, STOP_FIRST_FALLBACK_MESSAGE
+from swarmbus.dispatcher.core.orchestrator.rolling_update import STARTED_SLOTS_MAX
 from swarmbus.dispatcher.core.orchestrator.update_progress import Progress
 from swarmbus.dispatcher.core.planning.time_slicing import BATCH_SIZE
 from swarmbus.dispatcher.core.tasks import is_task_active
@@ -39,6 +40,8 @@ from swarmbus.kit.model.states import (
     UpdateOrder,
     UpdateState,
 )
+from swarmbus.kit.model.status.legacy_text import get_update_reason
+from swarmbus.kit.model.status.reasons import UpdateReason
 from swarmbus.kit.state.transaction import Action, build_update_op
 from tests.support.convergence import Swarm, a_service_spec
 
@@ -575,6 +578,25 @@ def test_start_first_falls_back_to_stop_first_at_max_replicas(parallelism: int) 
     assert swarm.images(swarm.running()) == ["v2"] * 4
 
 
+def test_rollback_retains_its_cause_after_stop_first_fallback() -> None:
+    swarm = Swarm(1)
+    task = TaskSpec(driver="fake", placement=Placement(max_replicas=1), container=ContainerSpec(image="v1"))
+    start_first = UpdateConfig(order=UpdateOrder.START_FIRST)
+    swarm.create_service(replace(a_service_spec(task=task), rollback=start_first))
+    swarm.settle()
+    swarm.set_image("web", "v2", replace(start_first, monitor_s=60, failure_action=FailureAction.ROLLBACK))
+    swarm.settle()
+    service = swarm.service()
+    cause = UpdateReason(code=ReasonCode.TASK_FAILED, task_id="t1")
+    COMMIT
+    swarm.settle()
+    swarm.advance_time(100)
+    status = swarm.service().update_status
+    assert status is not None
+    assert status.state is UpdateState.ROLLBACK_COMPLETED
+    assert get_update_reason(status) == cause
+
+
 def test_start_first_fallback_is_reported_in_update_status() -> None:
     swarm = Swarm(1)
     task = TaskSpec(driver="fake", placement=Placement(max_replicas=1), container=ContainerSpec(image="v1"))
@@ -585,7 +607,7 @@ def test_start_first_fallback_is_reported_in_update_status() -> None:
     swarm.settle()
     status = swarm.service().update_status
     assert status is not None
-    assert status.message == STOP_FIRST_FALLBACK_MESSAGE
+    assert get_update_reason(status) == UpdateReason(is_stop_first_fallback=True)
 
 
 def test_start_first_update_does_not_fall_back_to_stop_first_when_node_has_capacity() -> None:

@@ -5,8 +5,6 @@ from __future__ import annotations
 import pytest
 
 from swarmbus.cli.subcommands.why import format_issues
-from swarmbus.dispatcher.core.orchestrator.rolling_update import STOP_FIRST_FALLBACK_MESSAGE, WAITING
-from swarmbus.dispatcher.core.scheduler.scheduling_pass import PREEMPTED_REASON
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import NO_DISK_SPACE_MESSAGE
 from swarmbus.kit.model.status.display_text import format_status_message
@@ -18,11 +16,14 @@ from swarmbus.operations.stack.drift import REPLACED
     ("stored", "displayed"),
     [
         (
-            STOP_FIRST_FALLBACK_MESSAGE,
+            "update in progress; no node may run a new task beside the old ones, so slots stop before they start",
             "update in progress; no node can run an additional task, so each old task stops before its replacement starts",
         ),
-        (f"state{WAITING}reason", "state; old tasks keep running until a new task can be scheduled: reason"),
-        (PREEMPTED_REASON.format("db"), "preempted by service db"),
+        (
+            "state; old tasks run on until a node takes a new one: reason",
+            "state; old tasks keep running until a new task can be scheduled: reason",
+        ),
+        ("made room for service db", "preempted by service db"),
         (NO_DISK_SPACE_MESSAGE, "rejected: not enough disk space"),
         (REPLACED, "is overwritten by the stack file"),
         ("task: non-zero exit (1)", "task: non-zero exit (1)"),

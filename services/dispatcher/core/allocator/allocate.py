@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
 from swarmbus.dispatcher.core.autoscaling.volume_hooks import scale_for_hooks
-from swarmbus.dispatcher.core.orchestrator.dependencies import WAITING, describe_unmet_dependencies
+from swarmbus.dispatcher.core.orchestrator.dependencies import describe_unmet_dependencies
 from swarmbus.dispatcher.core.planning.control_loop import (
     AtomicWriteStep,
     Key,
@@ -50,6 +50,8 @@ from swarmbus.kit.model.objects import (
 )
 from swarmbus.kit.model.specs import PortConfig
 from swarmbus.kit.model.states import Protocol, PublishMode, TaskState
+from swarmbus.kit.model.status.legacy_text import format_reason
+from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 from swarmbus.kit.state.addresses import get_held_addresses
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
@@ -428,8 +430,8 @@ class Allocator:
         reasons = describe_unmet_dependencies(view, service) if waiting else []
         if reasons:
             self._blocked[service.id] = frozenset(each.service.lower() for each in service.spec.depends_on)
-            message = WAITING + "; ".join(reasons)
-            return [step for task in waiting if (step := _waiting_status_step(task, message, now)) is not None]
+            reason = Reason(code=ReasonCode.WAITING, detail="; ".join(reasons))
+            return [step for task in waiting if (step := _waiting_status_step(task, reason, now)) is not None]
         steps: list[AtomicWriteStep] = []
         for task in waiting:
             placement = self._pinning.get_required_placement(view, service, task, now)
@@ -439,7 +441,7 @@ class Allocator:
                 self._waiting_for_volumes[service.id] = placement.is_brief or self._waiting_for_volumes.get(
                     service.id, False
                 )
-                held = _waiting_status_step(task, WAITING + placement.waits_for, now)
+                held = _waiting_status_step(task, Reason(code=ReasonCode.WAITING, detail=placement.waits_for), now)
                 if held is not None:
                     steps.append(held)
                 continue
@@ -456,7 +458,7 @@ class Allocator:
                 steps.append(AtomicWriteStep(key=service.id, puts=(fresh,)))
                 continue
             self._starved[service.id] = None
-            held = _waiting_status_step(task, WAITING + self._describe_exhausted_network(view, task), now)
+            held = _waiting_status_step(task, self._build_address_wait(view, task), now)
             if held is not None:
                 steps.append(held)
         return steps
@@ -465,11 +467,11 @@ class Allocator:
         """Allocate addresses on a task's networks. Return None if any network is exhausted."""
         return self._allocate_addresses(_get_task_network_ids(view, task), task.id, {})
 
-    def _describe_exhausted_network(self, view: PlannerView, task: Task) -> str:
-        """Describe the network that has no free address for a task."""
+    def _build_address_wait(self, view: PlannerView, task: Task) -> Reason:
+        """Return the reason that names the network that has no free address for a task."""
         full = next((each for each in _get_task_network_ids(view, task) if not self.leases.free(each)), None)
         network = None if full is None else view.networks.get(full)
-        return f"a free address in network {full if network is None else network.name}"
+        return Reason(code=ReasonCode.WAITING_FOR_ADDRESS, subject=str(full) if network is None else network.name)
 
     def _allocate_addresses(
         self, targets: Iterable[NetworkId], holder: str, existing: dict[NetworkId, NetworkAddresses]
@@ -536,8 +538,9 @@ def _may_unblock_volume_wait(old: Object | None, new: Object | None) -> bool:
     return True
 
 
-def _waiting_status_step(task: Task, message: str, now: float) -> AtomicWriteStep | None:
+def _waiting_status_step(task: Task, reason: Reason, now: float) -> AtomicWriteStep | None:
     """Return the step that records what a task waits for, or None if its status already shows that."""
+    message = format_reason(reason)
     if task.status.message == message:
         return None
     return AtomicWriteStep(key=task.service_id, puts=(with_task_state(task, TaskState.NEW, now, message),))

@@ -26,9 +26,8 @@ from swarmbus.dispatcher.core.canary.transitions import (
     with_canary_status,
 )
 from swarmbus.dispatcher.core.orchestrator.rolling_update import (
-    WAITING,
     build_rollback_writes,
-    describe_task_failure,
+    build_task_failure_reason,
     get_failure_action,
     strip_numbers_from_message,
 )
@@ -59,9 +58,9 @@ from swarmbus.kit.model.objects import Node, Object, Service, Task
 from swarmbus.kit.model.scaling_specs import CanaryStatus, CanaryStep
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import BalanceAlgorithm, FailureAction, NodeState, TaskState, UpdateState
+from swarmbus.kit.model.status.legacy_text import CANARY_FAILED, INCONCLUSIVE, format_update_failure, get_status_reason
+from swarmbus.kit.model.status.reasons import ReasonCode, UpdateReason
 from swarmbus.kit.model.workloads.canary import (
-    CANARY_FAILED,
-    INCONCLUSIVE,
     count_canary_tasks,
     find_canary_versions,
     get_canary_step,
@@ -79,8 +78,6 @@ from swarmbus.kit.state.tables import Table
 
 STARTED_TASKS_MAX = 250
 """The maximum number of canary tasks to create in one run of the loop."""
-HOST_RESTARTED = "the host was restarted"
-"""Appears in the error of a native process that a reboot stopped."""
 
 
 class CanarySlots(Struct, kw_only=True):
@@ -201,7 +198,7 @@ class CanarySlotPlanner:
         return may_restart(self._view, ended[-1], ended, self._now)
 
     def _is_failure_of_release(self, task: Task) -> bool:
-        is_fault_of_node = task.status.lacked_room or HOST_RESTARTED in task.status.error
+        is_fault_of_node = get_status_reason(task.status).code in {ReasonCode.NO_DISK_SPACE, ReasonCode.HOST_RESTARTED}
         return exited_on_its_own(task) and not is_fault_of_node and self._is_on_available_node(task)
 
     def _can_receive_traffic(self, task: Task) -> bool:
@@ -483,7 +480,8 @@ class CanaryLoop:
         if not canary.failure:
             canary = replace(canary, failure=self._describe_failure(view, service, step, observation))
         if canary.failure and get_failure_action(service) is not FailureAction.CONTINUE:
-            restored, *others = build_rollback_writes(view, service, f"after {canary.failure}", now)
+            cause = UpdateReason(code=ReasonCode.CANARY_FAILED, detail=canary.failure)
+            restored, *others = build_rollback_writes(view, service, cause, now)
             assert isinstance(restored, Service)
             return [(restored, *others, *stop_abandoned_canary_tasks(view, service, restored))]
         if canary.failure:
@@ -491,7 +489,8 @@ class CanaryLoop:
         canary = _update_share(canary, step, observation, now, is_paused=is_paused)
         is_counting = slots.is_ready and not is_paused and canary.percent == step.percent and canary.started_at > 0
         observation.set_step((status.started_at, canary.step, canary.started_at), now, is_counting=is_counting)
-        changed = with_canary_status(service, canary, _describe_wait(step, observation))
+        waiting_for_node = slots.unplaced if slots.needed and not slots.is_ready else ""
+        changed = with_canary_status(service, canary, _describe_wait(step, observation), waiting_for_node)
         if is_counting and is_evaluation_due and not step.is_manual:
             changed = self._finish_step_if_due(view, changed, step, observation, now)
         if not _has_status_changed(service, changed):
@@ -505,7 +504,8 @@ class CanaryLoop:
     ) -> str:
         """Return the reason that the canary failed, or an empty string if it hasn't."""
         if observation.slots.failed is not None:
-            return f"{CANARY_FAILED} at {step.percent:g}% {describe_task_failure(view, observation.slots.failed.id)}"
+            cause = build_task_failure_reason(view, observation.slots.failed.id)
+            return f"{CANARY_FAILED} at {step.percent:g}% {format_update_failure(cause)}"
         if not observation.is_failure_confirmed(self._seen_at, self._interval_s):
             return ""
         check = service.spec.task.container.health_check
@@ -551,12 +551,12 @@ def _update_share(
 
 
 def _describe_wait(step: CanaryStep, observation: CanaryObservation) -> str:
-    """Return the condition that a step waits for, as the end of its status message."""
+    """Return the condition that a step waits for, other than a node, as the end of its status message."""
     slots = observation.slots
     if not slots.needed:
         return ": waiting for the service to have replicas"
     if not slots.is_ready:
-        return WAITING + slots.unplaced if slots.unplaced else STARTING
+        return "" if slots.unplaced else STARTING
     return ": waiting for promotion" if step.is_manual else ""
 
 

@@ -18,8 +18,9 @@ from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.scaling_specs import CanaryStatus
 from swarmbus.kit.model.specs import PortConfig, Replicated, ServiceSpec
 from swarmbus.kit.model.states import FailureAction, Protocol, PublishMode, TaskState, UpdateState
+from swarmbus.kit.model.status.legacy_text import NOT_COMPARED, with_update_reason
+from swarmbus.kit.model.status.reasons import UpdateReason
 from swarmbus.kit.model.workloads.canary import (
-    NOT_COMPARED,
     can_abort_update,
     describe_canary_step,
     find_canary_versions,
@@ -84,13 +85,13 @@ def _check_ports_reach_stable(stable: ServiceSpec, canary: ServiceSpec) -> None:
         )
 
 
-def with_canary_status(service: Service, canary: CanaryStatus, detail: str = "") -> Service:
+def with_canary_status(service: Service, canary: CanaryStatus, detail: str = "", waiting_for_node: str = "") -> Service:
     """Return the service with this canary status, and with a message that describes it unless the update is paused."""
     assert service.update_status is not None
     status = replace(service.update_status, canary=canary)
     if status.state is UpdateState.UPDATING:
         step = describe_canary_step(replace(service, update_status=status))
-        status = replace(status, message=step + detail)
+        status = with_update_reason(status, UpdateReason(detail=step + detail, waiting_for_node=waiting_for_node))
     return replace(service, update_status=status)
 
 
@@ -104,9 +105,9 @@ def advance_canary(service: Service, *, fully: bool = False, note: str = "") -> 
     assert status.canary is not None
     if not fully and status.canary.step + 1 < len(service.spec.update.canary):
         return with_canary_status(service, replace(status.canary, step=status.canary.step + 1, started_at=0), STARTING)
-    note = status.canary.failure or note
-    message = f"{IN_PROGRESS}; {note}" if note else IN_PROGRESS
-    return replace(service, update_status=replace(status, canary=None, message=message))
+    failure = status.canary.failure
+    reason = UpdateReason(detail=IN_PROGRESS, canary_note=failure or note, is_canary_failure_ignored=bool(failure))
+    return replace(service, update_status=with_update_reason(replace(status, canary=None), reason))
 
 
 def promote_canary(service: Service, *, fully: bool) -> Service:

@@ -271,7 +271,8 @@ def _pause_update(service: Service) -> Service:
     if status is None or status.state not in PAUSED_STATES:
         raise FailedPrecondition(f"no update of service {name!r} is in progress")
     return replace(
-        service, update_status=replace(status, state=PAUSED_STATES[status.state], message="paused by a user")
+        service,
+        update_status=replace(status, state=PAUSED_STATES[status.state], message="paused by a user", reason=None),
     )
 
 
@@ -286,7 +287,9 @@ def _resume_update(service: Service, now: float) -> Service:
     if status is None or status.state not in resumed_as:
         raise FailedPrecondition(f"the update of service {name!r} is not paused")
     started_at = now if status.canary is None else status.started_at  # A canary's step continues where it paused.
-    fresh = replace(status, state=resumed_as[status.state], started_at=started_at, message="update resumed")
+    fresh = replace(
+        status, state=resumed_as[status.state], started_at=started_at, message="update resumed", reason=None
+    )
     return replace(service, update_status=fresh)
 
 

@@ -54,8 +54,9 @@ from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Node, Object, Service, Task, UpdateStatus
 from swarmbus.kit.model.specs import Mount
 from swarmbus.kit.model.states import FailureAction, MountType, PublishMode, TaskState, UpdateOrder, UpdateState
+from swarmbus.kit.model.status.legacy_text import get_update_reason, with_update_reason
+from swarmbus.kit.model.status.reasons import ReasonCode, UpdateReason
 from swarmbus.kit.model.storage.volumes import AccessSharing
-from swarmbus.kit.model.workloads.canary import get_canary_note
 from swarmbus.kit.model.workloads.constraints import parse_constraints
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.state.state import ObjectChangeEvent
@@ -63,10 +64,6 @@ from swarmbus.kit.state.tables import Table
 
 _ROLLING = frozenset({UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED})
 _PAUSED = frozenset({UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED})
-STOP_FIRST_FALLBACK_MESSAGE = (
-    "update in progress; no node may run a new task beside the old ones, so slots stop before they start"
-)
-ROLLED_BACK = "update rolled back "
 WAITING = "; old tasks run on until a node takes a new one: "
 """In a status message, separates the update's state from the reason that a new task can't be scheduled."""
 PLACEMENT_RETRY_S = 1.0
@@ -167,9 +164,10 @@ class RollingUpdateLoop:
         is_held = needs_stop_first and not trial.can_replace(
             _get_pinned_node_or_slot(view, service, get_slot_key(unplaced[0])), unplaced
         )
-        note = get_canary_note(status.message.partition(WAITING)[0])
-        if needs_stop_first and not is_held and status.message != STOP_FIRST_FALLBACK_MESSAGE + note:
-            return ReconcilePlan(steps=(_status_message_step(service, STOP_FIRST_FALLBACK_MESSAGE + note),))
+        reason = get_update_reason(status)
+        if needs_stop_first and not is_held and (reason.waiting_for_node or not reason.is_stop_first_fallback):
+            fallback = replace(reason, is_stop_first_fallback=True, waiting_for_node="")
+            return ReconcilePlan(steps=(_update_reason_step(service, fallback),))
         verdict = self._plan_state_transition(view, service, progress, now)
         if verdict is not None:
             return ReconcilePlan(steps=(verdict,))
@@ -183,13 +181,11 @@ class RollingUpdateLoop:
             wakes.append(now)
         if is_held or is_waiting:
             wakes.append(now + (PLACEMENT_RETRY_S if trial.is_conclusive else SCHEDULER_YIELD_S))
-        message = status.message.partition(WAITING)[0]
-        if is_waiting and not start_steps and not progress.in_progress and trial.rejection_reason:
-            message += WAITING + trial.rejection_reason
-        if strip_numbers_from_message(message) != strip_numbers_from_message(status.message) and (
-            start_steps or trial.rejection_reason
-        ):
-            steps.append(_status_message_step(service, message))
+        is_stalled = is_waiting and not start_steps and not progress.in_progress
+        wait = trial.rejection_reason if is_stalled else ""
+        is_wait_new = strip_numbers_from_message(wait) != strip_numbers_from_message(reason.waiting_for_node)
+        if is_wait_new and (start_steps or trial.rejection_reason):
+            steps.append(_update_reason_step(service, replace(reason, waiting_for_node=wait)))
         return ReconcilePlan(steps=(*steps, *start_steps), wakes={service.id: min(wakes)} if wakes else {})
 
     def check_invariants(self, view: PlannerView, now: float) -> None:
@@ -221,14 +217,13 @@ class RollingUpdateLoop:
             return _plan_failure_action(view, service, progress.last_failed_task_id(), now)
         if progress.has_remaining_work or now < _compute_completion_time(service, progress):
             return None
-        rolled_back = status.state is UpdateState.ROLLBACK_STARTED
-        completed = "update completed" + get_canary_note(status.message.partition(WAITING)[0])
-        done = replace(
-            status,
-            state=UpdateState.ROLLBACK_COMPLETED if rolled_back else UpdateState.COMPLETED,
-            message=_rollback_completed_message(status.message) if rolled_back else completed,
-            completed_at=now,
-        )
+        reason = replace(get_update_reason(status), is_stop_first_fallback=False, waiting_for_node="")
+        if status.state is UpdateState.ROLLBACK_STARTED:
+            state, summary = UpdateState.ROLLBACK_COMPLETED, "rollback completed"
+        else:
+            state, summary = UpdateState.COMPLETED, "update completed"
+        done = replace(status, state=state, completed_at=now)
+        done = with_update_reason(done, reason if reason.has_failed else replace(reason, detail=summary))
         return AtomicWriteStep(key=service.id, puts=(replace(service, update_status=done),))
 
     def _start_next_slot_updates(
@@ -320,12 +315,6 @@ def _compute_completion_time(service: Service, progress: Progress) -> float:
     return max([progress.last_done + monitor_s, *progress.delay_deadlines])
 
 
-def _rollback_completed_message(message: str) -> str:
-    """Return the status message for a completed rollback, including its cause."""
-    cause = message.partition(WAITING)[0].removeprefix(ROLLED_BACK)
-    return "rollback completed" + (f", {cause}" if ROLLED_BACK in message else "")
-
-
 def is_update_in_progress(service: Service) -> bool:
     """Return whether a service is being updated or rolled back, and isn't paused."""
     return service.update_status is not None and service.update_status.state in _ROLLING
@@ -339,47 +328,42 @@ def get_failure_action(service: Service) -> FailureAction:
     return get_active_update_config(service).failure_action
 
 
-def _status_message_step(service: Service, message: str) -> AtomicWriteStep:
-    """Return the step that sets the update's status message."""
+def _update_reason_step(service: Service, reason: UpdateReason) -> AtomicWriteStep:
+    """Return the step that sets the reason in the update's status."""
     assert service.update_status is not None
-    return AtomicWriteStep(
-        key=service.id, puts=(replace(service, update_status=replace(service.update_status, message=message)),)
-    )
+    status = with_update_reason(service.update_status, reason)
+    return AtomicWriteStep(key=service.id, puts=(replace(service, update_status=status),))
 
 
 def _plan_failure_action(view: PlannerView, service: Service, task: TaskId, now: float) -> AtomicWriteStep:
     """Return the step for an update with too many failures."""
     status = service.update_status
     assert status is not None
-    cause = describe_task_failure(view, task)
-    rolling_back = status.state is UpdateState.ROLLBACK_STARTED
-    if rolling_back:
-        new_status = replace(status, state=UpdateState.ROLLBACK_PAUSED, message=f"rollback paused {cause}")
+    cause = build_task_failure_reason(view, task)
+    if status.state is UpdateState.ROLLBACK_STARTED:
+        state = UpdateState.ROLLBACK_PAUSED
     elif get_failure_action(service) is FailureAction.ROLLBACK and service.previous_spec is not None:
         return AtomicWriteStep(key=service.id, puts=build_rollback_writes(view, service, cause, now))
     else:
-        new_status = replace(status, state=UpdateState.PAUSED, message=f"update paused {cause}")
-    return AtomicWriteStep(key=service.id, puts=(replace(service, update_status=new_status),))
+        state = UpdateState.PAUSED
+    return _update_reason_step(replace(service, update_status=replace(status, state=state)), cause)
 
 
-def describe_task_failure(view: PlannerView, task: TaskId) -> str:
-    """Return the part of a status message that names a failed task. Clients parse it."""
-    cause = f"due to failure or early termination of task {task}"
+def build_task_failure_reason(view: PlannerView, task: TaskId) -> UpdateReason:
+    """Return the reason for an update that fails because of a task."""
     failed = view.tasks.get(task)
-    if failed is not None:
-        how = describe_exit(failed)
-        cause += f" ({describe_task_location(view, failed)})" + (f": {how}" if how else "")
-    return cause
+    name, how = ("", "") if failed is None else (describe_task_location(view, failed), describe_exit(failed))
+    return UpdateReason(code=ReasonCode.TASK_FAILED, task_id=task, task_name=name, detail=how)
 
 
-def build_rollback_writes(view: PlannerView, service: Service, cause: str, now: float) -> tuple[Object, ...]:
+def build_rollback_writes(view: PlannerView, service: Service, cause: UpdateReason, now: float) -> tuple[Object, ...]:
     """Return the writes of an automatic rollback. The first one is the restored service."""
     restored = roll_back_service(service, keep_previous=False, now=now)
-    status = UpdateStatus(state=UpdateState.ROLLBACK_STARTED, started_at=now, message=f"{ROLLED_BACK}{cause}")
+    status = with_update_reason(UpdateStatus(state=UpdateState.ROLLBACK_STARTED, started_at=now), cause)
     puts: tuple[Object, ...] = (replace(restored, update_status=status),)
     template = get_unstored_spec_version(view, restored)
     puts += () if template is None else (template,)
-    return *puts, *rotation_rollback_writes(view, service, ROLLED_BACK, now)
+    return *puts, *rotation_rollback_writes(view, service, now)
 
 
 def can_run_extra_task(view: PlannerView, service: Service) -> bool:

@@ -23,17 +23,18 @@ from swarmbus.dispatcher.core.scheduler.node_index.reservations import Placement
 from swarmbus.dispatcher.core.scheduler.node_index.task_group import GroupKey, SchedulingGroup
 from swarmbus.dispatcher.core.scheduler.pending_tasks import group_key
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
-from swarmbus.dispatcher.core.scheduler.scheduling_pass import ALL, EXPLAIN, PREEMPTED_REASON, SchedulingPass
+from swarmbus.dispatcher.core.scheduler.scheduling_pass import ALL, EXPLAIN, SchedulingPass
 from swarmbus.dispatcher.core.tasks import is_task_active
 from swarmbus.kit.model.cluster_specs import SchedulingConfig
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId, VolumeId
 from swarmbus.kit.model.objects import Cluster, Node, SpecVersion, Task, Volume
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.status.legacy_text import get_shutdown_reason
+from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 
 _FAILED = frozenset({TaskState.FAILED, TaskState.REJECTED})
-_PREEMPTED_PREFIX = PREEMPTED_REASON.format("")
 _PENDING, _ASSIGNED, _RUNNING, _COMPLETE = (
     TaskState.PENDING,
     TaskState.ASSIGNED,
@@ -127,11 +128,11 @@ class Scheduler:
         victims: dict[tuple[str, NodeId], list[TaskId]] = {}
         for task in tasks:
             if (
-                task.reason.startswith(_PREEMPTED_PREFIX)
+                (reason := get_shutdown_reason(task)).code is ReasonCode.PREEMPTED
                 and task.id in self.state.reservations.entries
                 and task.node_id is not None
             ):
-                victims.setdefault((task.reason.removeprefix(_PREEMPTED_PREFIX), task.node_id), []).append(task.id)
+                victims.setdefault((reason.subject, task.node_id), []).append(task.id)
         for (name, node), ids in victims.items():
             service = view.find_service_by_name(name)
             group = None if service is None else self.state.get_task_group(view, (service.id, service.spec_version))

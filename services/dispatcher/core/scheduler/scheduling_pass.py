@@ -27,10 +27,11 @@ from swarmbus.dispatcher.core.tasks import with_desired_state as wanted_state
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Task, TaskStatus
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.status.legacy_text import format_reason
+from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 
 ASSIGNED = "scheduler assigned task to node"
 CONFIRMED = "scheduler confirmed task can run on preassigned node"
-PREEMPTED_REASON = "made room for service {}"
 ALL = "*"
 """The work queue key that schedules all task groups that are ready to be tried."""
 EXPLAIN = "?"
@@ -202,7 +203,7 @@ class SchedulingPass:
         for eviction in (yield from find_evictions(self._scheduler, self._view, group, wanted, budget)):
             tasks = [self._view.tasks[tenant.task] for tenant in eviction.victims]
             in_progress.add(group, eviction.row, [task.id for task in tasks])
-            reason = PREEMPTED_REASON.format(group.name or group.service)
+            reason = format_reason(Reason(code=ReasonCode.PREEMPTED, subject=group.name or group.service))
             self.steps += (
                 AtomicWriteStep(key=group.key, puts=(wanted_state(task, TaskState.SHUTDOWN, reason),)) for task in tasks
             )
@@ -270,4 +271,4 @@ def _build_assigned_task(task: Task, placement: Placement, status: TaskStatus) -
 
 
 def _with_pending_reason(task: Task, reason: str) -> Task:
-    return replace(task, status=replace(task.status, message=PENDING, error=reason))
+    return replace(task, status=replace(task.status, message=PENDING, error=reason, reason=None))

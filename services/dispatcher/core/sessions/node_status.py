@@ -103,6 +103,7 @@ def _apply_node_update(node: Node, node_update: NodeUpdate, now: float) -> Node 
         old,
         state=node_update.state,
         message=node_update.message,
+        reason=None,
         addr=node_update.addr or old.addr,
         since=since,
         archived=old.archived and node_update.state is NodeState.DOWN,

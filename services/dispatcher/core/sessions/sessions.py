@@ -19,7 +19,7 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
+from swarmbus.kit.errors import Details, ErrorReason, FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from swarmbus.kit.model.cluster_specs import DispatcherConfig
 from swarmbus.kit.model.ids import NodeId, SessionId
 from swarmbus.kit.model.objects import Node
@@ -111,7 +111,8 @@ class AgentSessions:
             if now - agent.replaced_run_seen_at < DUPLICATE_WINDOW_S:
                 agent.duplicate_seen_at = now
             agent.replaced_run_seen_at = now
-            raise FailedPrecondition(f"{TWO_MACHINES}, and the other one is connected")
+            details = Details(reason=ErrorReason.DUPLICATE_IDENTITY)
+            raise FailedPrecondition(f"{TWO_MACHINES}, and the other one is connected", details)
         if offered and offered == agent.session:
             self._set_heartbeat_deadline(node, agent, now, self.period_s * GRACE)
             return offered

@@ -54,7 +54,8 @@ class TaskStatusLoop:
 
         Raises PermissionDenied, and queues nothing, if any task belongs to another node.
         """
-        reported = [(update.task_id, truncate_to_size_limit(update.status)) for update in updates]
+        # Don't store a typed reason, which managers of the previous release would reject.
+        reported = [(each.task_id, truncate_to_size_limit(replace(each.status, reason=None))) for each in updates]
         accepted: list[TaskId] = []
         for task_id, status in reported:
             task = view.tasks.get(task_id)

@@ -15,6 +15,7 @@ from typing import Final
 
 from msgspec.structs import asdict, replace
 
+from swarmbus.kit.errors import ErrorReason, SwarmError
 from swarmbus.kit.model.objects import NO_DISK_SPACE_MESSAGE, NodeStatus, Task, TaskStatus, UpdateStatus
 from swarmbus.kit.model.states import NodeState, TaskState, UpdateState
 from swarmbus.kit.model.status.reasons import NO_REASON, Reason, ReasonCode, UpdateReason
@@ -120,7 +121,7 @@ def get_status_reason(status: TaskStatus) -> Reason:
 
 def get_shutdown_reason(task: Task) -> Reason:
     """Return the reason that the cluster stops a task, if it recorded one."""
-    return _parse_reason(task.reason, _SHUTDOWNS, ReasonCode.OTHER)
+    return _parse_reason(task.reason, _SHUTDOWNS, ReasonCode.OTHER) if task.reason else NO_REASON
 
 
 def get_task_reason(task: Task) -> Reason:
@@ -130,6 +131,8 @@ def get_task_reason(task: Task) -> Reason:
 
 def get_node_reason(status: NodeStatus) -> Reason:
     """Return the reason for a node's status."""
+    if status.reason is None and not status.message:
+        return NO_REASON
     reason = status.reason or _parse_reason(status.message, _NODE_MESSAGES, ReasonCode.NOTE)
     is_restart_over = reason.code is ReasonCode.RESTARTING and status.state is not NodeState.DISCONNECTED
     return NO_REASON if is_restart_over else reason
@@ -200,3 +203,18 @@ def get_update_reason(status: UpdateStatus) -> UpdateReason:
         if (found := pattern.search(text)) is not None:
             return replace(reason, code=code, detail=found[1])
     return reason
+
+
+# -- errors
+
+_ERROR_MESSAGES = {
+    ErrorReason.TIMED_OUT: re.compile(r"\S*\.\S* took too long$"),
+    ErrorReason.DUPLICATE_IDENTITY: re.compile(_NODE_MESSAGES[ReasonCode.DUPLICATE_IDENTITY].partition(":")[0]),
+}
+
+
+def has_error_reason(error: SwarmError, reason: ErrorReason) -> bool:
+    """Return whether an error has this reason. Errors from earlier releases have only their message."""
+    if error.details.reason:
+        return error.details.reason == reason
+    return _ERROR_MESSAGES[reason].match(error.message) is not None

@@ -1,18 +1,15 @@
 """The status of a task that doesn't start because something outside the cluster may be writing to its volume.
 
-The agent reports it as the task's error, which ``service ps`` and clients of every release show. The dispatcher reads
-it back for ``swarmctl why``. A status field would be simpler, but managers of earlier releases couldn't store it.
+The agent reports it as the task's error, which ``service ps`` and clients of every release show.
 """
 
 from __future__ import annotations
 
-import re
-
 from swarmbus.kit.model.objects import TaskStatus
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.status.legacy_text import format_reason, get_status_reason
+from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 from swarmbus.kit.model.value import Value
-
-_TASK_ERROR = re.compile(r"waiting for exclusive access to volume (\S+): (.*); to fix: (.*)", re.DOTALL)
 
 
 class VolumeWait(Value, frozen=True, kw_only=True):
@@ -28,8 +25,10 @@ class VolumeWait(Value, frozen=True, kw_only=True):
 
     @property
     def task_error(self) -> str:
-        """The error of a task that waits. Other releases parse this format."""
-        return f"waiting for {self.waits_for}; to fix: {self.remedy}"
+        """The error of a task that waits."""
+        return format_reason(
+            Reason(code=ReasonCode.VOLUME_IN_USE, subject=self.volume, detail=self.cause, remedy=self.remedy)
+        )
 
     @property
     def copy_error(self) -> str:
@@ -39,5 +38,7 @@ class VolumeWait(Value, frozen=True, kw_only=True):
 
 def get_volume_wait(status: TaskStatus) -> VolumeWait | None:
     """Return the wait that a task's status reports, if any."""
-    found = _TASK_ERROR.fullmatch(status.error) if status.state is TaskState.STARTING else None
-    return None if found is None else VolumeWait(volume=found[1], cause=found[2], remedy=found[3])
+    reason = get_status_reason(status)
+    if status.state is not TaskState.STARTING or reason.code is not ReasonCode.VOLUME_IN_USE:
+        return None
+    return VolumeWait(volume=reason.subject, cause=reason.detail, remedy=reason.remedy)

@@ -15,9 +15,11 @@ from swarmbus.dispatcher.core.scheduler.node_index.bitsets import ALL, Bits
 from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
 from swarmbus.dispatcher.core.scheduler.node_index.task_group import SchedulingGroup
 from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
+from swarmbus.kit.model.status.legacy_text import format_reason
+from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN
 
-NO_SUITABLE_NODE = "no suitable node"
+NO_SUITABLE_NODE = format_reason(Reason(code=ReasonCode.NO_SUITABLE_NODE))
 
 
 class NodeRejectionReason(Struct, frozen=True):
@@ -98,4 +100,4 @@ def count_rejections(fleet: NodeIndex, group: SchedulingGroup, within: Bits = AL
 def format_unschedulable_message(counts: Mapping[NodeRejectionReason, int], group: SchedulingGroup) -> str:
     ranked = sorted(counts, key=lambda reason: (-counts[reason], REASONS.index(reason)))
     reasons = "; ".join(reason.format_message(counts[reason], group) for reason in ranked)
-    return f"{NO_SUITABLE_NODE} ({reasons})" if reasons else NO_SUITABLE_NODE
+    return format_reason(Reason(code=ReasonCode.NO_SUITABLE_NODE, detail=reasons))
