@@ -2,6 +2,7 @@
 
 This text is stored or sent between processes that can run different releases. If a test here fails, restore the text
 instead of changing the test. To improve the wording, translate the text where it is displayed.
+``tests/unit/kit/test_reasons.py`` pins the text of the statuses that have a typed reason.
 """
 
 from __future__ import annotations
@@ -14,74 +15,52 @@ import pytest
 
 import swarmbus
 from swarmbus.agent.core.driver_results import Exit
-from swarmbus.dispatcher.core.orchestrator.dependencies import WAITING
 from swarmbus.dispatcher.core.sessions.exec_broker import describe_exec_action
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.messages.redaction import _redact_exec_command
 from swarmbus.kit.model.objects import NO_DISK_SPACE_MESSAGE, TaskStatus
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.health_summary import format_failure_cause
+from swarmbus.kit.model.status.legacy_text import parse_task_error
+from swarmbus.kit.model.status.reasons import describe_reason
 from swarmbus.web.core import errors as docker_errors
 
 SOURCE = Path(swarmbus.__file__).parent
-UPDATE = "dispatcher/core/orchestrator/rolling_update.py"
-SUMMARY = "kit/model/status/health_summary.py"
-NODE_STATUS = "kit/model/status/node_status_messages.py"
 TASK_FINDINGS = "dispatcher/core/control/diagnosis/tasks.py"
 FINDINGS = "dispatcher/core/control/diagnosis/why.py"
-STARTUP = "operations/stack/startup_watch.py"
-EXIT_REASON = "dispatcher/core/orchestrator/exit_reason.py"
-DOCKER_ERRORS = "web/core/errors.py"
 
 # Maps text to the files that produce or parse it. ^ and $ mark the start and end of a string, and {} is a placeholder.
 FROZEN = {
     "^exec: runs $": ["kit/messages/redaction.py"],
     "^ in stacks$": ["kit/model/security/users.py"],
     "^(withheld)$": ["kit/model/security/secret_fingerprints.py"],
-    "^restarting, expected by $": [NODE_STATUS],
-    "^two machines have the identity of this node$": [NODE_STATUS],
     "volume-keep=": ["dispatcher/core/control/volume_warnings.py", "client/volumes.py"],
-    "^waiting for $": ["dispatcher/core/orchestrator/dependencies.py", "kit/model/objects.py"],
     "^rejected: no room$": ["kit/model/objects.py"],
-    "^a free address in network {}": ["dispatcher/core/allocator/allocate.py"],
-    "^pending task scheduling$": ["dispatcher/core/tasks.py", SUMMARY, "client/convergence.py"],
-    "^made room for service {}$": ["dispatcher/core/scheduler/scheduling_pass.py"],
+    "^pending task scheduling$": ["dispatcher/core/tasks.py"],
     "no room for {} MB more": ["addons/images/store.py"],
     "no room for [0-9]+ MB more": ["agent/drivers/docker_task.py"],
-    "^task: non-zero exit ({})": ["agent/core/driver_results.py", "agent/drivers/process_task.py"],
-    "non-zero exit": [SUMMARY, EXIT_REASON, STARTUP],
-    "^never healthy": ["agent/shell/health.py", TASK_FINDINGS, STARTUP],
-    "no suitable node": ["dispatcher/core/scheduler/node_index/rejection_reasons.py", SUMMARY],
     " on 1 node$": [
         "dispatcher/core/scheduler/node_index/rejection_reasons.py",
         "dispatcher/core/control/diagnosis/placement.py",
     ],
-    "started(, image ": ["client/convergence.py"],
     "^started, image ": ["kit/model/workloads/images_in_use.py"],
     "^pulling {}": ["agent/drivers/docker_pull.py"],
     "^getting {}": ["agent/drivers/app_cache.py"],
     " preparing: (pulling|getting) ": ["cli/formatting/progress.py"],
-    "^update rolled back $": [UPDATE],
-    "^; old tasks run on until a node takes a new one: $": [UPDATE],
-    "^update in progress; no node may run a new task beside the old ones, so slots stop before they start$": [UPDATE],
-    "^rollback completed": [UPDATE, SUMMARY],
-    "^due to failure or early termination of task ": [UPDATE, SUMMARY],
-    "^termination of task ": [FINDINGS],
-    "^failed {}: {}$": [SUMMARY],
     "^task {}$": [TASK_FINDINGS],
     "^task $": ["cli/subcommands/drain_wait.py"],
     "^service {}$": [FINDINGS, "dispatcher/core/control/diagnosis/certificates.py"],
     "^service $": ["client/waiting.py"],
     "^nothing: ": [TASK_FINDINGS, FINDINGS, "dispatcher/core/control/issues/context.py"],
+    "^the host was restarted$": ["agent/taskd/task.py"],
+    "^task: {}, and its exit status is not known$": ["agent/taskd/task.py"],
+    "^exited before it became healthy: {}$": ["agent/shell/health.py", "agent/drivers/docker_task.py"],
     "^bad: {}$": ["operations/volume_backups/restore_tests.py"],
-    "^: bad: $": ["dispatcher/core/control/backup_status.py", "cli/subcommands/local_volumes.py"],
     "^user {} on {}$": ["dispatcher/shell/requests.py"],
     "^port {}/{} is already published by service": ["kit/state/transaction_checks.py"],
     "^network {} is used by: ": ["dispatcher/core/control/networks.py"],
     "^is used by {}$": ["dispatcher/core/control/secrets_configs.py"],
     "^{} took too long$": ["kit/bus/connection.py", "kit/bus/server_connection.py"],
-    "^took too long$": ["cli/framework/command_context.py"],
     "^another program listens there$": ["gateway/shell/data_plane_workers.py"],
     "^supervisor: {}": ["cli/supervisor.py", "supervisor/shell/run.py"],
     "^supervisor: $": ["cli/node/detached.py", "operations/provision/remote_install.py"],
@@ -118,12 +97,12 @@ def test_exec_command_is_hidden_from_viewers() -> None:
 
 
 def test_task_status_messages_are_recognized() -> None:
-    assert TaskStatus(state=TaskState.NEW, message=f"{WAITING}db").waiting == "waiting for db"
+    assert TaskStatus(state=TaskState.NEW, message="waiting for db").waiting == "waiting for db"
     assert TaskStatus(state=TaskState.REJECTED, message=NO_DISK_SPACE_MESSAGE).lacked_room
 
 
 def test_exit_code_is_parsed_from_task_error() -> None:
-    assert format_failure_cause(Exit(code=3).reason) == "exit code 3"
+    assert describe_reason(parse_task_error(Exit(code=3).reason)) == "exit code 3"
 
 
 def test_conflicts_are_translated_to_docker_messages() -> None:

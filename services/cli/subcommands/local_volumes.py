@@ -10,6 +10,7 @@ from swarmbus.cli.formatting.output import Row, TableCell, TextStyle
 from swarmbus.kit.messages.volumes import BACKUP_UNVERIFIED, BACKUPS_UNUSABLE, LocalVolumeEntry
 from swarmbus.kit.model.languages.time_format import format_size, format_time_ago, format_timestamp
 from swarmbus.kit.model.objects import LocalVolume
+from swarmbus.kit.model.status.legacy_text import parse_restore_test_failure
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, get_volume_reference_names
 from swarmbus.operations.local_volumes import (
     Nodes,
@@ -84,7 +85,7 @@ def _restore_test_result(entry: LocalVolumeEntry) -> str | TableCell:
     """Return the result of the last restore test: good, bad, or a dash."""
     if not entry.restore_test:
         return "-"
-    return TableCell("bad", TextStyle.WAITING) if ": bad: " in entry.restore_test else "good"
+    return TableCell("bad", TextStyle.WAITING) if parse_restore_test_failure(entry.restore_test) else "good"
 
 
 def format_size_or_dash(count: int) -> str:

@@ -5,9 +5,8 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.dispatcher.core.control.services import update_service
-from swarmbus.dispatcher.core.orchestrator.rolling_update import STARTED_SLOTS_MAX
+from swarmbus.dispatcher.core.orchestrator.rolling_update import STARTED_SLOTS_MAX, build_rollback_writes
 from swarmbus.dispatcher.core.orchestrator.update_progress import Progress
 from swarmbus.dispatcher.core.planning.time_slicing import BATCH_SIZE
 from swarmbus.dispatcher.core.tasks import is_task_active
@@ -41,8 +40,8 @@ from swarmbus.kit.model.states import (
     UpdateState,
 )
 from swarmbus.kit.model.status.legacy_text import get_update_reason
-from swarmbus.kit.model.status.reasons import UpdateReason
-from swarmbus.kit.state.transaction import Action, build_update_op
+from swarmbus.kit.model.status.reasons import ReasonCode, UpdateReason
+from swarmbus.kit.state.transaction import Action, build_update_op, create
 from tests.support.convergence import Swarm, a_service_spec
 
 _replace = msgspec.structs.replace
@@ -582,13 +581,14 @@ def test_rollback_retains_its_cause_after_stop_first_fallback() -> None:
     swarm = Swarm(1)
     task = TaskSpec(driver="fake", placement=Placement(max_replicas=1), container=ContainerSpec(image="v1"))
     start_first = UpdateConfig(order=UpdateOrder.START_FIRST)
-    swarm.create_service(replace(a_service_spec(task=task), rollback=start_first))
+    swarm.create_service(msgspec.structs.replace(a_service_spec(task=task), rollback=start_first))
     swarm.settle()
-    swarm.set_image("web", "v2", replace(start_first, monitor_s=60, failure_action=FailureAction.ROLLBACK))
+    swarm.set_image("web", "v2", start_first)
     swarm.settle()
-    service = swarm.service()
+    swarm.advance_time(100)
     cause = UpdateReason(code=ReasonCode.TASK_FAILED, task_id="t1")
-    COMMIT
+    writes = build_rollback_writes(swarm.state, swarm.service(), cause, swarm.now)
+    swarm.write(build_update_op(writes[0]), *map(create, writes[1:]))
     swarm.settle()
     swarm.advance_time(100)
     status = swarm.service().update_status

@@ -23,6 +23,7 @@ from swarmbus.kit.model.status.legacy_text import (
     get_task_reason,
     get_update_reason,
     has_error_reason,
+    parse_restore_test_failure,
     with_update_reason,
 )
 from swarmbus.kit.model.status.reasons import NO_REASON, Reason, ReasonCode, UpdateReason, describe_reason
@@ -38,7 +39,9 @@ def read_reason(field: str, text: str) -> Reason:
         return get_node_reason(NodeStatus(state=NodeState.DISCONNECTED, message=text))
     if field == "shutdown":
         return get_task_reason(replace(TASK, reason=text))
-    return get_task_reason(replace(TASK, status=TaskStatus(error=text) if field == "error" else TaskStatus(message=text)))
+    return get_task_reason(
+        replace(TASK, status=TaskStatus(error=text) if field == "error" else TaskStatus(message=text))
+    )
 
 
 @pytest.mark.parametrize(
@@ -67,7 +70,11 @@ def read_reason(field: str, text: str) -> Reason:
         ),
         ("error", "unknown", Reason(code=ReasonCode.OTHER, detail="unknown")),
         ("message", "waiting for service db", Reason(code=ReasonCode.WAITING, detail="service db")),
-        ("message", "waiting for a free address in network n", Reason(code=ReasonCode.WAITING_FOR_ADDRESS, subject="n")),
+        (
+            "message",
+            "waiting for a free address in network n",
+            Reason(code=ReasonCode.WAITING_FOR_ADDRESS, subject="n"),
+        ),
         ("message", "pulling a: 1 of 2 layers", Reason(code=ReasonCode.NOTE, detail="pulling a: 1 of 2 layers")),
         ("shutdown", "made room for service db", Reason(code=ReasonCode.PREEMPTED, subject="db")),
         ("shutdown", "idle", Reason(code=ReasonCode.IDLE)),
@@ -128,7 +135,9 @@ def test_task_message_is_parsed(status: TaskStatus, reason: Reason) -> None:
         (
             UpdateState.ROLLBACK_STARTED,
             "update rolled back because service a failed to start with version 2 of secret s",
-            UpdateReason(code=ReasonCode.ROTATION_FAILED, detail="service a failed to start with version 2 of secret s"),
+            UpdateReason(
+                code=ReasonCode.ROTATION_FAILED, detail="service a failed to start with version 2 of secret s"
+            ),
         ),
         (
             UpdateState.UPDATING,
@@ -176,6 +185,11 @@ def test_code_that_rewrites_status_text_clears_stored_reason() -> None:
         if (names := {each.arg for each in call.keywords}) & {"message", "error"} and "reason" not in names
     ]
     assert not stale
+
+
+def test_restore_test_result_is_parsed() -> None:
+    assert parse_restore_test_failure("2026-01-02: bad: no data") == "2026-01-02: no data"
+    assert not parse_restore_test_failure("2026-01-02: good")
 
 
 def test_error_reason_falls_back_to_message_of_earlier_release() -> None:

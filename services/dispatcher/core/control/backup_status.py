@@ -38,6 +38,7 @@ from swarmbus.kit.messages.volumes import (
 )
 from swarmbus.kit.model.objects import JobStatus, Service, Task
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.status.legacy_text import parse_restore_test_failure
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, get_volume_reference_names
 from swarmbus.kit.model.storage.volume_backups import RESTORE_TEST_LABEL, UNREACHABLE_EXIT_CODE
 from swarmbus.kit.model.workloads.system_tasks import Backup, find_system_volume, is_system_volume
@@ -138,8 +139,8 @@ def find_worst_backup_problem(view: StoreView, job: Service, backup: Backup) -> 
         state = BACKUP_UNREACHABLE if is_unreachable else BACKUP_FAILED
         return build_problem(state, description, rerun, failures[-1].status.applied_at)
     restore_test = job.spec.annotations.labels.get(RESTORE_TEST_LABEL, "")
-    if ": bad: " in restore_test:
-        description = f"the last restore test of {name} failed, {restore_test.replace(': bad: ', ': ', 1)}"
+    if failure := parse_restore_test_failure(restore_test):
+        description = f"the last restore test of {name} failed, {failure}"
         return build_problem(BACKUP_UNVERIFIED, description, f"`swarmctl volume test-restore {ref}`")
     if attempts and attempts[0].status.error:
         description = f"the last backup of {name} succeeded, but {attempts[0].status.error}"

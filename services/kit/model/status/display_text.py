@@ -1,7 +1,7 @@
 """Rewrites stored status messages for display.
 
-The stored text can't be changed, because other releases or scripts parse it. ``tests/unit/test_frozen_strings.py``
-checks that it stays the same.
+The stored text can't be changed, because other releases or scripts parse it. If you have a typed reason, use
+``reasons.describe_reason`` instead.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Converts between typed reasons and the status text that is stored. No other module parses that text.
 
 Managers of the previous release can't store the ``reason`` field of a status, so this release only reads the field.
-It writes reasons as text, which earlier releases parse too. ``tests/unit/test_frozen_strings.py`` pins that text.
+It writes reasons as text, which earlier releases parse too. ``tests/unit/kit/test_reasons.py`` pins that text.
 
 Invariant: code that changes a status's text also clears its ``reason``, which would otherwise take precedence.
 """
@@ -203,6 +203,15 @@ def get_update_reason(status: UpdateStatus) -> UpdateReason:
         if (found := pattern.search(text)) is not None:
             return replace(reason, code=code, detail=found[1])
     return reason
+
+
+# -- restore tests
+
+
+def parse_restore_test_failure(result: str) -> str:
+    """Return the time and cause from a restore test's recorded result, or an empty string unless the test failed."""
+    tested_at, is_bad, cause = result.partition(": bad: ")
+    return f"{tested_at}: {cause}" if is_bad else ""
 
 
 # -- errors
