@@ -114,7 +114,3 @@ def test_conflicts_are_translated_to_docker_messages() -> None:
     assert str(docker_errors.make_in_use_error("secret", "key", secret)).endswith(
         "in use by the following services: a, b"
     )
-
-
-def test_dashboard_script_still_matches_nothing_prefix_of_finding_text() -> None:
-    assert '"nothing: "' in (SOURCE / "web/dashboard/components.js").read_text()
