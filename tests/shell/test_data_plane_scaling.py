@@ -128,6 +128,49 @@ def test_tcp_connection_is_error_when_task_drops_it_or_sends_5xx(
     assert take_row(plane).responses == ResponseCounts(total=1, errors=errors)
 
 
+@local_and_remote
+@http_and_tcp
+@pytest.mark.parametrize("listens", [False, True], ids=["refuses", "drops"])
+def test_error_is_not_gateway_error_when_task_refuses_or_drops_connection(
+    plane: SteppedPlane, settings: PortSettings, is_remote: bool, listens: bool
+) -> None:
+    task = plane.add_task("a", listens=listens, is_remote=is_remote)
+    task.status = 0
+    plane.route(settings, task)
+    for _ in range(5):  # The later clients find the task ejected.
+        plane.receive(plane.send(), step_s=0.01)
+    responses = take_row(plane).responses
+    assert (responses.errors, responses.gateway_errors) == (5, 0)
+
+
+def test_response_timeout_is_not_gateway_error(plane: SteppedPlane) -> None:
+    task = plane.add_task("a")
+    plane.route(HTTP._replace(answer_timeout_s=2.0), task)
+    client = plane.send("/hang")
+    plane.run_until(lambda: task.hanging)
+    plane.advance(5.0)
+    assert plane.receive(client)[9:12] == b"504"
+    responses = take_row(plane).responses
+    assert (responses.errors, responses.gateway_errors) == (1, 0)
+
+
+@http_and_tcp
+@pytest.mark.parametrize("has_task", [False, True], ids=["no-task", "node-unreachable"])
+def test_error_is_gateway_error_when_request_reaches_no_task(
+    plane: SteppedPlane, settings: PortSettings, has_task: bool
+) -> None:
+    plane.route(settings, *([plane.add_task("a", is_remote=True)] if has_task else []))
+    plane.far.end(listening=True)
+    plane.receive(plane.send(), step_s=0.01)
+    responses = take_row(plane).responses
+    assert (responses.errors, responses.gateway_errors) == (1, 1)
+    plane.route(settings, task := plane.add_task("b"))
+    task.status = 500
+    plane.fetch()
+    responses = take_row(plane).responses
+    assert (responses.errors, responses.gateway_errors) == (1, 0)
+
+
 @pytest.mark.parametrize("resets", [False, True])
 def test_abandoned_request_is_recorded_with_its_wait(plane: SteppedPlane, resets: bool) -> None:
     canary = plane.add_task("new", is_canary=True)
@@ -285,7 +328,7 @@ def test_clients_beyond_hold_limit_are_rejected_and_others_are_released(plane: S
         plane.route(HTTP, plane.add_task("a"), hold_s=60.0)
         plane.run_until(lambda: len(plane.near.connections.flows) == HELD_MAX // 128, step_s=0.0001)
         responses = take_row(plane).responses
-        assert (responses.total, responses.errors) == (HELD_MAX + 1, 1)
+        assert (responses.total, responses.errors, responses.gateway_errors) == (HELD_MAX + 1, 1, 1)
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 

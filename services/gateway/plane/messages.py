@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from swarmbus.gateway.core.http.policy_settings import HttpPolicySettings
 from swarmbus.gateway.core.load_balancing.traffic_counters import TrafficSample
 
-VERSION = 22
+VERSION = 23
 BUILD = crc32(f"{VERSION} {os.path.basename(os.path.abspath(f'{__file__}/../../../..'))}".encode())
 """Identifies the release, based on the directory that the node stores it in (``supervisor/release_snapshot.py``).
 

@@ -18,6 +18,7 @@ import socket
 import struct
 import sys
 from functools import partial
+from typing import Any
 
 from swarmbus.gateway.core.load_balancing.latency import LatencyHistogram
 from swarmbus.gateway.core.load_balancing.load_balancer import BackendTarget, RandomSource
@@ -165,7 +166,7 @@ class DataPlaneWorker:
             case HealthRequest():
                 self._send_to_gateway(WorkerHealthReport(self._loop.faults, self._ports.get_failure_reasons_by_route()))
             case TrafficRequest():
-                self._send_to_gateway(WorkerTraffic(self._ports.take_traffic_samples()))
+                self._send_traffic()
             case KeepRunningCommand() | DrainCommand() | RetireWorkerCommand():
                 self._handle_shutdown(message)
             case _:
@@ -180,7 +181,13 @@ class DataPlaneWorker:
             case RetireWorkerCommand(within_s=within_s):
                 self._hand_over_to_new_worker(within_s)
                 # This unrequested sample shows the gateway that it can keep requesting this worker's traffic.
-                self._send_to_gateway(WorkerTraffic(self._ports.take_traffic_samples()))
+                self._send_traffic()
+
+    def _send_traffic(self) -> None:
+        samples: dict[str, Any] = self._ports.take_traffic_samples()
+        if self._ending:  # After a downgrade, the gateway that retired this worker can't decode ``gateway_errors``.
+            samples = {key: sample[:-1] for key, sample in samples.items()}
+        self._send_to_gateway(WorkerTraffic(samples))
 
     def _apply_config_message(
         self, message: TransparentProxyConfig | AcmeChallengeResponses | SharedFilePaths | OverlayNamespacePath

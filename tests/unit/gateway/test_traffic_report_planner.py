@@ -6,8 +6,9 @@ from collections.abc import Container
 
 from swarmbus.gateway.core.load_balancing.traffic_counters import TrafficSample
 from swarmbus.gateway.core.load_balancing.traffic_reports import TrafficReportPlanner, merge_samples
+from swarmbus.gateway.plane.messages import decode
 from swarmbus.kit.messages.routes import TrafficReport
-from swarmbus.kit.messages.service_load import ROWS_MAX, unpack_traffic
+from swarmbus.kit.messages.service_load import ROWS_MAX, ResponseCounts, unpack_traffic
 
 REQUEST = TrafficSample(1, 1, 0.5, [1, 0, 0, 1])
 WATCHED = frozenset({"web"})
@@ -27,6 +28,14 @@ def run_seconds(
 
 def test_gateway_without_traffic_or_watched_route_reports_nothing() -> None:
     assert not run_seconds(60, (), frozenset())
+
+
+def test_gateway_errors_of_workers_are_added_and_are_zero_for_earlier_release() -> None:
+    failed = TrafficSample(2, 2, 0.0, [2, 2], gateway_errors=1)
+    earlier = decode(b'["Traffic",{"web":[2,2,0.0,[2,2],0,0.0,[],[]]}]').services
+    report = TrafficReportPlanner(0.0).plan_report([{"web": failed}, earlier, {"web": failed}], frozenset(), 10.0)
+    (row,) = unpack_traffic(report.other_services)
+    assert row.responses == ResponseCounts(total=6, errors=6, gateway_errors=2)
 
 
 def test_lost_report_is_announced_until_leader_receives_notice() -> None:

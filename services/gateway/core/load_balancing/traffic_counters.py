@@ -40,6 +40,8 @@ class TrafficSample(NamedTuple):
     canary_percent: float = 0.0
     stable: list[int] = []
     canary: list[int] = []
+    gateway_errors: int = 0
+    """How many of the errors in ``responses`` no task produced or caused."""
 
 
 class OutcomeCounts:
@@ -84,10 +86,18 @@ class VersionCounts:
 class TrafficCounters:
     """The traffic of one service, on all of its ports."""
 
-    __slots__ = ("_sampled_in_flight", "completions", "in_flight", "responses", "time_sum", "versions")
+    __slots__ = (
+        "_sampled_in_flight",
+        "completions",
+        "gateway_errors",
+        "in_flight",
+        "responses",
+        "time_sum",
+        "versions",
+    )
 
     def __init__(self) -> None:
-        self.in_flight = self.completions = self._sampled_in_flight = 0
+        self.in_flight = self.completions = self.gateway_errors = self._sampled_in_flight = 0
         self.time_sum = 0.0
         """The sum of the completion times minus the sum of the start times, which integrates ``in_flight`` cheaply."""
         self.responses = OutcomeCounts()
@@ -107,6 +117,7 @@ class TrafficCounters:
             return None
         arrivals = completions + in_flight - self._sampled_in_flight
         sample = TrafficSample(arrivals, completions, max(0.0, self.time_sum + in_flight * now), self.responses.take())
+        sample, self.gateway_errors = sample._replace(gateway_errors=self.gateway_errors), 0
         self.completions, self._sampled_in_flight, self.time_sum = 0, in_flight, -in_flight * now
         if versions is None:
             return sample
@@ -119,7 +130,16 @@ class TrafficCounters:
 class RequestMeter:
     """Measures the consecutive requests of one connection. Between requests, only ``start`` has an effect."""
 
-    __slots__ = ("_attempt", "_is_compared", "_is_pending", "_sent_at", "_started_at", "_time", "_traffic")
+    __slots__ = (
+        "_attempt",
+        "_is_compared",
+        "_is_pending",
+        "_sent_at",
+        "_started_at",
+        "_time",
+        "_traffic",
+        "reached_task",
+    )
 
     def __init__(self, time: TimeSource) -> None:
         self._time = time
@@ -128,10 +148,13 @@ class RequestMeter:
         """The counts of the version whose response is awaited."""
         self._is_pending = self._is_compared = False
         self._started_at = self._sent_at = 0.0
+        self.reached_task = True
+        """Whether the request's latest attempt got as far as a task. If it didn't, an error is the gateway's own."""
 
     def start(self, traffic: TrafficCounters, *, is_compared: bool = True) -> None:
         """Count a new request. ``is_compared`` is false if the request selects its own version."""
         self._traffic, self._is_pending, self._is_compared = traffic, True, is_compared
+        self.reached_task = False
         now = self._started_at = self._time.now
         traffic.in_flight += 1
         traffic.time_sum -= now
@@ -171,7 +194,7 @@ class RequestMeter:
     def record_sent(self, target: BackendTarget) -> None:
         """Record that the request is sent to a task. A version's latency starts here, so it excludes dialing."""
         self._attempt = self._find_version_counts(target) if self._is_pending else None
-        self._sent_at = self._time.now
+        self._sent_at, self.reached_task = self._time.now, True
 
     def record_failed_attempt(self, target: BackendTarget) -> None:
         """Record that a task refused or dropped the connection, whether or not the request is then retried."""
@@ -185,6 +208,8 @@ class RequestMeter:
             return
         now, self._is_pending = self._time.now, False
         self._traffic.responses.record(is_error, now - self._started_at if is_timed else None)
+        if is_error and not self.reached_task:
+            self._traffic.gateway_errors += 1
         if self._attempt is not None:
             self._attempt.record(is_error, now - self._sent_at if is_timed else None)
             self._attempt = None

@@ -106,6 +106,7 @@ def merge_samples(earlier: TrafficSample, later: TrafficSample) -> TrafficSample
         completions=earlier.completions + later.completions,
         request_seconds=earlier.request_seconds + later.request_seconds,
         responses=_add_counts(earlier.responses, later.responses),
+        gateway_errors=earlier.gateway_errors + later.gateway_errors,
         stable=_add_counts(earlier.stable, later.stable) if is_same_step else later.stable,
         canary=_add_counts(earlier.canary, later.canary) if is_same_step else later.canary,
     )
@@ -125,7 +126,7 @@ def build_row(service_id: ServiceId, sample: TrafficSample) -> ServiceTraffic:
         arrivals=sample.arrivals,
         completions=sample.completions,
         request_seconds=sample.request_seconds,
-        responses=_build_response_counts(sample.responses),
+        responses=_build_response_counts(sample.responses, sample.gateway_errors),
         versions=versions,
     )
 
@@ -134,6 +135,7 @@ def _add_counts(one: Sequence[int], other: Sequence[int]) -> list[int]:
     return [first + second for first, second in zip_longest(one, other, fillvalue=0)]
 
 
-def _build_response_counts(numbers: Sequence[int]) -> ResponseCounts:
+def _build_response_counts(numbers: Sequence[int], gateway_errors: int = 0) -> ResponseCounts:
     total, errors, *buckets = numbers or (0, 0)
-    return ResponseCounts(total=total, errors=errors, latencies={i: count for i, count in enumerate(buckets) if count})
+    latencies = {i: count for i, count in enumerate(buckets) if count}
+    return ResponseCounts(total=total, errors=errors, latencies=latencies, gateway_errors=gateway_errors)
