@@ -18,9 +18,11 @@ from typing import NamedTuple
 import pytest
 
 from swarmbus.agent.drivers.docker_spec import TASK_LABEL
+from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.runtime.host.overlay_support import missing_overlay_requirement
+from swarmbus.overlay.core.nftables_rules import derive_uplink_addresses
 from tests.support import docker_engine, rootfs
 from tests.support.docker_engine import IMAGE, IptablesEngine
 from tests.support.engine_hosts import EngineHosts
@@ -49,8 +51,8 @@ while True:
     else:
         threading.Thread(target=respond, args=tcp.accept()[:1]).start()
 """
-WEB_PORTS = range(8001, 8009)
-UDP_PORTS, HOST_MODE_PORT, UNRELATED_PORT = (8053, 8054), 8090, 25000
+WEB_PORTS = (*range(8001, 8009), *range(8010, 8015))
+UDP_PORTS, HOST_MODE_PORT, UNRELATED_PORT = (8053, 8054, 8055), 8090, 25000
 DOCUMENTED = {4240, 4242, 4243, 4244, *WEB_PORTS, *UDP_PORTS, HOST_MODE_PORT, UNRELATED_PORT}
 RESPONSE_TIMEOUT_S = 0.5
 
@@ -96,6 +98,8 @@ def create_services(hosts: EngineHosts, oci_image: str) -> None:
 
     for name, driver in (("shop", "overlay"), ("site", "overlay"), ("local", "bridge")):
         swarmctl("network", "create", "--driver", driver, name)
+    for driver in ("overlay", "bridge"):
+        swarmctl("network", "create", "--driver", driver, "--internal", f"internal-{driver}")
     native, idle = ("--driver", "process", "--", "python3", "-c", NATIVE), ("sleep", "1000000")
     create("default", "n2", *publish(8001), IMAGE, *SERVE)
     create("overlay", "n2", *publish(8002), "--network", "shop", IMAGE, *SERVE)
@@ -107,11 +111,16 @@ def create_services(hosts: EngineHosts, oci_image: str) -> None:
     create("public", "n2", "--publish", "published=8008,target=80,plane=nft", IMAGE, *SERVE)
     create("loopback", "n1", "--publish", "published=8009,target=80,address=127.0.0.1", IMAGE, *SERVE)
     create("hostmode", "n1", "--publish", f"published={HOST_MODE_PORT},target=80,mode=host", IMAGE, *SERVE)
+    create("inner-overlay", "n2", *publish(8010), "--network", "internal-overlay", IMAGE, *SERVE)
+    create("inner-bridged", "n2", *publish(8011), "--network", "internal-bridge", IMAGE, *SERVE)
+    create("inner-proxied", "n3", "--publish", "8012:80", "--network", "internal-overlay", IMAGE, *SERVE)
+    create("inner-native", "n2", *publish(8013), "--publish", "8055:53/udp", "--network", "internal-overlay", *native)
+    create("inner-and-outer", "n2", *publish(8014), "--network", "internal-overlay", "--network", "shop", IMAGE, *SERVE)
     create("peer", "n2", "--network", "shop", "--network", "local", IMAGE, *idle)
     create("near", "n2", IMAGE, *idle)
     create("far", "n1", "--network", "site", IMAGE, *idle)
     create("confined", "n2", "--network", "site", "--driver", "process", "--isolation", "confined", "--", *idle)
-    wait_until(lambda: len(running_tasks(hosts)) == 14, lambda: swarmctl("task", "ls"), 120)
+    wait_until(lambda: len(running_tasks(hosts)) == 19, lambda: swarmctl("task", "ls"), 120)
     wait_for_published_ports(hosts)
 
 
@@ -214,6 +223,7 @@ def find_undocumented(hosts: EngineHosts, client: str = "outside") -> set[Target
     targets = list_node_ports(hosts)
     if client != "far":  # The same private addresses belong to other containers on its node.
         targets |= list_task_addresses(hosts, "default", "overlay", "bridged", "attached")
+        targets |= list_task_addresses(hosts, "inner-overlay", "inner-bridged", "inner-native")
     return {each for each in find_responding(get_namespace(hosts, client), targets) if each.port not in DOCUMENTED}
 
 
@@ -252,6 +262,15 @@ def test_granted_paths_and_unrelated_containers_stay_open(hosts: EngineHosts) ->
     unrelated = hosts.engines[1].cli("inspect", "-f", "{{.NetworkSettings.Networks.bridge.IPAddress}}", "unrelated.1")
     wait_for_responses(get_namespace(hosts, "near"), {Target("tcp", unrelated, 80)})
     wait_for_responses(hosts.cables.namespace(0), {Target("tcp", "127.0.0.1", 8009)})
+
+
+@pytest.mark.parametrize("name", ["inner-overlay", "inner-bridged", "inner-native"])
+def test_task_with_published_port_cannot_leave_internal_network(hosts: EngineHosts, name: str) -> None:
+    assert running_tasks(hosts)[name].status.ports[0].address
+    targets = {Target("tcp", "10.77.0.1", 4240)}
+    if name == "inner-native":
+        targets.add(Target("tcp", derive_uplink_addresses(NodeId(hosts.nodes[1].status().node_id))[0], WEB_PORTS[0]))
+    assert not find_responding(get_namespace(hosts, name), targets)
 
 
 def test_unencrypted_mesh_opens_only_unrestricted_ports(hosts: EngineHosts) -> None:

@@ -120,7 +120,9 @@ class Machine:
         request = JoinNetworks(task_id=task.id, networks=joined, makes_namespace=True)
 
         async def work() -> str:
-            space = await task_namespaces.create_task_namespace(request, self.kernel.netns, self.kernel.mtu)
+            space = await task_namespaces.create_task_namespace(
+                request, self.kernel.netns, self.kernel.mtu, self.kernel.host_address
+            )
             await self.kernel.connect_namespace_to_host()
             await self.kernel.route_from_node([address for each in joined for address in each.addresses])
             return space

@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from datetime import datetime
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -19,6 +20,7 @@ from swarmbus.agent.drivers.api import Exit, Stats
 from swarmbus.kit.messages.images import RegistryImage
 from swarmbus.kit.model.objects import PortStatus
 from swarmbus.kit.model.specs import Platform
+from swarmbus.kit.model.states import PublishMode
 from swarmbus.kit.model.storage.local_volumes import is_stored_on_node
 from swarmbus.kit.model.workloads.images_in_use import short_digest
 
@@ -299,17 +301,23 @@ def format_port_and_protocol(need: PortNeed) -> str:
 
 
 def build_port_statuses(
-    ports: tuple[PortNeed, ...], container: InspectedContainer, *, host_network: bool
+    ports: tuple[PortNeed, ...], container: InspectedContainer, *, host_network: bool, is_internal: bool = False
 ) -> tuple[PortStatus, ...]:
+    """Return where the gateway reaches each port.
+
+    The engine binds no host ports for a container that has only internal networks (``is_internal``), so the gateway on
+    its node connects to the container's own address.
+    """
     bound = container.network.ports or {}
     found: list[PortStatus] = []
     for need in ports:
         bindings = bound.get(format_port_and_protocol(need)) or []
         number = need.target_port if host_network else int(bindings[0].port) if bindings else 0
+        status = partial(PortStatus, name=need.name, target_port=need.target_port, protocol=need.protocol.value)
         if number:
-            found.append(
-                PortStatus(name=need.name, target_port=need.target_port, port=number, protocol=need.protocol.value)
-            )
+            found.append(status(port=number))
+        elif is_internal and container.network.address and need.publish_mode is PublishMode.INGRESS:
+            found.append(status(port=need.target_port, address=container.network.address))
     return tuple(found)
 
 

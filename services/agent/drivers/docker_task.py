@@ -378,7 +378,8 @@ class DockerController:
     async def inspect(self) -> Observed:
         container = await self._require_started_container()
         host_network = get_primary_network(self._bundle) == "host"
-        ports = build_port_statuses(self._bundle.ports, container, host_network=host_network)
+        is_internal = {each.network.spec.internal for each in self._bundle.attachments} == {True}
+        ports = build_port_statuses(self._bundle.ports, container, host_network=host_network, is_internal=is_internal)
         note = (container.config.labels or {}).get(IMAGE_LABEL, "")
         address = (self._addr or LOOPBACK) if host_network else container.network.address
         return Observed(

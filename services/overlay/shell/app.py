@@ -138,7 +138,9 @@ class OverlayApp:
         namespace = ""
         if request.makes_namespace:
             try:
-                namespace = await task_namespaces.create_task_namespace(request, self._kernel.netns, self._kernel.mtu)
+                namespace = await task_namespaces.create_task_namespace(
+                    request, self._kernel.netns, self._kernel.mtu, self._kernel.host_address
+                )
                 await self._kernel.connect_namespace_to_host()
                 await self._kernel.route_from_node(_get_task_addresses(request))
             except SystemCommandFailed as error:

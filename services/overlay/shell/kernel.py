@@ -350,6 +350,11 @@ class KernelNetworking:
 
     # -- the uplink for tasks that run without a container engine
 
+    @property
+    def host_address(self) -> str:
+        """The node's address on the uplink."""
+        return nftables_rules.derive_uplink_addresses(self._node)[0]
+
     async def connect_namespace_to_host(self) -> None:
         """Connect the overlay namespace to the node, so that tasks without an engine and the node's networks can reach
         each other.

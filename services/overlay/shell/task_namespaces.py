@@ -48,8 +48,8 @@ async def list_attached_tasks(overlay_netns: str) -> tuple[TaskId, ...]:
     return tuple(task for task in tasks if f" {task_device_name(task)}@" in output)
 
 
-async def create_task_namespace(request: JoinNetworks, overlay_netns: str, mtu: int) -> str:
-    """Create a task's namespace and return its name. Idempotent."""
+async def create_task_namespace(request: JoinNetworks, overlay_netns: str, mtu: int, host_address: str) -> str:
+    """Create a task's namespace and return its name. The node connects to it from ``host_address``. Idempotent."""
     name, device, overlay_path = (
         namespace_name(request.task_id),
         task_device_name(request.task_id),
@@ -76,6 +76,10 @@ async def create_task_namespace(request: JoinNetworks, overlay_netns: str, mtu: 
         outward = [each for each in attachments if ip_address(each[0]).version == version and not each[2]]
         if outward:
             lines.append(f"route replace default via {outward[0][1].router} dev eth0 src {outward[0][0]}")
+        elif version == 4:
+            # Route the responses to the gateway and to health checks. The overlay namespace drops new connections.
+            ipv4_routers = [plan.router for address, plan, _ in attachments if ":" not in address]
+            lines += [f"route replace {host_address} via {router} dev eth0" for router in ipv4_routers[:1]]
     await run("ip", "-batch", "-", input_text="\n".join(lines) + "\n", namespace=path)
     await namespaces.call_in_namespace_async(path, lambda: _ANY_PORT.write_text("0"))
     await asyncio.to_thread(_write_resolv_conf, FILES / name, attachments[0][1].router, overlay_netns)

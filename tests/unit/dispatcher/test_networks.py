@@ -6,12 +6,15 @@ import msgspec
 import pytest
 
 from swarmbus.dispatcher.core.allocator.allocate import Allocator
+from swarmbus.dispatcher.core.control.deployments import check_deployment
 from swarmbus.dispatcher.core.control.diagnosis.why import why
 from swarmbus.dispatcher.core.control.filters import list_networks
 from swarmbus.dispatcher.core.control.networks import create_network, remove_network
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.messages.deployments import CheckDeploymentRequest
 from swarmbus.kit.messages.networks import CreateNetworkRequest, RemoveNetworkRequest
+from swarmbus.kit.messages.quotas import PlannedService
 from swarmbus.kit.model.cluster_specs import NetworkingConfig
 from swarmbus.kit.model.ids import NetworkId, NodeId
 from swarmbus.kit.model.networking.network_rules import INGRESS, ROUTER
@@ -23,11 +26,12 @@ from swarmbus.kit.model.specs import (
     IpamConfig,
     NetworkAttachmentConfig,
     NetworkSpec,
+    PortConfig,
     ServiceSpec,
     TaskSpec,
     UpdateConfig,
 )
-from swarmbus.kit.model.states import EndpointMode, FailureAction, TaskState, UpdateState
+from swarmbus.kit.model.states import EndpointMode, FailureAction, PublishMode, TaskState, UpdateState
 from swarmbus.kit.state.transaction import ConflictReason, build_remove_op, build_update_op
 from tests.support.convergence import Swarm, a_service_spec
 
@@ -327,6 +331,43 @@ def test_unusable_network_error_names_network(driver: str, network: str, expecte
     task = _replace(spec.task, driver=driver, container=_replace(spec.task.container, image="v1", command=("x",)))
     with pytest.raises(InvalidArgument, match=expected):
         swarm.create_service(_replace(spec, task=task))
+
+
+def spec_with_port(mode: PublishMode, *networks: str) -> ServiceSpec:
+    spec = spec_on_networks(*networks)
+    task = _replace(spec.task, driver="docker", container=_replace(spec.task.container, image="v1"))
+    return _replace(spec, task=task, endpoint=EndpointSpec(ports=(PortConfig(target_port=80, publish_mode=mode),)))
+
+
+@pytest.mark.parametrize("driver", ["bridge", "overlay"])
+def test_host_mode_port_is_rejected_when_container_has_only_internal_networks(driver: str) -> None:
+    swarm = Swarm(1)
+    swarm.create_network("inner", internal=True, driver=DriverConfig(name=driver))
+    swarm.create_network("outer", driver=DriverConfig(name=driver))
+    with pytest.raises(InvalidArgument, match="only on internal networks"):
+        swarm.create_service(spec_with_port(PublishMode.HOST, "inner"))
+    swarm.create_service(spec_with_port(PublishMode.INGRESS, "inner"))
+    swarm.update_service("web", spec_with_port(PublishMode.HOST, "inner", "outer"))
+    with pytest.raises(InvalidArgument, match="only on internal networks"):
+        swarm.update_service("web", spec_with_port(PublishMode.HOST, "inner"))
+
+
+def test_plan_rejects_host_mode_port_on_new_internal_network() -> None:
+    request = CheckDeploymentRequest(
+        stack="shop",
+        networks=(NetworkSpec(annotations=Annotations(name="inner"), internal=True),),
+        services=(PlannedService(name="web", spec=spec_with_port(PublishMode.HOST, "inner")),),
+    )
+    with pytest.raises(InvalidArgument, match="only on internal networks"):
+        list(check_deployment(Swarm(1).state, request, 0.0, None))
+
+
+def test_stored_service_with_host_mode_port_on_internal_network_can_be_scaled() -> None:
+    swarm = Swarm(1)
+    swarm.create_network("inner", internal=True)
+    service = swarm.create_service(spec_with_port(PublishMode.INGRESS, "inner"))
+    swarm.write(build_update_op(_replace(service, spec=spec_with_port(PublishMode.HOST, "id-inner"))))
+    swarm.scale("web", 2)
 
 
 def test_released_addresses_are_not_reused_immediately() -> None:

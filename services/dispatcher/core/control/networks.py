@@ -20,7 +20,7 @@ from swarmbus.kit.model.ids import NetworkId, TaskId
 from swarmbus.kit.model.networking.network_rules import OVERLAY, WITHOUT_ENGINE
 from swarmbus.kit.model.networking.subnets import contains_address, find_overlapping_subnets
 from swarmbus.kit.model.objects import Network
-from swarmbus.kit.model.specs import IpamConfig, NetworkSpec, ServiceSpec
+from swarmbus.kit.model.specs import IpamConfig, NetworkSpec, PortConfig, ServiceSpec
 from swarmbus.kit.model.states import PublishMode
 from swarmbus.kit.model.validation.list_limits import list_limit_problems
 from swarmbus.kit.model.validation.validate import validate_network_spec
@@ -125,6 +125,26 @@ def validate_network_attachments(view: StoreView, spec: ServiceSpec) -> Iterable
             reason = f"tasks of the {spec.task.driver} driver cannot use host ports while attached to networks"
             hint = "publish in ingress mode, or remove the networks"
             yield Problem(path=f"endpoint.ports[{index}].publish_mode", reason=reason, value="host", hint=hint)
+
+
+def find_internal_host_ports(view: StoreView, spec: ServiceSpec, before: ServiceSpec | None) -> Iterable[Problem]:
+    """Yield a problem for each host mode port of a container that has only internal networks.
+
+    A port that already had this problem is accepted, so that a stored service can still be scaled and updated.
+    """
+    existing = () if before is None else _list_internal_host_ports(view, before).values()
+    for index, port in _list_internal_host_ports(view, spec).items():
+        if port not in existing:
+            reason = "container engines do not publish host ports of containers that are only on internal networks"
+            hint = "publish in ingress mode, or add a network that is not internal"
+            yield Problem(path=f"endpoint.ports[{index}].publish_mode", reason=reason, value="host", hint=hint)
+
+
+def _list_internal_host_ports(view: StoreView, spec: ServiceSpec) -> dict[int, PortConfig]:
+    networks = [view.networks.get(each.target) for each in spec.task.networks]
+    if spec.task.driver != "docker" or {each is not None and each.spec.internal for each in networks} != {True}:
+        return {}
+    return {index: port for index, port in enumerate(spec.endpoint.ports) if port.publish_mode is PublishMode.HOST}
 
 
 def _has_several_ranges(network: Network) -> bool:

@@ -16,7 +16,11 @@ from swarmbus.dispatcher.core.canary.transitions import (
     stop_abandoned_canary_tasks,
 )
 from swarmbus.dispatcher.core.control.diagnosis.certificates import acme_setup_problems, too_many_orders
-from swarmbus.dispatcher.core.control.networks import validate_network_attachments, with_network_ids
+from swarmbus.dispatcher.core.control.networks import (
+    find_internal_host_ports,
+    validate_network_attachments,
+    with_network_ids,
+)
 from swarmbus.dispatcher.core.control.object_lookup import find_service, find_task
 from swarmbus.dispatcher.core.control.placeholders import PLACEHOLDER_DATA
 from swarmbus.dispatcher.core.control.port_policies import (
@@ -320,6 +324,7 @@ def _validate_spec(
         (
             *(errors or find_canary_volume_conflicts(view, spec)),
             *_find_dangling_references(view, spec),
+            *find_internal_host_ports(view, spec, before),
             *mounted_payload_problems(spec, _mounted_secrets_and_configs(view, spec)),
             *_validate_no_dependency_cycle(view, spec),
             *_find_invalid_certificates(view, spec, existing),
