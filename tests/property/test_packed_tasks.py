@@ -186,7 +186,7 @@ def test_rejected_transaction_with_batched_task_writes_has_no_effect(
 
 
 def test_task_batch_encoding_accounts_for_every_task_status_field() -> None:
-    others = {"applied_by", "applied_at", "saved"}  # shared by all rows, or never packed
+    others = {"applied_by", "applied_at", "saved", "reason"}  # shared by all rows, or never packed
     assert {*StatusColumns.__struct_fields__} | others == set(TaskStatus.__struct_fields__)
     task = Task(id=TaskId("t"), service_id=SERVICES[0], spec_version=1)
     saved = (SavedVolume(id="b", at=1.0),)
