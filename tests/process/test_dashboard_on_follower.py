@@ -37,6 +37,11 @@ class UserSession:
         with self._open("GET", "/ui/pictures", {}) as stream:
             return json.loads(stream.readline().removeprefix(b"data: "))
 
+    def wait_for_task_usage(self) -> dict[str, list[float]]:
+        with self._open("GET", "/ui/pictures", {}) as stream:
+            events = (json.loads(line.removeprefix(b"data: ")) for line in stream if line.strip())
+            return next(event["use"]["tasks"] for event in events if event["use"]["tasks"])
+
     def inspect_service(self, name: str) -> dict[str, Any]:
         with self._open("GET", f"/services/{name}", {}) as response:
             return json.load(response)
@@ -147,6 +152,7 @@ def test_operator_pins_promotes_and_aborts_only_in_own_stack(
         expect(page.locator(".notes")).to_contain_text("3 replicas of 2..4")
         service = client.services.get("shop_api")
         assert (get_desired_replicas(service), service.spec.metrics) == (3, {"jobs": "echo 1"})
+        assert all(cpus >= 0 and memory > 0 for cpus, memory in viewer.wait_for_task_usage().values())
 
         # An operator can scale this service, but can't choose a command for it, because it has host access.
         shown = operator.inspect_service("shop_api")

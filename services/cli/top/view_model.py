@@ -71,10 +71,6 @@ def format_node_line(dashboard: DashboardState, node: Mapping[str, Any], *, widt
 def _format_node_load(dashboard: DashboardState, node: Mapping[str, Any]) -> str:
     if host := dashboard.get("use", {}).get("hosts", {}).get(node["id"]):
         return f"host cpu {host['cpus_used'] / host['cpus']:.0%} mem {format_size(host['memory_used'])}"
-    history = dashboard.get("use", {}).get("nodes", {}).get(node["id"])
-    if history and node["cpus"]:
-        cpus, memory = history[-1]
-        return f"tasks cpu {cpus / node['cpus']:.0%} mem {format_size(memory)}"
     if node["cpus_reserved"] or node["memory_reserved"]:
         return f"reserved cpu {node['cpus_reserved']:.0%} mem {node['memory_reserved']:.0%}"
     return ""

@@ -114,11 +114,8 @@ def build_dashboard_state(
     state = {**parts, "unsteady": is_unsteady, "tasks": rows}
     state |= storage_view.build_storage_view(data, tuple(owners.values()), parts["services"], names, issues)
     state["needs"] = list_dashboard_issues(issues, state)
-    return {
-        **state,
-        "verdict": build_headline(state),
-        "next": jobs.list_upcoming_runs(state["services"], state["volumes"]),
-    }
+    state["next"] = jobs.list_upcoming_runs(state["services"], state["volumes"])
+    return {**state, "verdict": build_headline(state)}
 
 
 def _sort_unhealthy_first(items: Iterable[Json]) -> list[Json]:
@@ -199,9 +196,8 @@ def _service_to_json(
     unsteady = sum(each["state"] == "running" and each["standing"] == health_summary.BAD for _, each in tasks)
     running = max(0, status.running - unsteady - (status.unknown if lacks_data else 0))
     health, why = summarize_service(service, replace(status, running=running), issues)
-    if not issues and (
-        starting := [each["why"] for _, each in tasks if each["wanted"] and each["standing"] != health_summary.GOOD]
-    ):
+    starting = [each["why"] for _, each in tasks if each["wanted"] and each["standing"] != health_summary.GOOD]
+    if starting and not issues:
         health, why = health_summary.WAIT, why or next(filter(None, starting), "")
     return {
         "id": service.id,

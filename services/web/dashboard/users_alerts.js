@@ -195,7 +195,7 @@ export function alertsPage() {
       ? result.map(alertRow)
       : [none];
   const subtitle = "An alert sends a notification when an issue lasts, and again when the issue is resolved.";
-  return [title("", "Alerts", subtitle), group("Destinations", "", ...rows), alertForm()];
+  return [title("", "Alerts", subtitle), group("Receivers", "", ...rows), alertForm()];
 }
 
 export function usersPage({ now }) {

@@ -205,7 +205,7 @@ export function meters(node, state) {
 
 export function nodeStatus(node, now) {
   const since = node.since ? ` for ${formatDuration(now - node.since)}` : "";
-  if (node.why) return capitalize(node.why);
+  if (node.why) return capitalize(node.why.replace(/^is /, ""));
   if (node.standing === "done") return "Down for so long that it isn't expected to return";
   const inactive = { drain: "Drained: runs no tasks", pause: "Paused: accepts no new tasks" }[node.availability];
   if (inactive) return inactive;
