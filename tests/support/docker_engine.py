@@ -128,6 +128,13 @@ class DockerEngine:
         self._process.wait()
         self._process = None
 
+    def shut_down(self) -> None:
+        """Stop dockerd as ``systemctl stop docker`` does. Without live restore, it stops its containers first."""
+        assert self._process is not None, "the engine must be running"
+        self._process.terminate()
+        self._process.wait(scaled(STOP_S))
+        self._process = None
+
     def stop(self) -> None:
         """Remove all containers, stop the engine, and unmount its mounts. Idempotent."""
         if self._process is not None:
@@ -268,10 +275,10 @@ def _ip(*arguments: str) -> None:
 
 
 @contextmanager
-def docker_engine() -> Iterator[DockerEngine]:
+def docker_engine(kind: type[DockerEngine] = DockerEngine) -> Iterator[DockerEngine]:
     """Run an engine with the test image."""
     directory = Path(tempfile.mkdtemp(prefix="swarmbus-docker-"))
-    engine = DockerEngine(directory)
+    engine = kind(directory)
     try:
         engine.start()
         engine.make_image()

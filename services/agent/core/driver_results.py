@@ -60,6 +60,11 @@ class Exit:
         return format_reason(Reason(code=ReasonCode.EXITED, exit_code=self.code))
 
 
+def build_node_exit(cause: ReasonCode) -> Exit:
+    """Return the exit of a task that its node stopped. It has no exit code, so it never counts as a completion."""
+    return Exit(message=format_reason(Reason(code=cause)))
+
+
 def exit_from_code(code: int, *, oom_killed: bool, finished_at: float, message: str = "") -> Exit:
     """Build an ``Exit`` from a shell-style exit code, in which 128 + n means that signal n killed the task.
 

@@ -14,6 +14,7 @@ from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
 from swarmbus.kit.model.networking.port_policies import FIREWALL_PLUGIN
 from swarmbus.kit.model.objects import EngineDescription, NodeDescription
 from swarmbus.kit.model.specs import GenericResource, Platform, Resources
+from swarmbus.kit.model.status.node_conditions import DISK_FULL_PLUGIN
 from swarmbus.kit.model.storage.restore_tests import RESTORE_TEST_PLUGIN
 from swarmbus.kit.model.storage.volumes import VolumeDriverNode
 from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN
@@ -55,6 +56,7 @@ def describe_node(
     *,
     has_overlay: bool = False,
     has_firewall: bool = False,
+    has_full_disk: bool = False,
 ) -> NodeDescription:
     """Return the node's description. ``drivers`` has all loaded drivers by name. The result is deterministic."""
     ordered = sorted(drivers.items())
@@ -67,6 +69,8 @@ def describe_node(
         plugins.append(CONFINEMENT_PLUGIN)
     if has_firewall:
         plugins.append(FIREWALL_PLUGIN)
+    if has_full_disk:
+        plugins.append(DISK_FULL_PLUGIN)
     return NodeDescription(
         hostname=host.hostname,
         platform=get_host_platform(host),

@@ -386,6 +386,9 @@ class TaskStateMachine:
             self._schedule_retry(now, event.retry_after_s or 0.0)
             return []
         if event.retry_after_s is not None:
+            if operation is DriverOperation.SHUTDOWN and self.status.state < TaskState.STARTING and not self._writes:
+                # Nothing runs, so the task's replacement doesn't have to wait for an engine that is down.
+                return self._on_operation_succeeded(now, Stopped(None))
             self._schedule_retry(now, event.retry_after_s)
             return self._update_status(now, error=event.message)
         if not self._writes or event.exit is not None or event.is_stopped:

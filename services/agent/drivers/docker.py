@@ -47,6 +47,7 @@ from swarmbus.agent.drivers.docker_state import (
     InspectedContainer,
     LocalImage,
     LocalVolume,
+    parse_engine_timestamp,
 )
 from swarmbus.kit.errors import AlreadyExists, NotFound
 from swarmbus.kit.messages.images import RegistryImage
@@ -180,13 +181,18 @@ class DockerEngineClient:
                 self._wake_container_watchers(None)
                 pause_s = RECONNECT_FIRST_S
                 async with TaskOwner("docker") as owner:
-                    owner.spawn("refresh", self._poll_periodically())
-                    await self._watch_events()
+                    watches = (
+                        owner.spawn("refresh", self._poll_periodically()),
+                        owner.spawn("events", self._watch_events()),
+                    )
+                    done, _ = await asyncio.wait(watches, return_when=asyncio.FIRST_COMPLETED)
+                    done.pop().result()
                 self.problem = "the Docker engine closed its event stream"
             except (DriverError, NotFound, AlreadyExists) as error:
                 self.problem = str(error)
             self.info = None
             self._changed.notify_all()
+            self._wake_container_watchers(None)
             await asyncio.sleep(pause_s)
             pause_s = min(pause_s * 2, RECONNECT_MAX_S)
 
@@ -205,6 +211,31 @@ class DockerEngineClient:
             events.discard(event)
             if not events:
                 del self._watched[name]
+
+    async def is_stopped(self) -> bool:
+        """Return whether nothing listens on the engine's socket, as opposed to an engine that is slow or hung."""
+        try:
+            _, writer = await asyncio.open_unix_connection(self._socket)
+        except OSError as error:
+            return isinstance(error, ConnectionRefusedError | FileNotFoundError)
+        writer.close()
+        return False
+
+    async def has_restarted_since(self, at: float) -> bool:
+        """Return whether the engine has started, without live restore, after a time on its own clock.
+
+        The engine doesn't report its start time, but it recreates its default bridge network at each start.
+        """
+
+        def query(shared: docker.APIClient) -> bool:
+            # Use a new connection, because an engine that is shutting down may still respond on existing ones.
+            with docker.APIClient(f"unix://{self._socket}", shared.api_version, CALL_TIMEOUT_S) as client:
+                started_at = parse_engine_timestamp(client.inspect_network("bridge").get("Created", ""))
+                return 0 < at < started_at and not client.info().get("LiveRestoreEnabled")
+
+        with suppress(NotFound, EngineError):
+            return await self._call_in_thread_pool(query)
+        return False
 
     def close(self) -> None:
         """Disconnect from the engine. Calls in progress run to completion."""
@@ -535,8 +566,8 @@ class DockerEngineClient:
         before: dict[str, str] = {}
         while True:
             await asyncio.sleep(REFRESH_INTERVAL_S)
-            # Ignore errors here, because ``_watch_events`` detects and reports an unreachable engine.
-            with suppress(DriverError):
+            # Let Temporary end the watch, because the event stream of a hung engine stays open.
+            with suppress(EngineError):
                 containers = await self.find_task_containers()
                 for running in (each for each in containers if each.state == "running"):
                     await self._kill_if_task_finished(running.name, running.labels)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import structs
 
+from swarmbus.agent.core.driver_results import build_node_exit
 from swarmbus.agent.core.firewall_rules import TaskEndpoint
 from swarmbus.agent.core.ports import PortNeed
 from swarmbus.agent.core.task_bundle import Payload, PayloadKind
@@ -357,7 +358,7 @@ class DockerController:
                     # reports that.
                     return
                 if container.ended:
-                    end = exit_status(container)
+                    end = await self._get_exit(container)
                     raise Failed(f"exited before it became healthy: {end.reason}", end)
                 if container.unhealthy:
                     await self.shutdown(self._bundle.container.stop_grace_period_s)
@@ -393,21 +394,30 @@ class DockerController:
 
     async def wait(self) -> Exit:
         """Wait for the container to exit, even across engine outages."""
+        watched: InspectedContainer | None = None
         with self._engine.subscribe_to_container(self._name) as changed:
             while True:
                 changed.clear()
                 try:
                     container = await self._require_started_container()
+                    end = await self._get_exit(container) if container.ended else None
                 except Temporary as error:
+                    if watched is not None and await self._engine.is_stopped() and not _has_process(watched):
+                        self._files.remove(self._bundle.id)
+                        return build_node_exit(ReasonCode.ENGINE_STOPPED)
                     with suppress(TimeoutError):
                         async with asyncio.timeout(max(ENGINE_RETRY_S, error.retry_after_s)):
                             await changed.wait()
                     continue
-                if container.ended:
+                if end is not None:
                     # Delete the container's secret files, which it doesn't need after it exits. Its log is kept until
                     # the container is removed.
                     self._files.remove(self._bundle.id)
-                    return exit_status(container)
+                    return end
+                # A container's process shows that it stopped with its engine, if the agent can see that process. With
+                # live restore, the container exits only on its own, and the engine reports the exit code later.
+                if (info := self._engine.info) is not None and not info.live_restore and _has_process(container):
+                    watched = container
                 if container.unhealthy and self._uses_engine_check:
                     await self.shutdown(self._bundle.container.stop_grace_period_s)
                     return Exit(
@@ -415,6 +425,13 @@ class DockerController:
                         message=container.unhealthy_reason,
                     )
                 await changed.wait()
+
+    async def _get_exit(self, container: InspectedContainer) -> Exit:
+        """Return how a container exited. An application may exit with 0 when the engine stops it."""
+        end = exit_status(container)
+        if not end.oom and await self._engine.has_restarted_since(end.finished_at):
+            return build_node_exit(ReasonCode.ENGINE_STOPPED)
+        return end
 
     async def shutdown(self, grace_s: float) -> None:
         container = await self._find_container()
@@ -599,6 +616,14 @@ class DockerController:
             raise Rejected(f"cannot write the task's secrets and configs: {error}") from error
         top = self._files.get_task_directory(bundle.id)
         return {secret_or_config_mount_path(file.payload): top / file.name for file in files}
+
+
+def _has_process(container: InspectedContainer) -> bool:
+    """Return whether a container's main process exists and is visible to the agent."""
+    try:
+        return container.id.encode() in Path(f"/proc/{container.state.pid}/cgroup").read_bytes()
+    except (FileNotFoundError, ProcessLookupError, PermissionError):
+        return False
 
 
 def find_container_cgroups(container_id: str, pid: int) -> UsageSource | None:

@@ -11,7 +11,13 @@ from pathlib import Path
 
 from swarmbus.agent.config import AgentSettings
 from swarmbus.agent.core.credentials import Credentials
-from swarmbus.agent.core.node_description import HostFacts, describe_node, get_host_platform, parse_generic_resources
+from swarmbus.agent.core.node_description import (
+    DriverFacts,
+    HostFacts,
+    describe_node,
+    get_host_platform,
+    parse_generic_resources,
+)
 from swarmbus.agent.core.resources import parse_devices
 from swarmbus.agent.core.task_bundle import NodeFacts
 from swarmbus.agent.drivers import create_driver, select_drivers_to_load
@@ -24,6 +30,7 @@ from swarmbus.agent.shell.drivers import TaskDriverRegistry
 from swarmbus.agent.shell.firewall import TaskFirewall
 from swarmbus.agent.shell.foreign_writers import ForeignWriterDetector
 from swarmbus.agent.shell.health import HealthCheckRunner
+from swarmbus.agent.shell.host_records import HostRecords
 from swarmbus.agent.shell.image_retention import ListedImageRetainer, retain_images
 from swarmbus.agent.shell.local_volumes import LocalVolumeTracker
 from swarmbus.agent.shell.log_archive import LogArchive
@@ -39,6 +46,7 @@ from swarmbus.kit.bus.ports import parse_address
 from swarmbus.kit.bus.session import ManagerLink
 from swarmbus.kit.lifecycle.app import AppDependencies, DeferredReadinessMixin
 from swarmbus.kit.model.objects import NodeDescription
+from swarmbus.kit.model.status.node_conditions import ENGINE_DRIVER
 from swarmbus.kit.runtime.drivers.volume_driver import VolumeDriverRegistry
 from swarmbus.kit.runtime.host.local_address import own_address
 from swarmbus.kit.runtime.host.overlay_support import missing_overlay_requirement
@@ -74,6 +82,7 @@ class AgentApp(DeferredReadinessMixin):
         """The local address on which task ports are opened. Empty means all of the host's addresses."""
         self._drivers = TaskDriverRegistry(self._build_driver_context(), create_driver)
         self._database = TaskDatabase(settings.state_dir / "worker")
+        self._records = HostRecords(settings.state_dir / "worker")
         self._volumes = ClusterVolumeMounter(
             clock=runtime.clock,
             owner=self._owner,
@@ -154,6 +163,12 @@ class AgentApp(DeferredReadinessMixin):
     def describe_node(self) -> NodeDescription:
         host_facts = read_host_facts(self._settings)
         facts, has_overlay = self._drivers.describe_drivers(), not missing_overlay_requirement()
+        docker = facts.get(ENGINE_DRIVER, DriverFacts(is_available=False))
+        if docker.engine is not None:
+            self._records.record_engine(docker.engine)
+        elif self._records.engine is not None:
+            # An engine that is described but not available is a node condition, also after the agent has restarted.
+            facts[ENGINE_DRIVER] = DriverFacts(is_available=False, engine=self._records.engine)
         return describe_node(
             host_facts,
             self._generic,
@@ -161,6 +176,7 @@ class AgentApp(DeferredReadinessMixin):
             self._volumes.drivers,
             has_overlay=has_overlay,
             has_firewall=not self._firewall.problem,
+            has_full_disk=bool(self._disks.full_paths),
         )
 
     async def start(self) -> None:
@@ -173,7 +189,8 @@ class AgentApp(DeferredReadinessMixin):
         stored = self._database.load()
         if self._use_firewall:
             await self._firewall.start({each.task.id for each in stored if not each.status.state.terminal})
-        await self.tasks.resume_stored_tasks(stored)
+        await self.tasks.resume_stored_tasks(stored, has_rebooted=self._records.has_rebooted)
+        self._records.record_boot()
 
     async def serve(self) -> None:
         """Maintain a session with the leader, and keep the tasks running."""
@@ -185,7 +202,7 @@ class AgentApp(DeferredReadinessMixin):
             self._owner.spawn("local volumes", self._local_volumes.run()),
             self._owner.spawn("overlay", self._overlay.run()),
             self._owner.spawn("describe", self._poll_host_changes()),
-            self._owner.spawn("disks", self._disks.run()),
+            self._owner.spawn("disks", self._disks.run(self._session.reopen_if_description_changed)),
             self._owner.spawn("usage", self._usage.run()),
             self._owner.spawn("log archive", self.tasks.log_archive.run()),
             self._owner.spawn("images", retain_images(self.tasks.get_images_in_use)),
@@ -236,7 +253,10 @@ class AgentApp(DeferredReadinessMixin):
         """Load newly installed or unblocked drivers, and unload those that were removed or blocked."""
         file = self._settings.blocked_drivers_file
         blocked = file.read_text(errors="replace") if file.exists() else ""
-        await self._drivers.reconcile(select_drivers_to_load(self._settings.drivers, blocked), self.tasks.release)
+        wanted = select_drivers_to_load(self._settings.drivers, blocked)
+        await self._drivers.reconcile(wanted, self.tasks.release)
+        if ENGINE_DRIVER not in wanted:
+            self._records.record_engine(None)
 
     async def _poll_host_changes(self) -> None:
         """Poll for host changes that produce no notification."""

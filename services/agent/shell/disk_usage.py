@@ -7,6 +7,7 @@ import os
 from collections.abc import Callable, Iterable
 
 from swarmbus.kit.messages.session import DiskUsage
+from swarmbus.kit.model.status.node_conditions import is_disk_full
 
 INTERVAL_S = 30.0
 
@@ -16,11 +17,19 @@ class DiskUsageMonitor:
         """``directories`` returns the directories to monitor. Each disk is reported under the first of its directories."""
         self._directories = directories
         self.latest: tuple[DiskUsage, ...] = ()
+        self.full_paths: set[str] = set()
 
-    async def run(self) -> None:
+    def record(self, disks: tuple[DiskUsage, ...]) -> None:
+        self.latest, before = disks, self.full_paths
+        self.full_paths = {
+            each.path for each in disks if is_disk_full(each.size_bytes, each.free_bytes, was_full=each.path in before)
+        }
+
+    async def run(self, on_measured: Callable[[], None]) -> None:
         while True:
             # Measure in a thread, because a call to a network file system can block for minutes.
-            self.latest = await asyncio.to_thread(measure_disk_usage, tuple(self._directories()))
+            self.record(await asyncio.to_thread(measure_disk_usage, tuple(self._directories())))
+            on_measured()
             await asyncio.sleep(INTERVAL_S)
 
 

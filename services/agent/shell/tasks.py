@@ -19,7 +19,7 @@ from dataclasses import replace
 
 import msgspec
 
-from swarmbus.agent.core.driver_results import Handle
+from swarmbus.agent.core.driver_results import Handle, build_node_exit
 from swarmbus.agent.core.resources import find_resource_holder
 from swarmbus.agent.core.task import (
     CancelOperation,
@@ -27,6 +27,7 @@ from swarmbus.agent.core.task import (
     DriverOperation,
     Event,
     EventTime,
+    Exited,
     OperationFailed,
     Progress,
     Removed,
@@ -51,6 +52,7 @@ from swarmbus.agent.core.worker import (
     ResyncAssignments,
     WorkerAction,
 )
+from swarmbus.agent.drivers import BUILT_IN
 from swarmbus.agent.drivers.api import (
     Controller,
     Driver,
@@ -80,8 +82,10 @@ from swarmbus.kit.model.networking.network_rules import WITHOUT_ENGINE
 from swarmbus.kit.model.objects import SpecVersion, Task, TaskStatus
 from swarmbus.kit.model.specs import VolumeCopy
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
+from swarmbus.kit.model.workloads.standalone_containers import is_standalone
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -210,6 +214,13 @@ class TaskStartGate:
 _NEEDS_FULL_BUNDLE = frozenset({DriverOperation.PREPARE, DriverOperation.START})
 
 
+def _is_stopped_by_reboot(item: StoredTask) -> bool:
+    """Return whether a task had started and can't outlive its host. A third-party driver may run tasks elsewhere."""
+    task = item.spec.task
+    has_started = item.handle is not None and not item.status.state.terminal
+    return has_started and task.driver in BUILT_IN and not is_standalone(task)
+
+
 class TaskRunner:
     def __init__(
         self,
@@ -259,7 +270,7 @@ class TaskRunner:
 
     # -- called by the app --
 
-    async def resume_stored_tasks(self, stored: tuple[StoredTask, ...]) -> None:
+    async def resume_stored_tasks(self, stored: tuple[StoredTask, ...], *, has_rebooted: bool = False) -> None:
         """Resume managing the tasks that a previous agent process stored, using the state that the drivers found for
         them.
         """
@@ -270,6 +281,9 @@ class TaskRunner:
             entry = self._add_task(item.task, item.spec, item.status, item.handle, self._orphans.pop(item.task.id))
             if item.unassigned:
                 self._dispatch_task_event(entry, Unassigned())
+            elif has_rebooted and not entry.was_running and _is_stopped_by_reboot(item):
+                # Don't ask the driver, which may have recorded a clean exit on SIGTERM, or whose engine may be down.
+                self._dispatch_task_event(entry, Exited(build_node_exit(ReasonCode.HOST_RESTARTED)))
             else:
                 self._dispatch_task_event(entry, StartManagingTask())
         self._log.info("resumed managing stored tasks after agent start", tasks=len(stored), orphans=len(self._orphans))

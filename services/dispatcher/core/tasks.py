@@ -16,6 +16,8 @@ from swarmbus.kit.model.ids import NetworkId, NodeId, TaskId
 from swarmbus.kit.model.objects import Service, Task, TaskStatus
 from swarmbus.kit.model.specs import DriverConfig, Global, GlobalJob, ReplicatedJob, RestartPolicy, ServiceSpec
 from swarmbus.kit.model.states import EndpointMode, PublishMode, RestartCondition, TaskState
+from swarmbus.kit.model.status.legacy_text import get_shutdown_reason, get_status_reason
+from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.storage.local_volumes import find_local_volume_mounts
 from swarmbus.kit.model.workloads.scaling import IDLE_REASON as IDLE_REASON
 from swarmbus.kit.model.workloads.standalone_containers import is_standalone
@@ -188,7 +190,9 @@ def may_restart(view: PlannerView, task: Task, siblings: Sequence[Task], now: fl
     """
     policy = get_restart_policy(view, task)
     if policy.condition is RestartCondition.NONE:
-        return False
+        # The condition applies to the application's own exits, but a job with this condition must never run twice.
+        is_fault_of_node = was_stopped_by_node(task) or get_shutdown_reason(task).code is ReasonCode.NODE_CONDITION
+        return is_fault_of_node and not is_job_task(view, task)
     if task.status.state is TaskState.COMPLETE and (
         policy.condition is RestartCondition.ON_FAILURE or is_job_task(view, task)
     ):
@@ -209,12 +213,14 @@ def may_restart(view: PlannerView, task: Task, siblings: Sequence[Task], now: fl
 
 def exited_on_its_own(task: Task) -> bool:
     """Return whether a task terminated on its own, and not because it was stopped or lost its node."""
-    return task.status.state in {TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED}
+    has_exited = task.status.state in {TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED}
+    return has_exited and not was_stopped_by_node(task)
 
 
 def was_stopped_by_node(task: Task) -> bool:
     """Return whether a task terminated because its container engine stopped or its host restarted."""
-    return "the host was restarted" in task.status.error
+    causes = {ReasonCode.HOST_RESTARTED, ReasonCode.ENGINE_STOPPED}
+    return task.status.state is TaskState.FAILED and get_status_reason(task.status).code in causes
 
 
 def is_job_task(view: PlannerView, task: Task) -> bool:

@@ -198,7 +198,7 @@ class CanarySlotPlanner:
         return may_restart(self._view, ended[-1], ended, self._now)
 
     def _is_failure_of_release(self, task: Task) -> bool:
-        is_fault_of_node = get_status_reason(task.status).code in {ReasonCode.NO_DISK_SPACE, ReasonCode.HOST_RESTARTED}
+        is_fault_of_node = get_status_reason(task.status).code is ReasonCode.NO_DISK_SPACE
         return exited_on_its_own(task) and not is_fault_of_node and self._is_on_available_node(task)
 
     def _can_receive_traffic(self, task: Task) -> bool:

@@ -35,6 +35,7 @@ from swarmbus.dispatcher.core.tasks import (
     is_global,
     is_task_active,
     may_have_started,
+    was_stopped_by_node,
 )
 from swarmbus.dispatcher.core.volume_affinity import (
     UNKNOWN_NODE,
@@ -342,7 +343,8 @@ def _finished_job_tasks(state: StoreState, service: Service) -> Iterator[Object]
         task
         for task in _sort_by_id(state.tasks_of_service(service.id).values())
         if isinstance(task, Task) and task.job_iteration == iteration
-        if task.status.state is TaskState.COMPLETE or (exited_on_its_own(task) and not is_task_active(task))
+        if task.status.state is TaskState.COMPLETE
+        or ((exited_on_its_own(task) or was_stopped_by_node(task)) and not is_task_active(task))
     ]
     for version in sorted({task.spec_version for task in done}):
         template = state.spec(service.id, version)

@@ -4,6 +4,8 @@ A node's labels, role, platform, or resources can change while tasks run on it, 
 settings. Tasks whose constraints or reservations the node then fails to satisfy are shut down with a reason. They are
 replaced on another node according to their restart policy.
 
+A node condition evicts only tasks that aren't running. The agent reports the containers that stopped with their engine.
+
 The restart loop handles drained and lost nodes. A paused node keeps its tasks.
 """
 
@@ -15,13 +17,18 @@ from collections.abc import Iterable, Iterator, Sequence
 from swarmbus.dispatcher.core.orchestrator.task_replacement import plan_task_eviction
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
-from swarmbus.dispatcher.core.scheduler.node_index.index import reservable_resources
-from swarmbus.dispatcher.core.tasks import NewId, is_task_active
+from swarmbus.dispatcher.core.scheduler.node_index.index import is_node_schedulable, reservable_resources
+from swarmbus.dispatcher.core.tasks import NewId, is_global, is_job, is_task_active, may_have_started
+from swarmbus.dispatcher.core.volume_affinity import find_slot_pinned_volumes
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Cluster, Node, Task
 from swarmbus.kit.model.specs import GenericResource, Resources
-from swarmbus.kit.model.states import Availability, NodeState, TaskState
+from swarmbus.kit.model.states import Availability, NodeState, RestartCondition, TaskState
+from swarmbus.kit.model.status.legacy_text import format_reason
+from swarmbus.kit.model.status.node_conditions import NodeCondition, find_blocking_condition
+from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
+from swarmbus.kit.model.workloads.standalone_containers import is_standalone
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction_checks import is_being_updated
@@ -96,6 +103,10 @@ def tasks_to_evict(view: PlannerView, node: Node) -> Iterator[tuple[Task, str]]:
         if is_driver_reported and not _meets_constraints(view, node, task):
             yield task, CONSTRAINTS_UNMET_REASON
             continue
+        condition = None if spec is None else find_blocking_condition(node, spec.task)
+        if condition is not None and _can_move(view, task, condition):
+            yield task, format_reason(Reason(code=ReasonCode.NODE_CONDITION, subject=condition.value))
+            continue
         needs = Resources() if spec is None else spec.task.resources.reservations
         too_much = needs.nano_cpus > nano_cpus if needs.nano_cpus else False
         too_much = too_much or (needs.memory_bytes > memory_bytes if needs.memory_bytes else False)
@@ -106,6 +117,24 @@ def tasks_to_evict(view: PlannerView, node: Node) -> Iterator[tuple[Task, str]]:
         memory_bytes -= needs.memory_bytes
         for resource in task.generic:
             taken[resource.kind] += resource.count
+
+
+def _can_move(view: PlannerView, task: Task, condition: NodeCondition) -> bool:
+    """Return whether a task that a node condition affects can safely start on another node instead."""
+    service, spec = view.services.get(task.service_id), view.spec(task.service_id, task.spec_version)
+    if service is None or spec is None or is_global(service.spec) or spec.task.copies is not None:
+        return False
+    if task.status.state is TaskState.RUNNING or find_slot_pinned_volumes(view, service, task.slot, spec):
+        return False
+    is_harmless_twice = not is_job(service.spec) and not spec.task.container.mounts
+    if condition is NodeCondition.DISK_FULL:
+        # An agent reports a status only after it has stored it, so on a full disk, any task may have started.
+        others = (node for node in view.nodes.values() if is_node_schedulable(node))
+        has_alternative = any(find_blocking_condition(node, spec.task) is None for node in others)
+        return is_harmless_twice and has_alternative and not may_have_started(task)
+    # The engine can return and start the task just before the agent learns of the eviction.
+    is_run_once = is_job(service.spec) and spec.task.restart.condition is RestartCondition.NONE
+    return is_harmless_twice or not (may_have_started(task) or is_run_once or is_standalone(spec.task))
 
 
 def _meets_constraints(view: PlannerView, node: Node, task: Task) -> bool:

@@ -20,6 +20,7 @@ from swarmbus.dispatcher.core.tasks import (
     new_task,
     next_restart_attempt,
     restart_delay,
+    was_stopped_by_node,
     with_desired_state,
 )
 from swarmbus.kit.model.ids import NodeId
@@ -48,12 +49,13 @@ def plan_task_replacement(
     if (
         has_other_active_task
         or task.job_iteration != get_job_iteration(service)
-        or not may_restart(view, task, siblings, now)
+        or not may_restart(view, ended, siblings, now)
     ):
         return AtomicWriteStep(key=task.id, puts=(ended,))
     if is_global(service.spec) and lost:
         # Create no replacement. The loops for global services and jobs create a new task when the node returns.
         return AtomicWriteStep(key=task.id, puts=(ended,))
+    lost = lost or was_stopped_by_node(task)
     policy = get_restart_policy(view, task)
     delay_s = 0.0 if lost else restart_delay(policy, task)
     stops = any(

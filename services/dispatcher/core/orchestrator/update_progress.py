@@ -26,6 +26,7 @@ from swarmbus.dispatcher.core.tasks import (
     is_task_active,
     may_restart,
     restart_delay,
+    was_stopped_by_node,
 )
 from swarmbus.dispatcher.core.volume_affinity import find_pinned_node
 from swarmbus.kit.model.ids import NodeId, TaskId
@@ -379,7 +380,7 @@ def failed_within_monitor_period(task: Task, config: UpdateConfig) -> bool:
         TaskState.SHUTDOWN,
         TaskState.ORPHANED,
     }
-    return ended_badly and task.status.ran_s <= config.monitor_s
+    return ended_badly and task.status.ran_s <= config.monitor_s and not was_stopped_by_node(task)
 
 
 class TaskSpecMatcher:

@@ -27,6 +27,7 @@ _ERRORS = {
     ReasonCode.EXITED: "task: non-zero exit ({exit_code}){detail}",
     ReasonCode.OUT_OF_MEMORY: "task: killed for exceeding its memory limit",
     ReasonCode.HOST_RESTARTED: "task: the host was restarted, and its exit status is not known",
+    ReasonCode.ENGINE_STOPPED: "task: the Docker engine was stopped or restarted",
     ReasonCode.NEVER_HEALTHY: "never healthy: {detail}",
     ReasonCode.IMAGE_UNAVAILABLE: "cannot pull image {subject}: {detail}",
     ReasonCode.NO_SUITABLE_NODE: "no suitable node ({detail})",
@@ -38,7 +39,11 @@ _WAITS = {
     ReasonCode.WAITING: "waiting for {detail}",
 }
 """The formats of ``TaskStatus.message`` for a task that is NEW."""
-_SHUTDOWNS = {ReasonCode.PREEMPTED: "made room for service {subject}", ReasonCode.IDLE: "idle"}
+_SHUTDOWNS = {
+    ReasonCode.PREEMPTED: "made room for service {subject}",
+    ReasonCode.IDLE: "idle",
+    ReasonCode.NODE_CONDITION: "moved because of node condition {subject}",
+}
 """The formats of ``Task.reason``."""
 _NODE_MESSAGES = {
     ReasonCode.RESTARTING: "restarting, expected by {expected_by}",

@@ -26,6 +26,10 @@ class ReasonCode(StrEnum):
     OUT_OF_MEMORY = "out-of-memory"
     NEVER_HEALTHY = "never-healthy"
     HOST_RESTARTED = "host-restarted"
+    ENGINE_STOPPED = "engine-stopped"
+    """The container was stopped by a stop or restart of the Docker engine."""
+    NODE_CONDITION = "node-condition"
+    """The task was moved before it ran, because its node has the condition ``subject``."""
     IMAGE_UNAVAILABLE = "image-unavailable"
     """The image ``subject`` doesn't exist or can't be pulled."""
     NO_DISK_SPACE = "no-disk-space"
@@ -99,6 +103,8 @@ _DESCRIPTIONS = {
     ReasonCode.OUT_OF_MEMORY: "killed for exceeding its memory limit",
     ReasonCode.NEVER_HEALTHY: "never healthy: {detail}",
     ReasonCode.HOST_RESTARTED: "the host was restarted, and its exit status is not known",
+    ReasonCode.ENGINE_STOPPED: "the Docker engine was stopped or restarted",
+    ReasonCode.NODE_CONDITION: "moved because of node condition {subject}",
     ReasonCode.IMAGE_UNAVAILABLE: "cannot pull image {subject}: {detail}",
     ReasonCode.NO_SUITABLE_NODE: "no node can run it: {detail}",
     ReasonCode.WAITING: "waiting for {detail}",

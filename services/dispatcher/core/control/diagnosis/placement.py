@@ -53,7 +53,7 @@ class PlacementResult(Struct, frozen=True, kw_only=True):
     eligible_count: int = 0
     """The number of nodes that can run the task now."""
     unavailable_matches: tuple[NodeId, ...] = ()
-    """If no node is eligible, the nodes that would be if they were ready and active."""
+    """If no node is eligible, the nodes that would be if they were ready and active, and had no condition."""
 
 
 class PlacementAnalyzer:
@@ -107,7 +107,7 @@ class PlacementAnalyzer:
             return PlacementResult(rejections=rejections, eligible_count=eligible_count)
         nearest = self._find_closest_matching_node(fleet, group, rows)
         for reason in REASONS:
-            if reason.passes is not filters.filter_ready_nodes:
+            if reason.passes not in {filters.filter_ready_nodes, filters.filter_by_running_engine}:
                 rows &= reason.passes(fleet, group)
         matches = tuple(sorted(each for each, row in fleet.row_of.items() if rows >> row & 1))
         return PlacementResult(rejections=rejections, nearest=nearest, unavailable_matches=matches)
@@ -204,5 +204,6 @@ def _suggest_placement_fix(reason: NodeRejectionReason, group: SchedulingGroup, 
         filters.is_below_max: f"add nodes, or allow more than {group.max_replicas} tasks of the service per node",
         filters.filter_by_cluster_volumes: "create the volumes, allow more tasks to share them, or wait for other tasks to release them",
         filters.filter_by_affinity: "change affinity or anti-affinity, or add nodes",
+        filters.filter_by_running_engine: "start Docker on those nodes, for example with `systemctl restart docker`",
     }
     return remedies.get(reason.passes, "")

@@ -15,12 +15,15 @@ from swarmbus.dispatcher.core.scheduler.node_index.bitsets import ALL, Bits
 from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
 from swarmbus.dispatcher.core.scheduler.node_index.node_attributes import (
     CAPABILITY_PREFIX,
+    CONDITION_PREFIX,
     PLATFORM,
+    driver_capability_name,
     is_platform_compatible,
     parse_plugin_kind,
     wildcard_plugin_capability,
 )
 from swarmbus.dispatcher.core.scheduler.node_index.task_group import SchedulingGroup
+from swarmbus.kit.model.status.node_conditions import ENGINE_DRIVER, NodeCondition
 from swarmbus.kit.model.workloads.constraints import ENGINE_LABELS, NODE_LABELS, Constraint, Operator, is_known_key
 
 Filter = Callable[[NodeIndex, SchedulingGroup], Bits]
@@ -129,6 +132,16 @@ def filter_by_affinity(fleet: NodeIndex, group: SchedulingGroup) -> Bits:
     return bits
 
 
+def nodes_with_condition(fleet: NodeIndex, condition: NodeCondition) -> Bits:
+    return fleet.postings.find_nodes_with_value(CONDITION_PREFIX + condition.value, "")
+
+
+def filter_by_running_engine(fleet: NodeIndex, group: SchedulingGroup) -> Bits:
+    """Return the nodes whose Docker engine isn't down, if the tasks are containers."""
+    down = nodes_with_condition(fleet, NodeCondition.ENGINE_DOWN)
+    return ~down if down and driver_capability_name(ENGINE_DRIVER) in group.drivers else ALL
+
+
 NON_RESOURCE_FILTERS = (
     filter_ready_nodes,
     filter_by_driver_and_plugins,
@@ -138,6 +151,7 @@ NON_RESOURCE_FILTERS = (
     is_below_max,
     filter_by_cluster_volumes,
     filter_by_affinity,
+    filter_by_running_engine,
 )
 """All filters except the resource filter."""
 

@@ -12,11 +12,13 @@ import msgspec
 from swarmbus.kit.model.networking.engine_names import to_engine_architecture
 from swarmbus.kit.model.objects import EngineDescription, Node
 from swarmbus.kit.model.specs import Platform
+from swarmbus.kit.model.status.node_conditions import ENGINE_DRIVER, get_node_conditions
 from swarmbus.kit.model.workloads.constraints import ENGINE_LABELS, NODE_LABELS
 
 PLATFORM = "platform"
 CAPABILITY_PREFIX = "able"
 """The key prefix for a node's capabilities."""
+CONDITION_PREFIX = "condition/"
 VOLUMES = "volumes/"
 """The key prefix for volume drivers. The value is the node's volume limit, or 0 for no limit."""
 TOPOLOGY_PREFIX = "place/"
@@ -54,6 +56,8 @@ def iter_node_attributes(node: Node) -> Iterator[Attribute]:
         yield PLATFORM, format_platform(description.platform)
     for capability in set(_iter_node_capabilities(node)):
         yield CAPABILITY_PREFIX + capability, ""
+    for condition in get_node_conditions(node):
+        yield CONDITION_PREFIX + condition.value, ""
     for driver in description.volume_drivers:
         yield VOLUMES + driver.name, str(driver.volumes_max)
         if not driver.topology.segments:
@@ -79,6 +83,8 @@ def _iter_node_capabilities(node: Node) -> Iterator[str]:
     for driver in node.description.drivers:
         yield driver_capability_name(driver)
     engine = node.description.engine
+    if engine.name == ENGINE_DRIVER:  # An engine that is down is still installed, and has its own filter.
+        yield driver_capability_name(ENGINE_DRIVER)
     kinds = {plugin.partition("/")[0] for plugin in engine.plugins}
     if engine == _NO_ENGINE:
         yield from (wildcard_plugin_capability(kind) for kind in ("Volume", "Network", "Log"))

@@ -13,13 +13,14 @@ from msgspec import Struct
 
 from swarmbus.dispatcher.core.scheduler.node_index.bitsets import ALL, Bits, bitset_to_indexes, indexes_to_bitset
 from swarmbus.dispatcher.core.scheduler.node_index.draft_plan import PlacementDraft
-from swarmbus.dispatcher.core.scheduler.node_index.filters import find_candidate_nodes
+from swarmbus.dispatcher.core.scheduler.node_index.filters import find_candidate_nodes, nodes_with_condition
 from swarmbus.dispatcher.core.scheduler.node_index.free_resources import FreeResourceIndex
 from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
 from swarmbus.dispatcher.core.scheduler.node_index.placement_preferences import spread_over_tree
 from swarmbus.dispatcher.core.scheduler.node_index.spread import spread_tasks
 from swarmbus.dispatcher.core.scheduler.node_index.task_group import ResourceRequirement, SchedulingGroup
 from swarmbus.kit.model.states import PlacementStrategy
+from swarmbus.kit.model.status.node_conditions import NodeCondition
 
 # The binpack strategy. It fills the node with the least free capacity, so that whole nodes stay free for large tasks.
 # Nodes are compared by the task's dominant resource, which is the one that it needs the largest share of. Tasks without
@@ -101,6 +102,12 @@ def plan_placement(
         rows &= within
     if not rows or wanted <= 0:
         return PlacementPlan(group, {}, max(wanted, 0))
+    # A node with a full disk is the last resort. It isn't excluded, because some tasks can run nowhere else.
+    full = rows & nodes_with_condition(fleet, NodeCondition.DISK_FULL)
+    if full and full != rows:
+        first = plan_placement(fleet, group, wanted, now, rows ^ full)
+        rest = plan_placement(fleet, group, first.unplaced, now, full)
+        return PlacementPlan(group, {**first.rows, **rest.rows}, rest.unplaced)
     draft = PlacementDraft(fleet, group, fleet.failures.failure_counts_by_node(group.key, now))
     if group.strategy is PlacementStrategy.PACK and group.needs:
         unplaced = binpack_tasks(draft, wanted, rows)

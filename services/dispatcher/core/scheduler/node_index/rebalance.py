@@ -14,10 +14,12 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
+from swarmbus.dispatcher.core.scheduler.node_index.filters import nodes_with_condition
 from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
 from swarmbus.dispatcher.core.scheduler.node_index.placement_preferences import get_preference_task_counts
 from swarmbus.dispatcher.core.scheduler.node_index.planner import PlacementPlan, plan_placement, undo_placement
 from swarmbus.dispatcher.core.scheduler.node_index.task_group import SchedulingGroup
+from swarmbus.kit.model.status.node_conditions import NodeCondition
 
 
 class RebalanceMove(Struct, frozen=True):
@@ -61,7 +63,8 @@ def _find_best_move(fleet: NodeIndex, group: SchedulingGroup, now: float) -> Reb
     source = max(account.tasks, key=lambda row: (_task_counts_for_ranking(fleet, group, row), row))
     before = _task_counts_for_ranking(fleet, group, source)
     fleet.increment_task_count(group, source, -1)
-    planned = plan_placement(fleet, group, 1, now, within=~(1 << source))
+    excluded = 1 << source | nodes_with_condition(fleet, NodeCondition.DISK_FULL)
+    planned = plan_placement(fleet, group, 1, now, within=~excluded)
     for target in planned.rows:
         if _move_improves_balance(
             _task_counts_for_ranking(fleet, group, target),

@@ -81,6 +81,9 @@ REASONS = (
     NodeRejectionReason(
         filters.filter_by_affinity, "affinity not satisfied on 1 node", "affinity not satisfied on {} nodes"
     ),
+    NodeRejectionReason(
+        filters.filter_by_running_engine, "Docker engine down on 1 node", "Docker engine down on {} nodes"
+    ),
 )
 """All filters, in order. A node is counted under the first filter that rejects it."""
 
