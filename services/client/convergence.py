@@ -1,6 +1,7 @@
 """Determines whether a service has converged to its spec, given the service, its tasks, and later changes to them.
 
-This module does no I/O. ``Services.progress`` and ``Services.wait`` use it.
+This module does no I/O. ``Services.progress`` and ``Services.wait`` use it, and confirm CONVERGED with the
+leader's issues.
 
 Invariant: only tasks that run the service's current task template count toward CONVERGED. Their spec version doesn't
 matter, because a change to only the replica count creates a new version without replacing tasks.
@@ -8,7 +9,6 @@ matter, because a change to only the replica count creates a new version without
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 from enum import StrEnum
 
@@ -16,9 +16,10 @@ from swarmbus.kit.model.ids import NodeId, ServiceId, SpecVersionId, TaskId, bui
 from swarmbus.kit.model.objects import Object, Service, SpecVersion, Task
 from swarmbus.kit.model.specs import Global, GlobalJob, Replicated, ReplicatedJob, RestartPolicy, ServiceSpec
 from swarmbus.kit.model.states import RestartCondition, TaskState, UpdateState
+from swarmbus.kit.model.status.legacy_text import get_status_reason, get_update_reason
+from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.model.workloads.canary import describe_canary_step, get_canary_note, is_waiting_for_promotion
-from swarmbus.kit.model.workloads.images_in_use import SHORT_DIGEST
+from swarmbus.kit.model.workloads.canary import describe_canary_step, is_waiting_for_promotion
 from swarmbus.kit.model.workloads.scaling import get_canary_status, get_desired_replicas, is_asleep
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, is_task_up_to_date
 from swarmbus.kit.state.transaction import Action
@@ -67,6 +68,10 @@ class Progress(Value, frozen=True, kw_only=True):
     """Additional details about a failure."""
     failed_task: str = ""
     """A task whose last log lines may explain the failure."""
+    has_finished: bool = False
+    """Whether the service ran once, like a job: its restart condition is none, and all tasks exited with code 0."""
+    is_timed_out: bool = False
+    """Whether the wait failed because the tasks run, but haven't become reachable."""
 
     @property
     def ended(self) -> bool:
@@ -164,6 +169,7 @@ class Convergence:
             slots=tuple(self._compute_slot_progress(group) for group in groups),
             message=message,
             job=self._is_job,
+            has_finished=self._has_finished(groups),
         )
 
     def _group_tasks_by_slot(self) -> tuple[Group, ...]:
@@ -186,17 +192,14 @@ class Convergence:
 
     def _compute_slot_progress(self, group: Group) -> SlotProgress:
         head = group[0]
+        status_reason = get_status_reason(head.status)
         if head.status.state == TaskState.RUNNING:
-            reason = (
-                ""
-                if _PLAIN_STARTED_MESSAGE.fullmatch(head.status.message)
-                else head.status.message.removeprefix("started, ")
-            )
+            reason = status_reason.detail if status_reason.code is ReasonCode.NOTE else ""
         elif head.status.state == TaskState.COMPLETE:
             reason = ""  # The slot has completed, so don't show the errors of its earlier tasks.
         else:
             errors = (task.status.error for task in group if task.status.error and self._has_current_spec(task))
-            reason = next(errors, "") or _drop_redundant_status_message(head.status.message)
+            reason = next(errors, "") or ("" if status_reason.code is ReasonCode.NONE else head.status.message)
         return SlotProgress(
             slot=head.slot,
             node_id=head.node_id,
@@ -244,9 +247,15 @@ class Convergence:
         if not groups and isinstance(self._service.spec.mode, Global | GlobalJob):
             return Stage.WORKING, "waiting for the first task"
         if done == desired and (self._is_job or len(groups) == desired):
-            note = "" if update is None else get_canary_note(update.message).removeprefix("; ")
-            return Stage.CONVERGED, note or ("asleep" if is_asleep(self._service) else "")
+            return Stage.CONVERGED, self._describe_converged_state(groups)
         return Stage.WORKING, ""
+
+    def _describe_converged_state(self, groups: tuple[Group, ...]) -> str:
+        if self._has_finished(groups):
+            return "its tasks have exited with code 0, and its restart condition is none"
+        update = self._service.update_status
+        note = "" if update is None else get_update_reason(update).canary_note
+        return note or ("asleep" if is_asleep(self._service) else "")
 
     def _describe_replaced_canary(self) -> str:
         """Return a failure if the service has another version than its canary had. A rollback has its own result."""
@@ -280,6 +289,11 @@ class Convergence:
                 why = status.error or f"its final state is {status.state.name.lower()}"
                 return f"a task failed and its restart policy does not replace it: {why}"
         return ""
+
+    def _has_finished(self, groups: tuple[Group, ...]) -> bool:
+        """Return whether a service that is used in place of a job, as is common in Swarm, has completed all tasks."""
+        runs_once = not self._is_job and self._service.spec.task.restart.condition is RestartCondition.NONE
+        return runs_once and bool(groups) and all(map(self._is_slot_completed, groups))
 
     def _is_idle_until_next_run(self, groups: tuple[Group, ...]) -> bool:
         """Return whether a scheduled job has nothing to do until its next run."""
@@ -337,20 +351,3 @@ def _is_desired_running(task: Task) -> bool:
 
 
 _CLEAN_EXIT_HINT = "its process exited with code 0; does it run itself in the background?"
-_PLAIN_STARTED_MESSAGE = re.compile(rf"(started(, image [0-9a-f]{{{SHORT_DIGEST}}})?)?")
-"""Matches the status message of a running task that has nothing to report."""
-_ROUTINE = (
-    "created",
-    "scheduler assigned task to node",
-    "accepted",
-    "preparing",
-    "prepared",
-    "starting",
-    "started",
-    "pending task scheduling",
-)
-
-
-def _drop_redundant_status_message(message: str) -> str:
-    """Return a status message, unless it only repeats the task's state."""
-    return "" if message.lower() in _ROUTINE else message

@@ -1,18 +1,23 @@
-"""Waits for a service to converge, and reports its progress after each change."""
+"""Waits for a service to converge, and reports its progress after each change.
+
+Invariant: a service isn't reported as converged while the leader has an issue that marks it as unavailable.
+"""
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 
 from msgspec.structs import replace
 
 from swarmbus.client.connection import ControlConnection
 from swarmbus.client.convergence import Convergence, Progress, Stage
-from swarmbus.client.failure_details import describe_finding, findings_on, last_log_lines
+from swarmbus.client.failure_details import describe_finding, fetch_diagnosis, last_log_lines
 from swarmbus.client.watch import OPENED, Watcher, changes_of
 from swarmbus.kit.messages import control
-from swarmbus.kit.messages.diagnosis import Finding
+from swarmbus.kit.messages.diagnosis import Finding, WhyReply
 from swarmbus.kit.model.ids import ServiceId
+from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.status.health_summary import BAD, STEADY_S
 from swarmbus.kit.runtime.clock import Clock
 
 DIAGNOSE_AFTER_S = 2.0
@@ -21,6 +26,11 @@ IDLE_S = 60.0
 """How long a service can make no progress for lack of a suitable node before waiting for it fails.
 
 This gives new nodes time to join, and other tasks time to free capacity.
+"""
+UNAVAILABLE_S = STEADY_S + 5.0
+"""How long a service whose tasks all run can remain unavailable before waiting for it fails.
+
+A task that replaced a failed one has recovered by then.
 """
 _TABLES = ("service", "task", "spec")
 
@@ -86,11 +96,11 @@ async def watch_progress(
             now = connection.clock.monotonic()
             changed_at = changed_at if progress == last and not view.is_canary_running else now
             last = progress
-            if progress.stage is Stage.WORKING:
-                left_s = DIAGNOSE_AFTER_S
             diagnosed = await _add_diagnosis_to_progress(
                 connection, progress, stalled_s=now - changed_at, idle_s=idle_s
             )
+            if diagnosed.stage is Stage.WORKING:
+                left_s = DIAGNOSE_AFTER_S
             if diagnosed != last_reported:
                 yield diagnosed
             last_reported = diagnosed
@@ -100,19 +110,47 @@ async def _add_diagnosis_to_progress(
     connection: ControlConnection, progress: Progress, *, stalled_s: float, idle_s: float | None
 ) -> Progress:
     """Add the findings of ``swarmctl why`` to the progress report if the service has converged, failed, or stalled."""
-    if progress.stage in {Stage.CONVERGED, Stage.FAILED}:
-        return await _with_final_details(connection, progress)
-    if progress.stage is Stage.WORKING and stalled_s >= DIAGNOSE_AFTER_S:
-        return await _diagnose_stall(connection, progress, is_timed_out=idle_s is not None and stalled_s >= idle_s)
-    return progress
+    is_stalled = progress.stage is Stage.WORKING and stalled_s >= DIAGNOSE_AFTER_S
+    if progress.stage not in {Stage.CONVERGED, Stage.FAILED} and not is_stalled:
+        return progress
+    reply = await fetch_diagnosis(connection, progress.service_id)
+    if reply is None:
+        return progress
+    if progress.stage is Stage.CONVERGED:
+        return _confirm_convergence(progress, reply, is_timed_out=idle_s is not None and stalled_s >= UNAVAILABLE_S)
+    if progress.stage is Stage.FAILED:
+        return await _add_failed_task_logs(connection, progress, reply)
+    return _diagnose_stall(progress, reply.findings, is_timed_out=idle_s is not None and stalled_s >= idle_s)
 
 
-async def _diagnose_stall(connection: ControlConnection, progress: Progress, *, is_timed_out: bool) -> Progress:
+def _confirm_convergence(progress: Progress, reply: WhyReply, *, is_timed_out: bool) -> Progress:
+    """Apply the leader's issues to a service whose tasks are all in their desired state."""
+    own = [issue for issue in reply.issues if issue.object_id == progress.service_id]
+    blocking = next((issue for issue in own if issue.is_unavailable), None)
+    if blocking is not None and not progress.job and not progress.has_finished:
+        needs_user = any(finding.needs_user and finding.task_name for finding in reply.findings)
+        root = next((issue for issue in reply.issues if issue.key == blocking.caused_by), blocking)
+        return replace(
+            progress,
+            stage=Stage.FAILED if needs_user or is_timed_out else Stage.WORKING,
+            done=sum(slot.state is TaskState.RUNNING for slot in progress.slots),
+            message=blocking.short_text + ("" if root is blocking else f", because {root.text}"),
+            notes=(f"to fix: {root.remedy}",),
+            is_timed_out=is_timed_out and not needs_user,
+        )
+    # A port can be closed on only some nodes, and a leader of an earlier release reports only findings.
+    waits = dict.fromkeys(describe_finding(finding) for finding in reply.findings if finding.port or finding.volume)
+    if waits:
+        return replace(progress, message=f"but it waits for {'; '.join(waits)}")
+    failing = next((issue for issue in own if issue.severity == BAD), None)
+    return progress if failing is None else replace(progress, message=f"but {failing.text}")
+
+
+def _diagnose_stall(progress: Progress, findings: Sequence[Finding], *, is_timed_out: bool) -> Progress:
     """Diagnose a stalled service.
 
     If no node can run its remaining tasks, return a final stage, which stops the wait.
     """
-    findings = await findings_on(connection, progress.service_id)
     idle = [finding for finding in findings if finding.is_idle]
     if not idle:
         return progress
@@ -137,18 +175,11 @@ async def _diagnose_stall(connection: ControlConnection, progress: Progress, *, 
 
 def _is_task_still_progressing(finding: Finding) -> bool:
     """Return whether a finding describes a task that is still making progress."""
-    return not (finding.is_idle or finding.port or finding.about.startswith("service "))
+    return bool(finding.task_name) and not finding.is_idle
 
 
-async def _with_final_details(connection: ControlConnection, progress: Progress) -> Progress:
-    """Add the findings of ``swarmctl why`` to the progress report of a service that has converged or failed."""
-    findings = await findings_on(connection, progress.service_id)
-    if progress.stage is Stage.CONVERGED:
-        # A converged service can still wait for a port or volume, so report those findings. For example, a task on a
-        # down node counts as running if no other node can run it.
-        waits = dict.fromkeys(describe_finding(finding) for finding in findings if finding.port or finding.volume)
-        return replace(progress, message=f"but it waits for {'; '.join(waits)}") if waits else progress
-    failed = next((finding.failed_task for finding in findings if finding.failed_task), "")
+async def _add_failed_task_logs(connection: ControlConnection, progress: Progress, reply: WhyReply) -> Progress:
+    failed = reply.failed_task
     log_lines = await last_log_lines(connection, failed) if failed else ()
     progress = replace(progress, failed_task=failed)
     if not log_lines:

@@ -9,7 +9,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyzer
-from swarmbus.dispatcher.core.control.diagnosis.why import why
 from swarmbus.dispatcher.core.planning.pending_state import PendingState
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
 from swarmbus.kit.model.ids import NodeId
@@ -28,6 +27,7 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.states import Availability, NodeState, PublishMode, TaskState
 from swarmbus.kit.state.transaction import create
 from tests.support.convergence import Swarm, a_node, a_service_spec
+from tests.support.diagnosis import why
 
 _replace = msgspec.structs.replace
 GIB = 1 << 30

@@ -8,7 +8,6 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
 from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyzer
-from swarmbus.dispatcher.core.control.diagnosis.why import why
 from swarmbus.dispatcher.core.control.issues.context import IssueContext
 from swarmbus.dispatcher.core.control.issues.listing import list_issues
 from swarmbus.dispatcher.core.metrics.intake import ReportIntake
@@ -24,6 +23,7 @@ from swarmbus.kit.model.specs import EndpointSpec, PortConfig, ServiceSpec
 from swarmbus.kit.model.workloads.scaling import get_desired_replicas, with_autoscale
 from swarmbus.kit.state.state import ObjectChangeEvent
 from tests.support.convergence import Swarm, a_service_spec
+from tests.support.diagnosis import why
 
 
 def an_autoscaled_spec(

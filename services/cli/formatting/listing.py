@@ -7,8 +7,14 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 
 from swarmbus.cli.formatting.json_view import to_json, to_json_value
-from swarmbus.cli.formatting.output import Row, TableCell, replace_control_chars
+from swarmbus.cli.formatting.output import Row, TableCell, TextStyle, replace_control_chars
 from swarmbus.cli.framework.command_context import Context
+from swarmbus.kit.errors import PermissionDenied, Unimplemented
+from swarmbus.kit.model.status.display_text import format_status_message
+from swarmbus.kit.model.status.health_summary import BAD
+from swarmbus.kit.model.status.issues import Issue, group_by_object, summarize_issues
+
+ISSUE_CHARACTERS_MAX = 72
 
 
 class HasId(Protocol):
@@ -38,6 +44,33 @@ def show_list(
         _print_with_template(context, flags.format, zip(texts, map(to_json_value, items), strict=True))
     else:
         context.output.table(header, rows)
+
+
+async def show_list_with_issues(
+    context: Context, flags: argparse.Namespace, items: Sequence[HasId], header: Sequence[str], rows: Sequence[Row]
+) -> None:
+    """Print a list of services or nodes. A table gets the column ISSUE if any of them has an issue."""
+    is_needed = items and not (flags.json or flags.quiet) and (not flags.format or "Issue" in flags.format)
+    try:
+        found = group_by_object(await context.client.issues.list()) if is_needed else {}
+    except (Unimplemented, PermissionDenied):  # An earlier release may lack the method.
+        found = {}
+    cells = [
+        _format_issue_cell(found.get(item.id, ()), is_whole=flags.no_trunc or bool(flags.format)) for item in items
+    ]
+    if flags.format or any(cell.text for cell in cells):
+        header, rows = (*header, "ISSUE"), [(*row, cell) for row, cell in zip(rows, cells, strict=True)]
+    show_list(context, flags, items, header, rows)
+
+
+def _format_issue_cell(issues: Sequence[Issue], *, is_whole: bool) -> TableCell:
+    if not issues:
+        return TableCell("")
+    severity, text = summarize_issues(issues)
+    text = format_status_message(text)
+    if not is_whole and len(text) > ISSUE_CHARACTERS_MAX:
+        text = text[: ISSUE_CHARACTERS_MAX - 1] + "…"
+    return TableCell(text, TextStyle.BAD if severity == BAD else TextStyle.WAITING)
 
 
 def print_object_details(

@@ -87,9 +87,7 @@ def start_progress_display(output: CommandOutput, service: Service, *, quiet: bo
 def report_failure(output: CommandOutput, name: str, error: SwarmError) -> None:
     """Print why a service did not converge."""
     if isinstance(error, DeadlineExceeded):
-        output.print_error(
-            str(error), [f"the cluster keeps trying; run `swarmctl why {name}` to see what the service is waiting for"]
-        )
+        remedy = f"the cluster keeps trying; run `swarmctl why {name}` to see what the service is waiting for"
     else:
         remedy = f"run `swarmctl service ps {name}` to list its tasks, or `swarmctl why {name}` for a suggested fix"
-        output.print_error(str(error), [*getattr(error, "__notes__", ()), remedy])
+    output.print_error(str(error), [*getattr(error, "__notes__", ()), remedy])

@@ -16,7 +16,7 @@ from swarmbus.cli.formatting.filters import (
     make_list_flags_adder,
 )
 from swarmbus.cli.formatting.inspect_views import format_service_details
-from swarmbus.cli.formatting.listing import print_object_details, show_list
+from swarmbus.cli.formatting.listing import print_object_details, show_list, show_list_with_issues
 from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.formatting.tables import (
     SERVICE_HEADER,
@@ -164,7 +164,7 @@ async def print_services(context: Context, services: tuple[Service, ...], flags:
     needed = ids and not (flags.json or flags.quiet)
     statuses = await fetch_listed_statuses(context.client.services, ids) if needed else ()
     rows = build_service_rows(services, statuses, no_trunc=flags.no_trunc, is_plain=bool(flags.format))
-    show_list(context, flags, services, SERVICE_HEADER, rows)
+    await show_list_with_issues(context, flags, services, SERVICE_HEADER, rows)
 
 
 def _add_ps_arguments(parser: CommandParser) -> None:

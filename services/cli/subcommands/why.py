@@ -10,6 +10,7 @@ from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser, add_json_flag
+from swarmbus.kit.errors import NotFound
 from swarmbus.kit.messages.diagnosis import Finding, WhyReply
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.languages.time_format import format_age
@@ -28,23 +29,30 @@ def _add_arguments(parser: CommandParser) -> None:
 
 
 async def _explain_object_or_list_issues(context: Context, flags: argparse.Namespace) -> None:
+    client, now = context.client, context.clock.wall()
     if flags.ref is None:
-        issues = await context.client.issues.list(with_logs=True)
-        lines = (
-            [to_json(issues)] if flags.json else map(replace_control_chars, format_issues(issues, context.clock.wall()))
-        )
-        for line in lines:
-            context.output.print_line(line)
-        return
-    reply = await context.client.why(flags.ref)
-    if flags.json:
-        context.output.print_line(to_json(reply))
+        issues = await client.issues.list(with_logs=True)
+        lines = [to_json(issues)] if flags.json else list(format_issues(issues, now))
     else:
-        for line in format_diagnosis(reply, context.clock.wall()):
-            context.output.print_line(replace_control_chars(line))
-        failed = next((finding.failed_task for finding in reply.findings if finding.failed_task), "")
-        for line in await context.client.last_log_lines(failed) if failed else ():
-            context.output.print_line(replace_control_chars(f"  last log line of {failed}: {line}"))
+        reply = await _fetch_diagnosis(context, flags.ref)
+        lines = [to_json(reply)] if flags.json else list(format_diagnosis(reply, now))
+        if (failed := reply.failed_task) and not flags.json:
+            lines += (f"  last log line of {failed}: {line}" for line in await client.last_log_lines(failed))
+    for line in lines:
+        context.output.print_line(line if flags.json else replace_control_chars(line))
+
+
+async def _fetch_diagnosis(context: Context, ref: str) -> WhyReply:
+    """Diagnose an object. A volume, certificate, or other name in the list of issues gets its issues from that list."""
+    try:
+        return await context.client.why(ref)
+    except NotFound:
+        issues = await context.client.issues.list()
+        named = [issue for issue in issues if issue.name == ref]
+        if not named:
+            raise
+    keys = {key for issue in named for key in (issue.key, issue.caused_by)}
+    return WhyReply(noun=named[0].kind, name=ref, issues=tuple(issue for issue in issues if issue.key in keys))
 
 
 def format_issues(issues: Sequence[Issue], now: float) -> Iterator[str]:
@@ -60,10 +68,17 @@ def format_issues(issues: Sequence[Issue], now: float) -> Iterator[str]:
 
 
 def format_diagnosis(reply: WhyReply, now: float) -> Iterator[str]:
-    if not reply.findings:
+    """Yield an object's issues as ``format_issues`` does, followed by the details that they don't state."""
+    if reply.issues:
+        yield from format_issues(reply.issues, now)
+    elif not reply.findings:
         yield f"{reply.noun} {reply.name} is in its desired state"
+    remedies = {issue.remedy for issue in reply.issues}
     for finding in reply.findings:
-        yield from _format_finding(finding, now)
+        if not finding.issue or finding.refusals:
+            yield from _format_finding(finding, now)
+            if finding.remedy and finding.remedy not in remedies:
+                yield f"  to fix: {finding.remedy}"
     for note in reply.notes:
         yield f"  {note}"
 
@@ -71,14 +86,12 @@ def format_diagnosis(reply: WhyReply, now: float) -> Iterator[str]:
 def _format_finding(finding: Finding, now: float) -> Iterator[str]:
     yield f"{finding.about} ({finding.state})"
     since = f", for {format_age(max(0.0, now - finding.since))}" if finding.since else ""
-    yield f"  waits for {format_status_message(finding.waits_for)}{since}"
+    yield f"  {'' if finding.is_final else 'waits for '}{format_status_message(finding.detail)}{since}"
     for rejection in finding.refusals:
         remedy = f"; {rejection.remedy}" if rejection.remedy and rejection.remedy != finding.remedy else ""
         yield f"    {rejection.reason}{remedy}"
     if finding.nearest is not None:
         yield f"  closest match: {finding.nearest.node_name}: {'; '.join(finding.nearest.lacks)}"
-    if finding.remedy:
-        yield f"  to fix: {finding.remedy}"
 
 
 COMMANDS = (

@@ -8,6 +8,8 @@ from contextlib import suppress
 from functools import partial
 from typing import cast
 
+from msgspec.structs import replace
+
 from swarmbus.dispatcher.core.control import backup as backups
 from swarmbus.dispatcher.core.control import cluster as clusters
 from swarmbus.dispatcher.core.control import (
@@ -27,7 +29,6 @@ from swarmbus.dispatcher.core.control import volumes as volume_rules
 from swarmbus.dispatcher.core.control.backup_status import find_backup_problems, list_with_backups
 from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyzer
 from swarmbus.dispatcher.core.control.diagnosis.volumes import find_volume_problems
-from swarmbus.dispatcher.core.control.diagnosis.why import find_service_task_or_node, why
 from swarmbus.dispatcher.core.control.issues.context import IssueContext
 from swarmbus.dispatcher.core.control.issues.listing import list_issues
 from swarmbus.dispatcher.core.control.port_policies import check_gateways_support
@@ -35,6 +36,7 @@ from swarmbus.dispatcher.core.control.rebalance import rebalance
 from swarmbus.dispatcher.core.control.results import RequestResult
 from swarmbus.dispatcher.core.control.task_list import count_tasks, list_tasks
 from swarmbus.dispatcher.core.control.volume_warnings import collect_volume_warnings
+from swarmbus.dispatcher.core.control.why import find_service_task_or_node, start_reply, why
 from swarmbus.dispatcher.core.secret_rotation import CONFIGS, SECRETS, PayloadT, SecretOrConfigKind
 from swarmbus.dispatcher.core.volume_move_rules import plan_volume_move
 from swarmbus.dispatcher.shell.requests import RequestProcessor, describe_caller, empty_reply
@@ -69,7 +71,6 @@ from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.state.redaction import redact_cluster, without_payload
 from swarmbus.kit.state.state import ObjectChangeEvent
-from swarmbus.kit.state.tables import TABLE_OF
 
 VOLUME_REMOVAL_RETRY_S = 1.0
 VOLUME_REMOVAL_TIMEOUT_S = 9.0
@@ -470,48 +471,33 @@ class ControlApi:
         if (safe_mode := self._requests.leader.safe_mode()) is not None:
             # In safe mode, report only that safe mode is on, because a full diagnosis would run the code that made the
             # dispatcher fail.
-            obj = find_service_task_or_node(self._state, request.ref)
-            name = (
-                object_lookup.format_full_task_name(self._state, obj) if isinstance(obj, Task) else obj.name or obj.id
-            )
-            return diagnosis.WhyReply(noun=TABLE_OF[type(obj)].value, name=name, findings=(safe_mode.as_finding(),))
-        view, scheduler = self._requests.leader.planner_state()
-        leader = self._requests.leader
-        gateways, rejections = leader.port_problems(), leader.rejected_writes()
-        return why(
-            view,
-            request.ref,
-            self._requests.now(),
-            scheduler,
-            gateways,
-            rejections,
-            traffic=leader.traffic(),
-            autoscaler=leader.autoscaler(),
-            canaries=leader.canaries(),
-        )
+            reply = start_reply(self._state, find_service_task_or_node(self._state, request.ref))
+            return replace(reply, findings=(safe_mode.as_finding(),))
+        return why(self._build_issue_context(), request.ref)
 
     def _list_node_usage(self, request: NodeUsageRequest) -> NodeUsageList:
         return NodeUsageList(nodes=self._requests.leader.list_node_usage())
 
     def _list_issues(self, request: issues.IssuesRequest) -> Iterator[issues.IssuesReply]:
-        leader = self._requests.leader
-        if (safe_mode := leader.safe_mode()) is not None:
+        if (safe_mode := self._requests.leader.safe_mode()) is not None:
             return iter((issues.IssuesReply(issues=(safe_mode.as_issue(),)),))
+        return list_issues(self._build_issue_context())
+
+    def _build_issue_context(self) -> IssueContext:
+        leader = self._requests.leader
         view, scheduler = leader.planner_state()
-        return list_issues(
-            IssueContext(
-                state=self._state,
-                view=view,
-                now=self._requests.now(),
-                placements=PlacementAnalyzer(view, scheduler),
-                gateways=leader.port_problems(),
-                rejections=leader.rejected_writes(),
-                disks=leader.disks(),
-                traffic=leader.traffic(),
-                autoscaler=leader.autoscaler(),
-                canaries=leader.canaries(),
-                raft=leader.raft,
-            )
+        return IssueContext(
+            state=self._state,
+            view=view,
+            now=self._requests.now(),
+            placements=PlacementAnalyzer(view, scheduler),
+            gateways=leader.port_problems(),
+            rejections=leader.rejected_writes(),
+            disks=leader.disks(),
+            traffic=leader.traffic(),
+            autoscaler=leader.autoscaler(),
+            canaries=leader.canaries(),
+            raft=leader.raft,
         )
 
     async def _resolve_object_id(self, ref: str) -> str:

@@ -123,8 +123,9 @@ def collect_port_problems(
         causes = (closed.get(route.port_key), *(worker_causes.get(route.key) for worker_causes in unserved))
         cause = next(filter(None, causes), "")
         if cause:
+            cause, is_closed = cause[:CAUSE_CHARACTERS_MAX], bool(causes[0])
             found.append(
-                PortProblem(port=route.port_key, service_id=route.service_id, cause=cause[:CAUSE_CHARACTERS_MAX])
+                PortProblem(port=route.port_key, service_id=route.service_id, cause=cause, is_closed=is_closed)
             )
         if len(found) >= PROBLEMS_MAX:
             break

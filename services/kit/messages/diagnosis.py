@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import re
+
 from msgspec import field
+from msgspec.structs import replace
 
 from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.messages.control import ObjectEvents
@@ -12,6 +15,7 @@ from swarmbus.kit.model.value import Value
 
 FINAL_PREFIX = "nothing: "
 """The start of a final finding's ``waits_for``, which earlier clients print after "waits for"."""
+_TASK_NAME = re.compile(r"(?:\d+ tasks, )?task (\S+)")
 
 
 class HistoryRequest(Value, frozen=True, kw_only=True):
@@ -92,6 +96,17 @@ class Finding(Value, frozen=True, kw_only=True):
         """The outcome, or the condition that the object is waiting for."""
         return self.waits_for.removeprefix(FINAL_PREFIX) if self.is_final else self.waits_for
 
+    @property
+    def task_name(self) -> str:
+        """The full name of the first task that the finding is about. Empty for a service or node."""
+        found = _TASK_NAME.match(self.about)
+        return "" if found is None else found[1]
+
+
+def as_final(finding: Finding) -> Finding:
+    """Return a finding that reports its ``waits_for`` as an outcome."""
+    return replace(finding, waits_for=FINAL_PREFIX + finding.waits_for, is_final=True)
+
 
 class WhyRequest(Value, frozen=True, kw_only=True):
     """Request the reasons that a task, service, or node isn't in its desired state."""
@@ -111,6 +126,12 @@ class WhyReply(Value, frozen=True, kw_only=True):
     """Explanations that aren't problems, such as the reason for an autoscaled service's number of replicas."""
     issues: tuple[Issue, ...] = ()
     """The object's issues and their root causes, as in the list of all issues. A task has those of its service."""
+
+    @property
+    def failed_task(self) -> str:
+        """A task whose last log lines may show the cause."""
+        tasks = (*(finding.failed_task for finding in self.findings), *(issue.task for issue in self.issues))
+        return next(filter(None, tasks), "")
 
 
 HISTORY = declare_user_list("control.history", HistoryRequest, HistoryReply)

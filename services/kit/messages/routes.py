@@ -184,6 +184,8 @@ class PortProblem(Value, frozen=True, kw_only=True):
     """The service that publishes the port."""
     cause: str
     """A human-readable description of at most ``CAUSE_CHARACTERS_MAX`` characters."""
+    is_closed: bool = False
+    """Whether the gateway accepts no clients on the port. Otherwise, it only failed to serve a recent client."""
 
 
 class AckRoutes(Value, frozen=True, kw_only=True):

@@ -217,7 +217,7 @@ def _service_to_json(
         "schedule": jobs.summarize_job(service, tasks, now),
         "update": ""
         if update is None
-        else format_status_message(health_summary.format_update_message(update.message)) or update.state.value,
+        else format_status_message(health_summary.format_update_message(update)) or update.state.value,
         "update_started": 0 if update is None else sanitize_timestamp(update.started_at),
         "updating": can_abort_update(service),
         "scaling": scaling_view.summarize_autoscaling(service),

@@ -8,7 +8,6 @@ from msgspec.structs import replace
 from swarmbus.cli.formatting.output import TableCell
 from swarmbus.cli.subcommands.local_volumes import build_rows_by_volume_name
 from swarmbus.dispatcher.core.control.backup_status import find_backup_problems, list_with_backups
-from swarmbus.dispatcher.core.control.diagnosis.why import why
 from swarmbus.dispatcher.core.control.nodes import drain_and_demote_node, remove_node
 from swarmbus.dispatcher.core.planning.pending_state import PendingState
 from swarmbus.kit.errors import FailedPrecondition
@@ -37,6 +36,7 @@ from swarmbus.kit.model.workloads.system_tasks import TESTED_VOLUME, find_system
 from swarmbus.kit.state.transaction import create
 from swarmbus.web.core.storage_view import StorageObjects, build_storage_view
 from tests.support.convergence import a_service_spec
+from tests.support.diagnosis import why
 from tests.unit.dispatcher.test_issues import issues
 from tests.unit.dispatcher.test_volume_pinning import a_database
 

@@ -6,7 +6,6 @@ import pytest
 
 from swarmbus.dispatcher.core.canary.baseline import compute_baseline_error_ratio
 from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyzer
-from swarmbus.dispatcher.core.control.diagnosis.why import why
 from swarmbus.dispatcher.core.control.issues.context import IssueContext
 from swarmbus.dispatcher.core.control.issues.services import find_service_issues
 from swarmbus.dispatcher.core.metrics.history import MetricsHistory
@@ -17,6 +16,7 @@ from swarmbus.kit.model.specs import ContainerSpec, Placement, TaskSpec
 from swarmbus.kit.model.states import FailureAction
 from swarmbus.kit.model.status.latency import BUCKETS
 from tests.support.canary_releases import HEALTHY, Behavior, CanarySwarm
+from tests.support.diagnosis import why
 
 
 def explain(swarm: CanarySwarm) -> WhyReply:

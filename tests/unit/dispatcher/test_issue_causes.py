@@ -6,7 +6,6 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.cli.subcommands.why import format_issues
-from swarmbus.dispatcher.core.control.diagnosis.why import why
 from swarmbus.dispatcher.core.metrics.intake import ReportIntake
 from swarmbus.kit.messages.routes import PortProblem, TrafficReport
 from swarmbus.kit.messages.service_load import ResponseCounts, ServiceTraffic, pack_rows
@@ -27,6 +26,7 @@ from swarmbus.kit.model.states import DependencyCondition, NodeState, Reachabili
 from swarmbus.kit.model.status.node_status_messages import format_restarting_message
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
 from tests.support.convergence import Swarm, a_service_spec
+from tests.support.diagnosis import why
 from tests.unit.dispatcher.test_backup_state import Cluster
 from tests.unit.dispatcher.test_issues import issues, only_issue
 from tests.unit.dispatcher.test_volume_pinning import a_database

@@ -48,8 +48,8 @@ DAY_S = 86400.0
 
 def issues(swarm: Swarm, **overrides: object) -> tuple[Issue, ...]:
     view = PendingState(swarm.state)
-    context = IssueContext(state=swarm.state, view=view, now=swarm.now, placements=PlacementAnalyzer(view))
-    *_, last = list_issues(replace(context, **overrides))
+    inputs = {"now": swarm.now, **overrides}
+    *_, last = list_issues(IssueContext(state=swarm.state, view=view, placements=PlacementAnalyzer(view), **inputs))
     return last.issues
 
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.diagnosis.why import why
 from swarmbus.dispatcher.core.planning.pending_state import PendingState
 from swarmbus.kit.model.objects import UpdateStatus
 from swarmbus.kit.model.specs import ContainerSpec, TaskSpec
 from swarmbus.kit.model.states import UpdateState
 from swarmbus.kit.state.transaction import build_update_op
 from tests.support.convergence import Swarm, a_service_spec
+from tests.support.diagnosis import why
 
 
 def test_mixed_images_are_reported_unless_update_is_in_progress() -> None:

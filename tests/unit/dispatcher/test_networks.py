@@ -7,7 +7,6 @@ import pytest
 
 from swarmbus.dispatcher.core.allocator.allocate import Allocator
 from swarmbus.dispatcher.core.control.deployments import check_deployment
-from swarmbus.dispatcher.core.control.diagnosis.why import why
 from swarmbus.dispatcher.core.control.filters import list_networks
 from swarmbus.dispatcher.core.control.networks import create_network, remove_network
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgument
@@ -34,6 +33,7 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.states import EndpointMode, FailureAction, PublishMode, TaskState, UpdateState
 from swarmbus.kit.state.transaction import ConflictReason, build_remove_op, build_update_op
 from tests.support.convergence import Swarm, a_service_spec
+from tests.support.diagnosis import why
 
 _replace = msgspec.structs.replace
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import msgspec
 
-from swarmbus.dispatcher.core.control.diagnosis.why import why
 from swarmbus.dispatcher.core.control.filters import list_nodes
 from swarmbus.dispatcher.core.control.object_lookup import find_node
 from swarmbus.dispatcher.core.orchestrator.lost_nodes import REMOVED_MAX
@@ -17,6 +16,7 @@ from swarmbus.kit.model.specs import Annotations, Global, NodeSpec
 from swarmbus.kit.model.states import Availability, NodeState, Role, TaskState
 from swarmbus.kit.state.transaction import build_update_op
 from tests.support.convergence import Swarm, a_node
+from tests.support.diagnosis import why
 
 _replace = msgspec.structs.replace
 N1 = NodeId("n1")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.diagnosis.why import why
 from swarmbus.dispatcher.core.control.secrets_configs import create_secret_or_config
 from swarmbus.dispatcher.core.control.services import create_service, update_service
 from swarmbus.dispatcher.core.planning.pending_state import PendingState
@@ -30,6 +29,7 @@ from swarmbus.kit.state.redaction import redact_cluster
 from swarmbus.kit.state.tables import encode_object
 from swarmbus.kit.state.transaction import build_update_op, create
 from tests.support.convergence import Swarm, a_service_spec
+from tests.support.diagnosis import why
 from tests.support.pki import web_certificate
 
 ACME = AcmeConfig(directory="https://127.0.0.1:1/dir", contact="ops@example.org")

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from swarmbus.client.parsing import port as parse_port
 from swarmbus.dispatcher.core.control.deployments import check_deployment
-from swarmbus.dispatcher.core.control.diagnosis.why import diagnose_port_policies
+from swarmbus.dispatcher.core.control.diagnosis.ports import diagnose_port_policies
 from swarmbus.dispatcher.core.control.port_policies import check_gateways_support
 from swarmbus.dispatcher.core.control.secrets_configs import (
     CONFIGS,

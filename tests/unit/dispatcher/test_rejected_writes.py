@@ -6,7 +6,6 @@ from itertools import pairwise
 
 import pytest
 
-from swarmbus.dispatcher.core.control.diagnosis.why import why
 from swarmbus.dispatcher.core.orchestrator.roles import NodeRoleLoop
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep
 from swarmbus.dispatcher.core.planning.loop_runner import (
@@ -33,6 +32,7 @@ from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction import ConflictReason, Transaction, TxConflict, TxResult, create
 from tests.support.convergence import Swarm, a_service_spec
+from tests.support.diagnosis import why
 
 
 class Harness:

@@ -7,7 +7,6 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from swarmbus.dispatcher.core.control.diagnosis.why import why
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler, build_scheduler_state
 from swarmbus.kit.model.specs import (
     Annotations,
@@ -26,6 +25,7 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.states import Availability, PublishMode, UpdateOrder, UpdateState
 from swarmbus.kit.state.transaction import build_update_op
 from tests.support.convergence import Swarm, a_service_spec
+from tests.support.diagnosis import why
 from tests.support.fleets import snapshot_of
 
 _replace = msgspec.structs.replace

@@ -6,7 +6,6 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.diagnosis.volumes import find_volume_problems
-from swarmbus.dispatcher.core.control.diagnosis.why import why
 from swarmbus.dispatcher.core.orchestrator.exit_reason import describe_exit
 from swarmbus.dispatcher.core.planning.pending_state import PendingState
 from swarmbus.kit.errors import NotFound
@@ -38,6 +37,7 @@ from swarmbus.kit.model.states import (
 )
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
 from tests.support.convergence import Swarm, a_service_spec
+from tests.support.diagnosis import why
 from tests.unit.dispatcher.test_volume_pinning import DATA, a_database, drain, with_volume
 
 MOVE_REMEDY = "run `swarmctl volume mv data n2` to move db to another node"

@@ -119,7 +119,7 @@ def find_worst_backup_problem(view: StoreView, job: Service, backup: Backup) -> 
     store_tasks = () if store is None else view.tasks_of_service(store[0].id).values()
     started_at = [task.status.applied_at for task in store_tasks if task.status.state is TaskState.RUNNING]
     if outage is None and store is not None and not started_at:
-        outage = Outage(cause=f"service {store[0].name} is not running", remedy=f"`swarmctl why {store[0].name}`")
+        outage = Outage(cause=f"service {store[0].name} is not running", remedy=f"fix the issue of {store[0].name}")
     if outage is not None and outage.is_permanent:
         description = (
             f"{name} has no backup: the node of its destination, {backup.destination[0]}, was removed from the cluster"

@@ -638,6 +638,15 @@ def _index_reported_ports(task: Task) -> _ReportedPorts:
     return {(each.target_port, each.protocol, name): each for each in valid for name in (each.name, None)}
 
 
+def find_unrouted_port(task: Task, ports: Iterable[PortConfig]) -> PortConfig | None:
+    """Return the first of a running task's ingress ports for which its node has reported no address."""
+    if task.status.container_id.startswith(FAKE_CONTAINER_PREFIX):
+        return None
+    reported = {(each.target_port, each.protocol) for each in task.status.ports if 0 < each.port <= PORT_MAX}
+    ingress = (port for port in ports if port.publish_mode is PublishMode.INGRESS)
+    return next((port for port in ingress if (port.target_port, port.protocol) not in reported), None)
+
+
 def _is_on_own_network(task: Task, reported: PortStatus) -> bool:
     """Return whether a task listens on an address that is reachable only from its own node and networks."""
     return any(reported.address in attachment.addresses for attachment in task.networks)

@@ -36,6 +36,10 @@ class ServerErrors(Struct, frozen=True, kw_only=True):
     """The part of ``errors`` that no task produced or caused, such as requests for which there was no task."""
     since: float
 
+    @property
+    def is_from_gateway(self) -> bool:
+        return 2 * self.gateway_errors > self.errors
+
 
 class _Series(Struct):
     """The newest point's counts, and the earlier points."""
@@ -97,6 +101,9 @@ class TrafficHistory:
             return None
         not_before = max(now - WINDOW_MAX_S, _get_update_end(service))
         responses, errors, gateway_errors = _sum_window(series.iter_points(), not_before, now)
+        if now - series.at > 2 * POINT_S or 2 * series.gateway_errors <= series.responses:
+            # The gateway's own errors count only while they last, because their causes end without an update.
+            responses, errors, gateway_errors = responses - gateway_errors, errors - gateway_errors, 0
         if errors < ERRORS_MIN or 2 * errors <= responses:
             return None
         since = series.failing_since or now

@@ -190,6 +190,11 @@ def _authorize_diagnosis(bounds: StackScope, request: diagnosis.WhyRequest) -> d
     return replace(request, ref=_find_own_task(bounds, request.ref).id)
 
 
+def _filter_diagnosis(bounds: StackScope, reply: diagnosis.WhyReply) -> diagnosis.WhyReply:
+    visible = tuple(issue for issue in reply.issues if bounds.filter_object(issue) is not None)
+    return bounds.mask_hidden_names(replace(reply, issues=visible))  # type: ignore[no-any-return]
+
+
 def _filter_issues(bounds: StackScope, reply: issues.IssuesReply) -> issues.IssuesReply:
     return bounds.mask_hidden_names(bounds.filter_reply(reply))  # type: ignore[no-any-return]
 
@@ -383,7 +388,7 @@ RULES: dict[str, StackAccessRule | None] = {
     control.WATCH.name: StackAccessRule(),
     diagnosis.HISTORY.name: StackAccessRule(),
     diagnosis.WHY.name: StackAccessRule(
-        reads=(*EVERYTHING, "tasks"), check=_authorize_diagnosis, filter_reply=_MASK_NAMES
+        reads=(*EVERYTHING, "tasks"), check=_authorize_diagnosis, filter_reply=_filter_diagnosis
     ),
     issues.LIST_ISSUES.name: StackAccessRule(reads=EVERYTHING, filter_reply=_filter_issues),
     # Rules for quotas.

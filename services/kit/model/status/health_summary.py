@@ -1,9 +1,7 @@
-"""Summarizes the health of tasks, services, and nodes as a level and a reason.
+"""Describes the health of a single task, and an update's status, as a level and a reason.
 
-The dashboard and ``swarmctl top`` sort by the level, and the leader uses it to detect issues.
-
-Invariant: ``BAD`` applies exactly to objects that aren't serving as specified and won't recover by waiting. A
-successful update, a drained node, and a newly created task aren't failures.
+The leader builds a service's issues from these descriptions, and views show them in task lists. The health of a
+service or node comes only from its issues (``issues.py``).
 """
 
 from __future__ import annotations
@@ -17,15 +15,14 @@ from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Node, Service, Task, UpdateStatus
 from swarmbus.kit.model.specs import GlobalJob, ReplicatedJob
 from swarmbus.kit.model.states import Availability, NodeState, TaskState, UpdateState
+from swarmbus.kit.model.status.legacy_text import get_status_reason, get_update_reason
 from swarmbus.kit.model.status.node_status_messages import expected_by
-from swarmbus.kit.model.workloads.canary import CANARY_FAILED
+from swarmbus.kit.model.status.reasons import ReasonCode, describe_reason, describe_update_failure
 
 BAD, WARN, WAIT, GOOD, DONE = "bad", "warn", "wait", "good", "done"
 """The health levels, from worst to best: failing, needs attention, in progress, healthy, and finished."""
 RANKS = {BAD: 0, WARN: 1, WAIT: 2, GOOD: 3, DONE: 4}
 
-PENDING = "pending task scheduling"
-"""The default message of a pending task. It isn't shown as a reason, because it only repeats the task's state."""
 STEADY_S = 10.0
 """How long a task that replaces failed tasks must run before it counts as healthy.
 
@@ -37,11 +34,14 @@ REMAINING_LIFETIME_MIN_RATIO = 0.2
 A running node that can reach a manager renews its certificate before this point.
 """
 _FAILURE_STATES = frozenset({TaskState.FAILED, TaskState.REJECTED, TaskState.ORPHANED})
-_EXIT = re.compile(r"^non-zero exit \((\d+)\)")
-_NO_NODE = re.compile(r"^no suitable node \((.*)\)$", re.DOTALL)
 _COUNT = re.compile(r"failed (?:once|(\d+) times): ")
-_FAILED_TASK = re.compile(r"due to failure or early termination of task \w+(?: \((.*?)\))?")
 _STOPPED_UPDATES = frozenset({UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED})
+_FAILED_UPDATES = {
+    UpdateState.PAUSED: "update paused",
+    UpdateState.ROLLBACK_STARTED: "update rolled back",
+    UpdateState.ROLLBACK_PAUSED: "rollback paused",
+    UpdateState.ROLLBACK_COMPLETED: "the last update was rolled back",
+}
 
 SlotKey = tuple[ServiceId, int, NodeId | None]
 """Identifies a slot, which a task shares with the earlier tasks that it replaces."""
@@ -77,16 +77,22 @@ def should_task_run(task: Task) -> bool:
     return task.desired_state <= TaskState.COMPLETE and task.status.state is not TaskState.COMPLETE
 
 
-def format_failure_cause(error: str) -> str:
-    return _EXIT.sub(r"exit code \1", error.removeprefix("task: "))
+def describe_exit_cause(task: Task) -> str:
+    """Return why a task ended on its own, or an empty string if it didn't, or if its node is to blame."""
+    reason = get_status_reason(task.status)
+    if task.status.state is TaskState.COMPLETE:
+        return "exited with code 0"
+    is_failure = task.status.state in {TaskState.FAILED, TaskState.REJECTED} and not reason.is_caused_by_node
+    return describe_reason(reason) if is_failure else ""
 
 
 def latest_errors_by_slot(tasks: Iterable[Task]) -> Mapping[SlotKey, str]:
-    ended = sorted(
-        (task for task in tasks if task.status.state.terminal and task.status.error),
-        key=lambda task: (task.status.timestamp, task.id),
+    """Return the exit cause of the last task that left each slot. The errors of earlier tasks may be long resolved."""
+    left = sorted(
+        (task for task in tasks if task.status.state.terminal or not should_task_run(task)),
+        key=lambda task: (task.meta.created_at, task.status.timestamp, task.id),
     )
-    return {get_slot_key(task): format_failure_cause(task.status.error) for task in ended}
+    return {get_slot_key(task): describe_exit_cause(task) for task in left}
 
 
 def has_recently_restarted(task: Task, now: float) -> bool:
@@ -97,13 +103,14 @@ def has_recently_restarted(task: Task, now: float) -> bool:
 
 def get_task_failure_reason(task: Task, errors: Mapping[SlotKey, str], now: float) -> str:
     """Return a task's own error, or the error of the failed tasks that it replaces."""
-    state = task.status.state
-    if state < TaskState.ASSIGNED and (task.status.error or task.status.waiting not in {"", PENDING}):
-        return _NO_NODE.sub(r"no node can run it: \1", task.status.error or task.status.waiting)
+    state, reason = task.status.state, get_status_reason(task.status)
+    own = describe_reason(reason) if task.status.error or state < TaskState.ASSIGNED else ""
+    if own and (state < TaskState.ASSIGNED or reason.code is ReasonCode.VOLUME_IN_USE):
+        return own
     before = errors.get(get_slot_key(task), "")
     if before and task.attempt and (state < TaskState.RUNNING or has_recently_restarted(task, now)):
         return f"failed {format_occurrence_count(task.attempt)}: {before}"
-    return format_failure_cause(task.status.error)
+    return own
 
 
 def format_occurrence_count(number: int) -> str:
@@ -118,7 +125,7 @@ def compute_task_health(task: Task, reason: str, now: float) -> str:
     if state.terminal:
         return DONE
     if state is TaskState.RUNNING:
-        return BAD if has_recently_restarted(task, now) else GOOD
+        return BAD if reason and has_recently_restarted(task, now) else GOOD
     return BAD if reason and state is not TaskState.NEW else WAIT
 
 
@@ -143,8 +150,8 @@ def compute_service_health(
         last = _most_common_reason(text for key, text in errors.items() if key[0] == service.id)
         return (BAD if last else WARN), f"{last or 'its tasks have exited'}; it will not be restarted"
     update = service.update_status
-    update_message = "" if update is None else format_update_message(update.message)
-    if update is not None and (update.state in _STOPPED_UPDATES or _was_rolled_back(update)):
+    update_message = "" if update is None else format_update_message(update)
+    if update is not None and (update.state in _STOPPED_UPDATES or get_update_reason(update).has_failed):
         return WARN, update_message
     if failing:
         return WARN, reason
@@ -157,17 +164,13 @@ def compute_service_health(
     return (WAIT if status.running < status.desired else GOOD), _most_common_reason(task.why for task in wanted)
 
 
-def _was_rolled_back(update: UpdateStatus) -> bool:
-    """Return whether an update failed and was rolled back automatically. A manual rollback isn't an issue."""
-    has_failed = CANARY_FAILED in update.message or _FAILED_TASK.search(update.message) is not None
-    return update.state is UpdateState.ROLLBACK_COMPLETED and has_failed
-
-
-def format_update_message(message: str) -> str:
-    """Format an update's status message for display, with the name of the failed task."""
-    return _FAILED_TASK.sub(lambda found: f"because {found[1] or 'a task'} failed", message).replace(
-        "rollback completed,", "the last update was rolled back"
-    )
+def format_update_message(update: UpdateStatus) -> str:
+    """Format an update's status for display, with the name of the failed task."""
+    reason = get_update_reason(update)
+    if not reason.has_failed or update.state not in _FAILED_UPDATES:
+        return update.message
+    waiting = reason.waiting_for_node and f"; no node can run the next task: {reason.waiting_for_node}"
+    return f"{_FAILED_UPDATES[update.state]} because {describe_update_failure(reason)}{waiting}"
 
 
 def _most_common_reason(reasons: Iterable[str]) -> str:

@@ -70,6 +70,11 @@ class Reason(Value, frozen=True, kw_only=True):
     expected_by: float = 0.0
     """Seconds since the epoch."""
 
+    @property
+    def is_caused_by_node(self) -> bool:
+        """Whether the task's node stopped it, so that the exit is no failure of the application."""
+        return self.code is ReasonCode.HOST_RESTARTED
+
 
 class UpdateReason(Value, frozen=True, kw_only=True):
     """Why an update has its status. Several of the fields can apply at once, and all text is for display only."""

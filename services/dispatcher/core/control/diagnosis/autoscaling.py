@@ -126,7 +126,7 @@ def find_scaling_problems(
         if reading.problem and now - since >= NO_METRIC_S:
             state = f"stays at {format_count(scaler.replicas, 'replica')}" if scaler.replicas else "stays asleep"
             remedy = (
-                f"check `swarmctl why {source}`, or set the command with "
+                f"make sure that {source} runs, or set the command with "
                 f"`swarmctl service update --metric {name}=COMMAND {source}`"
             )
             waits_for = f"a value: metric {metric} {reading.problem}"

@@ -8,12 +8,12 @@ from swarmbus.dispatcher.core.canary.loop import RESPONSES_MIN, CanaryLoop
 from swarmbus.dispatcher.core.canary.transitions import describe_limited_analysis, list_analyzed_ports
 from swarmbus.dispatcher.core.control.diagnosis.remedies import format_logs_command
 from swarmbus.dispatcher.core.control.object_lookup import format_name_list
-from swarmbus.dispatcher.core.orchestrator.rolling_update import WAITING
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
-from swarmbus.kit.messages.diagnosis import Finding
+from swarmbus.kit.messages.diagnosis import Finding, as_final
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service
-from swarmbus.kit.model.workloads.canary import CANARY_FAILED, get_canary_note, get_canary_step
+from swarmbus.kit.model.status.legacy_text import get_update_reason
+from swarmbus.kit.model.workloads.canary import get_canary_step
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 
 REPORTS_MISSING_S = 30.0
@@ -32,18 +32,17 @@ def find_canary_problems(
     status, about = service.update_status, f"service {service.name}"
     if status is None:
         return
-    failure = _get_note(status.message) if status.canary is None else status.canary.failure
-    if failure.startswith(CANARY_FAILED):
-        yield (
-            "canary",
-            Finding(
-                about=about,
-                state=status.state.value,
-                waits_for=f"nothing: {failure}; the update was not rolled back, because its failure action is continue",
-                since=status.started_at,
-                remedy=f"check {format_logs_command(service)}, or run `swarmctl service rollback {service.name}`",
-            ),
+    reason = get_update_reason(status)
+    failure = reason.canary_note if reason.is_canary_failure_ignored else ""
+    if failure := failure if status.canary is None else status.canary.failure:
+        finding = Finding(
+            about=about,
+            state=status.state.value,
+            waits_for=f"{failure}; the update was not rolled back, because its failure action is continue",
+            since=status.started_at,
+            remedy=f"check {format_logs_command(service)}, or run `swarmctl service rollback {service.name}`",
         )
+        yield "canary", as_final(finding)
     observation, step = None if loop is None else loop.get_observation(service), get_canary_step(service)
     if loop is None or observation is None or step is None or not list_analyzed_ports(service.spec):
         return
@@ -64,8 +63,9 @@ def explain_canary(view: PlannerView, service: Service, loop: CanaryLoop | None,
     """Yield notes on how the canary compares with the stable version, or on the limits of the last canary's result."""
     status, canary, step = service.update_status, get_canary_status(service), get_canary_step(service)
     if canary is None or step is None:
-        if status is not None and (note := _get_note(status.message)) and not note.startswith(CANARY_FAILED):
-            yield note
+        reason = None if status is None else get_update_reason(status)
+        if reason is not None and reason.canary_note and not reason.is_canary_failure_ignored:
+            yield reason.canary_note
         return
     if limits := describe_limited_analysis(service.spec):
         yield limits
@@ -85,10 +85,6 @@ def explain_canary(view: PlannerView, service: Service, loop: CanaryLoop | None,
             yield f"the step is extended until the canary has had {RESPONSES_MIN} responses"
     if outdated := loop.list_gateways(view, service)[1]:
         yield f"the canary gets no traffic through {_format_nodes(view, outdated)}: an older release runs there"
-
-
-def _get_note(message: str) -> str:
-    return get_canary_note(message.partition(WAITING)[0]).removeprefix("; ")
 
 
 def _format_nodes(view: PlannerView, nodes: Iterable[NodeId]) -> str:

@@ -9,11 +9,10 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.backup_stores import find_backup_store_outage
 from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyzer
-from swarmbus.dispatcher.core.control.diagnosis.remedies import format_logs_command, format_restart_command
+from swarmbus.dispatcher.core.control.diagnosis.remedies import format_restart_command, suggest_exit_fix
 from swarmbus.dispatcher.core.control.diagnosis.volumes import diagnose_volume_wait
 from swarmbus.dispatcher.core.control.object_lookup import format_full_task_name, format_node_reference
 from swarmbus.dispatcher.core.orchestrator.dependencies import (
-    WAITING,
     describe_unmet_dependencies,
     list_unmet_dependencies,
 )
@@ -34,25 +33,19 @@ from swarmbus.dispatcher.core.tasks import (
     restart_delay,
 )
 from swarmbus.dispatcher.core.volume_affinity import is_waiting_for_pinned_node
-from swarmbus.kit.messages.diagnosis import Finding
+from swarmbus.kit.messages.diagnosis import Finding, as_final
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.specs import Dependency
 from swarmbus.kit.model.states import Availability, DependencyCondition, NodeState, RestartCondition, TaskState
+from swarmbus.kit.model.status.health_summary import STEADY_S
+from swarmbus.kit.model.status.legacy_text import get_status_reason
 from swarmbus.kit.model.status.node_status_messages import format_node_state
-from swarmbus.kit.model.status.volume_waits import get_volume_wait
-from swarmbus.kit.model.workloads.app_variables import is_app_process
+from swarmbus.kit.model.status.reasons import ReasonCode
 
 EXITED_WITH_ZERO = "exited with code 0"
-FOREGROUND_REMEDY = (
-    "run the process in the foreground (nginx: `daemon off;`); for work that runs to completion, use --mode "
-    "replicated-job"
-)
-COMMAND_NOT_FOUND_EXIT_CODE = 127
-"""The exit code that shells and the native process launcher use for a command that is not found."""
 CRASH_LOOP_ATTEMPTS_MIN = 3
-"""After this many consecutive early exits, a running task counts as stable only after ``EARLY_EXIT_S`` seconds."""
-EARLY_EXIT_S = 10.0
+"""After this many consecutive early exits, a running task counts as stable only after ``STEADY_S`` seconds."""
 RECONNECT_REPORT_S: Final = 10.0
 """The time within which a reconnected node reports the tasks that exited while it was disconnected."""
 _AGENT_STEPS = {
@@ -109,9 +102,12 @@ def _diagnose_new_task(view: PlannerView, service: Service, task: Task) -> Findi
     if reasons:
         remedy = _suggest_dependency_fix(view, service, list_unmet_dependencies(view, service)[0])
         return _build_task_finding(view, task, "; ".join(reasons), since=since, remedy=remedy)
-    if task.status.message.startswith(WAITING):
-        remedy = "use a network with a larger subnet" if "address" in task.status.message else ""
-        return _build_task_finding(view, task, task.status.message.removeprefix(WAITING), since=since, remedy=remedy)
+    reason = get_status_reason(task.status)
+    if reason.code is ReasonCode.WAITING_FOR_ADDRESS:
+        wanted, remedy = f"a free address in network {reason.subject}", "use a network with a larger subnet"
+        return _build_task_finding(view, task, wanted, since=since, remedy=remedy)
+    if reason.code is ReasonCode.WAITING:
+        return _build_task_finding(view, task, reason.detail, since=since)
     return _build_task_finding(view, task, "the allocator to process the task", since=since)
 
 
@@ -120,7 +116,7 @@ def _suggest_dependency_fix(view: PlannerView, service: Service, dependency: Dep
     remove = f"remove the dependency with `swarmctl service update --depends-on-rm {dependency.service} {service.name}`"
     if awaited is None:
         return f"create service {dependency.service}, or {remove}"
-    return f"run `swarmctl why {awaited.name}`" if can_dependency_be_met(view, dependency) else remove
+    return f"get service {awaited.name} to run, or {remove}" if can_dependency_be_met(view, dependency) else remove
 
 
 def can_dependency_be_met(view: PlannerView, dependency: Dependency) -> bool:
@@ -177,7 +173,7 @@ def _diagnose_assigned_task(view: PlannerView, service: Service, task: Task, now
     if task.desired_state is TaskState.READY and state <= TaskState.READY:
         return _why_start_delayed(view, service, task, now)
     if state is TaskState.RUNNING:
-        if task.attempt < CRASH_LOOP_ATTEMPTS_MIN or now - since > EARLY_EXIT_S:
+        if task.attempt < CRASH_LOOP_ATTEMPTS_MIN or now - since > STEADY_S:
             return None
         ended = [
             each for each in view.get_slot_tasks(task.service_id, get_slot_key(task)) if each.status.state.terminal
@@ -189,9 +185,10 @@ def _diagnose_assigned_task(view: PlannerView, service: Service, task: Task, now
         return _build_task_finding(view, task, message, since=since, failed=ended[-1] if ended else None)
     if state is TaskState.STARTING and is_standalone_container_task(view, task):
         return None  # There is nothing to report, because the user hasn't started the container yet.
-    if (wait := get_volume_wait(task.status)) is not None:
-        found = _build_task_finding(view, task, wait.waits_for, since=since, remedy=wait.remedy)
-        return replace(found, volume=wait.volume, is_idle=True)
+    if (wait := get_status_reason(task.status)).code is ReasonCode.VOLUME_IN_USE:
+        wanted = f"exclusive access to volume {wait.subject}: {wait.detail}"
+        found = _build_task_finding(view, task, wanted, since=since, remedy=wait.remedy)
+        return replace(found, volume=wait.subject, is_idle=True)
     error = f" ({task.status.error})" if task.status.error else ""
     return _build_task_finding(
         view, task, _AGENT_STEPS[state] + error, since=since, failed=last_failed_predecessor(view, task)
@@ -219,14 +216,16 @@ def _why_start_delayed(view: PlannerView, service: Service, task: Task, now: flo
             return _build_task_finding(
                 view, task, f"{left}: the previous task exited while node {node.name} was down", since=since
             )
-        remedy = (
-            f"fix the cause of the failure; check {format_logs_command(service)}{_common_cause_hint(service, last)}"
-        )
+        remedy = suggest_exit_fix(service, last)
         message = ", ".join(filter(None, (f"{left}: the task failed{times}", describe_exit(last))))
         return _build_task_finding(view, task, message, since=since, remedy=remedy, failed=last)
     if before and before[-1].status.state is TaskState.COMPLETE:
         return _build_task_finding(
-            view, task, f"{left}: the process {EXITED_WITH_ZERO}", since=since, remedy=FOREGROUND_REMEDY
+            view,
+            task,
+            f"{left}: the process {EXITED_WITH_ZERO}",
+            since=since,
+            remedy=suggest_exit_fix(service, before[-1]),
         )
     return _build_task_finding(view, task, left, since=since, remedy="use a shorter restart delay")
 
@@ -238,20 +237,6 @@ def _node_down_at_exit(view: PlannerView, task: Task) -> Node | None:
         return None
     known_for_s = task.status.applied_at - node.status.since
     return node if 0 <= known_for_s <= min(RECONNECT_REPORT_S, task.status.ran_s) else None
-
-
-def _common_cause_hint(service: Service, task: Task) -> str:
-    """Return a hint for a common configuration error, if the task's failure suggests one."""
-    if task.status.error.startswith("never healthy"):
-        return ", or allow more time for startup with --health-start-period"
-    if task.status.exit_code == COMMAND_NOT_FOUND_EXIT_CODE and not task.status.container_id:
-        alternative = (
-            "add it to the application's dependencies"
-            if is_app_process(service.spec)
-            else "use an absolute path or set --workdir"
-        )
-        return f"; a program was not found: install it on the nodes, or {alternative}"
-    return ""
 
 
 def _diagnose_stopping_task(view: PlannerView, task: Task) -> Finding | None:
@@ -280,33 +265,32 @@ def _diagnose_terminated_task(view: PlannerView, service: Service, task: Task, n
     if task.status.state is TaskState.COMPLETE and task.desired_state is TaskState.COMPLETE:
         return None
     since = task.status.applied_at or task.status.timestamp
-    ended = ", ".join(filter(None, ("nothing: the task stopped", describe_exit(task))))
+    ended = ", ".join(filter(None, ("the task stopped", describe_exit(task))))
     if task.reason == IDLE_REASON:  # A task that had failed earlier has this reason if it was the newest in its slot.
-        text = ended if task.status.error else "nothing: the task stopped because its service was idle"
-        return _build_task_finding(view, task, text, since=since)
-    if task.reason:
-        return _build_task_finding(
-            view, task, f"nothing: the task was evicted from its node ({task.reason})", since=since
-        )
-    if successors:
-        return _build_task_finding(view, task, f"{ended}; task {successors[-1].id} replaced it", since=since)
-    if siblings and siblings[-1].id != task.id:
-        return _build_task_finding(view, task, f"{ended}; newer tasks replaced it", since=since)
-    if task.desired_state >= TaskState.REMOVE:
+        text = ended if task.status.error else "the task stopped because its service was idle"
+    elif task.reason:
+        text = f"the task was evicted from its node ({task.reason})"
+    elif successors:
+        text = f"{ended}; task {successors[-1].id} replaced it"
+    elif siblings and siblings[-1].id != task.id:
+        text = f"{ended}; newer tasks replaced it"
+    elif task.desired_state >= TaskState.REMOVE:
         return _build_task_finding(view, task, "the task reaper to remove the task", since=since)
-    if not is_slot_eligible(view, service, get_slot_key(task)):
-        return _build_task_finding(
-            view, task, f"{ended}; its node is down, drained, or no longer suitable", since=since
-        )
-    if may_restart(view, task, siblings, now):
-        return _build_task_finding(view, task, f"{ended}; it is about to be replaced", since=since)
-    message, remedy = f"{ended}; {_explain_no_restart(view, service, task)}", _suggest_restart_fix(service, task)
-    if (node := _node_down_at_exit(view, task)) is not None:
-        message = (
-            f"nothing: the task exited while node {node.name} was down; {_explain_no_restart(view, service, task)}"
-        )
-        remedy = f"run {format_restart_command(service)} to restart it"
-    return _build_task_finding(view, task, message, since=since, remedy=remedy, failed=task)
+    elif not is_slot_eligible(view, service, get_slot_key(task)):
+        text = f"{ended}; its node is down, drained, or no longer suitable"
+    elif may_restart(view, task, siblings, now):
+        text = f"{ended}; it is about to be replaced"
+    else:
+        remedy = _suggest_restart_fix(service, task)
+        if (node := _node_down_at_exit(view, task)) is not None:
+            ended = f"the task exited while node {node.name} was down"
+            remedy = f"run {format_restart_command(service)} to restart it"
+        text = f"{ended}; {_explain_no_restart(view, service, task)}"
+        found = as_final(_build_task_finding(view, task, text, since=since, remedy=remedy, failed=task))
+        # With the condition none, the other tasks may be about to complete too.
+        is_once = get_restart_policy(view, task).condition is RestartCondition.NONE
+        return replace(found, needs_user=task.status.state is not TaskState.COMPLETE or not is_once)
+    return as_final(_build_task_finding(view, task, text, since=since))
 
 
 def _explain_no_restart(view: PlannerView, service: Service, task: Task) -> str:
@@ -319,9 +303,12 @@ def _explain_no_restart(view: PlannerView, service: Service, task: Task) -> str:
 
 
 def _suggest_restart_fix(service: Service, task: Task) -> str:
+    restart = f"run {format_restart_command(service)}"
     if task.status.state is TaskState.COMPLETE:
-        return ""
-    return f"fix the cause, then run {format_restart_command(service)}"
+        return f"{restart} to restart it; for work that runs to completion, use --mode replicated-job"
+    if get_status_reason(task.status).code in {ReasonCode.IMAGE_UNAVAILABLE, ReasonCode.OUT_OF_MEMORY}:
+        return f"{suggest_exit_fix(service, task)}; to try again without a change, {restart}"
+    return f"fix the cause, then {restart}"
 
 
 def _describe_node_wait(node: Node | None, task: Task) -> str:

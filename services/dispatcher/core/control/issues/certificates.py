@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
 from swarmbus.dispatcher.core.control.diagnosis.certificates import find_pending_certificates
 from swarmbus.dispatcher.core.control.issues.context import IssueContext, format_finding
@@ -21,11 +21,9 @@ ACME certificates are renewed with a third of their lifetime left, so reaching t
 """
 
 
-def find_certificate_issues(context: IssueContext, service: Service, secrets: Mapping[str, Secret]) -> Iterator[Issue]:
-    """Yield a service's certificate issues. The same expiry thresholds apply to ACME and user-provided certificates.
-
-    ``secrets`` maps lowercase names to the current version of each secret.
-    """
+def find_certificate_issues(context: IssueContext, service: Service) -> Iterator[Issue]:
+    """Yield a service's certificate issues. The same expiry thresholds apply to ACME and user-provided certificates."""
+    secrets = context.secrets
     names: dict[str, tuple[str, ...]] = {}
     for port in service.spec.endpoint.ports:
         ingress = effective_port(port, service.spec.annotations.labels).ingress
@@ -65,4 +63,5 @@ def _build_certificate_issue(service: Service, secret: str, severity: str, text:
         severity=severity,
         text=text,
         remedy=remedy,
+        service_id=service.id,
     )

@@ -3,40 +3,45 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-
-from msgspec import Struct
+from dataclasses import dataclass, field
+from functools import cached_property
 
 from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
 from swarmbus.dispatcher.core.canary.loop import CanaryLoop
 from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyzer
+from swarmbus.dispatcher.core.control.diagnosis.volumes import find_volume_problems
 from swarmbus.dispatcher.core.planning.control_loop import Key, PlannerView
 from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite
 from swarmbus.dispatcher.core.sessions.traffic import TrafficHistory
 from swarmbus.kit.messages.diagnosis import Finding
+from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.routes import PortProblem
 from swarmbus.kit.messages.session import DiskUsage
 from swarmbus.kit.messages.store import RaftStatus
+from swarmbus.kit.messages.volumes import VolumeProblem
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import Service
-from swarmbus.kit.model.status.health_summary import BAD, compute_node_health
+from swarmbus.kit.model.objects import Node, Secret, Service, get_stack_name
+from swarmbus.kit.model.states import NodeState
+from swarmbus.kit.model.status.node_status_messages import expected_by
 from swarmbus.kit.state.state import StoreState
 
 STARTUP_OVERDUE_S = 600.0
 """A task that hasn't started within this many seconds is reported as an issue."""
 
 
-class IssueContext(Struct, frozen=True, kw_only=True):
+@dataclass(frozen=True, kw_only=True)
+class IssueContext:
     state: StoreState
     """The stored state, which determines whether an object has an issue."""
     view: PlannerView
     """The state as the leader's control loops see it, which is used to find the cause of an issue."""
     now: float
     placements: PlacementAnalyzer
-    gateways: Mapping[NodeId, Sequence[PortProblem]] = {}
+    gateways: Mapping[NodeId, Sequence[PortProblem]] = field(default_factory=dict)
     """The port problems that each node's gateway reported. Only the leader has them."""
-    rejections: Mapping[Key, RejectedWrite] = {}
+    rejections: Mapping[Key, RejectedWrite] = field(default_factory=dict)
     """The writes that the store rejected. Only the leader has them."""
-    disks: Mapping[NodeId, Sequence[DiskUsage]] = {}
+    disks: Mapping[NodeId, Sequence[DiskUsage]] = field(default_factory=dict)
     """The disk space that each node reported. Only the leader has it."""
     traffic: TrafficHistory | None = None
     """The services' recent HTTP responses. Only the leader has them."""
@@ -45,6 +50,15 @@ class IssueContext(Struct, frozen=True, kw_only=True):
     canaries: CanaryLoop | None = None
     """The state of canary releases. Only the leader has it."""
     raft: RaftStatus | None = None
+
+    @cached_property
+    def volume_problems(self) -> Sequence[VolumeProblem]:
+        return find_volume_problems(self.view)
+
+    @cached_property
+    def secrets(self) -> Mapping[str, Secret]:
+        """The current version of each secret, by lowercase name."""
+        return {each.name.lower(): each for each in self.state.secrets.values() if not each.superseded_by}
 
 
 def get_node_issue_key(node_id: NodeId | None) -> str:
@@ -57,13 +71,33 @@ def get_service_issue_key(service: Service) -> str:
     return f"service:{service.id}"
 
 
+def is_node_down(node: Node) -> bool:
+    """Return whether a node is gone, although it neither announced a restart nor was archived."""
+    is_gone = node.status.state in {NodeState.DOWN, NodeState.DISCONNECTED}
+    return is_gone and not node.status.archived and not expected_by(node)
+
+
 def find_unavailable_node_key(context: IssueContext, node_ids: Iterable[NodeId | None]) -> str:
     """Return the issue key of the first of these nodes that is down, or an empty string."""
     nodes = (context.state.nodes.get(node_id) for node_id in node_ids if node_id)
-    return get_node_issue_key(next((node.id for node in nodes if node and compute_node_health(node) == BAD), None))
+    return get_node_issue_key(next((node.id for node in nodes if node and is_node_down(node)), None))
 
 
 def format_finding(finding: Finding) -> str:
     """Format a finding as one sentence."""
-    nothing, _, why = finding.waits_for.partition("nothing: ")
-    return f"{finding.about}: {why}" if why and not nothing else f"{finding.about} waits for {finding.waits_for}"
+    return f"{finding.about}{':' if finding.is_final else ' waits for'} {finding.detail}"
+
+
+def build_service_issue(kind: str, service: Service, severity: str, finding: Finding, name: str = "") -> Issue:
+    """Return the issue for a finding. ``name`` tells it apart from the service's other issues of this kind."""
+    return Issue(
+        kind=kind,
+        id=f"{service.id}:{name}" if name else service.id,
+        name=service.name,
+        stack=get_stack_name(service),
+        severity=severity,
+        since=finding.since,
+        text=format_finding(finding),
+        remedy=finding.remedy,
+        task=finding.failed_task,
+    )

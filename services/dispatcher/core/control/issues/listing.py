@@ -1,4 +1,4 @@
-"""Builds the list of all issues that need a user's attention.
+"""Computes the issues of every object. This is the only judgment of health: every view and every wait presents it.
 
 Invariants:
 
@@ -10,17 +10,17 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import islice
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.diagnosis.volumes import find_volume_problems
-from swarmbus.dispatcher.core.control.issues.certificates import find_certificate_issues
 from swarmbus.dispatcher.core.control.issues.context import IssueContext
-from swarmbus.dispatcher.core.control.issues.nodes import find_disk_space_issues, find_node_issues
+from swarmbus.dispatcher.core.control.issues.nodes import find_node_issues
 from swarmbus.dispatcher.core.control.issues.quorum import find_quorum_issues
 from swarmbus.dispatcher.core.control.issues.services import find_service_issues
-from swarmbus.dispatcher.core.control.issues.volumes import find_backup_issues, find_volume_issues
+from swarmbus.dispatcher.core.control.issues.volumes import find_volume_issues
 from swarmbus.kit.messages.issues import Issue, IssuesReply
+from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.status.issues import get_issue_rank, order_by_cause
 
 # Links each issue to its root cause, such as the dead node that a database waits for.
@@ -61,17 +61,31 @@ def list_issues(context: IssueContext) -> Iterator[IssuesReply]:
         for issue in issues:
             found.setdefault(issue.key, issue)
 
-    problems = find_volume_problems(context.view)
-    without_data = {problem.service: problem for problem in reversed(problems) if problem.tasks}
-    secrets = {each.name.lower(): each for each in context.state.secrets.values() if not each.superseded_by}
     for service in tuple(context.state.services.values()):
-        add_unique_issues(find_service_issues(context, service, without_data.get(service.name)))
-        add_unique_issues(find_certificate_issues(context, service, secrets))
+        add_unique_issues(find_service_issues(context, service))
         yield IssuesReply()
     for node in tuple(context.state.nodes.values()):
         add_unique_issues(find_node_issues(context, node))
-        add_unique_issues(find_disk_space_issues(context, node))
-    add_unique_issues(find_backup_issues(context))
-    add_unique_issues(find_volume_issues(context, problems))
+    add_unique_issues(find_volume_issues(context, (each for each in context.volume_problems if not each.service)))
     add_unique_issues(find_quorum_issues(context))
     yield IssuesReply(issues=link_and_sort_issues(found))
+
+
+def list_object_issues(context: IssueContext, object_id: str) -> tuple[Issue, ...]:
+    """Return the part of the list that has one service's or node's issues and their root causes.
+
+    Only that object and the suspected causes are examined.
+    """
+    found: dict[str, Issue] = {}
+    examined = [object_id]
+    for each in islice(examined, CHAIN_MAX):  # The loop appends to ``examined``.
+        service, node = context.state.services.get(ServiceId(each)), context.state.nodes.get(NodeId(each))
+        for issue in (
+            find_service_issues(context, service) if service else find_node_issues(context, node) if node else ()
+        ):
+            found.setdefault(issue.key, issue)
+            if issue.caused_by and (suspect := issue.caused_by.split(":")[1]) not in examined:
+                examined.append(suspect)
+    linked = link_and_sort_issues(found)
+    keys = {key for issue in linked if issue.object_id == object_id for key in (issue.key, issue.caused_by)}
+    return tuple(issue for issue in linked if issue.key in keys)

@@ -1,30 +1,44 @@
-"""Detects node issues: a node is down, two hosts use the same node identity, disk space is low, or a certificate is
-about to expire.
+"""Detects node issues: a node is down, two hosts use the same node identity, its Docker engine is stopped, disk space
+is low, or a certificate is about to expire.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.backup_stores import iter_backup_stores
 from swarmbus.dispatcher.core.control.diagnosis.rejected_writes import why_write_rejected
-from swarmbus.dispatcher.core.control.issues.context import IssueContext, format_finding
+from swarmbus.dispatcher.core.control.issues.context import (
+    IssueContext,
+    find_unavailable_node_key,
+    format_finding,
+    is_node_down,
+)
 from swarmbus.dispatcher.core.control.local_volumes import describe_volumes_lost_with_node
 from swarmbus.dispatcher.core.control.nodes import find_raft_member
 from swarmbus.dispatcher.core.control.object_lookup import format_node_reference
 from swarmbus.kit.messages.issues import Issue
+from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.languages.time_format import format_size
 from swarmbus.kit.model.objects import Node
-from swarmbus.kit.model.states import Reachability
-from swarmbus.kit.model.status.health_summary import BAD, WARN, compute_node_health, is_cert_renewal_overdue
+from swarmbus.kit.model.specs import TaskSpec
+from swarmbus.kit.model.states import NodeState, Reachability
+from swarmbus.kit.model.status.health_summary import BAD, WARN, is_cert_renewal_overdue
+from swarmbus.kit.model.status.issues import get_issue_rank
+from swarmbus.kit.model.status.node_conditions import (
+    NodeCondition,
+    find_blocking_condition,
+    get_node_conditions,
+    is_disk_full,
+)
 from swarmbus.kit.model.status.node_status_messages import DUPLICATE_NODE_HINT, expected_by, has_duplicate_identity
 
 GIB = 1 << 30
 LOW_SPACE_FRACTION, LOW_SPACE_BYTES = 0.1, 20 * GIB
 """A disk is low on space when its free space is below both thresholds."""
-FULL_FRACTION, FULL_BYTES = 0.02, 2 * GIB
 
 
 def find_node_issues(context: IssueContext, node: Node) -> Iterator[Issue]:
@@ -38,7 +52,7 @@ def find_node_issues(context: IssueContext, node: Node) -> Iterator[Issue]:
             f"node {_node_display_name(node)}: {node.status.message}",
             DUPLICATE_NODE_HINT,
         )
-    elif compute_node_health(node) == BAD:
+    elif is_node_down(node):
         message = f" ({node.status.message})" if node.status.message else ""
         remedy = _suggest_down_node_fix(context, node)
         state = node.status.state.name.lower()
@@ -61,6 +75,29 @@ def find_node_issues(context: IssueContext, node: Node) -> Iterator[Issue]:
     for finding in why_write_rejected(context.view, node, context.rejections):
         if finding.needs_user:
             yield _build_node_issue("node", node, BAD, finding.since, format_finding(finding), finding.remedy)
+    if node.status.state is NodeState.READY and NodeCondition.ENGINE_DOWN in get_node_conditions(node):
+        yield _build_engine_issue(node)
+    if not is_node_down(node):
+        yield from _find_disk_space_issues(context, node)
+
+
+def find_node_cause(context: IssueContext, node_ids: Iterable[NodeId | None], task_spec: TaskSpec) -> str:
+    """Return the key of the issue that keeps one of these nodes from running a task, or an empty string."""
+    nodes = [node for node_id in node_ids if node_id and (node := context.state.nodes.get(node_id))]
+    for node in (each for each in nodes if each.status.state is NodeState.READY):
+        condition = find_blocking_condition(node, task_spec)
+        if condition is NodeCondition.ENGINE_DOWN:
+            return _build_engine_issue(node).key
+        if condition is NodeCondition.DISK_FULL:
+            return min(_find_disk_space_issues(context, node), key=get_issue_rank).key
+    return find_unavailable_node_key(context, (node.id for node in nodes))
+
+
+def _build_engine_issue(node: Node) -> Issue:
+    name = _node_display_name(node)
+    text = f"node {name} can't run containers: Docker isn't running or doesn't respond"
+    remedy = f"start Docker on {name}, such as with `systemctl start docker`"
+    return replace(_build_node_issue("node", node, BAD, 0.0, text, remedy), id=f"{node.id}:engine")
 
 
 def _suggest_down_node_fix(context: IssueContext, node: Node) -> str:
@@ -82,20 +119,22 @@ def _suggest_down_node_fix(context: IssueContext, node: Node) -> str:
     return f"{start}{first}run `swarmctl node rm --force {name}`, which abandons {' and '.join(losses)}"
 
 
-def find_disk_space_issues(context: IssueContext, node: Node) -> Iterator[Issue]:
-    for disk in context.disks.get(node.id, ()):
-        if disk.free_bytes >= min(LOW_SPACE_FRACTION * disk.size_bytes, LOW_SPACE_BYTES):
-            continue
-        severity = BAD if disk.free_bytes < min(FULL_FRACTION * disk.size_bytes, FULL_BYTES) else WARN
-        free_space = f"{disk.free_bytes / GIB:.1f} of {disk.size_bytes / GIB:.1f} GiB are free at {disk.path}"
-        remedy = (
-            "free up disk space on the node: `swarmctl volume ls` shows volume sizes; if the node runs Docker, "
-            "`docker system df` shows the engine's usage"
-        )
-        issue = _build_node_issue(
-            "disk", node, severity, 0.0, f"node {_node_display_name(node)} is low on disk space: {free_space}", remedy
-        )
+def _find_disk_space_issues(context: IssueContext, node: Node) -> Iterator[Issue]:
+    was_full = NodeCondition.DISK_FULL in get_node_conditions(node)
+    text = f"node {_node_display_name(node)} is low on disk space"
+    remedy = (
+        "free up disk space on the node: `swarmctl volume ls` shows volume sizes; if the node runs Docker, "
+        "`docker system df` shows the engine's usage"
+    )
+    disks = context.disks.get(node.id, ())
+    low = [each for each in disks if each.free_bytes < min(LOW_SPACE_FRACTION * each.size_bytes, LOW_SPACE_BYTES)]
+    for disk in low:
+        severity = BAD if is_disk_full(disk.size_bytes, disk.free_bytes, was_full=was_full) else WARN
+        free_space = f"{format_size(disk.free_bytes)} of {format_size(disk.size_bytes)} are free at {disk.path}"
+        issue = _build_node_issue("disk", node, severity, 0.0, f"{text}: {free_space}", remedy)
         yield replace(issue, id=f"{node.id}:{disk.path}")
+    if was_full and not low:  # A new leader has the condition before it has the measurements.
+        yield _build_node_issue("disk", node, BAD, 0.0, text, remedy)
 
 
 def describe_expiry(at: float, now: float) -> str:

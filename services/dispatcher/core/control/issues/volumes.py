@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
-from functools import cache, partial
 
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.backup_status import find_worst_backup_problem, latest_backup_time
-from swarmbus.dispatcher.core.control.backup_stores import backup_uses_store, iter_backup_jobs, iter_backup_stores
+from swarmbus.dispatcher.core.control.backup_stores import backup_uses_store, iter_backup_stores
+from swarmbus.dispatcher.core.control.diagnosis.remedies import format_restart_command
 from swarmbus.dispatcher.core.control.diagnosis.tasks import diagnose_task
 from swarmbus.dispatcher.core.control.issues.context import STARTUP_OVERDUE_S, IssueContext, find_unavailable_node_key
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
@@ -31,38 +31,32 @@ BACKUP_OVERDUE_S = 86400.0
 """A backup is overdue this many seconds after its scheduled time, or earlier if the next backup is also due."""
 
 
-def find_backup_issues(context: IssueContext) -> Iterator[Issue]:
-    unused = cache(partial(_list_volumes_of_unstarted_slots, context.view))
-    for job, backup in iter_backup_jobs(context.view):
-        if not latest_backup_time(job) and backup.volume in unused():
-            continue
-        key, problem = backup.volume, find_worst_backup_problem(context.view, job, backup)
-        due_at, cause = _missed_backup_time(job, context.now), _find_backup_outage_cause(context, backup)
-        if problem is not None and not (due_at and problem.backup_state == BACKUP_WARNING):
-            issue = _build_backup_issue(job, key.name, problem.since, problem.what, problem.remedy)
-            yield replace(
-                issue,
-                severity=BAD if problem.backup_state == BACKUP_LOST else WARN,
-                caused_by=cause if problem.backup_state == BACKUP_UNREACHABLE else "",
-            )
-        elif due_at:
-            last = latest_backup_time(job)
-            last_backup = (
-                f"the last one is from {datetime.fromtimestamp(last, UTC):%Y-%m-%d %H:%M UTC}"
-                if last
-                else "no backup exists yet"
-            )
-            text = f"the backup of {key.name} is overdue: {last_backup}"
-            issue = _build_backup_issue(job, key.name, due_at, text, f"run `swarmctl why {job.name}`")
-            yield replace(issue, caused_by=cause)
-        elif stalled := _find_stalled_task(context, job):
-            finding = diagnose_task(context.view, stalled, context.placements, context.now)
-            if finding is not None:
-                text = f"the backup of {key.name} has not started: it waits for {finding.waits_for}"
-                remedy = finding.remedy or f"run `swarmctl why {job.name}`"
-                yield replace(
-                    _build_backup_issue(job, key.name, stalled.meta.created_at, text, remedy), caused_by=cause
-                )
+def find_backup_issues(context: IssueContext, job: Service, backup: Backup) -> Iterator[Issue]:
+    if not latest_backup_time(job) and backup.volume in _list_volumes_of_unstarted_slots(context.view):
+        return
+    name, problem = backup.volume.name, find_worst_backup_problem(context.view, job, backup)
+    due_at, cause = _missed_backup_time(job, context.now), _find_backup_outage_cause(context, backup)
+    stalled = _find_stalled_task(context, job)
+    finding = None if stalled is None else diagnose_task(context.view, stalled, context.placements, context.now)
+    remedy = (finding and finding.remedy) or f"run {format_restart_command(job)} to start the backup now"
+    if problem is not None and not (due_at and problem.backup_state == BACKUP_WARNING):
+        yield replace(
+            _build_backup_issue(job, name, problem.since, problem.what, problem.remedy),
+            severity=BAD if problem.backup_state == BACKUP_LOST else WARN,
+            caused_by=cause if problem.backup_state == BACKUP_UNREACHABLE else "",
+        )
+    elif due_at:
+        last = latest_backup_time(job)
+        last_backup = (
+            f"the last one is from {datetime.fromtimestamp(last, UTC):%Y-%m-%d %H:%M UTC}"
+            if last
+            else "no backup exists yet"
+        )
+        text = f"the backup of {name} is overdue: {last_backup}"
+        yield replace(_build_backup_issue(job, name, due_at, text, remedy), caused_by=cause)
+    elif stalled is not None and finding is not None:
+        text = f"the backup of {name} has not started: it waits for {finding.waits_for}"
+        yield replace(_build_backup_issue(job, name, stalled.meta.created_at, text, remedy), caused_by=cause)
 
 
 def _list_volumes_of_unstarted_slots(view: StoreView) -> set[VolumeKey]:
@@ -127,6 +121,7 @@ def find_volume_issues(context: IssueContext, problems: Iterable[VolumeProblem])
                 text=each.what,
                 remedy=each.remedy,
                 caused_by=find_volume_node_key(context, each),
+                service_id="" if service is None else service.id,
             )
 
 

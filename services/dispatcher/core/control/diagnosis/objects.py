@@ -1,38 +1,29 @@
-"""Implements ``swarmctl why``. It looks up the service, task, or node that the user named, and collects findings.
+"""Finds the reasons that a service or node hasn't reached its desired state.
 
-A finding is one reason that the object hasn't reached its desired state. Identical findings for several tasks are
-merged.
+A finding only explains. Whether it needs attention is decided in ``control/issues``. Identical findings for several
+tasks are merged.
 """
 
 from __future__ import annotations
 
-import re
 import shlex
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator
 from datetime import datetime
 
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
-from swarmbus.dispatcher.core.canary.loop import CanaryLoop
 from swarmbus.dispatcher.core.control.backup_status import find_worst_backup_problem
 from swarmbus.dispatcher.core.control.backup_stores import (
     find_store_node_outage,
     iter_backup_stores,
     list_volumes_in_store,
 )
-from swarmbus.dispatcher.core.control.diagnosis.autoscaling import explain_scaling, find_scaling_problems
 from swarmbus.dispatcher.core.control.diagnosis.canary import (
-    explain_canary,
-    find_canary_problems,
     format_canary_commands,
 )
-from swarmbus.dispatcher.core.control.diagnosis.certificates import diagnose_certificates
 from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyzer, PlacementResult
-from swarmbus.dispatcher.core.control.diagnosis.rejected_writes import why_write_rejected
 from swarmbus.dispatcher.core.control.diagnosis.remedies import format_logs_command, format_restart_command
-from swarmbus.dispatcher.core.control.diagnosis.responses import diagnose_responses
 from swarmbus.dispatcher.core.control.diagnosis.tasks import diagnose_task
 from swarmbus.dispatcher.core.control.diagnosis.volumes import (
     VolumeWaitReason,
@@ -41,22 +32,13 @@ from swarmbus.dispatcher.core.control.diagnosis.volumes import (
     tasks_waiting_for_node,
 )
 from swarmbus.dispatcher.core.control.object_lookup import (
-    find_node,
-    find_service,
-    find_task,
-    format_full_task_name,
     format_name_list,
     format_node_reference,
 )
 from swarmbus.dispatcher.core.orchestrator.global_mode import is_node_eligible, is_slot_eligible
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule, is_job_run_active
-from swarmbus.dispatcher.core.orchestrator.rolling_update import WAITING
-from swarmbus.dispatcher.core.planning.control_loop import Key, PlannerView, can_node_keep_tasks
-from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite
+from swarmbus.dispatcher.core.planning.control_loop import PlannerView, can_node_keep_tasks
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
-from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
-from swarmbus.dispatcher.core.sessions.route_policies import find_login_route_key, read_password_hashes
-from swarmbus.dispatcher.core.sessions.traffic import TrafficHistory
 from swarmbus.dispatcher.core.tasks import (
     CANARY_ENDED_REASON,
     IDLE_REASON,
@@ -65,119 +47,23 @@ from swarmbus.dispatcher.core.tasks import (
     is_standalone_container_task,
     is_task_active,
 )
-from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError
-from swarmbus.kit.messages.diagnosis import Finding, WhyReply
-from swarmbus.kit.messages.routes import PortProblem
+from swarmbus.kit.messages.diagnosis import Finding, as_final
 from swarmbus.kit.messages.volumes import BACKUP_UNREACHABLE
-from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.languages.cron import parse_cron, parse_zone
-from swarmbus.kit.model.networking.ingress import effective_port
-from swarmbus.kit.model.networking.port_policies import HTPASSWD_HINT, parse_forward_auth
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.specs import Global, GlobalJob
 from swarmbus.kit.model.states import Availability, NodeState, Overlap, TaskState, UpdateState
+from swarmbus.kit.model.status.health_summary import format_update_message
+from swarmbus.kit.model.status.legacy_text import get_update_reason
 from swarmbus.kit.model.status.node_status_messages import format_node_state
-from swarmbus.kit.model.workloads.canary import CANARY_FAILED, is_waiting_for_promotion
+from swarmbus.kit.model.workloads.canary import is_waiting_for_promotion
 from swarmbus.kit.model.workloads.constraints import parse_constraints
 from swarmbus.kit.model.workloads.images_in_use import describe_running_images
 from swarmbus.kit.model.workloads.system_tasks import Backup, classify_system_task
-from swarmbus.kit.state.view import StoreView
 
-# Explains that a port responds with status 503 because of maintenance mode, or because its login can't be checked.
-
-
-def diagnose_port_policies(view: StoreView, service: Service) -> Iterator[Finding]:
-    about = f"service {service.name}"
-    for port in () if service.endpoint is None else service.endpoint.ports:
-        http = effective_port(port, service.spec.annotations.labels).ingress.http
-        if http is None:
-            continue
-        effect = f"port {port.published_port} responds to every request with status 503"
-        if http.maintenance:
-            remedy = "remove the port's maintenance option or label"
-            yield Finding(
-                about=about, state="in maintenance mode", waits_for=f"maintenance to end: {effect}", remedy=remedy
-            )
-        if http.basic_auth_secret and not read_password_hashes(view, http.basic_auth_secret):
-            waits_for = f"a valid htpasswd file in secret {http.basic_auth_secret}: {effect}"
-            yield Finding(about=about, state="cannot check logins", waits_for=waits_for, remedy=HTPASSWD_HINT)
-        if (login := parse_forward_auth(http.forward_auth)) and not find_login_route_key(view, http.forward_auth):
-            yield Finding(
-                about=about,
-                state="cannot check logins",
-                waits_for=f"service {login.service} to publish its port {login.port}: {effect}",
-                remedy=f"run {login.service} with that port published in ingress mode, without h2c or TLS passthrough",
-            )
-
-
-_FAILED_TASK_PATTERN = re.compile(r"termination of task (\w+)")
-"""Matches the task ID in the status message of a failed update (``orchestrator/rolling_update.py``)."""
 _UPDATE_IN_PROGRESS = frozenset({UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED})
 OVERRUN_MIN_S, OVERRUN_MAX_S = 600.0, 3600.0
 """A run is overdue when it has blocked two runs, or one for the maximum time. It always gets the minimum time."""
-FINDINGS_MAX = 20
-"""The maximum number of findings in a reply."""
-
-
-def find_service_task_or_node(view: StoreView, ref: str) -> Service | Task | Node:
-    """Return the service, task, or node that ``ref`` names. Raises NotFound, or FailedPrecondition if ambiguous."""
-    ambiguous: SwarmError | None = None
-    finders: tuple[Callable[[StoreView, str], Service | Task | Node], ...] = (find_service, find_task, find_node)
-    for find in finders:
-        try:
-            return find(view, ref)
-        except NotFound:
-            continue
-        except FailedPrecondition as error:
-            ambiguous = error
-    raise ambiguous or NotFound(f"no such service, task, or node: {ref!r}")
-
-
-def why(
-    view: PlannerView,
-    ref: str,
-    now: float,
-    scheduler: SchedulerState | None = None,
-    gateways: Mapping[NodeId, Sequence[PortProblem]] = {},
-    rejections: Mapping[Key, RejectedWrite] = {},
-    *,
-    traffic: TrafficHistory | None = None,
-    autoscaler: AutoscaleLoop | None = None,
-    canaries: CanaryLoop | None = None,
-) -> WhyReply:
-    """Explain why an object has not reached its desired state.
-
-    ``scheduler`` is the state of the leader's scheduler, if available. ``gateways`` has the port problems that each
-    node's gateway reported. ``rejections`` has the writes that the store rejected.
-    """
-    obj = find_service_task_or_node(view, ref)
-    placements = PlacementAnalyzer(view, scheduler)
-    match obj:
-        case Service():
-            found = [
-                *why_write_rejected(view, obj, rejections),
-                *diagnose_service(view, obj, placements, now),
-                *_diagnose_service_volumes(view, obj),
-                *(finding for _, finding in find_canary_problems(view, obj, canaries, now)),
-                *diagnose_certificates(view, obj, now),
-                *diagnose_port_policies(view, obj),
-                *diagnose_published_ports(view, obj, gateways),
-                *diagnose_responses(obj, traffic, now),
-                *(each.finding for each in find_scaling_problems(view, obj, autoscaler, placements, now)),
-            ]
-            notes = (*explain_canary(view, obj, canaries, now), *explain_scaling(view, obj, autoscaler, now))
-            return WhyReply(noun="service", name=obj.name, findings=tuple(found[:FINDINGS_MAX]), notes=notes)
-        case Node():
-            found = [
-                *why_write_rejected(view, obj, rejections),
-                *diagnose_node(view, obj, placements, now),
-                *_diagnose_node_gateway(view, obj, gateways.get(obj.id, ())),
-            ]
-            return WhyReply(noun="node", name=obj.name or obj.id, findings=tuple(found[:FINDINGS_MAX]))
-        case Task():
-            finding = diagnose_task(view, obj, placements, now)
-            found = [*why_write_rejected(view, obj, rejections), *(() if finding is None else (finding,))]
-            return WhyReply(noun="task", name=format_full_task_name(view, obj), findings=tuple(found))
 
 
 def diagnose_service(
@@ -188,8 +74,9 @@ def diagnose_service(
     yield from _diagnose_backup_job(view, service, name)
     yield from _diagnose_cron_schedule(view, service, name, now)
     yield from why_no_eligible_node(view, service, name, placements)
-    yield from _why_mixed_images(view, service, name)
+    yield from diagnose_mixed_images(view, service, name)
     yield from _grouped_task_findings(view, service, placements, now)
+    yield from _diagnose_service_volumes(view, service)
 
 
 def diagnose_node(view: PlannerView, node: Node, placements: PlacementAnalyzer, now: float) -> Iterator[Finding]:
@@ -275,19 +162,22 @@ def diagnose_update(service: Service, name: str, placements: PlacementAnalyzer) 
     status = service.update_status
     if status is None or status.state is UpdateState.COMPLETED:
         return
-    failed = _FAILED_TASK_PATTERN.search(status.message)
+    reason = get_update_reason(status)
     if status.state is UpdateState.ROLLBACK_COMPLETED:
-        if failed is not None or CANARY_FAILED in status.message:
-            yield Finding(
-                about=name,
-                state=status.state.value,
-                waits_for=f"nothing: the last update failed and was rolled back, {status.message.partition(', ')[2]}",
-                since=status.completed_at,
-                remedy="fix the cause, then update the service again",
-                failed_task="" if failed is None else failed[1],
+        if reason.has_failed:
+            yield as_final(
+                Finding(
+                    about=name,
+                    state=status.state.value,
+                    waits_for=format_update_message(status),
+                    since=status.completed_at,
+                    remedy="fix the cause, then update the service again. To keep the version that runs, deploy its "
+                    f"stack file again, or run `swarmctl service update {service.name}`",
+                    failed_task=reason.task_id,
+                )
             )
         return
-    if WAITING in status.message:
+    if reason.waiting_for_node:
         placement = placements.analyze_next_task(service) or PlacementResult()
         remedies = (*(rejection.remedy for rejection in placement.rejections[:1]), *_suggest_rollback(service))
         yield Finding(
@@ -311,18 +201,16 @@ def diagnose_update(service: Service, name: str, placements: PlacementAnalyzer) 
         )
         return
     paused = status.state in {UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED}
-    remedies = (
-        f"resume it with `swarmctl service resume {service.name}`",
-        "change the spec",
-        *_suggest_rollback(service),
-    )
+    resume, rollback = f"resume it with `swarmctl service resume {service.name}`", _suggest_rollback(service)
+    # Resuming a failed update spreads the failure, so that option comes last.
+    remedies = (*rollback, "change the spec", resume) if reason.has_failed else (resume, "change the spec", *rollback)
     yield Finding(
         about=name,
         state=status.state.value,
-        waits_for=("user action: " if paused else "the update to complete: ") + status.message,
+        waits_for=("user action: " if paused else "the update to complete: ") + format_update_message(status),
         since=max(status.started_at, service.meta.updated_at) if paused else status.started_at,
         remedy=", or ".join(remedies) if paused else "",
-        failed_task="" if failed is None else failed[1],
+        failed_task=reason.task_id,
     )
 
 
@@ -366,7 +254,7 @@ def _diagnose_backup_job(view: PlannerView, service: Service, name: str) -> Iter
         )
 
 
-def _why_mixed_images(view: PlannerView, service: Service, name: str) -> Iterator[Finding]:
+def diagnose_mixed_images(view: PlannerView, service: Service, name: str) -> Iterator[Finding]:
     """Yield a finding if tasks run different images while no update is in progress."""
     if service.update_status is not None and service.update_status.state in _UPDATE_IN_PROGRESS:
         return
@@ -385,34 +273,6 @@ def _get_service_tasks(view: PlannerView, service: Service) -> Iterable[Task]:
     return view.tasks_of_service(service.id).values()
 
 
-def diagnose_published_ports(
-    view: PlannerView, service: Service, gateways: Mapping[NodeId, Sequence[PortProblem]]
-) -> Iterator[Finding]:
-    """Yield the gateways' problems with a service's ports. The same problem on several nodes is one finding."""
-    nodes: dict[tuple[str, str], list[str]] = {}
-    for node_id, problems in sorted(gateways.items()):
-        node = view.nodes.get(node_id)
-        for problem in problems:
-            if problem.service_id == service.id and node is not None:
-                nodes.setdefault((problem.port, problem.cause), []).append(node.name or node_id)
-    for (port, cause), names in nodes.items():
-        where = names[0] if len(names) == 1 else f"{names[0]} and {len(names) - 1} more nodes"
-        yield _build_port_finding(f"service {service.name}", port, where, cause)
-
-
-def _diagnose_node_gateway(view: PlannerView, node: Node, problems: Sequence[PortProblem]) -> Iterator[Finding]:
-    name = node.name or node.id
-    for problem in problems:
-        service = view.services.get(ServiceId(problem.service_id))
-        about = f"node {name}" if service is None else f"service {service.name}"
-        yield _build_port_finding(about, problem.port, name, problem.cause)
-
-
-def _build_port_finding(about: str, port: str, where: str, cause: str) -> Finding:
-    ports = f"port {port}" if port else "its published ports"
-    return Finding(about=about, state="not responding", waits_for=f"{ports} to respond on {where}: {cause}", port=port)
-
-
 def _diagnose_cron_schedule(view: PlannerView, service: Service, name: str, now: float) -> Iterator[Finding]:
     schedule = get_cron_schedule(service)
     if schedule is None:
@@ -426,9 +286,12 @@ def _diagnose_cron_schedule(view: PlannerView, service: Service, name: str, now:
     zone = parse_zone(schedule.time_zone)
     due = parse_cron(schedule.cron).next_due_time(now, zone)
     precision = "minutes" if due is None or due % 60 == 0 else "seconds"
-    at = "" if due is None else datetime.fromtimestamp(due, zone).replace(tzinfo=None).isoformat(" ", precision)
-    message = f"its next run, at {at} {schedule.time_zone}" if at else "nothing: the schedule has no future runs"
-    yield Finding(about=name, state=f"run {get_job_iteration(service)} finished", waits_for=message)
+    finding = Finding(about=name, state=f"run {get_job_iteration(service)} finished", waits_for="")
+    if due is None:
+        yield as_final(replace(finding, waits_for="the schedule has no future runs"))
+    else:
+        at = datetime.fromtimestamp(due, zone).replace(tzinfo=None).isoformat(" ", precision)
+        yield replace(finding, waits_for=f"its next run, at {at} {schedule.time_zone}")
 
 
 def diagnose_overrunning_job(view: PlannerView, service: Service, now: float) -> Iterator[Finding]:

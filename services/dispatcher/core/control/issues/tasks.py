@@ -1,0 +1,325 @@
+"""Detects a service whose tasks fail, can't start, aren't restarted, or aren't reachable.
+
+Invariant: a long-running service without such an issue has its desired tasks running and routed, or is still starting
+them.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from itertools import islice, takewhile
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from swarmbus.dispatcher.core.control.diagnosis.remedies import (
+    format_logs_command,
+    format_restart_command,
+    suggest_exit_fix,
+)
+from swarmbus.dispatcher.core.control.diagnosis.tasks import (
+    can_dependency_be_met,
+    diagnose_task,
+    last_failed_predecessor,
+)
+from swarmbus.dispatcher.core.control.issues.context import (
+    STARTUP_OVERDUE_S,
+    IssueContext,
+    build_service_issue,
+    get_service_issue_key,
+)
+from swarmbus.dispatcher.core.control.issues.nodes import find_node_cause
+from swarmbus.dispatcher.core.control.object_lookup import format_full_task_name
+from swarmbus.dispatcher.core.control.services import compute_service_status
+from swarmbus.dispatcher.core.orchestrator.dependencies import list_unmet_dependencies
+from swarmbus.dispatcher.core.orchestrator.exit_reason import describe_task_location
+from swarmbus.dispatcher.core.orchestrator.global_mode import is_slot_eligible
+from swarmbus.dispatcher.core.planning.control_loop import get_slot_key
+from swarmbus.dispatcher.core.sessions.routes import find_unrouted_port
+from swarmbus.dispatcher.core.tasks import (
+    exited_on_its_own,
+    get_job_iteration,
+    get_restart_policy,
+    get_task_finish_time,
+    is_global,
+    is_job,
+    is_stopped_for_sleep,
+    is_task_active,
+    may_restart,
+)
+from swarmbus.dispatcher.core.volume_affinity import is_waiting_for_pinned_node
+from swarmbus.kit.messages.diagnosis import Finding
+from swarmbus.kit.messages.issues import Issue
+from swarmbus.kit.model.objects import Service, Task
+from swarmbus.kit.model.states import RestartCondition, TaskState
+from swarmbus.kit.model.status.health_summary import (
+    BAD,
+    WARN,
+    compute_task_health,
+    describe_exit_cause,
+    format_count,
+    format_occurrence_count,
+    get_task_failure_reason,
+    latest_errors_by_slot,
+    should_task_run,
+)
+from swarmbus.kit.model.status.legacy_text import get_status_reason
+from swarmbus.kit.model.status.reasons import ReasonCode
+from swarmbus.kit.model.workloads.spec_equivalence import is_task_up_to_date
+
+DEPENDENCIES_MAX = 20
+"""The maximum number of services to inspect in a chain of dependencies."""
+INSPECTED_TASKS_MAX = 100
+"""The maximum number of tasks to inspect per service. If more tasks are affected, they are assumed to share a cause."""
+BLOCKED_S = 15.0
+"""How long a task can be blocked before that counts as an issue. A normal deployment needs some of this time."""
+RECOVERED_S = 60.0
+"""A task that ran for this long ended a series of failures, unless that keeps happening in a slow crash loop."""
+CRASH_LOOP_FAILURES_MIN = 3
+"""The number of consecutive failures from which a slot can be in a slow crash loop."""
+OUT_OF_MEMORY_S = 3600.0
+"""How long a task that was killed for its memory use is reported after its replacement has recovered."""
+
+
+class _Problem(NamedTuple):
+    """Why a slot doesn't serve."""
+
+    task: Task
+    cause: str
+    """The part of ``text`` that slots with the same problem share."""
+    text: str
+    severity: str = BAD
+    remedy: str = ""
+
+
+def find_task_issue(context: IssueContext, service: Service) -> Issue | None:
+    """Return the issue of a service's tasks, if they have one. It describes the most common problem."""
+    problems = [*_find_failures(context, service), *_find_unrouted_tasks(context, service)] or list(
+        islice(_find_overdue_starts(context, service), 1)
+    )
+    if not problems:
+        return _find_crash_loop(context, service) or _find_recent_memory_kill(context, service)
+    causes = Counter(each.cause for each in problems)
+    common = (each for each in problems if each.cause == causes.most_common(1)[0][0])
+    task, _, why, severity, remedy = max(common, key=lambda each: each.task.attempt)
+    why += f" (and {format_count(len(causes) - 1, 'other reason')})" if len(causes) > 1 else ""
+    status = compute_service_status(context.state, service)
+    running = max(0, status.running - sum(each.task.status.state is TaskState.RUNNING for each in problems))
+    # An abandoned slot of a global service isn't among its desired tasks.
+    desired = status.desired + sum(is_global(service.spec) and not is_task_active(each.task) for each in problems)
+    how = f"runs {running} of {format_count(desired, 'task')}"
+    if is_job(service.spec):
+        how = "fails" if task.attempt or task.status.state.terminal else "is stuck"
+    is_serving = running >= desired and not is_job(service.spec)
+    finding = diagnose_task(context.view, task, context.placements, context.now)
+    failed = task if task.status.state.terminal else last_failed_predecessor(context.view, task)
+    return replace(
+        _build_issue(service, WARN if is_serving else severity, f"{how}: {why}"),
+        since=_find_failure_streak_start(context, service, task),
+        remedy=remedy or (finding and finding.remedy) or _suggest_fix(context, service, task),
+        task=failed.id if failed is not None and failed.status.state is not TaskState.REJECTED else "",
+        caused_by=_find_task_cause(context, service, task),
+        is_unavailable=not is_serving,
+    )
+
+
+def _build_issue(service: Service, severity: str, text: str) -> Issue:
+    issue = build_service_issue("service", service, severity, Finding(about="", state="", waits_for=""))
+    return replace(issue, text=f"service {service.name} {text}")
+
+
+def _list_unsettled_tasks(context: IssueContext, service: Service) -> Iterator[Task]:
+    """Yield the tasks that should run, except those that run and didn't replace a failed task."""
+    tasks = context.state.tasks.get_service_tasks(service.id).values()
+    unsettled = tasks.filter_by_template(
+        lambda task: should_task_run(task) and (task.status.state is not TaskState.RUNNING or task.attempt > 0)
+    )
+    return islice(unsettled, INSPECTED_TASKS_MAX)
+
+
+def _find_failures(context: IssueContext, service: Service) -> Iterator[_Problem]:
+    """Yield the tasks that fail or can't be scheduled, and those that have ended and aren't replaced."""
+    for task in _list_unsettled_tasks(context, service):
+        errors = latest_errors_by_slot(_list_predecessors(context, task))
+        why = get_task_failure_reason(task, errors, context.now)
+        if why and compute_task_health(task, why, context.now) == BAD:
+            if get_status_reason(task.status).code is ReasonCode.VOLUME_IN_USE:
+                why = _describe_wait(context, task)
+            before = next(iter(errors.values()), "")
+            yield _Problem(task, before if before and why.endswith(before) else why, why)
+    for task in islice(_find_abandoned_tasks(context, service), INSPECTED_TASKS_MAX):
+        cause = describe_exit_cause(task) or "its node stopped it"
+        yield _Problem(task, cause, f"{cause}; it will not be restarted")
+
+
+def _find_abandoned_tasks(context: IssueContext, service: Service) -> Iterator[Task]:
+    """Yield the last task of each slot that the restart policy leaves empty."""
+    view, iteration = context.view, get_job_iteration(service)
+    policies = (each.task.restart for each in view.get_spec_versions(service.id).values())
+    if all(each.condition is RestartCondition.ANY and not each.max_attempts for each in policies):
+        return
+    for key, slot in view.get_tasks_by_slot(service.id).items():
+        tasks = [task for task in slot.values() if task.job_iteration == iteration]
+        if (
+            tasks
+            and all(task.desired_state is TaskState.SHUTDOWN for task in tasks)
+            and not is_stopped_for_sleep(tasks[-1])
+            and not (is_job(service.spec) and any(task.status.state is TaskState.COMPLETE for task in tasks))
+            and is_slot_eligible(view, service, key)
+            and not may_restart(view, tasks[-1], tasks, context.now)
+        ):
+            yield tasks[-1]
+
+
+def _find_unrouted_tasks(context: IssueContext, service: Service) -> Iterator[_Problem]:
+    """Yield the running tasks to which gateways can't send the clients of a published port."""
+    tasks = context.state.tasks.get_service_tasks(service.id).values() if service.spec.endpoint.ports else None
+    for task in () if tasks is None else tasks.filter_by_template(lambda each: not each.status.ports):
+        template = context.state.spec(service.id, task.spec_version)
+        is_running = task.status.state is TaskState.RUNNING and is_task_active(task)
+        if is_running and template is not None and (port := find_unrouted_port(task, template.endpoint.ports)):
+            text = f"{describe_task_location(context.view, task)} has no address for port {port.target_port}"
+            remedy = "attach the service to a network that isn't internal, or don't publish the port"
+            yield _Problem(task, "no address", text, remedy=remedy)
+
+
+def _find_overdue_starts(context: IssueContext, service: Service) -> Iterator[_Problem]:
+    for task in _list_unsettled_tasks(context, service):
+        waited_s = context.now - task.meta.created_at
+        if task.status.state < TaskState.RUNNING and waited_s > BLOCKED_S:
+            is_new = task.status.state is TaskState.NEW
+            if waited_s > STARTUP_OVERDUE_S or (is_new and _is_blocked(context, service, task)):
+                yield _Problem(task, "", _describe_wait(context, task), WARN)
+
+
+def _describe_wait(context: IssueContext, task: Task) -> str:
+    finding = diagnose_task(context.view, task, context.placements, context.now)
+    return f"{format_full_task_name(context.view, task)} waits for {finding.waits_for if finding else 'its start'}"
+
+
+def _is_blocked(context: IssueContext, service: Service, task: Task) -> bool:
+    """Return whether a new task needs a user's action, or depends on a service that is missing, failing, or stuck."""
+    view, waiting = context.view, [service]
+    if not list_unmet_dependencies(view, service):
+        finding = diagnose_task(view, task, context.placements, context.now)
+        return finding is not None and bool(finding.remedy) and (finding.needs_user or not finding.volume)
+    for each in islice(waiting, DEPENDENCIES_MAX):  # The loop appends to ``waiting``.
+        for dependency in list_unmet_dependencies(view, each):
+            awaited = view.find_service_by_name(dependency.service)
+            if awaited is None or not can_dependency_be_met(view, dependency) or any(_find_failures(context, awaited)):
+                return True
+            if any(is_waiting_for_pinned_node(view, other) for other in _list_unsettled_tasks(context, awaited)):
+                return True
+            waiting.append(awaited)
+    return False
+
+
+def _suggest_fix(context: IssueContext, service: Service, task: Task) -> str:
+    """Return the remedy for a task whose current state suggests none, such as the replacement of a failed task."""
+    ended = [task] if task.status.state.terminal else _list_predecessors(context, task)[: min(1, task.attempt)]
+    if ended and describe_exit_cause(ended[0]):
+        return suggest_exit_fix(service, ended[0])
+    logs = f"check {format_logs_command(service)}" if task.status.state >= TaskState.STARTING else "check its node"
+    return f"{logs}, or replace the task with {format_restart_command(service)}"
+
+
+def _list_predecessors(context: IssueContext, task: Task) -> list[Task]:
+    """Return the earlier tasks in a task's slot that the store still has, the newest first."""
+    slot = context.view.get_slot_tasks(task.service_id, get_slot_key(task))
+    return [each for each in reversed(slot) if each.id != task.id]
+
+
+def _find_crash_loop(context: IssueContext, service: Service) -> Issue | None:
+    """Return an issue between the crashes of a crash loop, so that the loop is one continuous issue.
+
+    The loop is over when a task has run twice as long as its predecessor. A slow loop is over only when the restart
+    policy resets the failure count.
+    """
+    for task in _list_unsettled_tasks(context, service):
+        before = _list_predecessors(context, task)[:1]
+        if task.attempt < CRASH_LOOP_FAILURES_MIN or not before or not (cause := describe_exit_cause(before[0])):
+            continue
+        ran_s = context.now - (task.status.applied_at or task.status.timestamp)
+        is_recent = ran_s <= 2 * before[0].status.ran_s or _is_in_slow_crash_loop(context, task)
+        if is_recent and ran_s <= get_restart_policy(context.view, task).delay_max_s:
+            return replace(
+                _build_issue(service, WARN, f"keeps crashing: failed {format_occurrence_count(task.attempt)}: {cause}"),
+                since=_find_failure_streak_start(context, service, task),
+                remedy=suggest_exit_fix(service, before[0]),
+                task=before[0].id,
+            )
+    return None
+
+
+def _find_recent_memory_kill(context: IssueContext, service: Service) -> Issue | None:
+    """Return an issue for a recent out-of-memory kill. An update of the service's tasks supersedes it."""
+    tasks = (
+        context.state.tasks.get_service_tasks(service.id)
+        .values()
+        .filter_by_template(
+            lambda task: (
+                task.status.state is TaskState.FAILED
+                and context.now - get_task_finish_time(task) < OUT_OF_MEMORY_S
+                and get_status_reason(task.status).code is ReasonCode.OUT_OF_MEMORY
+            )
+        )
+    )
+    current = (
+        each for each in tasks if is_task_up_to_date(each, service, context.state.spec(service.id, each.spec_version))
+    )
+    if (task := max(current, key=get_task_finish_time, default=None)) is None:
+        return None
+    text = f"lost a task: {describe_task_location(context.view, task)} was {describe_exit_cause(task)}"
+    issue = _build_issue(service, WARN, text)
+    return replace(issue, since=get_task_finish_time(task), remedy=suggest_exit_fix(service, task), task=task.id)
+
+
+def _is_in_slow_crash_loop(context: IssueContext, task: Task) -> bool:
+    """Return whether a slot's tasks have repeatedly appeared to recover and then failed again."""
+    if task.attempt < CRASH_LOOP_FAILURES_MIN:
+        return False
+    retained = _list_predecessors(context, task)[: task.attempt]
+    streak = takewhile(exited_on_its_own, retained)
+    relapses = sum(bool(each.status.error) and each.status.ran_s >= RECOVERED_S for each in streak)
+    # Require two earlier tasks that failed after running for a while, or one if the task history retains only one
+    # earlier task.
+    return relapses >= (2 if len(retained) > 1 else 1)
+
+
+def _find_task_cause(context: IssueContext, service: Service, task: Task) -> str:
+    """Return the key of the issue that would explain why a task isn't running, or an empty string."""
+    placement = context.placements.of(task) if task.status.state is TaskState.PENDING else None
+    if placement is not None:
+        return find_node_cause(context, placement.unavailable_matches, service.spec.task)
+    return find_node_cause(context, (task.node_id,), service.spec.task) or find_dependency_cause(context, service)
+
+
+def find_dependency_cause(context: IssueContext, service: Service) -> str:
+    """Return the issue key of a service's first dependency that isn't met or is on an unresponsive node."""
+    unmet = list_unmet_dependencies(context.view, service)
+    for dependency in service.spec.depends_on:
+        awaited = context.view.find_service_by_name(dependency.service)
+        if awaited is not None and (dependency in unmet or compute_service_status(context.state, awaited).unknown):
+            return get_service_issue_key(awaited)
+    return ""
+
+
+def _find_failure_streak_start(context: IssueContext, service: Service, task: Task) -> float:
+    """Return when a slot's current series of consecutive failures started, or the task's creation time if it has none.
+
+    The store retains only the most recent failed tasks. This estimate assumes that earlier tasks failed at the same
+    rate.
+    """
+    failed = [task.status.timestamp] if task.status.state.terminal else []
+    is_slow_loop = _is_in_slow_crash_loop(context, task)
+    for earlier in _list_predecessors(context, task)[: task.attempt]:
+        if not exited_on_its_own(earlier):
+            return min(failed, default=task.meta.created_at)
+        failed.append(earlier.status.timestamp)
+        if earlier.status.ran_s >= RECOVERED_S and not is_slow_loop:
+            return earlier.status.timestamp
+    if not failed:
+        return task.meta.created_at
+    pruned, known = max(0, task.attempt - len(failed)), max(1, len(failed) - 1)
+    return max(min(failed) - pruned * (max(failed) - min(failed)) / known, service.meta.created_at)

@@ -1,0 +1,102 @@
+"""Implements ``swarmctl why NAME``: one object's part of the list of issues, and the findings that give the details.
+
+Invariant: a reply with issues has findings too, because clients of earlier releases read only the findings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from msgspec.structs import replace
+
+from swarmbus.dispatcher.core.control.diagnosis.autoscaling import explain_scaling, find_scaling_problems
+from swarmbus.dispatcher.core.control.diagnosis.canary import explain_canary, find_canary_problems
+from swarmbus.dispatcher.core.control.diagnosis.certificates import diagnose_certificates
+from swarmbus.dispatcher.core.control.diagnosis.objects import diagnose_node, diagnose_service
+from swarmbus.dispatcher.core.control.diagnosis.ports import (
+    diagnose_node_gateway,
+    diagnose_port_policies,
+    diagnose_published_ports,
+)
+from swarmbus.dispatcher.core.control.diagnosis.rejected_writes import why_write_rejected
+from swarmbus.dispatcher.core.control.diagnosis.tasks import diagnose_task
+from swarmbus.dispatcher.core.control.issues.context import IssueContext
+from swarmbus.dispatcher.core.control.issues.listing import list_object_issues
+from swarmbus.dispatcher.core.control.object_lookup import find_node, find_service, find_task, format_full_task_name
+from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError
+from swarmbus.kit.messages.diagnosis import Finding, WhyReply
+from swarmbus.kit.model.objects import Node, Service, Task
+from swarmbus.kit.model.status.health_summary import BAD, should_task_run
+from swarmbus.kit.state.tables import TABLE_OF
+from swarmbus.kit.state.view import StoreView
+
+FINDINGS_MAX = 20
+"""The maximum number of findings in a reply."""
+
+
+def find_service_task_or_node(view: StoreView, ref: str) -> Service | Task | Node:
+    """Return the service, task, or node that ``ref`` names. Raises NotFound, or FailedPrecondition if ambiguous."""
+    ambiguous: SwarmError | None = None
+    finders: tuple[Callable[[StoreView, str], Service | Task | Node], ...] = (find_service, find_task, find_node)
+    for find in finders:
+        try:
+            return find(view, ref)
+        except NotFound:
+            continue
+        except FailedPrecondition as error:
+            ambiguous = error
+    raise ambiguous or NotFound(f"no such service, task, or node: {ref!r}")
+
+
+def start_reply(view: StoreView, obj: Service | Task | Node) -> WhyReply:
+    """Return a reply that only names the object."""
+    name = format_full_task_name(view, obj) if isinstance(obj, Task) else obj.name or obj.id
+    return WhyReply(noun=TABLE_OF[type(obj)].value, name=name)
+
+
+def why(context: IssueContext, ref: str) -> WhyReply:
+    """Explain why an object has not reached its desired state."""
+    view, now = context.view, context.now
+    obj = find_service_task_or_node(view, ref)
+    reply = start_reply(view, obj)
+    owner = obj.id if not isinstance(obj, Task) else obj.service_id if should_task_run(obj) else ""
+    issues = list_object_issues(context, owner)
+    findings = [
+        replace(finding, issue=next((issue.key for issue in issues if finding.detail in issue.text), ""))
+        for finding in (*why_write_rejected(view, obj, context.rejections), *_list_findings(context, obj))
+    ] or [
+        Finding(
+            about=f"{reply.noun} {reply.name}",
+            state="failing" if issue.severity == BAD else "needs attention",
+            waits_for=f"a fix: {issue.text}",
+            since=issue.since,
+            remedy=issue.remedy,
+            failed_task=issue.task,
+            issue=issue.key,
+        )
+        for issue in issues
+    ]
+    notes: tuple[str, ...] = ()
+    if isinstance(obj, Service):
+        notes = (
+            *explain_canary(view, obj, context.canaries, now),
+            *explain_scaling(view, obj, context.autoscaler, now),
+        )
+    return replace(reply, findings=tuple(findings[:FINDINGS_MAX]), notes=notes, issues=issues)
+
+
+def _list_findings(context: IssueContext, obj: Service | Task | Node) -> Iterator[Finding]:
+    view, placements, now = context.view, context.placements, context.now
+    match obj:
+        case Service():
+            yield from diagnose_service(view, obj, placements, now)
+            yield from (finding for _, finding in find_canary_problems(view, obj, context.canaries, now))
+            yield from diagnose_certificates(view, obj, now)
+            yield from diagnose_port_policies(view, obj)
+            yield from diagnose_published_ports(view, obj, context.gateways)
+            yield from (each.finding for each in find_scaling_problems(view, obj, context.autoscaler, placements, now))
+        case Node():
+            yield from diagnose_node(view, obj, placements, now)
+            yield from diagnose_node_gateway(view, obj, context.gateways.get(obj.id, ()))
+        case Task():
+            yield from filter(None, (diagnose_task(view, obj, placements, now),))
