@@ -138,5 +138,5 @@ def test_deployment_fails_while_its_port_is_taken(client: BlockingClient, node: 
         holder.stdout.readline()
         deploy_directory(client, tmp_path, name="blocked", wait=False)
         wait_until(lambda: any(each.port for each in client.why("blocked_db").findings), "the gateway reports the port")
-        with pytest.raises(DeadlineExceeded, match="still waiting for port 7000"):
+        with pytest.raises(DeadlineExceeded, match="waits for port 7000"):
             deploy_directory(client, tmp_path, name="blocked", stable_s=0, timeout_s=scaled(1))

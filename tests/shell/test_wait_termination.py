@@ -184,6 +184,27 @@ def test_waiting_for_converged_service_reports_task_on_down_node() -> None:
     run(work)
 
 
+def test_waiting_for_service_times_out_while_leader_reports_it_as_unavailable() -> None:
+    async def scenario(loop: VirtualLoop) -> None:
+        server, bus = ControlServer(), MemoryBus(MemoryNetwork())
+        await server.listen(bus, SOCKET)
+        async with Client(SOCKET, bus=bus, clock=VirtualClock(loop)) as client:
+            service = await client.services.create(service_spec("web", driver="fake"))
+            text, remedy = "service web waits for port 80/tcp", "free the port"
+            issue = Issue(kind="port", id=service.id, name="web", severity="bad", text=text, remedy=remedy)
+            server.issues = (replace(issue, is_unavailable=True),)
+            with pytest.raises(DeadlineExceeded, match="did not converge: waits for port 80/tcp") as caught:
+                await client.services.wait("web")
+            assert caught.value.__notes__ == ["to fix: free the port"]
+            loop.call_later(9, setattr, server, "issues", ())
+            started = loop.time()
+            assert (await client.services.wait("web")).stage is Stage.CONVERGED
+            assert loop.time() - started >= 9
+        await bus.close()
+
+    run_virtual(scenario)
+
+
 def test_why_command_shows_last_log_lines_when_started_without_event_loop(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from swarmbus.cli.framework.command_registry import GROUPS, build_command_parser
 from swarmbus.cli.swarmctl import main
 from swarmbus.client.blocking import LoopThread
-from swarmbus.dispatcher.core.control.diagnosis import why
+from swarmbus.dispatcher.core.control import why
 from swarmbus.kit.bus.zmq import ZmqBus
 from swarmbus.kit.model.specs import CronSchedule, Dependency, ReplicatedJob, UpdateConfig
 from swarmbus.kit.model.states import Availability, FailureAction, TaskState
@@ -176,7 +176,7 @@ def test_commands_suggested_by_why_command_succeed_and_resolve_issue(
 
 def list_commands_in_source() -> list[list[str]]:
     """Return the commands in the strings of the diagnosis code, with a sample for each inserted value."""
-    root, texts = Path(why.__file__).parent.parent, set()
+    root, texts = Path(why.__file__).parent, set()
     for path in (*root.glob("diagnosis/*.py"), *root.glob("issues/*.py"), *root.glob("backup_*.py")):
         fragments: set[ast.AST] = set()
         for node in ast.walk(ast.parse(path.read_text())):

@@ -6,6 +6,7 @@ from tests.sim.checkers.allocations import Allocations
 from tests.sim.checkers.archived import Archived
 from tests.sim.checkers.bounds import Bounds
 from tests.sim.checkers.gone import Gone
+from tests.sim.checkers.issues import Issues
 from tests.sim.checkers.jobs import Jobs
 from tests.sim.checkers.leaders import Leaders
 from tests.sim.checkers.observed import Observed
@@ -31,6 +32,7 @@ def all_checkers() -> tuple[Checker, ...]:
         Bounds(),
         Allocations(),
         Gone(),
+        Issues(),
         Jobs(),
         Leaders(),
         Observed(),

@@ -27,7 +27,7 @@ def list_issue_texts(swarm: CanarySwarm) -> list[str]:
     view = swarm.planning.pending
     placements = PlacementAnalyzer(view, None)
     context = IssueContext(state=swarm.state, view=view, now=swarm.now, placements=placements, canaries=swarm.loop)
-    return [issue.text for issue in find_service_issues(context, swarm.service(), None)]
+    return [issue.text for issue in find_service_issues(context, swarm.service())]
 
 
 def test_why_compares_canary_with_stable_version_and_names_older_gateway() -> None:

@@ -222,7 +222,7 @@ def test_why_command_shows_failure_and_suggested_fix_for_paused_update() -> None
     swarm.set_image("web", "v2")
     swarm.advance_time(30)
     first = findings(swarm)[0]
-    assert "update paused due to failure" in first.waits_for
+    assert "update paused because web.1 on n1 failed" in first.waits_for
     assert "resume" in first.remedy
 
 
@@ -323,7 +323,7 @@ def test_rolled_back_update_finding_names_task_node_and_exit_reason() -> None:
     failed = next(task for task in swarm.tasks() if task.status.state is TaskState.FAILED)
     finding = only_finding(swarm)
     assert finding.failed_task == failed.id
-    assert f"task {failed.id} (web.1 on n1)" in finding.waits_for
+    assert "rolled back because web.1 on n1 failed" in finding.waits_for
     swarm.set_image("web", "v3")
     swarm.advance_time(60)
     assert findings(swarm) == ()

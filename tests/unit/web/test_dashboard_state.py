@@ -16,8 +16,9 @@ from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import ManagerStatus, Node, NodeStatus, Service, Task, TaskStatus, UpdateStatus
 from swarmbus.kit.model.specs import Annotations, NodeSpec, ReplicatedJob
 from swarmbus.kit.model.states import Availability, NodeState, Reachability, TaskState, UpdateState
-from swarmbus.kit.model.status.health_summary import PENDING, STEADY_S
+from swarmbus.kit.model.status.health_summary import STEADY_S
 from swarmbus.kit.model.status.issues import Issue
+from swarmbus.kit.model.status.legacy_text import PENDING
 from swarmbus.web.core.activity_feed import ActivityFeed
 from swarmbus.web.core.dashboard_state import RUNS_MAX, build_dashboard_state
 from swarmbus.web.core.storage_view import StorageObjects

@@ -640,8 +640,8 @@ def _index_reported_ports(task: Task) -> _ReportedPorts:
 
 def find_unrouted_port(task: Task, ports: Iterable[PortConfig]) -> PortConfig | None:
     """Return the first of a running task's ingress ports for which its node has reported no address."""
-    if task.status.container_id.startswith(FAKE_CONTAINER_PREFIX):
-        return None
+    if not (task.status.container_id or task.status.pid) or task.status.container_id.startswith(FAKE_CONTAINER_PREFIX):
+        return None  # The task has no process that could serve clients.
     reported = {(each.target_port, each.protocol) for each in task.status.ports if 0 < each.port <= PORT_MAX}
     ingress = (port for port in ports if port.publish_mode is PublishMode.INGRESS)
     return next((port for port in ingress if (port.target_port, port.protocol) not in reported), None)

@@ -150,7 +150,11 @@ def _find_failures(context: IssueContext, service: Service) -> Iterator[_Problem
             yield _Problem(task, before if before and why.endswith(before) else why, why)
     for task in islice(_find_abandoned_tasks(context, service), INSPECTED_TASKS_MAX):
         cause = describe_exit_cause(task) or "its node stopped it"
-        yield _Problem(task, cause, f"{cause}; it will not be restarted")
+        # Swarm users run one-time work as a service that isn't restarted.
+        is_planned = (
+            task.status.state is TaskState.COMPLETE and service.spec.task.restart.condition is RestartCondition.NONE
+        )
+        yield _Problem(task, cause, f"{cause}; it will not be restarted", WARN if is_planned else BAD)
 
 
 def _find_abandoned_tasks(context: IssueContext, service: Service) -> Iterator[Task]:
@@ -241,7 +245,7 @@ def _find_crash_loop(context: IssueContext, service: Service) -> Issue | None:
         if task.attempt < CRASH_LOOP_FAILURES_MIN or not before or not (cause := describe_exit_cause(before[0])):
             continue
         ran_s = context.now - (task.status.applied_at or task.status.timestamp)
-        is_recent = ran_s <= 2 * before[0].status.ran_s or _is_in_slow_crash_loop(context, task)
+        is_recent = ran_s / 2 <= before[0].status.ran_s < RECOVERED_S or _is_in_slow_crash_loop(context, task)
         if is_recent and ran_s <= get_restart_policy(context.view, task).delay_max_s:
             return replace(
                 _build_issue(service, WARN, f"keeps crashing: failed {format_occurrence_count(task.attempt)}: {cause}"),
@@ -254,25 +258,19 @@ def _find_crash_loop(context: IssueContext, service: Service) -> Issue | None:
 
 def _find_recent_memory_kill(context: IssueContext, service: Service) -> Issue | None:
     """Return an issue for a recent out-of-memory kill. An update of the service's tasks supersedes it."""
-    tasks = (
-        context.state.tasks.get_service_tasks(service.id)
-        .values()
-        .filter_by_template(
-            lambda task: (
-                task.status.state is TaskState.FAILED
-                and context.now - get_task_finish_time(task) < OUT_OF_MEMORY_S
-                and get_status_reason(task.status).code is ReasonCode.OUT_OF_MEMORY
-            )
-        )
-    )
-    current = (
-        each for each in tasks if is_task_up_to_date(each, service, context.state.spec(service.id, each.spec_version))
-    )
-    if (task := max(current, key=get_task_finish_time, default=None)) is None:
+    tasks = context.state.tasks.get_service_tasks(service.id).values()
+    task = max(tasks.filter_by_template(_was_killed_for_memory), key=get_task_finish_time, default=None)
+    if task is None or context.now - get_task_finish_time(task) > OUT_OF_MEMORY_S:
+        return None
+    if not is_task_up_to_date(task, service, context.state.spec(service.id, task.spec_version)):
         return None
     text = f"lost a task: {describe_task_location(context.view, task)} was {describe_exit_cause(task)}"
     issue = _build_issue(service, WARN, text)
     return replace(issue, since=get_task_finish_time(task), remedy=suggest_exit_fix(service, task), task=task.id)
+
+
+def _was_killed_for_memory(task: Task) -> bool:
+    return task.status.state is TaskState.FAILED and get_status_reason(task.status).code is ReasonCode.OUT_OF_MEMORY
 
 
 def _is_in_slow_crash_loop(context: IssueContext, task: Task) -> bool:
