@@ -27,7 +27,7 @@ from swarmbus.web.core import errors as docker_errors
 
 SOURCE = Path(swarmbus.__file__).parent
 TASK_FINDINGS = "dispatcher/core/control/diagnosis/tasks.py"
-FINDINGS = "dispatcher/core/control/diagnosis/why.py"
+FINDINGS = "dispatcher/core/control/diagnosis/objects.py"
 
 # Maps text to the files that produce or parse it. ^ and $ mark the start and end of a string, and {} is a placeholder.
 FROZEN = {
@@ -48,10 +48,8 @@ FROZEN = {
     "^getting {}": ["agent/drivers/app_cache.py"],
     " preparing: (pulling|getting) ": ["cli/formatting/progress.py"],
     "^task {}$": [TASK_FINDINGS],
-    "^task $": ["cli/subcommands/drain_wait.py"],
     "^service {}$": [FINDINGS, "dispatcher/core/control/diagnosis/certificates.py"],
-    "^service $": ["client/waiting.py"],
-    "^nothing: ": [TASK_FINDINGS, FINDINGS, "dispatcher/core/control/issues/context.py"],
+    "^nothing: $": ["kit/messages/diagnosis.py"],
     "^the host was restarted$": ["agent/taskd/task.py"],
     "^task: {}, and its exit status is not known$": ["agent/taskd/task.py"],
     "^exited before it became healthy: {}$": ["agent/shell/health.py", "agent/drivers/docker_task.py"],

@@ -219,8 +219,7 @@ def exited_on_its_own(task: Task) -> bool:
 
 def was_stopped_by_node(task: Task) -> bool:
     """Return whether a task terminated because its container engine stopped or its host restarted."""
-    causes = {ReasonCode.HOST_RESTARTED, ReasonCode.ENGINE_STOPPED}
-    return task.status.state is TaskState.FAILED and get_status_reason(task.status).code in causes
+    return task.status.state is TaskState.FAILED and get_status_reason(task.status).is_caused_by_node
 
 
 def is_job_task(view: PlannerView, task: Task) -> bool:

@@ -10,7 +10,9 @@ import pytest
 from swarmbus.agent.core.volume_locks import ContainerMount, ForeignContainer, find_foreign_container
 from swarmbus.kit.model.objects import TaskStatus
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.volume_waits import VolumeWait, get_volume_wait
+from swarmbus.kit.model.status.legacy_text import get_status_reason
+from swarmbus.kit.model.status.reasons import ReasonCode
+from swarmbus.kit.model.status.volume_waits import VolumeWait
 
 DATA = "/docker/volumes/data/_data"
 OTHER = ForeignContainer(id="c" * 64, name="db", state="running", mounts=(ContainerMount(path=DATA),))
@@ -75,4 +77,6 @@ def test_task_status_carries_container_and_remedy(changes: dict[str, Any], comma
     assert wait is not None
     assert "container db (cccccccccccc)" in wait.cause
     assert command in wait.remedy
-    assert get_volume_wait(TaskStatus(state=TaskState.STARTING, error=wait.task_error)) == wait
+    reason = get_status_reason(TaskStatus(state=TaskState.STARTING, error=wait.task_error))
+    assert reason.code is ReasonCode.VOLUME_IN_USE
+    assert VolumeWait(volume=reason.subject, cause=reason.detail, remedy=reason.remedy) == wait

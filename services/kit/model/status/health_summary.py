@@ -6,17 +6,13 @@ service or node comes only from its issues (``issues.py``).
 
 from __future__ import annotations
 
-import re
-from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple, Protocol
+from collections.abc import Iterable, Mapping
+from typing import Protocol
 
 from swarmbus.kit.model.ids import NodeId, ServiceId
-from swarmbus.kit.model.objects import Node, Service, Task, UpdateStatus
-from swarmbus.kit.model.specs import GlobalJob, ReplicatedJob
-from swarmbus.kit.model.states import Availability, NodeState, TaskState, UpdateState
+from swarmbus.kit.model.objects import Node, Task, UpdateStatus
+from swarmbus.kit.model.states import TaskState, UpdateState
 from swarmbus.kit.model.status.legacy_text import get_status_reason, get_update_reason
-from swarmbus.kit.model.status.node_status_messages import expected_by
 from swarmbus.kit.model.status.reasons import ReasonCode, describe_reason, describe_update_failure
 
 BAD, WARN, WAIT, GOOD, DONE = "bad", "warn", "wait", "good", "done"
@@ -34,8 +30,6 @@ REMAINING_LIFETIME_MIN_RATIO = 0.2
 A running node that can reach a manager renews its certificate before this point.
 """
 _FAILURE_STATES = frozenset({TaskState.FAILED, TaskState.REJECTED, TaskState.ORPHANED})
-_COUNT = re.compile(r"failed (?:once|(\d+) times): ")
-_STOPPED_UPDATES = frozenset({UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED})
 _FAILED_UPDATES = {
     UpdateState.PAUSED: "update paused",
     UpdateState.ROLLBACK_STARTED: "update rolled back",
@@ -45,14 +39,6 @@ _FAILED_UPDATES = {
 
 SlotKey = tuple[ServiceId, int, NodeId | None]
 """Identifies a slot, which a task shares with the earlier tasks that it replaces."""
-
-
-class TaskHealth(NamedTuple):
-    """The health of one task."""
-
-    is_wanted: bool
-    health: str
-    why: str
 
 
 class Counts(Protocol):
@@ -129,41 +115,6 @@ def compute_task_health(task: Task, reason: str, now: float) -> str:
     return BAD if reason and state is not TaskState.NEW else WAIT
 
 
-def compute_service_health(
-    service: Service, status: Counts, tasks: Sequence[TaskHealth], errors: Mapping[SlotKey, str], without_data: str = ""
-) -> tuple[str, str]:
-    """Return a service's health level and the reason. ``tasks`` are the service's tasks.
-
-    ``without_data`` describes any tasks that are waiting for the node that has their volume. They can't start until a
-    user restores that node.
-    """
-    if without_data and status.running - status.unknown < status.desired:
-        return BAD, without_data
-    wanted = [task for task in tasks if task.is_wanted]
-    failing = [task for task in wanted if task.health == BAD]
-    steady = sum(task.health == GOOD for task in wanted)
-    is_job = isinstance(service.spec.mode, ReplicatedJob | GlobalJob)
-    reason = _most_common_reason(task.why for task in failing)
-    if failing and (is_job or steady < status.desired):
-        return BAD, reason
-    if tasks and not wanted and status.running < status.desired and not (is_job and status.completed):
-        last = _most_common_reason(text for key, text in errors.items() if key[0] == service.id)
-        return (BAD if last else WARN), f"{last or 'its tasks have exited'}; it will not be restarted"
-    update = service.update_status
-    update_message = "" if update is None else format_update_message(update)
-    if update is not None and (update.state in _STOPPED_UPDATES or get_update_reason(update).has_failed):
-        return WARN, update_message
-    if failing:
-        return WARN, reason
-    if status.unknown:
-        return WAIT, f"the node is not responding for {status.unknown} of its tasks"
-    if is_job:
-        return (WAIT if wanted else GOOD), ""
-    if update is not None and update.state in {UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED}:
-        return WAIT, update_message
-    return (WAIT if status.running < status.desired else GOOD), _most_common_reason(task.why for task in wanted)
-
-
 def format_update_message(update: UpdateStatus) -> str:
     """Format an update's status for display, with the name of the failed task."""
     reason = get_update_reason(update)
@@ -171,31 +122,6 @@ def format_update_message(update: UpdateStatus) -> str:
         return update.message
     waiting = reason.waiting_for_node and f"; no node can run the next task: {reason.waiting_for_node}"
     return f"{_FAILED_UPDATES[update.state]} because {describe_update_failure(reason)}{waiting}"
-
-
-def _most_common_reason(reasons: Iterable[str]) -> str:
-    """Return the most common reason, followed by the number of other reasons.
-
-    Reasons that differ only in their failure count are treated as equal.
-    """
-    parsed = [(_COUNT.match(reason), reason) for reason in reasons if reason]
-    found = Counter(reason[count.end() if count else 0 :] for count, reason in parsed).most_common()
-    if not found:
-        return ""
-    same = [(int(count[1] or 1) if count else 0, reason) for count, reason in parsed if reason.endswith(found[0][0])]
-    return max(same)[1] + (f" (and {format_count(len(found) - 1, 'other reason')})" if len(found) > 1 else "")
-
-
-def compute_node_health(node: Node) -> str:
-    if node.status.archived:
-        return DONE
-    if expected_by(node):
-        return WAIT
-    if node.status.state in {NodeState.DOWN, NodeState.DISCONNECTED}:
-        return BAD
-    if node.status.state is not NodeState.READY:
-        return WAIT
-    return GOOD if node.spec.availability is Availability.ACTIVE else WARN
 
 
 def is_cert_renewal_overdue(node: Node, now: float) -> bool:

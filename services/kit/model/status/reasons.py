@@ -73,7 +73,7 @@ class Reason(Value, frozen=True, kw_only=True):
     @property
     def is_caused_by_node(self) -> bool:
         """Whether the task's node stopped it, so that the exit is no failure of the application."""
-        return self.code is ReasonCode.HOST_RESTARTED
+        return self.code in {ReasonCode.HOST_RESTARTED, ReasonCode.ENGINE_STOPPED}
 
 
 class UpdateReason(Value, frozen=True, kw_only=True):

@@ -5,9 +5,7 @@ The agent reports it as the task's error, which ``service ps`` and clients of ev
 
 from __future__ import annotations
 
-from swarmbus.kit.model.objects import TaskStatus
-from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.legacy_text import format_reason, get_status_reason
+from swarmbus.kit.model.status.legacy_text import format_reason
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 from swarmbus.kit.model.value import Value
 
@@ -34,11 +32,3 @@ class VolumeWait(Value, frozen=True, kw_only=True):
     def copy_error(self) -> str:
         """The error of a backup, restore, or move, which fails instead of waiting."""
         return f"cannot get {self.waits_for}; to fix: {self.remedy}"
-
-
-def get_volume_wait(status: TaskStatus) -> VolumeWait | None:
-    """Return the wait that a task's status reports, if any."""
-    reason = get_status_reason(status)
-    if status.state is not TaskState.STARTING or reason.code is not ReasonCode.VOLUME_IN_USE:
-        return None
-    return VolumeWait(volume=reason.subject, cause=reason.detail, remedy=reason.remedy)

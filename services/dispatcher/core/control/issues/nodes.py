@@ -96,7 +96,10 @@ def find_node_cause(context: IssueContext, node_ids: Iterable[NodeId | None], ta
 def _build_engine_issue(node: Node) -> Issue:
     name = _node_display_name(node)
     text = f"node {name} can't run containers: Docker isn't running or doesn't respond"
-    remedy = f"start Docker on {name}, such as with `systemctl start docker`"
+    remedy = (
+        f"start Docker on {name}, such as with `systemctl start docker`. If you uninstalled it, add the line docker "
+        "to the file blocked-drivers in the node's state directory"
+    )
     return replace(_build_node_issue("node", node, BAD, 0.0, text, remedy), id=f"{node.id}:engine")
 
 

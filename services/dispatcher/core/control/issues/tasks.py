@@ -33,7 +33,7 @@ from swarmbus.dispatcher.core.control.issues.nodes import find_node_cause
 from swarmbus.dispatcher.core.control.object_lookup import format_full_task_name
 from swarmbus.dispatcher.core.control.services import compute_service_status
 from swarmbus.dispatcher.core.orchestrator.dependencies import list_unmet_dependencies
-from swarmbus.dispatcher.core.orchestrator.exit_reason import describe_task_location
+from swarmbus.dispatcher.core.orchestrator.exit_reason import describe_exit, describe_task_location
 from swarmbus.dispatcher.core.orchestrator.global_mode import is_slot_eligible
 from swarmbus.dispatcher.core.planning.control_loop import get_slot_key
 from swarmbus.dispatcher.core.sessions.routes import find_unrouted_port
@@ -149,7 +149,7 @@ def _find_failures(context: IssueContext, service: Service) -> Iterator[_Problem
             before = next(iter(errors.values()), "")
             yield _Problem(task, before if before and why.endswith(before) else why, why)
     for task in islice(_find_abandoned_tasks(context, service), INSPECTED_TASKS_MAX):
-        cause = describe_exit_cause(task) or "its node stopped it"
+        cause = describe_exit_cause(task) or describe_exit(task) or "its node stopped it"
         # Swarm users run one-time work as a service that isn't restarted.
         is_planned = (
             task.status.state is TaskState.COMPLETE and service.spec.task.restart.condition is RestartCondition.NONE
