@@ -73,7 +73,7 @@ def test_stopped_engine_is_node_condition_and_fails_its_containers(engine: Docke
     run_async(scenario(), timeout_s=120.0)
 
 
-def test_engine_restart_is_told_from_own_exit_when_agent_was_down(engine: DockerEngine, tmp_path: Path) -> None:
+def test_engine_restart_differs_from_own_exit_when_agent_was_down(engine: DockerEngine, tmp_path: Path) -> None:
     async def scenario() -> None:
         async with one_world(tmp_path) as world:
             dispatcher = world.dispatcher
