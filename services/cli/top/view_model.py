@@ -105,7 +105,7 @@ def filter_and_sort_services(dashboard: DashboardState, query: str, sort: str) -
                     service["runs"],
                     service["why"],
                     *node_names[service["name"]],
-                    _failing_search_keyword(service),
+                    "failing" if service["standing"] == "bad" else "",
                 )
             ).lower()
             for term in query.lower().split()
@@ -119,10 +119,6 @@ def filter_and_sort_services(dashboard: DashboardState, query: str, sort: str) -
     elif sort == "name":
         found.sort(key=lambda service: str(service["name"]))
     return found
-
-
-def _failing_search_keyword(service: Mapping[str, Any]) -> str:
-    return "failing" if service["standing"] == "bad" else ""
 
 
 def compute_usage_by_service(dashboard: DashboardState) -> tuple[Counter[str], Counter[str]]:

@@ -39,7 +39,7 @@ _STATE_PHRASES = {
 
 
 def summarize_reason(reason: Reason) -> str:
-    """Return a task's reason in a few words. The text of an engine's error is left to the task's own row."""
+    """Return a short form of a task's reason. The task's own row has the full error."""
     text = describe_reason(reason)
     if reason.code is ReasonCode.NO_DISK_SPACE:
         return "not enough disk space"

@@ -80,7 +80,7 @@ def build_dashboard_state(
     parts: Json = {
         "leader": next((names[node.id] for node in managers if node.manager_status and node.manager_status.leader), ""),
         "managers": len(managers),
-        "reachable": sum(_is_reachable_manager(node) for node in managers),
+        "reachable": sum(is_reachable_manager(node) for node in managers),
         "nodes": _sort_unhealthy_first(
             _node_to_json(node, names[node.id], reserved[node.id], issues_of.get(node.id, ())) for node in all_nodes
         ),
@@ -133,7 +133,7 @@ def _truncate_text(text: str, limit: int) -> str:
     return text if len(text) <= limit else f"{text[: limit - 1]}…"
 
 
-def _is_reachable_manager(node: Node) -> bool:
+def is_reachable_manager(node: Node) -> bool:
     return node.manager_status is not None and node.manager_status.reachability is Reachability.REACHABLE
 
 
@@ -161,7 +161,7 @@ def _node_to_json(node: Node, name: str, reserved: Mapping[str, int], issues: Se
         "why": format_status_message(why),
         "role": node.role.value,
         "leader": node.manager_status is not None and node.manager_status.leader,
-        "unreachable": node.manager_status is not None and not _is_reachable_manager(node),
+        "unreachable": node.manager_status is not None and not is_reachable_manager(node),
         "state": "away" if node.status.archived else node_status_messages.format_node_state(node).lower(),
         "availability": node.spec.availability.value,
         "addr": node.status.addr,

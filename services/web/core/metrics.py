@@ -12,6 +12,7 @@ from swarmbus.kit.model.objects import Node, Service
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import NodeState, Role, TaskState
 from swarmbus.kit.model.workloads.scaling import get_desired_replicas
+from swarmbus.web.core.dashboard_state import is_reachable_manager
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,7 +62,7 @@ def build_metric_families(inventory: ClusterMetricsInput) -> list[MetricFamily]:
         _build_gauge_family(
             "swarmbus_managers_reachable",
             "Managers that their peers can reach",
-            {(): sum(map(_is_reachable_manager, inventory.nodes))},
+            {(): sum(map(is_reachable_manager, inventory.nodes))},
         ),
         _build_gauge_family(
             "swarmbus_service_tasks_running",
@@ -86,10 +87,6 @@ def build_metric_families(inventory: ClusterMetricsInput) -> list[MetricFamily]:
 
 def _is_manager(node: Node | None) -> bool:
     return node is not None and node.role is Role.MANAGER
-
-
-def _is_reachable_manager(node: Node) -> bool:
-    return node.manager_status is not None and node.manager_status.reachability.value == "reachable"
 
 
 def _build_gauge_family(name: str, text: str, values: Mapping[tuple[str, ...], int], *labels: str) -> MetricFamily:
