@@ -49,8 +49,9 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import NodeState, Reachability, Role, TaskState
-from swarmbus.kit.model.status.health_summary import BAD, PENDING, WAIT
+from swarmbus.kit.model.status.health_summary import BAD, WAIT
 from swarmbus.kit.model.status.issues import Issue
+from swarmbus.kit.model.status.legacy_text import PENDING
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
 from swarmbus.web.core.activity_feed import ActivityFeed
 from swarmbus.web.core.dashboard_state import build_dashboard_state
