@@ -20,7 +20,7 @@ def test_port_problems_are_attributed_to_their_service() -> None:
     found = collect_port_problems(routes, {"81/tcp": "taken"}, [{}, {"80/tcp/b": "silent", "81/tcp": "silent"}], "")
     assert found == (
         PortProblem(port="80/tcp", service_id="b", cause="silent"),
-        PortProblem(port="81/tcp", service_id="c", cause="taken"),
+        PortProblem(port="81/tcp", service_id="c", cause="taken", is_closed=True),
     )
 
 

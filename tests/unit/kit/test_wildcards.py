@@ -130,6 +130,7 @@ SAFE_VARIABLE_PATTERNS = {
     "gateway/core/http/policy.py": "inserts only letters, digits, and a fixed character class",
     "kit/model/languages/image_names.py": "inserts a constant",
     "kit/model/security/credential_text.py": "iterates over a table of constant patterns",
+    "kit/model/status/legacy_text.py": "compiles a table of constant formats",
     "kit/runtime/line_pattern.py": "compiles a user's pattern only in the client, to validate it",
     "kit/runtime/line_pattern_worker.py": "runs in a child process with a CPU time limit",
     "spec/apps/node.py": "inserts constants",
