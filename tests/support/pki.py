@@ -109,11 +109,11 @@ def _builder(
     )
 
 
-def web_certificate(*names: str) -> bytes:
+def web_certificate(*names: str, days: float = 30) -> bytes:
     """Return a self-signed certificate for these names and its key, in one PEM text."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, names[0] if names else "any")])
-    builder = _builder(subject, subject, key.public_key(), days=30)
+    builder = _builder(subject, subject, key.public_key(), days=days)
     if names:
         builder = builder.add_extension(x509.SubjectAlternativeName(list(map(_general_name, names))), critical=False)
     private = key.private_bytes(
