@@ -25,8 +25,6 @@ from swarmbus.kit.model.workloads.canary import is_canary_task
 from swarmbus.kit.model.workloads.scaling import get_active_autoscale, get_desired_replicas
 from swarmbus.kit.state.view import StoreView
 
-WAITING = "waiting for "
-
 
 def describe_unmet_dependencies(view: StoreView, service: Service) -> list[str]:
     """Describe each unmet dependency of a service. The list is empty if its tasks can be scheduled."""

@@ -64,8 +64,6 @@ from swarmbus.kit.state.tables import Table
 
 _ROLLING = frozenset({UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED})
 _PAUSED = frozenset({UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED})
-WAITING = "; old tasks run on until a node takes a new one: "
-"""In a status message, separates the update's state from the reason that a new task can't be scheduled."""
 PLACEMENT_RETRY_S = 1.0
 """The retry interval for an update whose next task can't be scheduled."""
 SCHEDULER_YIELD_S = 0.05
