@@ -8,6 +8,8 @@ from contextlib import aclosing
 from importlib import import_module
 from typing import TYPE_CHECKING, Self
 
+from msgspec.structs import replace
+
 from swarmbus.client import failure_details, log_lines
 from swarmbus.client import watch as feed
 from swarmbus.client.connection import ControlConnection, WithoutLeader
@@ -19,6 +21,7 @@ from swarmbus.kit.messages import control, diagnosis, logs
 from swarmbus.kit.messages import rebalance as moves
 from swarmbus.kit.messages.method import USER, Empty
 from swarmbus.kit.model.states import LogStream
+from swarmbus.kit.model.status.legacy_text import is_final_text
 from swarmbus.kit.runtime.clock import Clock, SystemClock
 from swarmbus.kit.runtime.ids import IdSource, SystemIds
 
@@ -172,7 +175,9 @@ class Client:
         >>> for finding in (await swarm.why("web")).findings:  # doctest: +SKIP
         ...     print(finding.about, "waits for", finding.waits_for)
         """
-        return await self._connection.call(diagnosis.WHY, diagnosis.WhyRequest(ref=ref, stale=stale))
+        reply = await self._connection.call(diagnosis.WHY, diagnosis.WhyRequest(ref=ref, stale=stale))
+        findings = (replace(each, is_final=each.is_final or is_final_text(each.waits_for)) for each in reply.findings)
+        return replace(reply, findings=tuple(findings))
 
     async def last_log_lines(self, task: str, lines: int = 3) -> tuple[str, ...]:
         """Return a task's last log lines, or an empty tuple if its node doesn't respond quickly."""

@@ -11,10 +11,9 @@ from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.messages.control import ObjectEvents
 from swarmbus.kit.messages.method import declare_user_list
 from swarmbus.kit.model.status.issues import Issue
+from swarmbus.kit.model.status.legacy_text import FINAL_PREFIX
 from swarmbus.kit.model.value import Value
 
-FINAL_PREFIX = "nothing: "
-"""The start of a final finding's ``waits_for``, which earlier clients print after "waits for"."""
 _TASK_NAME = re.compile(r"(?:\d+ tasks, )?task (\S+)")
 
 

@@ -210,6 +210,17 @@ def get_update_reason(status: UpdateStatus) -> UpdateReason:
     return reason
 
 
+# -- findings
+
+FINAL_PREFIX: Final = "nothing: "
+"""The start of a final finding's ``waits_for``, which earlier clients print after "waits for"."""
+
+
+def is_final_text(waits_for: str) -> bool:
+    """Return whether a finding reports an outcome. A leader of an earlier release doesn't set ``is_final``."""
+    return waits_for.startswith(FINAL_PREFIX)
+
+
 # -- restore tests
 
 
