@@ -249,3 +249,17 @@ async def test_env_set_restores_values_that_break_service_during_canary(swarm: S
     await deploy(client, "v2")
     await set_bad_variable(swarm, client, "shop_web")
     assert list_images(swarm) == ["v1"] * 4
+
+
+@with_running_clock
+async def test_redeploying_running_version_clears_rollback_issue(swarm: Swarm, client: Client) -> None:
+    await deploy(client, "v1", WORKER)
+    swarm.behavior = lambda task: TaskState.FAILED if task.spec_version == 2 else None
+    with pytest.raises(DeployFailed):
+        await deploy(client, "v1", WORKER.replace("v1", "broken"))
+    swarm.advance_time(60)
+    assert [issue.kind for issue in await client.issues.list()] == ["update"]
+    running = swarm.running("shop_worker")
+    await deploy(client, "v1", WORKER)
+    assert await client.issues.list() == ()
+    assert swarm.running("shop_worker") == running

@@ -91,7 +91,15 @@ def fail_without_restart() -> Swarm:
 
 
 def pause_update() -> Swarm:
-    swarm, config = Swarm(1), UpdateConfig(failure_action=FailureAction.PAUSE, monitor_s=1)
+    return fail_update(FailureAction.PAUSE)
+
+
+def roll_back_update() -> Swarm:
+    return fail_update(FailureAction.ROLLBACK)
+
+
+def fail_update(action: FailureAction) -> Swarm:
+    swarm, config = Swarm(1), UpdateConfig(failure_action=action, monitor_s=1)
     swarm.create_service(update=config)
     swarm.settle()
     swarm.set_image("web", "broken", config)
@@ -147,6 +155,7 @@ def serve_cluster(break_cluster: Callable[[], Swarm], socket: Path) -> Iterator[
         (depend_on_missing_service, "service update --depends-on-rm absent db"),
         (fail_without_restart, "service update --force web"),
         (pause_update, "service rollback web"),
+        (roll_back_update, "service update web"),
         (overrun_schedule, "service update --force web"),
     ],
 )

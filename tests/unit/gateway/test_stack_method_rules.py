@@ -13,6 +13,7 @@ from swarmbus.gateway.core.authorization.stack_permissions import (
 )
 from swarmbus.gateway.core.authorization.stack_scope import ClusterObjectSnapshot, StackScope
 from swarmbus.kit.errors import NotFound, PermissionDenied
+from swarmbus.kit.messages.diagnosis import WHY, WhyReply
 from swarmbus.kit.messages.method import Call
 from swarmbus.kit.messages.metrics_history import METRICS, MetricsReply, MetricsRequest, ServiceMetrics
 from swarmbus.kit.messages.registry import BY_NAME
@@ -21,6 +22,7 @@ from swarmbus.kit.model.objects import Resource, Service
 from swarmbus.kit.model.security.users import User, UserRole, decode_user, encode_user_resource
 from swarmbus.kit.model.specs import Annotations, ServiceSpec, TaskSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.status.issues import Issue
 
 CI = User(name="ci", role=UserRole.OPERATOR, public_key=b"c" * 32, ends_at=2e9, stacks=("site", "pr-*"))
 
@@ -95,3 +97,12 @@ def test_inconsistent_user_record_is_ignored(invalid: dict[str, object]) -> None
     record = {**msgspec.json.decode(encode_user_resource(CI).payload), **invalid}
     spec = msgspec.structs.replace(encode_user_resource(CI), payload=msgspec.json.encode(record))
     assert decode_user(Resource(id=ResourceId("r"), spec=spec)) is None
+
+
+def test_why_reply_has_only_issues_of_own_stacks_for_stack_scoped_user() -> None:
+    own = Issue(kind="service", id="a", name="site_web", stack="site", severity="bad", text="site_web fails")
+    other = Issue(kind="service", id="b", name="shop_db", stack="shop", severity="bad", text="shop_db fails")
+    node = Issue(kind="node", id="n", name="n1", severity="bad", text="node n1 is down")
+    reply = WhyReply(noun="service", name="site_web", issues=(node, other, own))
+    scope = StackScope(CI, ClusterObjectSnapshot())
+    assert get_stack_access_rule(WHY.name, CI).filter_reply(scope, reply).issues == (own,)
