@@ -91,7 +91,8 @@ def build_storage_view(
                 for each in storage.local
             ),
             *_sort_unhealthy_first(
-                _cluster_volume_to_json(each, used["volume", each.name.lower()]) for each in storage.cluster_volumes
+                _cluster_volume_to_json(each, used["volume", each.name.lower()], issues)
+                for each in storage.cluster_volumes
             ),
         ],
         "secrets": [_secret_or_config_to_json(each, used["secret", each.name.lower()]) for each in present],
@@ -184,9 +185,10 @@ def _build_backup_status(job: Service, job_row: Json | None, state: str) -> Json
     }
 
 
-def _cluster_volume_to_json(volume: Volume, used_by: Sequence[str]) -> Json:
-    driver = volume.spec.driver.name
+def _cluster_volume_to_json(volume: Volume, used_by: Sequence[str], issues: Iterable[Issue]) -> Json:
     is_created = volume.info is not None and bool(volume.info.volume_id)
+    own = [each for each in issues if each.object_id == volume.id]
+    health, why = summarize_issues(own) if own else (DONE if is_created else WAIT, volume.message)
     return {
         "id": volume.id,
         "name": volume.name,
@@ -195,10 +197,10 @@ def _cluster_volume_to_json(volume: Volume, used_by: Sequence[str]) -> Json:
         "size": 0 if volume.info is None else volume.info.capacity_bytes,
         "kept": False,
         "system": False,
-        "driver": driver,
+        "driver": volume.spec.driver.name,
         "used_by": list(used_by),
-        "standing": DONE if is_created and not volume.message else WAIT,
-        "why": volume.message,
+        "standing": health,
+        "why": why,
         "mend": "",
         "backup": None,
     }

@@ -7,6 +7,14 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.allocator.volume_driver_steps import (
+    Attach,
+    Create,
+    Delete,
+    Detach,
+    VolumeStep,
+    record_operation_failure,
+)
 from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyzer
 from swarmbus.dispatcher.core.control.issues.context import IssueContext
 from swarmbus.dispatcher.core.control.issues.listing import list_issues
@@ -15,14 +23,15 @@ from swarmbus.kit.bus.node_key import generate_key
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.routes import PortProblem
 from swarmbus.kit.messages.session import DiskUsage
-from swarmbus.kit.model.ids import NodeId, SecretId, ServiceId
-from swarmbus.kit.model.objects import JobStatus, NodeCertificate, NodeStatus, SavedVolume, Secret
+from swarmbus.kit.model.ids import NodeId, SecretId, ServiceId, VolumeId
+from swarmbus.kit.model.objects import JobStatus, NodeCertificate, NodeStatus, SavedVolume, Secret, Volume
 from swarmbus.kit.model.security.certificates import ORDERED_FROM, parse_validity_period
 from swarmbus.kit.model.specs import (
     Annotations,
     ContainerSpec,
     CronSchedule,
     Dependency,
+    DriverConfig,
     EndpointSpec,
     HttpConfig,
     IngressConfig,
@@ -38,7 +47,9 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import FailureAction, NodeState, RestartCondition, TaskState
 from swarmbus.kit.model.status.node_status_messages import format_restarting_message
+from swarmbus.kit.model.storage.volumes import Publication, VolumeSpec
 from swarmbus.kit.state.transaction import build_update_op, create
+from swarmbus.web.core.storage_view import StorageObjects, build_storage_view
 from tests.support.convergence import Swarm, a_service_spec
 from tests.support.pki import Authority
 from tests.unit.dispatcher.test_volume_pinning import a_database
@@ -280,3 +291,23 @@ def test_expiring_port_certificate_is_reported(labels: dict[str, str], days_left
     if severity:
         assert found[0].text.startswith("the certificate for shop.example.org (service web) expire")
         assert "swarmctl secret rotate shop FILE" in found[0].remedy
+
+
+@pytest.mark.parametrize("step", [Create(), Attach(NodeId("n1")), Detach(NodeId("n1")), Delete()])
+def test_volume_driver_error_is_reported_in_list_and_dashboard(step: VolumeStep) -> None:
+    swarm = Swarm(1)
+    spec = VolumeSpec(
+        annotations=Annotations(name="disk", labels={STACK_LABEL: "shop"}), driver=DriverConfig(name="csi")
+    )
+    swarm.write(create(Volume(id=VolumeId("v"), spec=spec, publications=(Publication(node_id=NodeId("n1")),))))
+    assert issues(swarm) == ()
+    volume = record_operation_failure(swarm.state.volumes[VolumeId("v")], step, "quota exceeded")
+    swarm.write(build_update_op(volume))
+    issue = only_issue(swarm)
+    assert (issue.kind, issue.stack, issue.text) == (
+        "volume",
+        "shop",
+        "the driver of volume disk fails: quota exceeded",
+    )
+    (row,) = build_storage_view(StorageObjects(cluster_volumes=(volume,)), (), (), {}, (issue,))["volumes"]
+    assert (row["standing"], row["why"]) == ("warn", issue.text)

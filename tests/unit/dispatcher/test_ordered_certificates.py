@@ -31,6 +31,7 @@ from swarmbus.kit.state.transaction import build_update_op, create
 from tests.support.convergence import Swarm, a_service_spec
 from tests.support.diagnosis import why
 from tests.support.pki import web_certificate
+from tests.unit.dispatcher.test_issues import issues
 
 ACME = AcmeConfig(directory="https://127.0.0.1:1/dir", contact="ops@example.org")
 HOST = "shop.example.org"
@@ -146,3 +147,20 @@ def test_acme_keys_are_redacted() -> None:
     redacted = redact_cluster(Cluster(id=ClusterId("c"), acme_account=account, certificate_orders=(order,)))
     assert redacted.certificate_orders[0].names == (HOST,)
     assert b"private" not in encode_object(redacted)
+
+
+def test_failed_renewal_is_issue_long_before_certificate_expires() -> None:
+    swarm = swarm_with(ACME)
+    swarm.write(*create_service(swarm.state, CreateServiceRequest(spec=site(SITE)), ServiceId("web"), 1.0).ops)
+    spec = SecretSpec(annotations=Annotations(name=HOST), data=web_certificate(HOST))
+    swarm.write(*create_secret_or_config(swarm.state, SECRETS, spec, "", "secret").ops)
+    order = CertificateOrder(secret=HOST, names=(HOST,))
+    store_order(swarm, order)
+    assert issues(swarm) == ()
+    store_order(swarm, replace(order, problem="no A record"))
+    (issue,) = issues(swarm)
+    assert (issue.kind, issue.severity, issue.object_id) == ("certificate", "warn", "web")
+    assert "no A record" in issue.text
+    assert "port 80 or 443" in issue.remedy
+    store_order(swarm, None)
+    assert issues(swarm) == ()

@@ -101,36 +101,17 @@ def find_pending_certificates(view: StoreView, service: Service, now: float) -> 
         if order is None and secret in secrets:
             continue
         if not has_acme_server(view):
-            waits_for = f"{subject}: no ACME server is configured"
-            yield (
-                secret,
-                Finding(
-                    about=about, state=state, waits_for=waits_for, remedy=f"configure one: {SET_ACME_SERVER_COMMAND}"
-                ),
-            )
+            why, remedy = ": no ACME server is configured", f"configure one: {SET_ACME_SERVER_COMMAND}"
         elif not _has_acme_challenge_for_hosts(view, hosts):
-            waits_for = f"{subject}: no DNS driver is configured"
-            yield (
-                secret,
-                Finding(
-                    about=about, state=state, waits_for=waits_for, remedy=f"configure one: {SET_DNS_DRIVER_COMMAND}"
-                ),
-            )
+            why, remedy = ": no DNS driver is configured", f"configure one: {SET_DNS_DRIVER_COMMAND}"
         elif order is None or not order.problem:
-            yield secret, Finding(about=about, state=state, waits_for=f"{subject}, which is being ordered")
+            why, remedy = ", which is being ordered", ""
         else:
             at = datetime.fromtimestamp(order.not_before, UTC).strftime("%H:%M:%S UTC")
             again = f"the next attempt is at {at}" if order.not_before > now else "a retry is in progress"
-            waits_for = f"{subject}; the last attempt failed: {order.problem}"
-            yield (
-                secret,
-                Finding(
-                    about=about,
-                    state=state,
-                    waits_for=waits_for,
-                    remedy=f"{_suggest_acme_challenge_fix(hosts)}; {again}",
-                ),
-            )
+            why = f"; the last attempt failed: {order.problem}"
+            remedy = f"{_suggest_acme_challenge_fix(hosts)}; {again}"
+        yield secret, Finding(about=about, state=state, waits_for=subject + why, remedy=remedy)
 
 
 def _suggest_acme_challenge_fix(hosts: Iterable[str]) -> str:

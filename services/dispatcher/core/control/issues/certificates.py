@@ -1,4 +1,4 @@
-"""Detects TLS certificates of published ports that are missing, or that are about to expire without being renewed."""
+"""Detects TLS certificates of published ports that are missing, fail to renew, or are about to expire."""
 
 from __future__ import annotations
 
@@ -30,15 +30,17 @@ def find_certificate_issues(context: IssueContext, service: Service) -> Iterator
         if ingress.tls_secret:
             names.setdefault(ingress.tls_secret.lower(), get_certificate_hostnames(ingress))
     wrong = {name for name in names if name not in secrets or _expiry_time_if_imminent(secrets[name], context.now)}
+    orders = context.view.cluster.certificate_orders if names and context.view.cluster else ()
+    wrong |= names.keys() & {order.secret for order in orders if order.problem}
     findings = dict(find_pending_certificates(context.view, service, context.now)) if wrong else {}
     for secret in sorted(wrong):
         hosts, finding, existing = names[secret], findings.get(secret), secrets.get(secret)
         subject = f"the certificate for {', '.join(hosts) or 'its port'} (service {service.name})"
-        if existing is None:
+        if existing is None or not (expires_at := _expiry_time_if_imminent(existing, context.now)):
             if finding is not None and finding.remedy:
-                yield _build_certificate_issue(service, secret, BAD, format_finding(finding), finding.remedy)
+                severity = BAD if existing is None else WARN
+                yield _build_certificate_issue(service, secret, severity, format_finding(finding), finding.remedy)
         else:
-            expires_at = _expiry_time_if_imminent(existing, context.now)
             remedy = f"run `swarmctl secret rotate {existing.name} FILE` with a new certificate"
             why = "" if finding is None else f", and waits for {finding.waits_for}"
             text = f"{subject} {describe_expiry(expires_at, context.now)}{why}"

@@ -18,7 +18,7 @@ from swarmbus.dispatcher.core.control.issues.context import IssueContext
 from swarmbus.dispatcher.core.control.issues.nodes import find_node_issues
 from swarmbus.dispatcher.core.control.issues.quorum import find_quorum_issues
 from swarmbus.dispatcher.core.control.issues.services import find_service_issues
-from swarmbus.dispatcher.core.control.issues.volumes import find_volume_issues
+from swarmbus.dispatcher.core.control.issues.volumes import find_volume_driver_issues, find_volume_issues
 from swarmbus.kit.messages.issues import Issue, IssuesReply
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.status.issues import get_issue_rank, order_by_cause
@@ -67,6 +67,7 @@ def list_issues(context: IssueContext) -> Iterator[IssuesReply]:
     for node in tuple(context.state.nodes.values()):
         add_unique_issues(find_node_issues(context, node))
     add_unique_issues(find_volume_issues(context, (each for each in context.volume_problems if not each.service)))
+    add_unique_issues(find_volume_driver_issues(context))
     add_unique_issues(find_quorum_issues(context))
     yield IssuesReply(issues=link_and_sort_issues(found))
 

@@ -1,4 +1,4 @@
-"""Detects volume problems: failed or overdue backups, and unavailable volumes that no service currently needs."""
+"""Detects volume problems: failed or overdue backups, driver errors, and unavailable volumes that nothing needs."""
 
 from __future__ import annotations
 
@@ -122,6 +122,21 @@ def find_volume_issues(context: IssueContext, problems: Iterable[VolumeProblem])
                 remedy=each.remedy,
                 caused_by=find_volume_node_key(context, each),
                 service_id="" if service is None else service.id,
+            )
+
+
+def find_volume_driver_issues(context: IssueContext) -> Iterator[Issue]:
+    """Yield the cluster volumes that their driver fails to create, attach, detach, or delete."""
+    for volume in context.state.volumes.values():
+        if error := volume.message or next((each.message for each in volume.publications if each.message), ""):
+            yield Issue(
+                kind="volume",
+                id=volume.id,
+                name=volume.name,
+                stack=get_stack_name(volume),
+                severity=WARN,
+                text=f"the driver of volume {volume.name} fails: {error}",
+                remedy=f"fix the error of driver {volume.spec.driver.name}; the operation is retried automatically",
             )
 
 
