@@ -56,6 +56,8 @@ class Fault:
     """The node or service that has the root cause, if it is another object."""
     has_effect: bool = True
     """Whether the service has an issue of its own while ``root`` has one."""
+    effect_remedy: str = ""
+    """A part of the remedy of that issue."""
 
     def is_cause_in(self, text: str) -> bool:
         """Return whether a text states the cause. The service's name doesn't count."""
@@ -214,8 +216,20 @@ SERVICE_FAULTS = (
         before=[fix_application, "secret create site-tls {expiring_certificate}"],
         suggested="secret rotate",
     ),
-)
-DRAIN_FAULTS = (
+    Fault(
+        "paused-update",
+        f"{ON_MANAGER} --update-order start-first --health-cmd 'test -z $BAD' --health-interval 2s {IDLE}",
+        "paused",
+        inject=["service update --detach --env-add BAD=1 {name}"],
+        suggested="service rollback",
+    ),
+    Fault(
+        "drained-node",
+        f"{ON_WORKER} {IDLE}",
+        "w1 is drained",
+        inject=["node drain w1"],
+        suggested="node activate",
+    ),
     Fault(
         "pinned-volume",
         f"{ON_WORKER} --mount type=volume,source=data,target=/data {IDLE}",
@@ -233,6 +247,7 @@ CONDITION_FAULTS = (
         inject=[lambda cluster, _: cluster.engine.shut_down()],
         repair=[lambda cluster, _: cluster.engine.start()],
         root="m1",
+        effect_remedy="start Docker",
     ),
     Fault(
         "full-disk",
@@ -259,7 +274,6 @@ OUTAGE_FAULTS = (
 )
 ROUNDS = {
     "services": SERVICE_FAULTS,
-    "drain": DRAIN_FAULTS,
     "node-conditions": CONDITION_FAULTS,
     "outages": OUTAGE_FAULTS,
 }
@@ -288,6 +302,7 @@ def find_root_cause(fault: Fault, views: Views) -> Issue:
     assert root is not None, f"no root cause matches {fault.cause!r}: {own}"
     effects = [each for each in views.list_issues_of(fault.name) if each != root]
     assert all(each.caused_by == root.key for each in effects), f"{effects} are not caused by {root}"
+    assert all(fault.effect_remedy in each.remedy for each in effects), effects
     assert effects or not (fault.root and fault.has_effect), "the service has no issue"
     return root
 

@@ -6,7 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.cli.subcommands.why import format_issues
+from swarmbus.dispatcher.core.control.services import update_service
 from swarmbus.dispatcher.core.metrics.intake import ReportIntake
+from swarmbus.dispatcher.core.planning.pending_state import PendingState
+from swarmbus.kit.messages.control import UpdateServiceRequest
 from swarmbus.kit.messages.routes import PortProblem, TrafficReport
 from swarmbus.kit.messages.service_load import ResponseCounts, ServiceTraffic, pack_rows
 from swarmbus.kit.messages.store import Member, RaftStatus
@@ -16,19 +19,34 @@ from swarmbus.kit.model.specs import (
     CronSchedule,
     Dependency,
     EndpointSpec,
+    Global,
+    NodeSpec,
     Placement,
     PortConfig,
+    Replicated,
     ReplicatedJob,
     RestartPolicy,
+    ServiceMode,
     TaskSpec,
+    UpdateConfig,
 )
-from swarmbus.kit.model.states import DependencyCondition, NodeState, Reachability, RestartCondition, TaskState
+from swarmbus.kit.model.states import (
+    Availability,
+    DependencyCondition,
+    NodeState,
+    Reachability,
+    RestartCondition,
+    TaskState,
+    UpdateOrder,
+)
+from swarmbus.kit.model.status.node_conditions import NodeCondition
 from swarmbus.kit.model.status.node_status_messages import format_restarting_message
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
 from tests.support.convergence import Swarm, a_service_spec
 from tests.support.diagnosis import why
 from tests.unit.dispatcher.test_backup_state import Cluster
 from tests.unit.dispatcher.test_issues import issues, only_issue
+from tests.unit.dispatcher.test_node_conditions import CONTAINER, describe, docker_swarm
 from tests.unit.dispatcher.test_volume_pinning import a_database
 
 NEVER = RestartPolicy(condition=RestartCondition.NONE)
@@ -321,3 +339,78 @@ def test_traffic_of_unknown_service_is_not_kept() -> None:
     report = TrafficReport(duration_s=1, services=pack_rows([row]))
     website.intake.record_traffic(NodeId("n1"), report, website.swarm.now)
     assert website.traffic.find_server_errors(replace(website.swarm.service(), id=unknown), website.swarm.now) is None
+
+
+@pytest.mark.parametrize("mode", [Replicated(replicas=1), Global()])
+@pytest.mark.parametrize("obstacle", ["drained", "down", "no-driver"])
+def test_remedy_ignores_nodes_that_would_still_be_unsuitable(mode: ServiceMode, obstacle: str) -> None:
+    swarm = Swarm(3)
+    for name in ("n2", "n3"):
+        if obstacle == "drained":
+            swarm.change_node(name, spec=NodeSpec(availability=Availability.DRAIN))
+        elif obstacle == "down":
+            swarm.set_node_state(name, NodeState.DOWN)
+        else:
+            swarm.change_node(name, description=replace(swarm.state.nodes[name].description, drivers=("process",)))
+    swarm.create_service(a_service_spec(mode=mode, task=constrained_task("node.labels.disk==ssd")))
+    swarm.settle()
+    (issue,) = (each for each in issues(swarm) if each.kind == "service")
+    assert issue.remedy.startswith("label a node to satisfy node.labels.disk==ssd")
+    assert "n2" not in issue.text
+
+
+@pytest.mark.parametrize("mode", [Replicated(replicas=1), Global()])
+@pytest.mark.parametrize(("availability", "state"), [(Availability.DRAIN, "drained"), (Availability.PAUSE, "paused")])
+def test_issue_names_only_suitable_node_when_it_is_unavailable(
+    mode: ServiceMode, availability: Availability, state: str
+) -> None:
+    swarm = Swarm(3)
+    swarm.change_node("n2", spec=NodeSpec(availability=availability))
+    swarm.create_service(a_service_spec(mode=mode, task=constrained_task("node.id==n2")))
+    swarm.settle()
+    issue = only_issue(swarm)
+    assert f"node n2 is {state}" in issue.text
+    assert issue.remedy.startswith("run `swarmctl node activate n2`")
+
+
+def test_remedy_is_to_start_docker_when_only_engine_is_stopped() -> None:
+    swarm = Swarm(3)
+    describe(swarm, "n1", NodeCondition.ENGINE_DOWN)
+    swarm.change_node("n3", spec=NodeSpec(availability=Availability.DRAIN))
+    swarm.create_service(task=CONTAINER)
+    swarm.settle()
+    root, effect = issues(swarm)
+    assert effect.caused_by == root.key
+    assert effect.remedy.startswith("start Docker on n1")
+    assert why(PendingState(swarm.state), "web", swarm.now).findings[0].remedy.startswith("start Docker")
+
+
+def test_remedy_is_to_start_docker_when_task_is_bound_to_node() -> None:
+    swarm = docker_swarm(1)
+    swarm.create_service(task=CONTAINER, mode=Global())
+    swarm.settle()
+    swarm.responsive_nodes.clear()
+    swarm.end_task(swarm.running()[0], TaskState.FAILED, error=CRASH)
+    swarm.settle()
+    describe(swarm, "n1", NodeCondition.ENGINE_DOWN)
+    swarm.advance_time(30)
+    root, effect = issues(swarm)
+    assert (effect.caused_by, effect.remedy) == (root.key, root.remedy)
+
+
+def test_why_command_omits_failed_task_when_older_task_serves_its_slot() -> None:
+    swarm, config = Swarm(1), UpdateConfig(order=UpdateOrder.START_FIRST)
+    swarm.create_service(update=config)
+    swarm.settle()
+    swarm.behavior = lambda task: TaskState.FAILED if task.spec_version == 2 else None
+    swarm.set_image("web", "broken", config)
+    swarm.advance_time(30)
+    assert "paused" in only_issue(swarm).text
+    service = swarm.service()
+    request = UpdateServiceRequest(
+        service_id=service.id, version=service.meta.version, spec=service.spec, rollback=True
+    )
+    swarm.write(*update_service(swarm.state, request, swarm.now).ops)
+    swarm.advance_time(30)
+    assert [task.spec_version for task in swarm.running()] == [1]
+    assert why(PendingState(swarm.state), "web", swarm.now).findings == ()

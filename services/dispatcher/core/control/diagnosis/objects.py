@@ -19,10 +19,12 @@ from swarmbus.dispatcher.core.control.backup_stores import (
     iter_backup_stores,
     list_volumes_in_store,
 )
-from swarmbus.dispatcher.core.control.diagnosis.canary import (
-    format_canary_commands,
+from swarmbus.dispatcher.core.control.diagnosis.canary import format_canary_commands
+from swarmbus.dispatcher.core.control.diagnosis.placement import (
+    PlacementAnalyzer,
+    PlacementResult,
+    describe_node_outage,
 )
-from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyzer, PlacementResult
 from swarmbus.dispatcher.core.control.diagnosis.remedies import format_logs_command, format_restart_command
 from swarmbus.dispatcher.core.control.diagnosis.tasks import diagnose_task
 from swarmbus.dispatcher.core.control.diagnosis.volumes import (
@@ -31,10 +33,7 @@ from swarmbus.dispatcher.core.control.diagnosis.volumes import (
     iter_wrong_copy_problems,
     tasks_waiting_for_node,
 )
-from swarmbus.dispatcher.core.control.object_lookup import (
-    format_name_list,
-    format_node_reference,
-)
+from swarmbus.dispatcher.core.control.object_lookup import format_name_list, format_node_reference
 from swarmbus.dispatcher.core.orchestrator.global_mode import is_node_eligible, is_slot_eligible
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule, is_job_run_active
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView, can_node_keep_tasks
@@ -106,7 +105,7 @@ def diagnose_node(view: PlannerView, node: Node, placements: PlacementAnalyzer, 
         yield Finding(
             about=name,
             state=state,
-            waits_for=f"user action: the node accepts no tasks because it is {_availability_label(node.spec.availability)}",
+            waits_for=f"user action: the node accepts no tasks because it is {describe_node_outage(node)}",
             remedy=f"run `swarmctl node activate {format_node_reference(view, node.id)}`",
         )
     if not can_node_keep_tasks(node):
@@ -237,7 +236,7 @@ def why_no_eligible_node(
     yield Finding(
         about=name,
         state="0 tasks",
-        waits_for="a suitable node: no node is eligible yet",
+        waits_for=f"a suitable node: {placement.outage or 'no node is eligible yet'}",
         remedy=next((rejection.remedy for rejection in placement.rejections), "add nodes to the cluster"),
         refusals=placement.rejections,
         nearest=placement.nearest,
@@ -346,19 +345,16 @@ def _grouped_task_findings(
 
 
 def _tasks_to_diagnose(view: PlannerView, service: Service) -> Iterable[Task]:
-    """Return the newest task in each of the service's slots, and all tasks that should have stopped."""
+    """Return the tasks that should run or should have stopped, and the newest task of each slot that has none to run."""
     current = get_job_iteration(service)
     for key, slot in view.get_tasks_by_slot(service.id).items():
-        is_open = is_slot_eligible(view, service, key)
         tasks = [task for task in slot.values() if task.job_iteration == current or not is_job(service.spec)]
         tasks = [task for task in tasks if task.reason != CANARY_ENDED_REASON or not task.status.state.terminal]
+        is_vacant = is_slot_eligible(view, service, key) and not any(map(is_task_active, tasks[:-1]))
         for task in tasks:
             if task.reason == IDLE_REASON and task.status.state.terminal:
                 continue
-            lingers = not is_task_active(task) and TaskState.ASSIGNED <= task.status.state <= TaskState.RUNNING
-            if (task is tasks[-1] and is_open) or lingers or (is_task_active(task) and not task.status.state.terminal):
+            state = task.status.state
+            is_live = not state.terminal and (is_task_active(task) or state >= TaskState.ASSIGNED)
+            if is_live or (task is tasks[-1] and is_vacant):
                 yield task
-
-
-def _availability_label(availability: Availability) -> str:
-    return "paused" if availability is Availability.PAUSE else "drained"

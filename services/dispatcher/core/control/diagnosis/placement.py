@@ -7,17 +7,19 @@ Invariants:
 
 - Each rejected node is counted under the first filter that it fails, in the scheduler's order.
 - Each reason given for the nearest miss is enough on its own to reject that node.
+- If the remedy for one filter is enough to schedule the task, the first rejection has such a remedy.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Container, Iterable
 
 from msgspec import Struct
 
+from swarmbus.dispatcher.core.control.object_lookup import format_node_reference
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.dispatcher.core.scheduler.node_index import filters
-from swarmbus.dispatcher.core.scheduler.node_index.bitsets import Bits
+from swarmbus.dispatcher.core.scheduler.node_index.bitsets import ALL, Bits
 from swarmbus.dispatcher.core.scheduler.node_index.filters import nodes_matching_constraint
 from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
 from swarmbus.dispatcher.core.scheduler.node_index.rejection_reasons import (
@@ -38,11 +40,13 @@ from swarmbus.dispatcher.core.scheduler.scheduler import build_scheduler_state
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
 from swarmbus.kit.messages.diagnosis import NearestMiss, PlacementFailure
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import Service, Task
+from swarmbus.kit.model.objects import Node, Service, Task
+from swarmbus.kit.model.states import Availability, NodeState
 from swarmbus.kit.model.status.node_status_messages import format_node_state
 from swarmbus.kit.state.view import get_node_name
 
 GIB = 1 << 30
+_OUTAGE_FILTERS = frozenset({filters.filter_ready_nodes, filters.filter_by_running_engine})
 
 
 class PlacementResult(Struct, frozen=True, kw_only=True):
@@ -54,6 +58,8 @@ class PlacementResult(Struct, frozen=True, kw_only=True):
     """The number of nodes that can run the task now."""
     unavailable_matches: tuple[NodeId, ...] = ()
     """If no node is eligible, the nodes that would be if they were ready and active, and had no condition."""
+    outage: str = ""
+    """The state of the node in ``unavailable_matches`` that the remedy names, such as "node w1 is drained"."""
 
 
 class PlacementAnalyzer:
@@ -93,24 +99,35 @@ class PlacementAnalyzer:
             row = fleet.row_of.get(node_id)
             rows = 0 if row is None else rows & (1 << row)
         counts = count_rejections(fleet, group, rows)
-        ranked = sorted(counts, key=lambda reason: (-counts[reason], REASONS.index(reason)))
+        eligible_count = rows.bit_count() - sum(counts.values())
+        matching = 0 if eligible_count else rows & _apply_other_filters(fleet, group, _OUTAGE_FILTERS)
+        matches = tuple(sorted(each for each, row in fleet.row_of.items() if matching >> row & 1))
+        absent = _find_node_to_restore(map(self._view.nodes.get, matches))
+
+        def rank_reason(reason: NodeRejectionReason) -> tuple[int, ...]:
+            if reason.passes is filters.filter_ready_nodes:
+                return (0 if absent else 2,)  # Restoring a node helps only if that node is suitable.
+            is_only_obstacle = rows & _apply_other_filters(fleet, group, {reason.passes})
+            return 1, reason.passes not in _OUTAGE_FILTERS, not is_only_obstacle, -counts[reason], REASONS.index(reason)
+
         rejections = tuple(
             PlacementFailure(
                 reason=reason.format_message(counts[reason], group),
                 nodes=counts[reason],
-                remedy=_suggest_placement_fix(reason, group, has_choice=node_id is None),
+                remedy=_suggest_node_return(self._view, absent)
+                if absent and reason.passes is filters.filter_ready_nodes
+                else _suggest_placement_fix(reason, group, has_choice=node_id is None),
             )
-            for reason in ranked
+            for reason in sorted(counts, key=rank_reason)
         )
-        eligible_count = rows.bit_count() - sum(counts.values())
         if eligible_count:
             return PlacementResult(rejections=rejections, eligible_count=eligible_count)
-        nearest = self._find_closest_matching_node(fleet, group, rows)
-        for reason in REASONS:
-            if reason.passes not in {filters.filter_ready_nodes, filters.filter_by_running_engine}:
-                rows &= reason.passes(fleet, group)
-        matches = tuple(sorted(each for each, row in fleet.row_of.items() if rows >> row & 1))
-        return PlacementResult(rejections=rejections, nearest=nearest, unavailable_matches=matches)
+        return PlacementResult(
+            rejections=rejections,
+            nearest=self._find_closest_matching_node(fleet, group, rows),
+            unavailable_matches=matches,
+            outage=f"node {absent.name or absent.id} is {describe_node_outage(absent)}" if absent else "",
+        )
 
     def _find_closest_matching_node(self, fleet: NodeIndex, group: SchedulingGroup, rows: int) -> NearestMiss | None:
         """Return the node that fails the fewest filters.
@@ -139,6 +156,33 @@ class PlacementAnalyzer:
         return NearestMiss(node_id=node_id, node_name=get_node_name(self._view, node_id), lacks=tuple(lacks))
 
 
+def _apply_other_filters(fleet: NodeIndex, group: SchedulingGroup, skipped: Container[filters.Filter]) -> Bits:
+    """Return the nodes that pass all filters except ``skipped``, with exact amounts of resources."""
+    capacity = ALL if filters.filter_by_capacity in skipped else filters.filter_by_capacity(fleet, group)
+    return capacity & filters.find_eligible_nodes(fleet, group, skipped)
+
+
+def _find_node_to_restore(nodes: Iterable[Node | None]) -> Node | None:
+    """Return one of these nodes that is down, paused, or drained, preferring one that is running."""
+    absent = (node for node in nodes if node and not node.status.archived and describe_node_outage(node))
+    return min(absent, key=lambda node: node.status.state is not NodeState.READY, default=None)
+
+
+def describe_node_outage(node: Node) -> str:
+    """Return why a node accepts no tasks, such as "down and drained", or an empty string if it accepts them."""
+    state = "" if node.status.state is NodeState.READY else format_node_state(node).lower()
+    availability = {Availability.PAUSE: "paused", Availability.DRAIN: "drained"}.get(node.spec.availability)
+    return " and ".join(filter(None, (state, availability)))
+
+
+def _suggest_node_return(view: PlannerView, node: Node) -> str:
+    name = format_node_reference(view, node.id)
+    steps = [] if node.status.state is NodeState.READY else [f"start {name} again"]
+    if node.spec.availability is not Availability.ACTIVE:
+        steps.append(f"run `swarmctl node activate {name}`")
+    return f"{', then '.join(steps)}, or add another suitable node"
+
+
 def _describe_unmet_requirements(
     fleet: NodeIndex, group: SchedulingGroup, row: int, reason: NodeRejectionReason
 ) -> list[str]:
@@ -164,11 +208,7 @@ def _describe_unmet_requirements(
         return found or ["the task's volumes are not all available on the node"]
     if reason.passes is filters.filter_ready_nodes:
         node = fleet.nodes[row]
-        return (
-            [f"the node is {format_node_state(node).lower()} and {node.spec.availability.value}"]
-            if node
-            else ["the node was removed"]
-        )
+        return [f"the node is {describe_node_outage(node)}" if node else "the node was removed"]
     return [reason.format_message(1, group).removesuffix(" on 1 node")]
 
 
@@ -192,7 +232,7 @@ def _suggest_constraint_fix(group: SchedulingGroup) -> str:
 def _suggest_placement_fix(reason: NodeRejectionReason, group: SchedulingGroup, *, has_choice: bool) -> str:
     """Return the remedy for a failed filter. ``has_choice`` is false if the task is bound to one node."""
     constraints = ", ".join(f"{each.key}{each.operator.value}{each.value}" for each in group.constraints)
-    remedies: dict[Callable[[NodeIndex, SchedulingGroup], Bits], str] = {
+    remedies: dict[filters.Filter, str] = {
         filters.filter_ready_nodes: "restart the nodes that are down, or set their availability to active",
         filters.filter_by_capacity: "reduce the reservations, remove other tasks, or add nodes"
         if has_choice

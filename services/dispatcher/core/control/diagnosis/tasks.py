@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Final
 
 from msgspec.structs import replace
@@ -11,11 +10,8 @@ from swarmbus.dispatcher.core.control.backup_stores import find_backup_store_out
 from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyzer
 from swarmbus.dispatcher.core.control.diagnosis.remedies import format_restart_command, suggest_exit_fix
 from swarmbus.dispatcher.core.control.diagnosis.volumes import diagnose_volume_wait
-from swarmbus.dispatcher.core.control.object_lookup import format_full_task_name, format_node_reference
-from swarmbus.dispatcher.core.orchestrator.dependencies import (
-    describe_unmet_dependencies,
-    list_unmet_dependencies,
-)
+from swarmbus.dispatcher.core.control.object_lookup import format_full_task_name
+from swarmbus.dispatcher.core.orchestrator.dependencies import describe_unmet_dependencies, list_unmet_dependencies
 from swarmbus.dispatcher.core.orchestrator.exit_reason import describe_exit
 from swarmbus.dispatcher.core.orchestrator.global_mode import is_slot_eligible
 from swarmbus.dispatcher.core.orchestrator.lost_nodes import ORPHAN_AFTER_S
@@ -34,10 +30,9 @@ from swarmbus.dispatcher.core.tasks import (
 )
 from swarmbus.dispatcher.core.volume_affinity import is_waiting_for_pinned_node
 from swarmbus.kit.messages.diagnosis import Finding, as_final
-from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.specs import Dependency
-from swarmbus.kit.model.states import Availability, DependencyCondition, NodeState, RestartCondition, TaskState
+from swarmbus.kit.model.states import DependencyCondition, NodeState, RestartCondition, TaskState
 from swarmbus.kit.model.status.health_summary import STEADY_S
 from swarmbus.kit.model.status.legacy_text import get_status_reason
 from swarmbus.kit.model.status.node_status_messages import format_node_state
@@ -141,22 +136,8 @@ def _diagnose_pending_task(view: PlannerView, task: Task, placements: PlacementA
     if not placement.rejections:
         where = "the cluster has no nodes" if task.node_id is None else f"{task.node_id} was removed"
         return _build_task_finding(view, task, f"a node: {where}", since=since, remedy="add nodes to the cluster")
-    remedy = _suggest_node_return(view, placement.unavailable_matches) or placement.rejections[0].remedy
-    found = _build_task_finding(view, task, "a suitable node", since=since, remedy=remedy)
+    found = _build_task_finding(view, task, "a suitable node", since=since, remedy=placement.rejections[0].remedy)
     return replace(found, refusals=placement.rejections, nearest=placement.nearest, is_idle=True)
-
-
-def _suggest_node_return(view: PlannerView, node_ids: Iterable[NodeId]) -> str:
-    """Return how to make one of these nodes available again, preferring one that is running."""
-    nodes = [node for node in map(view.nodes.get, node_ids) if node is not None and not node.status.archived]
-    if not nodes:
-        return ""
-    node = min(nodes, key=lambda each: each.status.state is not NodeState.READY)
-    name = format_node_reference(view, node.id)
-    steps = [] if node.status.state is NodeState.READY else [f"start {name} again"]
-    if node.spec.availability is not Availability.ACTIVE:
-        steps.append(f"run `swarmctl node activate {name}`")
-    return f"{', then '.join(steps)}, or add another suitable node" if steps else ""
 
 
 _RESTART_NODE_REMEDY: Final = "restart the node; remove it only if the node and its data are permanently lost"

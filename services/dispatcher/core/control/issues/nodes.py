@@ -13,7 +13,6 @@ from swarmbus.dispatcher.core.control.backup_stores import iter_backup_stores
 from swarmbus.dispatcher.core.control.diagnosis.rejected_writes import why_write_rejected
 from swarmbus.dispatcher.core.control.issues.context import (
     IssueContext,
-    find_unavailable_node_key,
     format_finding,
     is_node_down,
 )
@@ -81,16 +80,16 @@ def find_node_issues(context: IssueContext, node: Node) -> Iterator[Issue]:
         yield from _find_disk_space_issues(context, node)
 
 
-def find_node_cause(context: IssueContext, node_ids: Iterable[NodeId | None], task_spec: TaskSpec) -> str:
-    """Return the key of the issue that keeps one of these nodes from running a task, or an empty string."""
-    nodes = [node for node_id in node_ids if node_id and (node := context.state.nodes.get(node_id))]
+def find_condition_issue(context: IssueContext, node_ids: Iterable[NodeId | None], task_spec: TaskSpec) -> Issue | None:
+    """Return the issue of a condition that keeps one of these nodes from running a task."""
+    nodes = (node for node_id in node_ids if node_id and (node := context.state.nodes.get(node_id)))
     for node in (each for each in nodes if each.status.state is NodeState.READY):
         condition = find_blocking_condition(node, task_spec)
         if condition is NodeCondition.ENGINE_DOWN:
-            return _build_engine_issue(node).key
+            return _build_engine_issue(node)
         if condition is NodeCondition.DISK_FULL:
-            return min(_find_disk_space_issues(context, node), key=get_issue_rank).key
-    return find_unavailable_node_key(context, (node.id for node in nodes))
+            return min(_find_disk_space_issues(context, node), key=get_issue_rank)
+    return None
 
 
 def _build_engine_issue(node: Node) -> Issue:

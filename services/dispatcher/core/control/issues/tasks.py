@@ -27,9 +27,10 @@ from swarmbus.dispatcher.core.control.issues.context import (
     STARTUP_OVERDUE_S,
     IssueContext,
     build_service_issue,
+    find_unavailable_node_key,
     get_service_issue_key,
 )
-from swarmbus.dispatcher.core.control.issues.nodes import find_node_cause
+from swarmbus.dispatcher.core.control.issues.nodes import find_condition_issue
 from swarmbus.dispatcher.core.control.object_lookup import format_full_task_name
 from swarmbus.dispatcher.core.control.services import compute_service_status
 from swarmbus.dispatcher.core.orchestrator.dependencies import list_unmet_dependencies
@@ -114,12 +115,13 @@ def find_task_issue(context: IssueContext, service: Service) -> Issue | None:
     is_serving = running >= desired and not is_job(service.spec)
     finding = diagnose_task(context.view, task, context.placements, context.now)
     failed = task if task.status.state.terminal else last_failed_predecessor(context.view, task)
+    caused_by, node_remedy = _find_task_cause(context, service, task)
     return replace(
         _build_issue(service, WARN if is_serving else severity, f"{how}: {why}"),
         since=_find_failure_streak_start(context, service, task),
-        remedy=remedy or (finding and finding.remedy) or _suggest_fix(context, service, task),
+        remedy=remedy or node_remedy or (finding and finding.remedy) or _suggest_fix(context, service, task),
         task=failed.id if failed is not None and failed.status.state is not TaskState.REJECTED else "",
-        caused_by=_find_task_cause(context, service, task),
+        caused_by=caused_by,
         is_unavailable=not is_serving,
     )
 
@@ -146,6 +148,8 @@ def _find_failures(context: IssueContext, service: Service) -> Iterator[_Problem
         if why and compute_task_health(task, why, context.now) == BAD:
             if get_status_reason(task.status).code is ReasonCode.VOLUME_IN_USE:
                 why = _describe_wait(context, task)
+            elif task.status.state is TaskState.PENDING and (found := context.placements.of(task)) and found.outage:
+                why = f"{found.outage}, so {why}"
             before = next(iter(errors.values()), "")
             yield _Problem(task, before if before and why.endswith(before) else why, why)
     for task in islice(_find_abandoned_tasks(context, service), INSPECTED_TASKS_MAX):
@@ -285,12 +289,15 @@ def _is_in_slow_crash_loop(context: IssueContext, task: Task) -> bool:
     return relapses >= (2 if len(retained) > 1 else 1)
 
 
-def _find_task_cause(context: IssueContext, service: Service, task: Task) -> str:
-    """Return the key of the issue that would explain why a task isn't running, or an empty string."""
+def _find_task_cause(context: IssueContext, service: Service, task: Task) -> tuple[str, str]:
+    """Return the key of the issue that would explain why a task isn't running, and its remedy if no other one helps."""
     placement = context.placements.of(task) if task.status.state is TaskState.PENDING else None
-    if placement is not None:
-        return find_node_cause(context, placement.unavailable_matches, service.spec.task)
-    return find_node_cause(context, (task.node_id,), service.spec.task) or find_dependency_cause(context, service)
+    nodes = (task.node_id,) if placement is None else placement.unavailable_matches
+    condition = find_condition_issue(context, nodes, service.spec.task)
+    if condition is not None and not (placement and placement.outage):
+        return condition.key, "" if condition.kind == "disk" else condition.remedy
+    key = find_unavailable_node_key(context, nodes)
+    return key or ("" if placement else find_dependency_cause(context, service)), ""
 
 
 def find_dependency_cause(context: IssueContext, service: Service) -> str:
