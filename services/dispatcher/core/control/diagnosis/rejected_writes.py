@@ -13,7 +13,7 @@ from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite
 from swarmbus.kit.messages.diagnosis import Finding
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Node, Service, Task
-from swarmbus.kit.state.tables import Table
+from swarmbus.kit.state.tables import TABLE_OF, Table
 
 _SHORTEN_SPEC_REMEDY = "shorten the labels, environment variables, and hostnames, or move them to configs"
 _REMEDIES: Mapping[Table | None, str] = {
@@ -30,26 +30,18 @@ def why_write_rejected(
 
     For a service, this includes writes to its tasks.
     """
-    about = (
-        f"task {format_full_task_name(view, obj)}"
-        if isinstance(obj, Task)
-        else f"{_get_object_type_name(obj)} {obj.name or obj.id}"
-    )
+    name = format_full_task_name(view, obj) if isinstance(obj, Task) else obj.name or obj.id
     reported: set[str] = set()
     for key, rejection in rejections.items():
         if rejection.message not in reported and (_key_refers_to(view, key, obj) or rejection.id == obj.id):
             reported.add(rejection.message)
             yield Finding(
-                about=about,
+                about=f"{TABLE_OF[type(obj)].value} {name}",
                 state="cannot be written",
                 waits_for=f"the store to accept the change: {rejection.message}",
                 remedy=_REMEDIES.get(rejection.table, "") if rejection.is_too_large else "",
                 needs_user=rejection.is_too_large,
             )
-
-
-def _get_object_type_name(obj: Service | Node) -> str:
-    return "service" if isinstance(obj, Service) else "node"
 
 
 def _key_refers_to(view: PlannerView, key: Key, obj: Service | Task | Node) -> bool:

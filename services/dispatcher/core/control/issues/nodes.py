@@ -41,32 +41,21 @@ LOW_SPACE_FRACTION, LOW_SPACE_BYTES = 0.1, 20 * GIB
 
 
 def find_node_issues(context: IssueContext, node: Node) -> Iterator[Issue]:
-    member = find_raft_member(context.raft, node.id)
+    member, status, about = find_raft_member(context.raft, node.id), node.status, f"node {_node_display_name(node)}"
     if has_duplicate_identity(node):
-        yield _build_node_issue(
-            "node",
-            node,
-            BAD,
-            node.status.since,
-            f"node {_node_display_name(node)}: {node.status.message}",
-            DUPLICATE_NODE_HINT,
-        )
+        yield _build_node_issue("node", node, BAD, status.since, f"{about}: {status.message}", DUPLICATE_NODE_HINT)
     elif is_node_down(node):
-        message = f" ({node.status.message})" if node.status.message else ""
-        remedy = _suggest_down_node_fix(context, node)
-        state = node.status.state.name.lower()
-        yield _build_node_issue(
-            "node", node, BAD, node.status.since, f"node {_node_display_name(node)} is {state}{message}", remedy
-        )
+        text = f"{about} is {status.state.name.lower()}" + (f" ({status.message})" if status.message else "")
+        yield _build_node_issue("node", node, BAD, status.since, text, _suggest_down_node_fix(context, node))
     elif member is not None and member.reachability is Reachability.UNREACHABLE and not expected_by(node):
         # Report an unreachable manager as the same issue as a down node, because Raft detects a dead manager before the
         # node's heartbeat expires.
-        text = f"node {_node_display_name(node)} is unreachable for the other managers"
+        text = f"{about} is unreachable for the other managers"
         remedy = f"check that the node is running, and that the other managers can connect to {member.raft_addr}"
         yield _build_node_issue("node", node, BAD, 0.0, text, remedy)
     elif is_cert_renewal_overdue(node, context.now) and not node.status.archived:
         expires_at = node.certificate.not_after
-        text = f"the certificate of node {_node_display_name(node)} {describe_expiry(expires_at, context.now)}, and the node has not renewed it"
+        text = f"the certificate of {about} {describe_expiry(expires_at, context.now)}, and the node has not renewed it"
         severity = WARN if expires_at > context.now else BAD
         yield _build_node_issue(
             "certificate", node, severity, 0.0, text, "run `supervisor doctor` on that host to find the cause"
