@@ -36,6 +36,7 @@ from swarmbus.dispatcher.core.control.services import compute_service_status
 from swarmbus.dispatcher.core.orchestrator.dependencies import list_unmet_dependencies
 from swarmbus.dispatcher.core.orchestrator.exit_reason import describe_exit, describe_task_location
 from swarmbus.dispatcher.core.orchestrator.global_mode import is_slot_eligible
+from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
 from swarmbus.dispatcher.core.planning.control_loop import get_slot_key
 from swarmbus.dispatcher.core.sessions.routes import find_unrouted_port
 from swarmbus.dispatcher.core.tasks import (
@@ -158,16 +159,21 @@ def _find_failures(context: IssueContext, service: Service) -> Iterator[_Problem
         is_planned = (
             task.status.state is TaskState.COMPLETE and service.spec.task.restart.condition is RestartCondition.NONE
         )
-        yield _Problem(task, cause, f"{cause}; it will not be restarted", WARN if is_planned else BAD)
+        outlook = " in its last run" if get_cron_schedule(service) else "; it will not be restarted"
+        yield _Problem(task, cause, cause + outlook, WARN if is_planned else BAD)
 
 
 def _find_abandoned_tasks(context: IssueContext, service: Service) -> Iterator[Task]:
     """Yield the last task of each slot that the restart policy leaves empty."""
-    view, iteration = context.view, get_job_iteration(service)
+    view = context.view
     policies = (each.task.restart for each in view.get_spec_versions(service.id).values())
     if all(each.condition is RestartCondition.ANY and not each.max_attempts for each in policies):
         return
     for key, slot in view.get_tasks_by_slot(service.id).items():
+        iteration = get_job_iteration(service)
+        if get_cron_schedule(service):  # A failed run counts until a later one has finished.
+            active = {task.job_iteration for task in slot.values() if should_task_run(task)}
+            iteration = max({task.job_iteration for task in slot.values()} - active, default=iteration)
         tasks = [task for task in slot.values() if task.job_iteration == iteration]
         if (
             tasks
