@@ -188,6 +188,15 @@ SERVICE_FAULTS = (
         repair=[fix_application],
     ),
     Fault(
+        "not-listening",
+        f"{ON_MANAGER} --publish {HTTP_PORT} -- "
+        "sh -c 'until test -e {file}; do sleep 1; done; exec {python} {server} {file}'",
+        "nothing is listening",
+        "listen on the target port",
+        inject=[FaultyCluster.send_requests],
+        repair=[fix_application],
+    ),
+    Fault(
         "maintenance",
         f"{ON_MANAGER} --publish {HTTP_PORT},maintenance {WEBSITE}",
         "maintenance",

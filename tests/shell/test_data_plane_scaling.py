@@ -131,7 +131,7 @@ def test_tcp_connection_is_error_when_task_drops_it_or_sends_5xx(
 @local_and_remote
 @http_and_tcp
 @pytest.mark.parametrize("listens", [False, True], ids=["refuses", "drops"])
-def test_error_is_not_gateway_error_when_task_refuses_or_drops_connection(
+def test_error_is_gateway_error_when_task_refuses_connection_but_not_when_it_drops_it(
     plane: SteppedPlane, settings: PortSettings, is_remote: bool, listens: bool
 ) -> None:
     task = plane.add_task("a", listens=listens, is_remote=is_remote)
@@ -140,7 +140,7 @@ def test_error_is_not_gateway_error_when_task_refuses_or_drops_connection(
     for _ in range(5):  # The later clients find the task ejected.
         plane.receive(plane.send(), step_s=0.01)
     responses = take_row(plane).responses
-    assert (responses.errors, responses.gateway_errors) == (5, 0)
+    assert (responses.errors, responses.gateway_errors) == (5, 0 if listens else 5)
 
 
 def test_response_timeout_is_not_gateway_error(plane: SteppedPlane) -> None:

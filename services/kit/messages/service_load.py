@@ -36,7 +36,7 @@ class ResponseCounts(Value, frozen=True, kw_only=True, array_like=True):
     latencies: dict[Annotated[int, Meta(ge=0, lt=BUCKETS)], Count] = {}
     """The time to the response head: the count in each nonempty bucket of ``kit/model/status/latency.py``."""
     gateway_errors: Count = 0
-    """The part of ``errors`` that no task produced or caused. Gateways of earlier releases report 0."""
+    """The part of ``errors`` for which no task accepted the connection. Gateways of earlier releases report 0."""
 
 
 class CanaryCounts(Value, frozen=True, kw_only=True, array_like=True):

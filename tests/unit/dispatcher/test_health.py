@@ -205,3 +205,11 @@ def test_maintenance_mode_is_the_only_issue_of_its_error_responses() -> None:
     report_gateway_errors(website)
     issue = agreed_issue(website.swarm, traffic=website.traffic)
     assert (issue.severity, "maintenance" in issue.text) == ("warn", True)
+
+
+def test_port_that_no_task_listens_on_is_the_only_issue_of_its_error_responses() -> None:
+    website = Website(PORT)
+    report_gateway_errors(website)
+    problem = PortProblem(service_id=website.swarm.service().id, port="8080/tcp", cause="nothing is listening")
+    issue = agreed_issue(website.swarm, traffic=website.traffic, gateways={NodeId("n1"): (problem,)})
+    assert (issue.kind, issue.severity) == ("port", "bad")

@@ -414,3 +414,39 @@ def test_why_command_omits_failed_task_when_older_task_serves_its_slot() -> None
     swarm.advance_time(30)
     assert [task.spec_version for task in swarm.running()] == [1]
     assert why(PendingState(swarm.state), "web", swarm.now).findings == ()
+
+
+def test_failed_scheduled_job_is_reported_until_later_run_succeeds() -> None:
+    def end_run(state: TaskState, error: str = "") -> None:
+        (task,) = swarm.tasks(where=lambda each: each.status.state is TaskState.RUNNING)
+        swarm.end_task(task, state, error=error)
+        swarm.settle()
+
+    swarm = Swarm(1)
+    swarm.create_service(mode=ReplicatedJob(schedule=CronSchedule(cron="* * * * *")), restart=NEVER)
+    swarm.advance_time(60)
+    for _ in range(5):
+        end_run(TaskState.FAILED, CRASH)
+        between_runs = only_issue(swarm)
+        swarm.advance_time(60)
+        during_run = only_issue(swarm)
+        assert between_runs.text == during_run.text == "service web fails: exit code 1 in its last run"
+        assert between_runs.task == during_run.task != ""
+    end_run(TaskState.COMPLETE)
+    assert issues(swarm) == ()
+    swarm.advance_time(60)
+    assert issues(swarm) == ()
+
+
+def test_full_disk_is_root_cause_of_update_that_paused_on_its_node() -> None:
+    swarm = docker_swarm(1)
+    swarm.create_service()
+    swarm.settle()
+    swarm.set_image("web", "v2")
+    swarm.settle()
+    swarm.end_task(swarm.running()[0], TaskState.FAILED, error="no space left on device")
+    swarm.advance_time(30)
+    assert not only_issue(swarm).caused_by
+    describe(swarm, "n1", NodeCondition.DISK_FULL)
+    disk, update = why(PendingState(swarm.state), "web", swarm.now).issues
+    assert (disk.kind, update.kind, update.caused_by) == ("disk", "update", disk.key)

@@ -33,7 +33,7 @@ class ServerErrors(Struct, frozen=True, kw_only=True):
     responses: int
     errors: int
     gateway_errors: int = 0
-    """The part of ``errors`` that no task produced or caused, such as requests for which there was no task."""
+    """The part of ``errors`` for which no task accepted the connection."""
     since: float
 
     @property

@@ -41,7 +41,7 @@ class TrafficSample(NamedTuple):
     stable: list[int] = []
     canary: list[int] = []
     gateway_errors: int = 0
-    """How many of the errors in ``responses`` no task produced or caused."""
+    """The number of errors in ``responses`` for which no task accepted the connection."""
 
 
 class OutcomeCounts:

@@ -202,7 +202,7 @@ class BackendDialer(ABC):
         if self._via_namespace:
             self._fall_back_from_overlay(is_lost=True)
         else:
-            self._on_attempt_failed(timed_out=True, reached_task=target.local)
+            self._on_attempt_failed(timed_out=True)
 
     def _connect(self, target: BackendTarget) -> None:
         if target.forwarded_port and not self.published.settings.transparent:
@@ -258,7 +258,7 @@ class BackendDialer(ABC):
         self._on_peer_gateway_event(0)
 
     def on_gateway_unreachable(self, *, timed_out: bool) -> None:
-        self._on_attempt_failed(timed_out=timed_out, reached_task=False)
+        self._on_attempt_failed(timed_out=timed_out)
 
     def _on_peer_gateway_event(self, events: int) -> None:
         """Send the preface, which identifies the task, to the remote gateway, and read whether it accepts."""
@@ -292,7 +292,7 @@ class BackendDialer(ABC):
         closed it for being idle.
         """
         if tls.uses == 1:
-            self._on_attempt_failed(timed_out=False, reached_task=False)
+            self._on_attempt_failed(timed_out=False)
             return
         self._connections.cancel_connect_timeout(self)
         self._connections.loop.close_later(tls)
@@ -330,9 +330,9 @@ class BackendDialer(ABC):
             self._close_upstream()
             self._start_connect_attempt(target)
 
-    def _on_attempt_failed(self, *, timed_out: bool, reached_task: bool = True) -> None:
-        """Try another task. ``reached_task`` is false if the task's node didn't respond."""
-        self._meter.reached_task = reached_task
+    def _on_attempt_failed(self, *, timed_out: bool) -> None:
+        """Try another task."""
+        self._meter.reached_task = False
         target = self._target
         assert target is not None, "an attempt has a task"
         self._release_attempt()

@@ -29,11 +29,12 @@ from swarmbus.dispatcher.core.control.issues.context import (
     get_node_issue_key,
     get_service_issue_key,
 )
+from swarmbus.dispatcher.core.control.issues.nodes import find_condition_issue
 from swarmbus.dispatcher.core.control.issues.tasks import find_dependency_cause, find_task_issue
 from swarmbus.dispatcher.core.control.issues.volumes import find_backup_issues, find_volume_issues, find_volume_node_key
 from swarmbus.kit.messages.diagnosis import Finding
 from swarmbus.kit.messages.issues import Issue
-from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.networking.ingress import get_effective_ports
 from swarmbus.kit.model.networking.port_policies import parse_forward_auth
 from swarmbus.kit.model.objects import Service
@@ -45,7 +46,7 @@ from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 from swarmbus.kit.model.workloads.scaling import get_desired_replicas
 from swarmbus.kit.model.workloads.system_tasks import Backup, BackupStore, classify_system_task
 
-_STOPPED = frozenset({UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED, UpdateState.ROLLBACK_COMPLETED})
+_PAUSED = frozenset({UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED})
 
 
 def find_service_issues(context: IssueContext, service: Service) -> Iterator[Issue]:
@@ -89,12 +90,14 @@ def _find_update_issues(context: IssueContext, service: Service) -> Iterator[Iss
     about, update = f"service {service.name}", service.update_status
     for finding in diagnose_update(service, about, context.placements):
         assert update is not None, "an update finding implies an update status"
-        if finding.is_idle or update.state in _STOPPED:
+        if finding.is_idle or update.state in {*_PAUSED, UpdateState.ROLLBACK_COMPLETED}:
             issue = build_service_issue("update", service, WARN, finding)
-            yield replace(issue, text=f"{about}: {format_update_message(update)}")
+            failed = context.state.tasks.get(TaskId(finding.failed_task)) if update.state in _PAUSED else None
+            cause = failed and find_condition_issue(context, (failed.node_id,), service.spec.task)
+            yield replace(issue, text=f"{about}: {format_update_message(update)}", caused_by=cause.key if cause else "")
     for name, finding in find_canary_problems(context.view, service, context.canaries, context.now):
         yield build_service_issue("update", service, WARN, finding, name)
-    if update is None or update.state not in {UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED}:
+    if update is None or update.state not in _PAUSED:
         for finding in diagnose_mixed_images(context.view, service, about):
             yield build_service_issue("update", service, WARN, finding, "images")
 
@@ -102,10 +105,13 @@ def _find_update_issues(context: IssueContext, service: Service) -> Iterator[Iss
 def _find_traffic_issues(context: IssueContext, service: Service, *, is_explained: bool) -> Iterator[Issue]:
     """Yield the issues that clients notice. With ``is_explained``, missing tasks account for the gateway's errors."""
     cause = get_service_issue_key(service)
+    found = None if context.traffic is None else context.traffic.find_server_errors(service, context.now)
+    is_failing_in_gateway = found is not None and found.is_from_gateway
     for finding in diagnose_published_ports(context.view, service, context.gateways):
         closed = _list_nodes_with_closed_port(context, service, finding.port)
         is_unreachable = bool(closed) and closed >= _list_serving_nodes(context, service, finding.port)
-        issue = build_service_issue("port", service, BAD if is_unreachable else WARN, finding, finding.port)
+        is_explained, severity = True, BAD if is_unreachable or is_failing_in_gateway else WARN
+        issue = build_service_issue("port", service, severity, finding, finding.port)
         if closed:
             remedy = "make the port available on that node, or publish another one"
             yield replace(issue, remedy=remedy, is_unavailable=is_unreachable)
@@ -117,7 +123,6 @@ def _find_traffic_issues(context: IssueContext, service: Service, *, is_explaine
         yield build_service_issue(
             "port", service, WARN if is_planned else BAD, finding, "maintenance" if is_planned else "login"
         )
-    found = None if context.traffic is None else context.traffic.find_server_errors(service, context.now)
     is_turned_off = isinstance(service.spec.mode, Replicated) and get_desired_replicas(service) == 0
     if found is not None and not is_turned_off and not (found.is_from_gateway and is_explained):
         finding = diagnose_responses(service, found)
