@@ -21,7 +21,7 @@ from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.canary import describe_canary_step, is_waiting_for_promotion
 from swarmbus.kit.model.workloads.scaling import get_canary_status, get_desired_replicas, is_asleep
-from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, is_task_up_to_date
+from swarmbus.kit.model.workloads.spec_equivalence import is_same_code, is_task_up_to_date
 from swarmbus.kit.state.transaction import Action
 
 
@@ -260,7 +260,7 @@ class Convergence:
     def _describe_replaced_canary(self) -> str:
         """Return a failure if the service has another version than its canary had. A rollback has its own result."""
         update = self._service.update_status
-        if self.canary_spec is None or is_same_work(self.canary_spec, self._service.spec):
+        if self.canary_spec is None or is_same_code(self.canary_spec, self._service.spec):
             return ""
         if update is not None and update.state in {UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_COMPLETED}:
             return ""

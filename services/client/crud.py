@@ -50,11 +50,11 @@ class Kind(Struct, Generic[ObjectT, ReplyT], frozen=True):
         self,
         ref: str,
         method: Call[OrderT, ReplyT],
-        order: Callable[[ObjectT], OrderT],
+        order: Callable[[ObjectT], OrderT | None],
         *,
         conflicts_max: int = CONFLICTS_MAX,
     ) -> ObjectT:
-        """Read an object, build the write request by calling ``order`` with it, and send the request.
+        """Read an object, build the write request by calling ``order`` with it, and send the request, if any.
 
         Retries after a concurrent write. Raises Conflict if every attempt conflicts.
         """
@@ -62,7 +62,8 @@ class Kind(Struct, Generic[ObjectT, ReplyT], frozen=True):
         while True:
             obj = await self.get(ref, retry_budget=retry_budget)
             try:
-                return await self.put(obj.id, method, order(obj), retry_budget=retry_budget)
+                request = order(obj)
+                return obj if request is None else await self.put(obj.id, method, request, retry_budget=retry_budget)
             except Conflict:
                 conflicts_max -= 1
                 if conflicts_max <= 0 or retry_budget.is_over:

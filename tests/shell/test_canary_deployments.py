@@ -133,7 +133,7 @@ async def test_wait_fails_when_service_is_scaled_during_rollback_of_canary(swarm
             swarm.scale("web", 3)
 
     start_canary(swarm, LONG)
-    with pytest.raises(FailedPrecondition, match="another update replaced the canary"):
+    with pytest.raises(FailedPrecondition, match="rolled back"):
         await client.services.wait("web", on_progress=abort_and_scale)
 
 

@@ -77,7 +77,8 @@ async def fill(swarm: DispatcherHarness, context: Context) -> None:
     await context.client.resources.create(lamp)
     reference = SecretReference(secret_id=secret.id, secret_name="key", target=FileTarget(name="key"))
     task = TaskSpec(driver="fake", container=ContainerSpec(image="v1", secrets=(reference,)))
-    await services.create(a_service_spec("web", replicas=2, task=task))
+    await services.create(a_service_spec("web", replicas=1, task=task))
+    await services.scale("web", 2)  # The previous spec retains the first version of the secret.
     await secrets.rotate("key", b"hush hush")
     spec = NodeSpec(annotations=Annotations(labels={"disk": "ssd"}))
     swarm.write(create(Node(id=NodeId("old"), spec=spec, description=NodeDescription(hostname="alpha"))))

@@ -12,6 +12,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from swarmbus.cli.formatting.output import CommandOutput
 from swarmbus.cli.framework.command_context import Context
@@ -26,7 +27,9 @@ from swarmbus.kit.model.specs import (
     SecretReference,
     SecretSpec,
     TaskSpec,
+    UpdateConfig,
 )
+from swarmbus.kit.model.states import UpdateState
 from tests.support.convergence import a_service_spec
 from tests.support.dispatching import DispatcherHarness, house, wait_for_leader
 from tests.support.users import FakeGateway, client_through
@@ -102,6 +105,31 @@ def test_secret_inspect_shows_which_version_each_service_uses(tmp_path: Path) ->
             return out.getvalue()
 
     assert asyncio.run(scenario()).splitlines()[-1] == "Used by:  web, version 2"
+
+
+def test_secret_rotate_names_paused_service_and_scaling_leaves_it_paused(tmp_path: Path) -> None:
+    subcommands = {command.name: command.run for command in SecretOrConfigCommands("secret").build_commands()}
+    (tmp_path / "new").write_text("two")
+
+    async def scenario() -> str:
+        async with cli_context(tmp_path) as (_, context, out):
+            services = context.client.services
+            made = await context.client.secrets.create(SecretSpec(annotations=Annotations(name="key"), data=b"one"))
+            reference = SecretReference(secret_id=made.id, secret_name="key", target=FileTarget(name="f"))
+            task = TaskSpec(driver="fake", container=ContainerSpec(secrets=(reference,)))
+            for name in ("api", "web"):
+                await services.create(a_service_spec(name, replicas=1, task=task))
+            update = UpdateConfig(monitor_s=1000)
+            await services.update("web", lambda spec: replace(spec, task=replace(task, force_update=1), update=update))
+            await services.pause("web")
+            await subcommands["rotate"](context, flags(ref="key", file=str(tmp_path / "new")))  # type: ignore[arg-type]
+            for replicas in (1, 2):
+                assert (await services.scale("web", replicas)).update_status.state is UpdateState.PAUSED
+            return out.getvalue()
+
+    output = asyncio.run(scenario())
+    assert "services being updated: api\n" in output
+    assert "running tasks of service web keep the old version until its paused update is resumed" in output
 
 
 def test_config_update_through_client_rejects_data_change(tmp_path: Path) -> None:

@@ -2,8 +2,13 @@
 
 A rotation succeeds or fails as a whole. It fails if a service's update fails and the new version was the only change in
 that update. The previous version then becomes current again, and all other services that switched are rolled back too.
-
 The failed version's content is marked as rejected, so that the next stack deployment doesn't reintroduce it.
+
+Invariants:
+
+- A rotation never changes the state, the canary step, or the rollback target's code of an update that is in progress.
+- A config is part of a service's version, so a rollback restores it. A secret isn't: its rotation leaves the previous
+  spec in place, and only the failure of that rotation restores the old version.
 """
 
 from __future__ import annotations
@@ -14,21 +19,23 @@ from typing import Generic, TypeVar, cast
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.canary.transitions import apply_canary_rules
+from swarmbus.dispatcher.core.canary.transitions import STARTING, stop_abandoned_canary_tasks, with_canary_status
 from swarmbus.dispatcher.core.permissions.protection import may_revert_rotation
-from swarmbus.dispatcher.core.specs import build_spec_version, get_unstored_spec_version, next_spec_version
+from swarmbus.dispatcher.core.specs import list_unstored_templates, next_spec_version, with_rollback_target
 from swarmbus.dispatcher.core.tasks import is_job
 from swarmbus.kit.errors import Problem
 from swarmbus.kit.model.ids import ConfigId, SecretId
 from swarmbus.kit.model.objects import Config, Object, Secret, Service, SpecVersion, UpdateStatus, Volume
 from swarmbus.kit.model.security.secret_fingerprints import with_rejected_fingerprint
 from swarmbus.kit.model.specs import ConfigSpec, SecretSpec, ServiceSpec
-from swarmbus.kit.model.states import UpdateState
+from swarmbus.kit.model.states import FailureAction, UpdateState
 from swarmbus.kit.model.status.legacy_text import with_update_reason
 from swarmbus.kit.model.status.reasons import ReasonCode, UpdateReason
 from swarmbus.kit.model.validation.validate import validate_config_spec, validate_secret_spec
+from swarmbus.kit.model.workloads.canary import can_abort_update
 from swarmbus.kit.model.workloads.scaling import get_canary_status
-from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
+from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, with_secret_versions_of
+from swarmbus.kit.state.transaction_checks import is_being_updated
 from swarmbus.kit.state.view import StoreView
 
 PayloadT = TypeVar("PayloadT", Secret, Config)
@@ -80,14 +87,58 @@ def replace_volume_secret(volume: Volume, old: set[str], new: SecretId) -> Volum
     return replace(volume, spec=replace(volume.spec, secrets=secrets))
 
 
+def is_rotating_secrets(service: Service) -> bool:
+    """Return whether a service's update only rotates secrets. Its previous spec is then from an earlier update.
+
+    The update pauses on failure, so that a leader of an earlier release doesn't roll back to that spec.
+    """
+    status = service.update_status
+    return status is not None and (status.state, status.on_failure) == (UpdateState.UPDATING, FailureAction.PAUSE)
+
+
+def has_own_update(service: Service) -> bool:
+    """Return whether a rotation must join a service's update or rollback, instead of starting an update."""
+    status = service.update_status
+    if status is None or not is_being_updated(service):
+        return False
+    return status.state is not UpdateState.UPDATING or can_abort_update(service)
+
+
+def join_update(view: StoreView, service: Service, spec: ServiceSpec, previous: ServiceSpec | None) -> Service:
+    """Return a service whose update continues with rotated specs. A canary's step starts again, with new tasks."""
+    service = service if previous is None else with_rollback_target(view, service, previous)
+    if spec == service.spec:
+        return service
+    fresh, canary = (
+        replace(service, spec=spec, spec_version=next_spec_version(view, service)),
+        get_canary_status(service),
+    )
+    if canary is None:
+        return fresh
+    return with_canary_status(fresh, replace(canary, version=fresh.spec_version, percent=0.0, started_at=0.0), STARTING)
+
+
+def find_spec_before_rotation(view: StoreView, service: Service) -> ServiceSpec | None:
+    """Return the spec without the secret versions that the service's update introduces, if that is all it does."""
+    spec, status = service.spec, service.update_status
+    if status is None or not is_rotating_secrets(service):
+        return None
+    for new in sorted(view.secrets.values(), key=lambda each: -each.number):
+        if new.id in SECRETS.used_by(spec) and new.meta.created_at >= status.started_at:
+            earlier = (each for each in view.secrets.values() if each.superseded_by == new.id)
+            old = next((each for each in earlier if each.number < new.number), new)
+            spec = SECRETS.replace_version_references(spec, {new.id}, old.id)
+    return None if spec == service.spec else spec
+
+
 def rotation_rollback_writes(view: StoreView, failed: Service, now: float) -> tuple[Object, ...]:
-    """Return the writes that undo a rotation when a service rolls back to its previous spec.
+    """Return the writes that undo a rotation when a service's update fails.
 
     There are none if the spec had other changes as well, because the cause of the failure is then unknown.
     """
-    return tuple(_build_rollback_writes(view, SECRETS, failed, now)) or tuple(
-        _build_rollback_writes(view, CONFIGS, failed, now)
-    )
+    if before := find_spec_before_rotation(view, failed):
+        return tuple(_build_rollback_writes(view, SECRETS, replace(failed, previous_spec=before), now))
+    return tuple(_build_rollback_writes(view, CONFIGS, failed, now))
 
 
 def _build_rollback_writes(
@@ -109,14 +160,12 @@ def _find_rotation(
     template = view.spec(failed.id, failed.spec_version)
     if before is None or template is None:
         return None
-    for used in sorted(kind.used_by(failed.spec) - kind.used_by(before)):
-        new = payloads.get(used)
-        earlier = (payloads[each] for each in sorted(kind.used_by(before)) if each in payloads)
-        old = next((each for each in earlier if new is not None and each.name.lower() == new.name.lower()), None)
-        if new is None or old is None or new.superseded_by is not None or new.number < old.number:
+    for new in filter(None, map(payloads.get, sorted(kind.used_by(failed.spec) - kind.used_by(before)))):
+        earlier = filter(None, map(payloads.get, sorted(kind.used_by(before))))
+        old = next((each for each in earlier if each.name.lower() == new.name.lower()), None)
+        if old is None or new.superseded_by is not None or new.number < old.number:
             continue
-        # Check that the update was a secret or config rotation. A rotation writes the new version and the task template
-        # in one transaction, and changes nothing else in the template.
+        # A rotation writes the new version and the task template in one transaction, and changes nothing else.
         is_same_transaction = template.meta.created_at == new.meta.created_at
         if is_same_transaction and kind.replace_version_references(failed.spec, {new.id}, old.id).task == before.task:
             return new, old
@@ -149,35 +198,26 @@ def _revert_version(
     reason = UpdateReason(code=ReasonCode.ROTATION_FAILED, detail=detail)
     for service in view.services.values():
         if service.id != failed.id and new.id in kind.used_by(service.spec):
-            yield from _service_rollback_writes(
-                view, service, kind.replace_version_references(service.spec, {new.id}, old.id), reason, now
-            )
+            spec = kind.replace_version_references(service.spec, {new.id}, old.id)
+            yield from _service_rollback_writes(view, service, spec, reason, now)
 
 
 def _service_rollback_writes(
     view: StoreView, service: Service, spec: ServiceSpec, reason: UpdateReason, now: float
 ) -> Iterable[Object]:
-    """Return the writes that roll a service back to this spec. Tasks with that spec may still be running."""
-    before = service.previous_spec
-    if get_canary_status(service) is not None and before is not None and not is_same_work(before, spec):
-        # The spec has other changes that haven't passed their canary steps, and a rollback would release them.
-        updating = UpdateStatus(started_at=now)
-        changed = replace(service, spec=spec, spec_version=next_spec_version(view, service), update_status=updating)
-        restarted = apply_canary_rules(service, changed)
-        return restarted, build_spec_version(restarted)
-    is_previous = before is not None and (before.task, before.endpoint, before.annotations) == (
-        spec.task,
-        spec.endpoint,
-        spec.annotations,
-    )
+    """Return the writes that move a service to this spec, which has the restored version of a secret or config."""
+    previous = service.previous_spec and with_secret_versions_of(service.previous_spec, spec)
+    is_only_change = previous is not None and is_same_work(previous, spec)
+    if has_own_update(service) and not (is_only_change and can_abort_update(service)):
+        fresh = join_update(view, service, spec, previous)
+    else:
+        fresh = undo_rotation(view, service, spec, reason, now)
+        fresh = replace(fresh, previous_spec=None, previous_spec_version=0) if is_only_change else fresh
+    return fresh, *list_unstored_templates(view, fresh), *stop_abandoned_canary_tasks(view, service, fresh)
+
+
+def undo_rotation(view: StoreView, service: Service, spec: ServiceSpec, reason: UpdateReason, now: float) -> Service:
+    """Return a service that is being rolled back to the spec that it had before a rotation."""
     status = with_update_reason(UpdateStatus(state=UpdateState.ROLLBACK_STARTED, started_at=now), reason)
-    fresh = replace(
-        service,
-        spec=spec,
-        spec_version=service.previous_spec_version if is_previous else next_spec_version(view, service),
-        previous_spec=None,
-        previous_spec_version=0,
-        update_status=service.update_status if is_job(spec) else status,
-    )
-    template = get_unstored_spec_version(view, fresh)
-    return (fresh,) if template is None else (fresh, template)
+    fresh = replace(service, spec=spec, spec_version=next_spec_version(view, service))
+    return fresh if is_job(spec) else replace(fresh, update_status=status)

@@ -13,6 +13,8 @@ from swarmbus.kit.model.objects import Service, SpecVersion
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, ServiceSpec
 from swarmbus.kit.model.states import FailureAction, UpdateState
 from swarmbus.kit.model.validation.validate import find_service_errors
+from swarmbus.kit.model.workloads.canary import is_update_held
+from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.service_size import is_same_except_size, is_same_size, with_size_of
 from swarmbus.kit.model.workloads.spec_equivalence import endpoint_of_tasks
 from swarmbus.kit.state.view import StoreView
@@ -30,9 +32,13 @@ def build_spec_version(service: Service) -> SpecVersion:
     )
 
 
-def get_unstored_spec_version(view: StoreView, service: Service) -> SpecVersion | None:
-    """Return the template to store for the service's current version, or None if it is already stored."""
-    return build_spec_version(service) if view.spec(service.id, service.spec_version) is None else None
+def list_unstored_templates(view: StoreView, service: Service) -> list[SpecVersion]:
+    """Return the missing templates of a service's spec and, if restarted tasks can use it, of its previous spec."""
+    versions = {service.spec_version: service.spec}
+    if service.previous_spec is not None and is_update_held(service):
+        versions.setdefault(service.previous_spec_version, service.previous_spec)
+    missing = (number for number in versions if view.spec(service.id, number) is None)
+    return [build_spec_version(replace(service, spec=versions[number], spec_version=number)) for number in missing]
 
 
 def needs_new_version(old: ServiceSpec, new: ServiceSpec) -> bool:
@@ -66,13 +72,22 @@ def next_spec_version(view: StoreView, service: Service) -> int:
     return max(service.spec_version, service.previous_spec_version, *stored, 0) + 1
 
 
+def with_rollback_target(view: StoreView, service: Service, target: ServiceSpec) -> Service:
+    """Return the service with a changed previous spec, which needs a version number of its own."""
+    if target == service.previous_spec:
+        return service
+    return replace(service, previous_spec=target, previous_spec_version=next_spec_version(view, service))
+
+
 def roll_back_service(service: Service, *, keep_previous: bool, now: float = 0.0) -> Service:
     """Return the service with its previous spec.
 
-    With ``keep_previous``, as in a manual rollback, the two specs are swapped. Otherwise, as in an automatic rollback,
-    the failed spec is dropped. An autoscaled service keeps its number of replicas; ``now`` dates any change to it.
+    With ``keep_previous``, as in a manual rollback, the two specs are swapped. Otherwise, the failed or aborted spec is
+    dropped. A canary version is always dropped, because a second rollback would release it without a promotion. An
+    autoscaled service keeps its number of replicas; ``now`` dates any change to it.
     """
     assert service.previous_spec is not None
+    keep_previous = keep_previous and get_canary_status(service) is None
     restored = replace(
         service,
         spec=service.previous_spec,
@@ -108,14 +123,11 @@ def _resize_rollback_target(previous: ServiceSpec, old: ServiceSpec, new: Servic
 def preserve_rollback_target(old: Service, new: Service) -> Service:
     """Return a service that was changed during an update, with its original rollback target preserved.
 
-    Scaling the service or rotating its secret doesn't show that the update works, so a rollback must still return to
-    the spec from before the update.
+    Changing the service's settings doesn't show that the update works, so a rollback must still return to the spec from
+    before the update. If the service is scaled, the rollback target gets the new size too.
 
     If a rollback is in progress, a failure pauses it instead of rolling back again, because the spec that it replaces
     either failed or was rejected by the user.
-
-    If the service is scaled, the rollback target gets the new size too. A rotation never changes the rollback target,
-    because a rotation isn't checked against quotas and so must not change what a rollback reserves.
     """
     assert old.update_status is not None
     assert new.update_status is not None

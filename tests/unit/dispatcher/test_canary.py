@@ -9,15 +9,17 @@ from swarmbus.dispatcher.core.control.secrets_configs import create_secret_or_co
 from swarmbus.dispatcher.core.control.services import compute_service_status, update_service
 from swarmbus.dispatcher.core.orchestrator.rebalance import find_best_task_moves
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
-from swarmbus.dispatcher.core.secret_rotation import SECRETS
+from swarmbus.dispatcher.core.secret_rotation import CONFIGS, SECRETS
 from swarmbus.dispatcher.core.tasks import CANARY_ENDED_REASON, is_task_active
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.messages.control import build_spec_update
-from swarmbus.kit.model.ids import NodeId, SecretId
+from swarmbus.kit.model.ids import ConfigId, NodeId, SecretId
 from swarmbus.kit.model.languages.scaling_syntax import parse_canary_steps
 from swarmbus.kit.model.scaling_specs import Autoscale, ScaleStatus, ScaleTarget
 from swarmbus.kit.model.specs import (
     Annotations,
+    ConfigReference,
+    ConfigSpec,
     ContainerSpec,
     EndpointSpec,
     FileTarget,
@@ -519,15 +521,14 @@ def rotate_secret(swarm: CanarySwarm, new_id: str) -> None:
     swarm.settle()
 
 
-def test_secret_rotation_restarts_canary_and_retains_secret_of_stable_version() -> None:
+def test_secret_rotation_restarts_canary_step_and_retains_secret_of_stable_version() -> None:
     swarm = start_release_with_secret()
     stable = swarm.list_running("v1")
     swarm.run_traffic(12)
     rotate_secret(swarm, "key2")
-    assert (swarm.canary.step, swarm.list_running_images()) == (0, [*STABLE, "v2"])
+    assert (swarm.canary.step, swarm.list_running_images()) == (1, [*STABLE, "v2", "v2"])
     assert "key1" in swarm.state.secrets
-    request(swarm, abort=True)
-    assert swarm.running() == stable
+    assert swarm.list_running("v1") == stable
 
 
 def test_rotation_that_fails_in_other_service_does_not_promote_canary() -> None:
@@ -538,18 +539,23 @@ def test_rotation_that_fails_in_other_service_does_not_promote_canary() -> None:
     assert (swarm.canary.step, swarm.list_running_images()) == (0, [*STABLE, "v2"])
 
 
-def test_failed_canary_of_rotation_restores_previous_secret() -> None:
+def test_failed_canary_of_rotation_restores_previous_config() -> None:
     swarm = start_release_with_secret()
+    config = ConfigSpec(annotations=Annotations(name="file"), data=b"1")
+    swarm.write(*create_secret_or_config(swarm.state, CONFIGS, config, "", "file1").ops)
+    spec = swarm.service().spec
+    reference = ConfigReference(config_id=ConfigId("file1"), config_name="file", target=FileTarget(name="file"))
+    change_spec(
+        swarm, replace(spec, task=replace(spec.task, container=replace(spec.task.container, configs=(reference,))))
+    )
     request(swarm, promote=True, promote_fully=True)
     swarm.advance_time(30)
-    rotate_secret(swarm, "key2")
+    swarm.write(*rotate_secret_or_config(swarm.state, CONFIGS, "file", b"2", "", "file2", swarm.now)[0].ops)
+    swarm.settle()
     assert swarm.canary.percent == 5
     break_canary(swarm, 1)
     swarm.run_traffic(10)
-    assert swarm.state.secrets[SecretId("key1")].superseded_by is None
-
-
-# -- leaders and reports
+    assert swarm.state.configs[ConfigId("file1")].superseded_by is None
 
 
 def test_new_leader_restarts_timer_of_canary_step() -> None:

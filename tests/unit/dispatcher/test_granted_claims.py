@@ -113,7 +113,9 @@ def test_failed_service_reverts_rotation_only_if_its_operators_could_rotate(user
     state = build_state(build_account(ADMIN), build_account(user), key("v1"), *readers)
     request = secrets_configs.RotateSecretRequest(secret_id="v1", data=b"new")
     run_async(Manager(state).send(ADMIN, secrets_configs.ROTATE_SECRET, request))
-    assert bool(rotation_rollback_writes(state, state.services[failed], 2.0)) is is_reverted
+    rotated = state.services[failed]
+    status = replace(rotated.update_status, started_at=rotated.meta.updated_at)  # This store has a clock of its own.
+    assert bool(rotation_rollback_writes(state, replace(rotated, update_status=status), 2.0)) is is_reverted
 
 
 @pytest.mark.parametrize(("name", "is_denied"), [("site_panel", False), ("shop_panel", True)])

@@ -364,17 +364,16 @@ def test_secret_rotation_updates_services_and_eventually_deletes_old_version() -
     swarm.settle()
     created, users = rotate(swarm)
     assert (created.number, users) == (2, ("web",))
-    swarm.advance_time(100)
+    swarm.settle()
     assert secrets_of(swarm) == {"two"}
+    assert [each.number for each in list_versions(swarm.state, SECRETS, created)] == [2, 1], (
+        "the version needed for a rollback must be retained"
+    )
+    swarm.advance_time(100)
     assert len(swarm.running()) == 3
     status = swarm.service().update_status
     assert status is not None
     assert status.state is UpdateState.COMPLETED
-    assert [each.number for each in list_versions(swarm.state, SECRETS, created)] == [2, 1], (
-        "the version needed for a rollback must be retained"
-    )
-    swarm.set_image("web", "v2")
-    swarm.advance_time(100)
     assert [each.number for each in list_versions(swarm.state, SECRETS, created)] == [2]
 
 

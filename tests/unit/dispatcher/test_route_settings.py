@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from swarmbus.dispatcher.core.sessions.routes import RouteTableBuilder, filter_table_for_node
-from swarmbus.dispatcher.core.specs import get_unstored_spec_version, needs_new_version
+from swarmbus.dispatcher.core.specs import list_unstored_templates, needs_new_version
 from swarmbus.kit.messages.routes import Route
 from swarmbus.kit.model.cluster_specs import ClusterIngressConfig, ClusterSpec
 from swarmbus.kit.model.ids import ClusterId, NodeId, SecretId, ServiceId, TaskId
@@ -41,7 +41,7 @@ class Harness:
         service = Service(
             id=ServiceId("s"), spec=spec, spec_version=1, endpoint=Endpoint(spec=spec.endpoint, ports=ports)
         )
-        template = get_unstored_spec_version(self.state, service)
+        template = next(iter(list_unstored_templates(self.state, service)), None)
         assert template is not None
         nodes = [with_labels(a_node("n1"), power="3", edge="yes"), with_labels(a_node("n2"), power="much")]
         self.write(

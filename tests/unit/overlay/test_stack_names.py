@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from swarmbus.dispatcher.core.sessions.overlay_table import OverlayTableBuilder
-from swarmbus.dispatcher.core.specs import get_unstored_spec_version
+from swarmbus.dispatcher.core.specs import build_spec_version
 from swarmbus.kit.messages import dns
 from swarmbus.kit.messages.overlay import JoinNetworks
 from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId
@@ -68,7 +68,7 @@ class Cluster:
             status=TaskStatus(state=TaskState.RUNNING),
             networks=tuple(NetworkAddresses(network_id=NetworkId(k), addresses=(v,)) for k, v in addresses.items()),
         )
-        self._ops += map(create, (service, get_unstored_spec_version(StoreState(), service), task))
+        self._ops += map(create, (service, build_spec_version(service), task))
         self._services |= dict.fromkeys(addresses.values(), name)
 
     def resolve(self, client: str, name: str) -> set[str]:

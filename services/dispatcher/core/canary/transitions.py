@@ -24,6 +24,7 @@ from swarmbus.kit.model.workloads.canary import (
     can_abort_update,
     describe_canary_step,
     find_canary_versions,
+    is_update_held,
 )
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
@@ -63,7 +64,7 @@ def apply_canary_rules(old: Service, new: Service) -> Service:
 
 def _should_start_canary(old: Service, new: Service) -> bool:
     """Return whether an update has canary steps, changes the tasks, and has stable tasks to compare with."""
-    is_rolling_out = old.update_status is not None and old.update_status.state is UpdateState.UPDATING
+    is_rolling_out = can_abort_update(old) and not is_update_held(old)
     if is_rolling_out and old.previous_spec is not None and is_same_work(old.previous_spec, new.spec):
         return False  # A canary would first replace the remaining old tasks with the version that is being withdrawn.
     has_replicas = all(isinstance(each.spec.mode, Replicated) and each.spec.mode.replicas for each in (old, new))
@@ -130,7 +131,7 @@ def check_can_abort(service: Service) -> None:
             f"no update of service {name!r} is in progress; to undo the last one, run `swarmctl service rollback {name}`"
         )
     if not can_abort_update(service):
-        raise FailedPrecondition(f"service {name!r} is already being rolled back")
+        raise FailedPrecondition(f"service {name!r} is already being rolled back, or is only rotating a secret")
 
 
 def stop_abandoned_canary_tasks(view: StoreView, old: Service, new: Service) -> list[Task]:

@@ -73,7 +73,7 @@ from swarmbus.kit.model.storage.local_volumes import get_volume_key
 from swarmbus.kit.model.validation.validate import find_service_errors
 from swarmbus.kit.model.workloads.restored_services import belongs_to_command, restores_previous_spec
 from swarmbus.kit.model.workloads.scaling import get_canary_status, get_desired_replicas
-from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
+from swarmbus.kit.model.workloads.spec_equivalence import is_same_code, is_same_work, with_secret_versions_of
 from swarmbus.kit.model.workloads.standalone_containers import is_standalone
 from swarmbus.kit.state.state import StateSnapshot, StoreState
 from swarmbus.kit.state.tables import TABLE_OF, Table, decode_object, encode_object, with_meta
@@ -145,7 +145,7 @@ def _with_serving_version(state: StoreState, service: Service) -> Service:
         task.spec_version for task in [each for each in active if each.status.state is TaskState.RUNNING] or active
     }
     templates = [each for version in sorted(versions) if (each := state.spec(service.id, version)) is not None]
-    outdated = [each for each in templates if not is_same_work(each, service.spec)]
+    outdated = [each for each in templates if not is_same_code(each, service.spec)]
     if not outdated:
         return replace(service, update_status=None)
     # The new version may have converted the data in its volumes, which the old version then must not open.
@@ -158,9 +158,10 @@ def _with_serving_version(state: StoreState, service: Service) -> Service:
         return service
     if status.state is UpdateState.ROLLBACK_PAUSED:
         service = replace(service, update_status=replace(status, state=UpdateState.PAUSED))
-    if service.previous_spec is not None and is_same_work(outdated[0], service.previous_spec):
+    if service.previous_spec is not None and is_same_code(outdated[0], service.previous_spec):
         return service
     serving = replace(service.spec, task=outdated[0].task, endpoint=outdated[0].endpoint)
+    serving = with_secret_versions_of(serving, service.spec)
     return (
         service
         if find_service_errors(serving, serving)

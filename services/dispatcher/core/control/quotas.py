@@ -50,7 +50,7 @@ from swarmbus.kit.model.stacks import STACK_LABEL, is_stack_pattern, matches_any
 from swarmbus.kit.model.states import FailureAction, Overlap, TaskState, UpdateState
 from swarmbus.kit.model.validation.cluster_size_limits import trim_to_size_limit
 from swarmbus.kit.model.validation.list_limits import list_limit_problems
-from swarmbus.kit.model.workloads.canary import count_peak_canary_tasks
+from swarmbus.kit.model.workloads.canary import can_abort_update, count_peak_canary_tasks
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import TABLE_OF, Table
@@ -393,7 +393,7 @@ class _QuotaUsageMeter:
         usage = self._spec_usage(service.spec)
         held = self._held_by_tasks(service, usage["tasks"])
         status = service.update_status
-        if service.previous_spec is not None and status is not None and is_being_updated(service):
+        if service.previous_spec is not None and status is not None and can_abort_update(service):
             actions = {status.on_failure, service.spec.update.failure_action, service.spec.rollback.failure_action}
             if FailureAction.ROLLBACK in actions or service.spec.update.canary:
                 usage |= self._spec_usage(service.previous_spec)

@@ -6,11 +6,11 @@ update policy. If one service's update fails, all the updates are rolled back (s
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.canary.transitions import apply_canary_rules
+from swarmbus.dispatcher.core.canary.transitions import apply_canary_rules, stop_abandoned_canary_tasks
 from swarmbus.dispatcher.core.control.filters import matches_filters
 from swarmbus.dispatcher.core.control.object_lookup import find_by_id_or_name, format_name_list
 from swarmbus.dispatcher.core.control.port_policies import check_rotated_policy_data
@@ -27,25 +27,27 @@ from swarmbus.dispatcher.core.secret_rotation import (
     PayloadT,
     SecretOrConfigKind,
     find_volumes_using_secrets,
+    has_own_update,
+    is_rotating_secrets,
+    join_update,
     replace_volume_secret,
 )
-from swarmbus.dispatcher.core.specs import get_unstored_spec_version, next_spec_version, preserve_rollback_target
+from swarmbus.dispatcher.core.specs import list_unstored_templates, next_spec_version
 from swarmbus.dispatcher.core.tasks import is_job, is_task_active
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, reject
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import SecretId
 from swarmbus.kit.model.networking.ingress import get_tls_secret_names
 from swarmbus.kit.model.networking.port_policies import get_error_page_config_names, get_port_secret_names
-from swarmbus.kit.model.objects import Config, Secret, Service, UpdateStatus
+from swarmbus.kit.model.objects import Service, Task, UpdateStatus
 from swarmbus.kit.model.security.certificates import find_certificate_problem
 from swarmbus.kit.model.security.secret_fingerprints import without_rejected_fingerprint
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, SecretSpec, ServiceSpec
-from swarmbus.kit.model.states import FailureAction, UpdateState
+from swarmbus.kit.model.states import FailureAction
 from swarmbus.kit.model.validation.list_limits import list_limit_problems
 from swarmbus.kit.model.validation.validate import validate_label_update
-from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.state.transaction import OPS_MAX, Op, build_remove_op, build_update_op, create
-from swarmbus.kit.state.transaction_checks import current_and_rollback_specs, is_being_updated
+from swarmbus.kit.state.transaction_checks import current_and_rollback_specs
 from swarmbus.kit.state.view import StoreView
 
 
@@ -54,14 +56,14 @@ def use_latest_secrets_and_configs(view: StoreView, spec: ServiceSpec) -> Servic
 
     A superseded version isn't safe to use, because it can be deleted at any time.
     """
-    for kind in (SECRETS, CONFIGS):
-        objects: Mapping[str, Secret | Config] = kind.all(view)
-        for used in sorted(kind.used_by(spec)):
-            newest = objects.get(used)
-            while newest is not None and newest.superseded_by is not None:
-                newest = objects.get(newest.superseded_by)
-            if newest is not None and newest.id != used:
-                spec = kind.replace_version_references(spec, {used}, newest.id)
+    return use_latest_versions(view, CONFIGS, use_latest_versions(view, SECRETS, spec))
+
+
+def use_latest_versions(view: StoreView, kind: SecretOrConfigKind[PayloadT], spec: ServiceSpec) -> ServiceSpec:
+    for used in filter(None, map(kind.all(view).get, sorted(kind.used_by(spec)))):
+        if used.superseded_by is not None:
+            current = next((each for each in list_versions(view, kind, used) if each.superseded_by is None), used)
+            spec = kind.replace_version_references(spec, {used.id}, current.id)
     return spec
 
 
@@ -182,14 +184,17 @@ def rotate_secret_or_config(
         build_update_op(replace_volume_secret(volume, ids, SecretId(version_id)))
         for volume in find_volumes_using_secrets(view, ids)
     )
-    for service in users:
-        ops += _update_service_to_new_version(
-            view, service, kind.replace_version_references(service.spec, ids, version_id), cause, now
-        )
+    stopped: list[Task] = []
+    for service in view.services.values():
+        changed = _switch_service(view, kind, service, ids, version_id, cause, now)
+        if changed != service:
+            ops += (build_update_op(changed), *map(create, list_unstored_templates(view, changed)))
+            stopped += stop_abandoned_canary_tasks(view, service, changed)
     if len(ops) > OPS_MAX:
         raise FailedPrecondition(
             f"cannot rotate the {kind.noun}: {len(users)} services use it, which is too many for one transaction"
         )
+    ops += map(build_update_op, stopped[: OPS_MAX - len(ops)])
     return RequestResult(ops=tuple(ops), obj=fresh), tuple(_sorted_service_names(users))
 
 
@@ -208,28 +213,32 @@ def find_secret_or_config(view: StoreView, kind: SecretOrConfigKind[PayloadT], r
     )
 
 
-def _update_service_to_new_version(
-    view: StoreView, service: Service, spec: ServiceSpec, cause: str, now: float
-) -> Iterable[Op]:
-    """Yield the writes that update a service to the new version. A job uses the new version from its next run."""
-    rolling = UpdateStatus(state=UpdateState.UPDATING, started_at=now, message=cause, on_failure=FailureAction.ROLLBACK)
-    fresh = replace(
-        service,
-        spec=spec,
-        spec_version=next_spec_version(view, service),
-        previous_spec=service.spec,
-        previous_spec_version=service.spec_version,
-        update_status=service.update_status if is_job(spec) else rolling,
-    )
-    if is_being_updated(service) and get_canary_status(service) is None:
-        fresh = preserve_rollback_target(service, fresh)
-    elif get_canary_status(service) is not None or not any(find_canary_volume_conflicts(view, spec)):
-        # A rotation isn't validated, and a volume may have been pinned since the service got its canary steps.
-        fresh = apply_canary_rules(service, fresh)
-    yield build_update_op(fresh)
-    template = get_unstored_spec_version(view, fresh)
-    if template is not None:
-        yield create(template)
+def _switch_service(
+    view: StoreView,
+    kind: SecretOrConfigKind[PayloadT],
+    service: Service,
+    old: set[str],
+    new: str,
+    cause: str,
+    now: float,
+) -> Service:
+    """Return a service that uses the new version instead of the old ones. A job uses it from its next run."""
+    spec, previous = kind.replace_version_references(service.spec, old, new), service.previous_spec
+    is_secret = kind.noun == SECRETS.noun
+    if has_own_update(service):
+        previous = kind.replace_version_references(previous, old, new) if previous and is_secret else None
+        return join_update(view, service, spec, previous)
+    if spec == service.spec:
+        return service
+    fresh = replace(service, spec=spec, spec_version=next_spec_version(view, service))
+    if not is_secret:
+        fresh = replace(fresh, previous_spec=service.spec, previous_spec_version=service.spec_version)
+    if is_job(spec) or (is_secret and is_rotating_secrets(service)):
+        return fresh
+    on_failure = FailureAction.PAUSE if is_secret else FailureAction.ROLLBACK
+    fresh = replace(fresh, update_status=UpdateStatus(started_at=now, message=cause, on_failure=on_failure))
+    # A rotation isn't validated, and a volume may have been pinned since the service got its canary steps.
+    return fresh if is_secret or any(find_canary_volume_conflicts(view, spec)) else apply_canary_rules(service, fresh)
 
 
 def _sorted_service_names(services: Iterable[Service]) -> list[str]:

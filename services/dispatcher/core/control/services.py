@@ -29,20 +29,22 @@ from swarmbus.dispatcher.core.control.port_policies import (
 )
 from swarmbus.dispatcher.core.control.results import ENVELOPE_BYTES, RequestResult, check_version, derive_object_id
 from swarmbus.dispatcher.core.control.scaling_requests import find_canary_volume_conflicts, normalize_replicas
-from swarmbus.dispatcher.core.control.secrets_configs import use_latest_secrets_and_configs
+from swarmbus.dispatcher.core.control.secrets_configs import use_latest_secrets_and_configs, use_latest_versions
 from swarmbus.dispatcher.core.orchestrator.backups import clear_backup_history
 from swarmbus.dispatcher.core.orchestrator.dependencies import find_dependency_cycle
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
 from swarmbus.dispatcher.core.permissions.protection import may_use_newer_versions
+from swarmbus.dispatcher.core.secret_rotation import SECRETS
 from swarmbus.dispatcher.core.specs import (
     build_spec_version,
     get_rollback_target,
-    get_unstored_spec_version,
+    list_unstored_templates,
     needs_new_version,
     needs_task_update,
     next_spec_version,
     preserve_rollback_target,
     roll_back_service,
+    with_rollback_target,
 )
 from swarmbus.dispatcher.core.tasks import is_job
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, Problem, Unimplemented, reject
@@ -72,6 +74,8 @@ from swarmbus.kit.model.validation.validate import find_service_errors
 from swarmbus.kit.model.workloads.canary import find_canary_versions
 from swarmbus.kit.model.workloads.isolation import with_default_isolation
 from swarmbus.kit.model.workloads.scaling import get_desired_replicas
+from swarmbus.kit.model.workloads.service_size import is_same_except_size, is_same_size
+from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, with_secret_versions_of
 from swarmbus.kit.model.workloads.spec_features import FEATURES, PORT_POLICIES, list_removed_features
 from swarmbus.kit.model.workloads.system_tasks import is_same_repository
 from swarmbus.kit.state.state import StoreState
@@ -113,7 +117,7 @@ def update_service(
     if request.abort:
         check_can_abort(service)
     if request.rollback or request.abort:
-        fresh = _roll_back_service(view, service, now)
+        fresh = _roll_back_service(view, service, now, keep_previous=not request.abort)
     elif request.promote:
         fresh = promote_canary(service, fully=request.promote_fully)
     elif request.pause:
@@ -127,9 +131,8 @@ def update_service(
         _check_client_knows_features(service, request.spec, request)
         fresh = _apply_new_spec(view, service, request.spec, now, raft)
     fresh = replace(fresh, has_policy_labels=has_policy_labels(fresh.spec) or has_policy_labels(fresh.previous_spec))
-    template = get_unstored_spec_version(view, fresh)
     ops: tuple[Op, ...] = (build_update_op(fresh, base=service.meta.version),)
-    ops = ops if template is None else (*ops, create(template))
+    ops += tuple(map(create, list_unstored_templates(view, fresh)))
     ops += tuple(map(build_update_op, stop_abandoned_canary_tasks(view, service, fresh)))
     size = sum(len(op.object) for op in ops) + estimate_endpoint_bytes(fresh.spec, fresh.endpoint)
     if size > BYTES_MAX - ENVELOPE_BYTES:
@@ -211,6 +214,7 @@ def _apply_new_spec(
     if type(service.spec.mode) is not type(spec.mode):
         raise Unimplemented("a service cannot change its mode; create a new service instead")
     spec = normalize_replicas(with_default_isolation(with_network_ids(view, spec), service.spec), service.spec)
+    spec = spec if is_same_work(service.spec, spec) else _with_current_secrets(view, service, spec)
     _validate_spec(view, spec, raft, service.spec)
     previous_spec, previous_spec_version = get_rollback_target(service, spec)
     fresh = replace(
@@ -231,15 +235,31 @@ def _apply_new_spec(
     return fresh if is_job(spec) else apply_canary_rules(service, _mark_updating_if_needed(service, fresh, now))
 
 
+def _with_current_secrets(view: StoreView, service: Service, spec: ServiceSpec) -> ServiceSpec:
+    """Return a service's next spec with the current version of each secret, so that an old spec can't undo a rotation.
+
+    If only admins may use the spec, it gets only the versions that were already protected as those of the service.
+    """
+    latest = use_latest_versions(view, SECRETS, spec)
+    if latest == spec or may_use_newer_versions(view, spec):
+        return latest
+    return spec if may_use_newer_versions(view, service.spec) else with_secret_versions_of(spec, service.spec)
+
+
 def _mark_updating_if_needed(old: Service, new: Service, now: float) -> Service:
     """Return the changed service, marked as updating if its tasks must be replaced.
 
     The status is set in the same write, because it marks the previous spec as needed for a rollback.
     """
     updating = replace(new, update_status=UpdateStatus(state=UpdateState.UPDATING, started_at=now, message=IN_PROGRESS))
-    if is_being_updated(old):
-        return updating if new.spec_version != old.spec_version else preserve_rollback_target(old, updating)
-    return updating if needs_task_update(old.spec, new.spec) else new
+    if not is_being_updated(old):
+        return updating if needs_task_update(old.spec, new.spec) else new
+    if new.spec_version != old.spec_version:
+        return updating
+    # As in Docker, an update that keeps the tasks resumes a paused update. Scaling doesn't.
+    kept = preserve_rollback_target(old, updating)
+    is_scaled = is_same_except_size(old.spec, new.spec) and not is_same_size(old.spec, new.spec)
+    return replace(kept, update_status=old.update_status) if is_scaled else kept
 
 
 def _without_released_ports(endpoint: Endpoint | None, wanted: EndpointSpec) -> Endpoint | None:
@@ -297,14 +317,15 @@ def _resume_update(service: Service, now: float) -> Service:
     return replace(service, update_status=fresh)
 
 
-def _roll_back_service(view: StoreView, service: Service, now: float) -> Service:
+def _roll_back_service(view: StoreView, service: Service, now: float, *, keep_previous: bool) -> Service:
     name = service.name
     if service.previous_spec is None:
         raise FailedPrecondition(f"service {name!r} has no previous spec to roll back to")
     missing = tuple(_find_dangling_references(view, service.previous_spec))
     if missing:
         raise FailedPrecondition(f"cannot roll back service {name!r}: {missing[0].reason} {missing[0].value!r}")
-    restored = roll_back_service(service, keep_previous=True, now=now)
+    service = with_rollback_target(view, service, _with_current_secrets(view, service, service.previous_spec))
+    restored = roll_back_service(service, keep_previous=keep_previous, now=now)
     if is_job(service.spec):
         return replace(restored, update_status=None, job_status=_job_status_after_update(service, restored.spec, now))
     status = UpdateStatus(state=UpdateState.ROLLBACK_STARTED, started_at=now, message="manually requested rollback")

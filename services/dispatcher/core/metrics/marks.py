@@ -37,7 +37,7 @@ def _describe_changes(old: Service, new: Service) -> Iterator[tuple[str, str]]:
     was, canary = get_canary_status(old), get_canary_status(new)
     is_rollback = new.update_status is not None and new.update_status.state in _ROLLBACK_STATES
     if new.spec_version != old.spec_version and new.spec.task != old.spec.task:
-        if new.spec_version == old.previous_spec_version:
+        if is_rollback or new.spec_version == old.previous_spec_version:
             yield "rollback", f"rolled back to version {new.spec_version}"
         else:
             yield "deploy", f"deployed version {new.spec_version}"

@@ -39,8 +39,8 @@ from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.scheduler.node_index.volumes import iter_matching_mount_sources, normalize_mount_source
 from swarmbus.dispatcher.core.scheduler.replacement_dry_run import TaskReplacementDryRun
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
-from swarmbus.dispatcher.core.secret_rotation import rotation_rollback_writes
-from swarmbus.dispatcher.core.specs import get_unstored_spec_version, roll_back_service
+from swarmbus.dispatcher.core.secret_rotation import find_spec_before_rotation, rotation_rollback_writes, undo_rotation
+from swarmbus.dispatcher.core.specs import list_unstored_templates, roll_back_service
 from swarmbus.dispatcher.core.tasks import (
     NewId,
     is_global,
@@ -57,13 +57,12 @@ from swarmbus.kit.model.states import FailureAction, MountType, PublishMode, Tas
 from swarmbus.kit.model.status.legacy_text import get_update_reason, with_update_reason
 from swarmbus.kit.model.status.reasons import ReasonCode, UpdateReason
 from swarmbus.kit.model.storage.volumes import AccessSharing
+from swarmbus.kit.model.workloads.canary import is_update_held
 from swarmbus.kit.model.workloads.constraints import parse_constraints
-from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 
 _ROLLING = frozenset({UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED})
-_PAUSED = frozenset({UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED})
 PLACEMENT_RETRY_S = 1.0
 """The retry interval for an update whose next task can't be scheduled."""
 SCHEDULER_YIELD_S = 0.05
@@ -124,10 +123,7 @@ class RollingUpdateLoop:
         for key in keys:
             yield
             service = view.services.get(ServiceId(str(key)))
-            if service is None or is_job(service.spec) or get_canary_status(service) is not None:
-                continue
-            status = service.update_status
-            if status is not None and status.state in _PAUSED:
+            if service is None or is_job(service.spec) or is_update_held(service):
                 continue
             if not is_update_in_progress(service):
                 if (yield from _has_outdated_slots(view, service, now)):
@@ -340,7 +336,9 @@ def _plan_failure_action(view: PlannerView, service: Service, task: TaskId, now:
     cause = build_task_failure_reason(view, task)
     if status.state is UpdateState.ROLLBACK_STARTED:
         state = UpdateState.ROLLBACK_PAUSED
-    elif get_failure_action(service) is FailureAction.ROLLBACK and service.previous_spec is not None:
+    elif find_spec_before_rotation(view, service) or (
+        get_failure_action(service) is FailureAction.ROLLBACK and service.previous_spec is not None
+    ):
         return AtomicWriteStep(key=service.id, puts=build_rollback_writes(view, service, cause, now))
     else:
         state = UpdateState.PAUSED
@@ -356,12 +354,12 @@ def build_task_failure_reason(view: PlannerView, task: TaskId) -> UpdateReason:
 
 def build_rollback_writes(view: PlannerView, service: Service, cause: UpdateReason, now: float) -> tuple[Object, ...]:
     """Return the writes of an automatic rollback. The first one is the restored service."""
-    restored = roll_back_service(service, keep_previous=False, now=now)
-    status = with_update_reason(UpdateStatus(state=UpdateState.ROLLBACK_STARTED, started_at=now), cause)
-    puts: tuple[Object, ...] = (replace(restored, update_status=status),)
-    template = get_unstored_spec_version(view, restored)
-    puts += () if template is None else (template,)
-    return *puts, *rotation_rollback_writes(view, service, now)
+    if before := find_spec_before_rotation(view, service):
+        restored = undo_rotation(view, service, before, cause, now)
+    else:
+        status = with_update_reason(UpdateStatus(state=UpdateState.ROLLBACK_STARTED, started_at=now), cause)
+        restored = replace(roll_back_service(service, keep_previous=False, now=now), update_status=status)
+    return restored, *list_unstored_templates(view, restored), *rotation_rollback_writes(view, service, now)
 
 
 def can_run_extra_task(view: PlannerView, service: Service) -> bool:

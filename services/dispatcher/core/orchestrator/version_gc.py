@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
+from swarmbus.dispatcher.core.secret_rotation import is_rotating_secrets
 from swarmbus.dispatcher.core.specs import iter_secret_and_config_ids
 from swarmbus.kit.model.ids import ConfigId, SecretId, ServiceId, build_spec_version_id
 from swarmbus.kit.model.objects import Config, Secret, Service, SpecVersion, Task
@@ -115,6 +116,9 @@ def _referenced_secret_config_ids(view: PlannerView) -> Iterator[str]:
         yield from (secret.secret_id for secret in volume.spec.secrets)
     for service in view.services.values():
         yield from iter_secret_and_config_ids(service.spec.task.container)
+        if is_rotating_secrets(service):  # A failure restores an earlier version, even if its last task is gone.
+            names = {each.secret_name for each in service.spec.task.container.secrets}
+            yield from (each.id for each in view.secrets.values() if each.name in names)
         if service.previous_spec is not None:
             yield from iter_secret_and_config_ids(service.previous_spec.task.container)
     for service_id in {service.id for service in view.services.values()} | {t.service_id for t in view.tasks.values()}:

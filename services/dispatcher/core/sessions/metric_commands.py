@@ -18,7 +18,7 @@ from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.workloads.canary import is_canary_task
-from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, is_task_up_to_date
+from swarmbus.kit.model.workloads.spec_equivalence import is_same_code, is_task_up_to_date
 from swarmbus.kit.state.view import StoreView
 
 COMMANDS_BYTES_MAX = 1 << 20
@@ -82,7 +82,7 @@ def _get_commands_of_version(view: StoreView, service: Service, task: Task) -> M
     if is_task_up_to_date(task, service, template):
         return {} if is_canary_task(task, service, template) else service.spec.metrics
     return (
-        previous.metrics if template is not None and previous is not None and is_same_work(template, previous) else {}
+        previous.metrics if template is not None and previous is not None and is_same_code(template, previous) else {}
     )
 
 

@@ -63,13 +63,19 @@ def is_waiting_for_promotion(service: Service) -> bool:
 def can_abort_update(service: Service) -> bool:
     """Return whether an update is in progress or paused, and its previous spec is the version to return to.
 
-    A rollback that is scaled or rotated becomes an update that pauses on failure, and its previous spec is the rejected
-    version. The update of slots that a finished update or rollback skipped continues on failure.
+    That isn't so in an update that pauses on failure (the rotation of a secret, or a rollback whose settings were
+    changed), or that continues on failure (the update of slots that a finished update or rollback skipped).
     """
     status = service.update_status
     if status is None or status.on_failure in {FailureAction.PAUSE, FailureAction.CONTINUE}:
         return False
     return status.state in {UpdateState.UPDATING, UpdateState.PAUSED}
+
+
+def is_update_held(service: Service) -> bool:
+    """Return whether a canary release or a pause keeps a service's outdated tasks from being replaced."""
+    state = service.update_status and service.update_status.state
+    return get_canary_status(service) is not None or state in {UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED}
 
 
 def get_canary_note(message: str) -> str:

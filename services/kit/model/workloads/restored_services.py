@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from msgspec.structs import replace
-
-from swarmbus.kit.model.ids import SecretId
 from swarmbus.kit.model.objects import Network, Object, Service
-from swarmbus.kit.model.specs import Replicated, ServiceSpec
+from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import UpdateOrder, UpdateState
 from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 from swarmbus.kit.model.workloads.scaling import get_canary_status, get_desired_replicas
+from swarmbus.kit.model.workloads.spec_equivalence import with_secret_versions_of
 from swarmbus.kit.model.workloads.system_tasks import RESTORE_TEST_JOB_LABEL, is_temporary_service
 
 
@@ -44,10 +42,5 @@ def restores_previous_spec(service: Service, *, is_exact: bool) -> bool:
     if not is_exact and is_single and spec.update.order is UpdateOrder.STOP_FIRST:
         return False
     if status.state is UpdateState.UPDATING:
-        return _without_secret_ids(previous) != _without_secret_ids(spec)
+        return with_secret_versions_of(previous, spec) != spec
     return status.state is UpdateState.PAUSED
-
-
-def _without_secret_ids(spec: ServiceSpec) -> ServiceSpec:
-    secrets = tuple(replace(each, secret_id=SecretId("")) for each in spec.task.container.secrets)
-    return replace(spec, task=replace(spec.task, container=replace(spec.task.container, secrets=secrets)))

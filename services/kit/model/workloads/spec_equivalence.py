@@ -25,6 +25,18 @@ def is_same_work(old: SpecVersion | ServiceSpec, new: ServiceSpec) -> bool:
     )
 
 
+def is_same_code(old: SpecVersion | ServiceSpec, new: ServiceSpec) -> bool:
+    """Return whether two specs do the same work, apart from the versions of their secrets."""
+    return is_same_work(old, with_secret_versions_of(new, old))
+
+
+def with_secret_versions_of(spec: ServiceSpec, source: SpecVersion | ServiceSpec) -> ServiceSpec:
+    """Return a spec in which each secret that ``source`` also uses has the version that it has in ``source``."""
+    container, ids = spec.task.container, {each.secret_name: each.secret_id for each in source.task.container.secrets}
+    secrets = tuple(replace(each, secret_id=ids.get(each.secret_name, each.secret_id)) for each in container.secrets)
+    return replace(spec, task=replace(spec.task, container=replace(container, secrets=secrets)))
+
+
 def is_task_up_to_date(task: Task, service: Service, template: SpecVersion | None) -> bool:
     """Return whether a task is up to date. ``template`` is the template that it was created from, if known."""
     return task.spec_version == service.spec_version or (template is not None and is_same_work(template, service.spec))

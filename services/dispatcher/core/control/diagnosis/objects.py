@@ -55,7 +55,7 @@ from swarmbus.kit.model.states import Availability, NodeState, Overlap, TaskStat
 from swarmbus.kit.model.status.health_summary import format_update_message
 from swarmbus.kit.model.status.legacy_text import get_update_reason
 from swarmbus.kit.model.status.node_status_messages import format_node_state
-from swarmbus.kit.model.workloads.canary import is_waiting_for_promotion
+from swarmbus.kit.model.workloads.canary import can_abort_update, is_waiting_for_promotion
 from swarmbus.kit.model.workloads.constraints import parse_constraints
 from swarmbus.kit.model.workloads.images_in_use import describe_running_images
 from swarmbus.kit.model.workloads.system_tasks import Backup, classify_system_task
@@ -214,9 +214,8 @@ def diagnose_update(service: Service, name: str, placements: PlacementAnalyzer) 
 
 
 def _suggest_rollback(service: Service) -> tuple[str, ...]:
-    """Return the remedy of a rollback, or nothing if there is no earlier spec or a rollback is what has stalled."""
-    state = None if service.update_status is None else service.update_status.state
-    if service.previous_spec is None or state in {UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED}:
+    """Return the remedy of a rollback, or nothing if the previous spec isn't from before the stalled update."""
+    if service.previous_spec is None or not can_abort_update(service):
         return ()
     return (f"roll back with `swarmctl service rollback {service.name}`",)
 

@@ -32,15 +32,19 @@ from swarmbus.dispatcher.core.control.issues.context import (
 from swarmbus.dispatcher.core.control.issues.nodes import find_condition_issue
 from swarmbus.dispatcher.core.control.issues.tasks import find_dependency_cause, find_task_issue
 from swarmbus.dispatcher.core.control.issues.volumes import find_backup_issues, find_volume_issues, find_volume_node_key
+from swarmbus.dispatcher.core.permissions.protection import may_use_newer_versions
+from swarmbus.dispatcher.core.secret_rotation import SECRETS
+from swarmbus.dispatcher.core.tasks import is_task_active
 from swarmbus.kit.messages.diagnosis import Finding
 from swarmbus.kit.messages.issues import Issue
-from swarmbus.kit.model.ids import NodeId, TaskId
+from swarmbus.kit.model.ids import NodeId, SecretId, TaskId
 from swarmbus.kit.model.networking.ingress import get_effective_ports
 from swarmbus.kit.model.networking.port_policies import parse_forward_auth
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import NodeState, UpdateState
 from swarmbus.kit.model.status.health_summary import BAD, WARN, format_update_message
+from swarmbus.kit.model.workloads.canary import can_abort_update, is_update_held
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 from swarmbus.kit.model.workloads.scaling import get_desired_replicas
@@ -73,6 +77,7 @@ def find_service_issues(context: IssueContext, service: Service) -> Iterator[Iss
         unserved = find_task_issue(context, service)
     yield from filter(None, (unserved,))
     yield from _find_update_issues(context, service)
+    yield from _find_superseded_secret_issue(context, service)
     for finding in (
         *why_no_eligible_node(view, service, about, context.placements),
         *diagnose_overrunning_job(view, service, context.now),
@@ -100,6 +105,28 @@ def _find_update_issues(context: IssueContext, service: Service) -> Iterator[Iss
     if update is None or update.state not in _PAUSED:
         for finding in diagnose_mixed_images(context.view, service, about):
             yield build_service_issue("update", service, WARN, finding, "images")
+
+
+def _find_superseded_secret_issue(context: IssueContext, service: Service) -> Iterator[Issue]:
+    view, name, wanted = context.view, service.name, SECRETS.used_by(service.spec)
+    tasks = filter(is_task_active, view.tasks_of_service(service.id).values()) if is_update_held(service) else ()
+    templates = filter(None, (view.spec(service.id, version) for version in {task.spec_version for task in tasks}))
+    used = (view.secrets.get(SecretId(each)) for each in sorted(wanted.union(*map(SECRETS.used_by, templates))))
+    if (old := next((each for each in used if each and each.superseded_by), None)) is None:
+        return
+    if old.id not in wanted:
+        is_canary = service.update_status is not None and service.update_status.state is UpdateState.UPDATING
+        remedy = (
+            f"run `swarmctl service promote --full {name}`" if is_canary else f"run `swarmctl service resume {name}`"
+        )
+        remedy += f", or `swarmctl service abort {name}`" if can_abort_update(service) else ""
+    elif may_use_newer_versions(view, service.spec):
+        remedy = f"run `swarmctl service update --force {name}`"
+    else:  # An operator may have written the current version.
+        remedy = f"as an admin, pass the value to `swarmctl secret rotate {old.name}`"
+    finding = Finding(about="", state="", waits_for="", remedy=remedy, since=old.meta.updated_at)
+    text = f"service {name} still uses version {old.number} of secret {old.name}, which was replaced"
+    yield replace(build_service_issue("service", service, WARN, finding, "secret"), text=text)
 
 
 def _find_traffic_issues(context: IssueContext, service: Service, *, is_explained: bool) -> Iterator[Issue]:
