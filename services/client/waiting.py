@@ -114,8 +114,6 @@ async def _add_diagnosis_to_progress(
     if progress.stage not in {Stage.CONVERGED, Stage.FAILED} and not is_stalled:
         return progress
     reply = await fetch_diagnosis(connection, progress.service_id)
-    if reply is None:
-        return progress
     if progress.stage is Stage.CONVERGED:
         return _confirm_convergence(progress, reply, is_timed_out=idle_s is not None and stalled_s >= UNAVAILABLE_S)
     if progress.stage is Stage.FAILED:

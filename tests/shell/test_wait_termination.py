@@ -21,7 +21,7 @@ from swarmbus.cli.swarmctl import main
 from swarmbus.client.client import Client
 from swarmbus.client.convergence import Stage
 from swarmbus.client.waiting import watch_progress
-from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition
+from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, Internal, Unavailable
 from swarmbus.kit.messages.diagnosis import Finding, PlacementFailure
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.logs import LogBatch, LogLine
@@ -203,6 +203,56 @@ def test_waiting_for_service_times_out_while_leader_reports_it_as_unavailable() 
         await bus.close()
 
     run_virtual(scenario)
+
+
+def test_service_is_not_reported_as_converged_while_its_issues_cannot_be_read() -> None:
+    class Server(ControlServer):
+        is_responding = False
+
+        def _why(self, context, request):
+            if not self.is_responding:
+                raise Unavailable("the leader is not responding")
+            return super()._why(context, request)
+
+    async def scenario(loop: VirtualLoop) -> None:
+        server, bus = Server(), MemoryBus(MemoryNetwork())
+        await server.listen(bus, SOCKET)
+        async with Client(SOCKET, bus=bus, clock=VirtualClock(loop)) as client:
+            await client.services.create(service_spec("web", driver="fake"))
+            with pytest.raises(DeadlineExceeded, match="its health is unknown: the leader is not responding"):
+                await client.services.wait("web")
+            loop.call_later(14, setattr, server, "is_responding", True)
+            assert (await client.services.wait("web")).stage is Stage.CONVERGED
+            assert server.is_responding
+        await bus.close()
+
+    run_virtual(scenario)
+
+
+@pytest.mark.parametrize("noun", ["service", "node"])
+def test_list_is_printed_when_issues_cannot_be_computed(
+    noun: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ControlServer, "_list_issues", Mock(side_effect=Internal("a detector failed")))
+    with closing(ServedSocket(tmp_path / "control.sock")) as served:
+        assert main(["-s", served.path, "service", "create", "-d", "--name=alpha", "web:1"]) == 0
+        capsys.readouterr()
+        assert main(["-s", served.path, noun, "ls"]) == 0
+    printed = capsys.readouterr()
+    assert "alpha" in printed.out
+    assert "cannot list issues: a detector failed" in printed.err
+
+
+@pytest.mark.parametrize("template", ["{{.Issue}}", "{{.issue}}"])
+def test_format_template_has_issue_of_service(
+    template: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with closing(ServedSocket(tmp_path / "control.sock")) as served:
+        assert main(["-s", served.path, "service", "create", "-d", "--name=web", "web:1"]) == 0
+        (service_id,) = served.server.state.services
+        served.server.issues = (Issue(kind="service", id=service_id, name="web", severity="bad", text="it crashes"),)
+        assert main(["-s", served.path, "service", "ls", "--format", template]) == 0
+    assert "it crashes" in capsys.readouterr().out
 
 
 def test_why_command_shows_last_log_lines_when_started_without_event_loop(

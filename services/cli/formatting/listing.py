@@ -9,7 +9,7 @@ from typing import Protocol
 from swarmbus.cli.formatting.json_view import to_json, to_json_value
 from swarmbus.cli.formatting.output import Row, TableCell, TextStyle, replace_control_chars
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.kit.errors import PermissionDenied, Unimplemented
+from swarmbus.kit.errors import PermissionDenied, SwarmError, Unimplemented
 from swarmbus.kit.model.status.display_text import format_status_message
 from swarmbus.kit.model.status.health_summary import BAD
 from swarmbus.kit.model.status.issues import Issue, group_by_object, summarize_issues
@@ -50,11 +50,13 @@ async def show_list_with_issues(
     context: Context, flags: argparse.Namespace, items: Sequence[HasId], header: Sequence[str], rows: Sequence[Row]
 ) -> None:
     """Print a list of services or nodes. A table gets the column ISSUE if any of them has an issue."""
-    is_needed = items and not (flags.json or flags.quiet) and (not flags.format or "Issue" in flags.format)
+    is_needed = items and not (flags.json or flags.quiet) and (not flags.format or "issue" in flags.format.lower())
     try:
         found = group_by_object(await context.client.issues.list()) if is_needed else {}
-    except (Unimplemented, PermissionDenied):  # An earlier release may lack the method.
+    except SwarmError as error:
         found = {}
+        if not isinstance(error, Unimplemented | PermissionDenied):  # An earlier release may lack the method.
+            context.output.print_to_stderr(f"warning: cannot list issues: {error}")
     cells = [
         _format_issue_cell(found.get(item.id, ()), is_whole=flags.no_trunc or bool(flags.format)) for item in items
     ]
