@@ -14,6 +14,7 @@ from swarmbus.gateway.core.authorization.stack_permissions import (
 from swarmbus.gateway.core.authorization.stack_scope import ClusterObjectSnapshot, StackScope
 from swarmbus.kit.errors import NotFound, PermissionDenied
 from swarmbus.kit.messages.diagnosis import WHY, WhyReply
+from swarmbus.kit.messages.issues import LIST_ISSUES, IssuesReply
 from swarmbus.kit.messages.method import Call
 from swarmbus.kit.messages.metrics_history import METRICS, MetricsReply, MetricsRequest, ServiceMetrics
 from swarmbus.kit.messages.registry import BY_NAME
@@ -68,6 +69,18 @@ def test_stack_scoped_user_reads_metrics_of_own_services_only() -> None:
             rule.check(scope, MetricsRequest(services=(own.id, ref)))
     histories = tuple(ServiceMetrics(service_id=each.id, name=each.name, step_s=10) for each in (own, other))
     assert rule.filter_reply(scope, MetricsReply(services=histories)).services == histories[:1]
+
+
+def test_cause_of_issue_does_not_reveal_disk_path_to_stack_scoped_user() -> None:
+    disk = Issue(kind="disk", id="n1:/srv/private", name="n1", severity="bad", text="node n1 is low on disk space")
+    own = Issue(kind="service", id="s", name="site_web", stack="site", severity="bad", text="", caused_by=disk.key)
+    scope = StackScope(CI, ClusterObjectSnapshot())
+    for method, reply in (
+        (LIST_ISSUES, IssuesReply(issues=(disk, own))),
+        (WHY, WhyReply(noun="service", name="site_web", issues=(disk, own))),
+    ):
+        filtered = get_stack_access_rule(method.name, CI).filter_reply(scope, reply)
+        assert [(issue.key, issue.caused_by) for issue in filtered.issues] == [(own.key, "disk:n1")]
 
 
 class OldUser(msgspec.Struct, frozen=True, kw_only=True):

@@ -191,7 +191,7 @@ def _authorize_diagnosis(bounds: StackScope, request: diagnosis.WhyRequest) -> d
 
 
 def _filter_diagnosis(bounds: StackScope, reply: diagnosis.WhyReply) -> diagnosis.WhyReply:
-    visible = tuple(issue for issue in reply.issues if bounds.filter_object(issue) is not None)
+    visible = bounds.filter_reply(issues.IssuesReply(issues=reply.issues)).issues
     return bounds.mask_hidden_names(replace(reply, issues=visible))  # type: ignore[no-any-return]
 
 

@@ -148,7 +148,8 @@ class StackScope(StackOwnership):
             case Move():
                 return obj if obj.service_name in self.own_service_names else None
             case Issue():
-                return obj if matches_any_stack(obj.stack, self.user.stacks) else None
+                cause = obj.caused_by.partition(":/")[0]  # The key of a disk's issue ends with a path on its node.
+                return replace(obj, caused_by=cause) if matches_any_stack(obj.stack, self.user.stacks) else None
             case _:
                 return None
 
