@@ -21,6 +21,7 @@ from swarmbus.kit.model.states import RestartCondition, TaskState, UpdateState
 from swarmbus.kit.model.status.node_conditions import DISK_FULL_PLUGIN, NodeCondition, get_node_conditions
 from swarmbus.kit.model.status.reasons import ReasonCode
 from tests.support.convergence import Swarm, a_node
+from tests.unit.dispatcher.test_volume_pinning import with_volume
 
 CONTAINER = TaskSpec(driver="docker", container=ContainerSpec(image="v1"))
 NEVER = RestartPolicy(condition=RestartCondition.NONE)
@@ -167,3 +168,39 @@ def test_task_stopped_by_node_does_not_fail_update(cause: ReasonCode) -> None:
     assert status is not None
     assert status.state in {UpdateState.UPDATING, UpdateState.COMPLETED}
     assert swarm.images(swarm.running()) == ["v2"]
+
+
+def test_old_failures_are_not_inherited_from_task_that_ran_until_its_node_stopped_it() -> None:
+    swarm = Swarm(1)
+    swarm.create_service(restart=RestartPolicy(delay_s=0))
+    swarm.settle()
+    for _ in range(3):
+        swarm.end_task(swarm.running()[0], TaskState.FAILED, error="task: non-zero exit (1)")
+        swarm.settle()
+    stop_by_node(swarm, swarm.running()[0], ReasonCode.HOST_RESTARTED)
+    assert [task.attempt for task in swarm.running()] == [3]
+    swarm.advance_time(86400)
+    error = build_node_exit(ReasonCode.HOST_RESTARTED).reason
+    swarm.end_task(swarm.running()[0], TaskState.FAILED, error=error, timestamp=swarm.now)
+    swarm.settle()
+    assert [task.attempt for task in swarm.running()] == [0]
+
+
+@pytest.mark.parametrize("condition", NodeCondition)
+@pytest.mark.parametrize("restart", [NEVER, RestartPolicy()])
+def test_task_with_pinned_volume_stays_on_node_with_condition(condition: NodeCondition, restart: RestartPolicy) -> None:
+    swarm, spec = docker_swarm(2), with_volume("web")
+    swarm.create_service(replace(spec, task=replace(spec.task, driver="docker", restart=restart)))
+    swarm.advance_time(5)
+    (first,) = swarm.running()
+    assert first.node_id is not None
+    swarm.responsive_nodes.discard(first.node_id)
+    stop_by_node(swarm, first, ReasonCode.ENGINE_STOPPED)
+    describe(swarm, first.node_id, condition)
+    swarm.become_leader()
+    swarm.advance_time(600)
+    assert not swarm.running()
+    swarm.responsive_nodes.add(first.node_id)
+    describe(swarm, first.node_id)
+    swarm.advance_time(60)
+    assert [task.node_id for task in swarm.running()] == [first.node_id]

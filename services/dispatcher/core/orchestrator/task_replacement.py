@@ -65,7 +65,8 @@ def plan_task_replacement(
     service = _service_for_replacement(view, service, task)
     # The attempt count restarts when the template has changed.
     is_same = is_task_up_to_date(task, service, view.spec(task.service_id, task.spec_version))
-    attempt = 0 if not is_same else task.attempt if lost else next_restart_attempt(policy, task)
+    attempt = next_restart_attempt(policy, task) if is_same else 0
+    attempt = min(attempt, task.attempt) if lost else attempt
     desired = None if can_start_now else TaskState.READY
     fresh = new_task(view, service, get_slot_key(task), new_id(), now, desired=desired, attempt=attempt)
     return AtomicWriteStep(key=task.id, puts=(ended, fresh))
