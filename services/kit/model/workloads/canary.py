@@ -18,11 +18,6 @@ from swarmbus.kit.model.states import FailureAction, UpdateState
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, is_task_up_to_date
 
-CANARY_FAILED = "the canary failed"
-"""Starts the part of an update's status message that explains why its canary failed."""
-INCONCLUSIVE = "canary inconclusive: "
-NOT_COMPARED = "canary judged only by "
-
 
 def is_canary_task(task: Task, service: Service, template: SpecVersion | None) -> bool:
     """Return whether a task runs the new version of a canary release that is in progress.
@@ -76,12 +71,6 @@ def is_update_held(service: Service) -> bool:
     """Return whether a canary release or a pause keeps a service's outdated tasks from being replaced."""
     state = service.update_status and service.update_status.state
     return get_canary_status(service) is not None or state in {UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED}
-
-
-def get_canary_note(message: str) -> str:
-    """Return the end of an update's status message that qualifies its canary's result, or an empty string."""
-    starts = (message.find(f"; {each}") for each in (CANARY_FAILED, INCONCLUSIVE, NOT_COMPARED))
-    return message[min((start for start in starts if start >= 0), default=len(message)) :]
 
 
 def count_canary_tasks(steps: Sequence[CanaryStep], index: int, replicas: int) -> int:
