@@ -32,10 +32,9 @@ from swarmbus.kit.model.states import FailureAction, UpdateState
 from swarmbus.kit.model.status.legacy_text import with_update_reason
 from swarmbus.kit.model.status.reasons import ReasonCode, UpdateReason
 from swarmbus.kit.model.validation.validate import validate_config_spec, validate_secret_spec
-from swarmbus.kit.model.workloads.canary import can_abort_update
+from swarmbus.kit.model.workloads.canary import can_abort_update, is_update_held
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, with_secret_versions_of
-from swarmbus.kit.state.transaction_checks import is_being_updated
 from swarmbus.kit.state.view import StoreView
 
 PayloadT = TypeVar("PayloadT", Secret, Config)
@@ -98,10 +97,8 @@ def is_rotating_secrets(service: Service) -> bool:
 
 def has_own_update(service: Service) -> bool:
     """Return whether a rotation must join a service's update or rollback, instead of starting an update."""
-    status = service.update_status
-    if status is None or not is_being_updated(service):
-        return False
-    return status.state is not UpdateState.UPDATING or can_abort_update(service)
+    is_rollback = service.update_status is not None and service.update_status.state is UpdateState.ROLLBACK_STARTED
+    return is_rollback or is_update_held(service) or can_abort_update(service)
 
 
 def join_update(view: StoreView, service: Service, spec: ServiceSpec, previous: ServiceSpec | None) -> Service:
@@ -109,10 +106,8 @@ def join_update(view: StoreView, service: Service, spec: ServiceSpec, previous: 
     service = service if previous is None else with_rollback_target(view, service, previous)
     if spec == service.spec:
         return service
-    fresh, canary = (
-        replace(service, spec=spec, spec_version=next_spec_version(view, service)),
-        get_canary_status(service),
-    )
+    fresh = replace(service, spec=spec, spec_version=next_spec_version(view, service))
+    canary = get_canary_status(service)
     if canary is None:
         return fresh
     return with_canary_status(fresh, replace(canary, version=fresh.spec_version, percent=0.0, started_at=0.0), STARTING)
@@ -137,19 +132,8 @@ def rotation_rollback_writes(view: StoreView, failed: Service, now: float) -> tu
     There are none if the spec had other changes as well, because the cause of the failure is then unknown.
     """
     if before := find_spec_before_rotation(view, failed):
-        return tuple(_build_rollback_writes(view, SECRETS, replace(failed, previous_spec=before), now))
-    return tuple(_build_rollback_writes(view, CONFIGS, failed, now))
-
-
-def _build_rollback_writes(
-    view: StoreView, kind: SecretOrConfigKind[PayloadT], failed: Service, now: float
-) -> Iterator[Object]:
-    rotation = _find_rotation(view, kind, failed)
-    if rotation is None:
-        return
-    readers = (each for each in view.services.values() if rotation[0].id in kind.used_by(each.spec))
-    if may_revert_rotation(view, failed, kind.noun, rotation[0].name, readers):
-        yield from _revert_version(view, kind, failed, *rotation, now=now)
+        return tuple(_revert_version(view, SECRETS, replace(failed, previous_spec=before), now))
+    return tuple(_revert_version(view, CONFIGS, failed, now))
 
 
 def _find_rotation(
@@ -173,31 +157,26 @@ def _find_rotation(
 
 
 def _revert_version(
-    view: StoreView,
-    kind: SecretOrConfigKind[PayloadT],
-    failed: Service,
-    new: PayloadT,
-    old: PayloadT,
-    *,
-    now: float,
+    view: StoreView, kind: SecretOrConfigKind[PayloadT], failed: Service, now: float
 ) -> Iterator[Object]:
     """Yield the writes that make the old version current again and move all users off the new one."""
-    annotations = replace(
-        old.spec.annotations, labels=with_rejected_fingerprint(old.spec.annotations.labels, new.spec.data, new.id)
-    )
-    # Mark the new version as superseded before restoring the old one, because only one version can be current at a
-    # time.
+    if (rotation := _find_rotation(view, kind, failed)) is None:
+        return
+    new, old = rotation
+    readers = [each for each in view.services.values() if new.id in kind.used_by(each.spec)]
+    if not may_revert_rotation(view, failed, kind.noun, new.name, readers):
+        return
+    labels = with_rejected_fingerprint(old.spec.annotations.labels, new.spec.data, new.id)
+    annotations = replace(old.spec.annotations, labels=labels)
+    # Only one version can be current at a time, so the new one is superseded first.
     yield replace(new, superseded_by=old.id)
     yield replace(old, superseded_by=None, spec=replace(old.spec, annotations=annotations))
-    if kind.noun == SECRETS.noun:
-        yield from (
-            replace_volume_secret(volume, {new.id}, SecretId(old.id))
-            for volume in find_volumes_using_secrets(view, {new.id})
-        )
+    for volume in find_volumes_using_secrets(view, {new.id}):
+        yield replace_volume_secret(volume, {new.id}, SecretId(old.id))
     detail = f"service {failed.name} failed to start with version {new.number} of {kind.noun} {old.name}"
     reason = UpdateReason(code=ReasonCode.ROTATION_FAILED, detail=detail)
-    for service in view.services.values():
-        if service.id != failed.id and new.id in kind.used_by(service.spec):
+    for service in readers:
+        if service.id != failed.id:
             spec = kind.replace_version_references(service.spec, {new.id}, old.id)
             yield from _service_rollback_writes(view, service, spec, reason, now)
 

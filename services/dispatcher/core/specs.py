@@ -43,9 +43,8 @@ def list_unstored_templates(view: StoreView, service: Service) -> list[SpecVersi
 
 def needs_new_version(old: ServiceSpec, new: ServiceSpec) -> bool:
     """Return whether these specs produce different tasks."""
-    return _without_gateway_labels(old.annotations) != _without_gateway_labels(new.annotations) or needs_task_update(
-        old, new
-    )
+    is_relabeled = _without_gateway_labels(old.annotations) != _without_gateway_labels(new.annotations)
+    return is_relabeled or needs_task_update(old, new)
 
 
 def needs_task_update(old: ServiceSpec, new: ServiceSpec) -> bool:
@@ -121,24 +120,14 @@ def _resize_rollback_target(previous: ServiceSpec, old: ServiceSpec, new: Servic
 
 
 def preserve_rollback_target(old: Service, new: Service) -> Service:
-    """Return a service that was changed during an update, with its original rollback target preserved.
+    """Return a service that was changed during an update, with its original rollback target at its new size.
 
-    Changing the service's settings doesn't show that the update works, so a rollback must still return to the spec from
-    before the update. If the service is scaled, the rollback target gets the new size too.
-
-    If a rollback is in progress, a failure pauses it instead of rolling back again, because the spec that it replaces
-    either failed or was rejected by the user.
+    A change doesn't show that the update works, so a rollback must still return to the spec from before the update.
+    If a rollback is in progress, a failure pauses it, because the spec that it replaces failed or was rejected.
     """
     assert old.update_status is not None
     assert new.update_status is not None
     is_rollback = old.update_status.state in {UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED}
-    on_failure = FailureAction.PAUSE if is_rollback else old.update_status.on_failure
-    previous = old.previous_spec
-    if previous is not None:
-        previous = _resize_rollback_target(previous, old.spec, new.spec)
-    return replace(
-        new,
-        previous_spec=previous,
-        previous_spec_version=old.previous_spec_version,
-        update_status=replace(new.update_status, on_failure=on_failure),
-    )
+    status = replace(new.update_status, on_failure=FailureAction.PAUSE if is_rollback else old.update_status.on_failure)
+    previous = old.previous_spec and _resize_rollback_target(old.previous_spec, old.spec, new.spec)
+    return replace(new, previous_spec=previous, previous_spec_version=old.previous_spec_version, update_status=status)

@@ -214,6 +214,17 @@ def test_restarted_stable_task_gets_rotated_secret_without_new_code(start) -> No
     assert [describe(swarm, task) for task in swarm.list_running("v1")] == [("v1", "key2")] * len(stable)
 
 
+def test_restarted_task_gets_new_secret_when_rotation_is_paused() -> None:
+    swarm = build_swarm()
+    change_spec(swarm, replace(swarm.service().spec, update=SLOW))
+    rotate(swarm, "key2")
+    request(swarm, pause=True)
+    for task in swarm.running():
+        swarm.end_task(task, TaskState.FAILED)
+    swarm.advance_time(30)
+    assert list_versions(swarm) == {("v1", "key2")}
+
+
 def test_secret_rotation_does_not_wait_for_manual_canary_step() -> None:
     swarm = start_canary()
     request(swarm, promote=True)

@@ -45,8 +45,7 @@ def apply_canary_rules(old: Service, new: Service) -> Service:
     status, running, steps = new.update_status, get_canary_status(old), new.spec.update.canary
     if status is None or (running is None and not _should_start_canary(old, new)):
         return new
-    was_paused = old.update_status is not None and old.update_status.state is UpdateState.PAUSED
-    if running is not None or (was_paused and can_abort_update(old) and old.previous_spec is not None):
+    if running is not None or (is_update_held(old) and can_abort_update(old) and old.previous_spec is not None):
         new = replace(preserve_rollback_target(old, new), update_status=status)
     if running is not None and is_same_work(old.spec, new.spec):
         if not steps:

@@ -6,7 +6,8 @@ update policy. If one service's update fails, all the updates are rolled back (s
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -113,22 +114,14 @@ def remove_secret_or_config(view: StoreView, kind: SecretOrConfigKind[PayloadT],
     ids: set[str] = {each.id for each in versions}
     name = payload.name.lower()
     get_port_names = get_port_secret_names if kind is SECRETS else get_error_page_config_names
-    users = [
-        s.name
-        for s in view.services.values()
-        if _is_used_by_service(view, kind, s, ids) or name in get_port_names(s.spec)
-    ]
+    current = {s.name for s in view.services.values() if kind.used_by(s.spec) & ids or name in get_port_names(s.spec)}
+    users = [s.name for s in view.services.values() if s.name in current or _is_used_by_service(view, kind, s, ids)]
     volumes = [volume.name for volume in find_volumes_using_secrets(view, ids)]
     if users or volumes:
-        reason = f"is used by {_format_dependent_objects('service', users) if users else _format_dependent_objects('volume', volumes)}"
-        is_current = volumes or any(
-            kind.used_by(s.spec) & ids or name in get_port_names(s.spec) for s in view.services.values()
-        )
-        hint = (
-            "remove it from them first"
-            if is_current
-            else "wait for their update to finish, because a rollback would need it"
-        )
+        noun, names = ("service", users) if users else ("volume", volumes)
+        reason = f"is used by {noun}{'' if len(names) == 1 else 's'} {format_name_list(names)}"
+        later = "wait for their update to finish, because a rollback would need it"
+        hint = "remove it from them first" if current or volumes else later
         raise InvalidArgument.at(kind.noun, reason, value=payload.name, hint=hint)
     return RequestResult(ops=tuple(build_remove_op(each) for each in versions), obj=payload)
 
@@ -157,17 +150,14 @@ def rotate_secret_or_config(
     version_id = derive_object_id(f"{kind.noun}/rotate", request_id, fresh_id)
     known = kind.all(view).get(version_id)
     if known is not None:
-        return RequestResult(obj=known), tuple(
-            _sorted_service_names(s for s in view.services.values() if version_id in kind.used_by(s.spec))
-        )
+        users = [each for each in view.services.values() if version_id in kind.used_by(each.spec)]
+        return RequestResult(obj=known), tuple(sorted(each.name for each in users))
     old = find_secret_or_config(view, kind, object_id)
     labels = without_rejected_fingerprint(old.spec.annotations.labels, data)
     spec = replace(old.spec, data=data, annotations=replace(old.spec.annotations, labels=labels))
     reject(kind.problems(spec))
-    lowercase_name = old.name.lower()
-    if kind.noun == SECRETS.noun and any(
-        lowercase_name in get_tls_secret_names(service.spec) for service in view.services.values()
-    ):
+    is_secret = kind.noun == SECRETS.noun
+    if is_secret and any(old.name.lower() in get_tls_secret_names(each.spec) for each in view.services.values()):
         reason = find_certificate_problem(data)
         if reason:
             hint = "published ports use this secret as a TLS certificate: put the chain and its key in one PEM file"
@@ -178,15 +168,14 @@ def rotate_secret_or_config(
     replaced = replace(old, superseded_by=version_id)
     ids: set[str] = {each.id for each in list_versions(view, kind, old)}
     users = [service for service in view.services.values() if kind.used_by(service.spec) & ids]
-    cause = f"{kind.noun} {old.name} rotated to version {number}"
+    status = UpdateStatus(started_at=now, message=f"{kind.noun} {old.name} rotated to version {number}")
     ops: list[Op] = [build_update_op(replaced), create(fresh)]
-    ops += (
-        build_update_op(replace_volume_secret(volume, ids, SecretId(version_id)))
-        for volume in find_volumes_using_secrets(view, ids)
-    )
+    volumes = find_volumes_using_secrets(view, ids)
+    ops += (build_update_op(replace_volume_secret(each, ids, SecretId(version_id))) for each in volumes)
+    switch = partial(kind.replace_version_references, old=ids, new=version_id)
     stopped: list[Task] = []
     for service in view.services.values():
-        changed = _switch_service(view, kind, service, ids, version_id, cause, now)
+        changed: Service = _switch_service(view, service, switch, status, is_secret=is_secret)
         if changed != service:
             ops += (build_update_op(changed), *map(create, list_unstored_templates(view, changed)))
             stopped += stop_abandoned_canary_tasks(view, service, changed)
@@ -195,7 +184,7 @@ def rotate_secret_or_config(
             f"cannot rotate the {kind.noun}: {len(users)} services use it, which is too many for one transaction"
         )
     ops += map(build_update_op, stopped[: OPS_MAX - len(ops)])
-    return RequestResult(ops=tuple(ops), obj=fresh), tuple(_sorted_service_names(users))
+    return RequestResult(ops=tuple(ops), obj=fresh), tuple(sorted(each.name for each in users))
 
 
 def list_versions(view: StoreView, kind: SecretOrConfigKind[PayloadT], payload: PayloadT) -> list[PayloadT]:
@@ -215,19 +204,16 @@ def find_secret_or_config(view: StoreView, kind: SecretOrConfigKind[PayloadT], r
 
 def _switch_service(
     view: StoreView,
-    kind: SecretOrConfigKind[PayloadT],
     service: Service,
-    old: set[str],
-    new: str,
-    cause: str,
-    now: float,
+    switch: Callable[[ServiceSpec], ServiceSpec],
+    status: UpdateStatus,
+    *,
+    is_secret: bool,
 ) -> Service:
     """Return a service that uses the new version instead of the old ones. A job uses it from its next run."""
-    spec, previous = kind.replace_version_references(service.spec, old, new), service.previous_spec
-    is_secret = kind.noun == SECRETS.noun
+    spec, previous = switch(service.spec), service.previous_spec
     if has_own_update(service):
-        previous = kind.replace_version_references(previous, old, new) if previous and is_secret else None
-        return join_update(view, service, spec, previous)
+        return join_update(view, service, spec, switch(previous) if previous and is_secret else None)
     if spec == service.spec:
         return service
     fresh = replace(service, spec=spec, spec_version=next_spec_version(view, service))
@@ -236,14 +222,6 @@ def _switch_service(
     if is_job(spec) or (is_secret and is_rotating_secrets(service)):
         return fresh
     on_failure = FailureAction.PAUSE if is_secret else FailureAction.ROLLBACK
-    fresh = replace(fresh, update_status=UpdateStatus(started_at=now, message=cause, on_failure=on_failure))
+    fresh = replace(fresh, update_status=replace(status, on_failure=on_failure))
     # A rotation isn't validated, and a volume may have been pinned since the service got its canary steps.
     return fresh if is_secret or any(find_canary_volume_conflicts(view, spec)) else apply_canary_rules(service, fresh)
-
-
-def _sorted_service_names(services: Iterable[Service]) -> list[str]:
-    return sorted(service.name for service in services)
-
-
-def _format_dependent_objects(noun: str, names: list[str]) -> str:
-    return f"{noun if len(names) == 1 else noun + 's'} {format_name_list(names)}"

@@ -23,10 +23,7 @@ from swarmbus.dispatcher.core.control.networks import (
 )
 from swarmbus.dispatcher.core.control.object_lookup import find_service, find_task
 from swarmbus.dispatcher.core.control.placeholders import PLACEHOLDER_DATA
-from swarmbus.dispatcher.core.control.port_policies import (
-    find_invalid_policy_data,
-    find_missing_policy_objects,
-)
+from swarmbus.dispatcher.core.control.port_policies import find_invalid_policy_data, find_missing_policy_objects
 from swarmbus.dispatcher.core.control.results import ENVELOPE_BYTES, RequestResult, check_version, derive_object_id
 from swarmbus.dispatcher.core.control.scaling_requests import find_canary_volume_conflicts, normalize_replicas
 from swarmbus.dispatcher.core.control.secrets_configs import use_latest_secrets_and_configs, use_latest_versions
@@ -57,13 +54,9 @@ from swarmbus.kit.messages.control import (
 )
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import ServiceId
-from swarmbus.kit.model.networking.ingress import (
-    effective_port,
-    get_acme_hosts_by_secret,
-    get_tls_secret_names,
-)
+from swarmbus.kit.model.networking.ingress import effective_port, get_acme_hosts_by_secret, get_tls_secret_names
 from swarmbus.kit.model.networking.port_policies import has_policy_labels
-from swarmbus.kit.model.objects import Endpoint, JobStatus, Service, Task, UpdateStatus
+from swarmbus.kit.model.objects import Endpoint, JobStatus, Named, Service, Task, UpdateStatus
 from swarmbus.kit.model.security.certificates import find_certificate_problem
 from swarmbus.kit.model.specs import EndpointSpec, GlobalJob, Replicated, ReplicatedJob, SecretSpec, ServiceSpec
 from swarmbus.kit.model.states import NodeState, Protocol, TaskState, UpdateState
@@ -216,14 +209,13 @@ def _apply_new_spec(
     spec = normalize_replicas(with_default_isolation(with_network_ids(view, spec), service.spec), service.spec)
     spec = spec if is_same_work(service.spec, spec) else _with_current_secrets(view, service, spec)
     _validate_spec(view, spec, raft, service.spec)
+    version = next_spec_version(view, service) if needs_new_version(service.spec, spec) else service.spec_version
     previous_spec, previous_spec_version = get_rollback_target(service, spec)
     fresh = replace(
         service,
         endpoint=_without_released_ports(service.endpoint, spec.endpoint),
         spec=spec,
-        spec_version=next_spec_version(view, service)
-        if needs_new_version(service.spec, spec)
-        else service.spec_version,
+        spec_version=version,
         previous_spec=previous_spec,
         previous_spec_version=previous_spec_version,
         update_status=None,
@@ -291,13 +283,10 @@ def _job_status_after_update(service: Service, spec: ServiceSpec, now: float) ->
 
 def _pause_update(service: Service) -> Service:
     status = service.update_status
-    name = service.name
     if status is None or status.state not in PAUSED_STATES:
-        raise FailedPrecondition(f"no update of service {name!r} is in progress")
-    return replace(
-        service,
-        update_status=replace(status, state=PAUSED_STATES[status.state], message="paused by a user", reason=None),
-    )
+        raise FailedPrecondition(f"no update of service {service.name!r} is in progress")
+    paused = replace(status, state=PAUSED_STATES[status.state], message="paused by a user", reason=None)
+    return replace(service, update_status=paused)
 
 
 def _resume_update(service: Service, now: float) -> Service:
@@ -368,8 +357,7 @@ def _mounted_secrets_and_configs(view: StoreView, spec: ServiceSpec) -> Iterable
 
 
 def _validate_no_dependency_cycle(view: StoreView, spec: ServiceSpec) -> Iterable[Problem]:
-    waits = find_dependency_cycle(view, spec)
-    if waits:
+    if waits := find_dependency_cycle(view, spec):
         hint = "remove one of these dependencies"
         yield Problem(path="depends_on", reason="has a dependency cycle", value=" → ".join(waits), hint=hint)
 
@@ -377,13 +365,9 @@ def _validate_no_dependency_cycle(view: StoreView, spec: ServiceSpec) -> Iterabl
 def _find_dangling_references(view: StoreView, spec: ServiceSpec) -> Iterable[Problem]:
     container = spec.task.container
     for index, secret in enumerate(container.secrets):
-        found = view.secrets.get(secret.secret_id)
-        path = f"task.container.secrets[{index}]"
-        yield from _validate_reference(path, "secret", secret.secret_name, "" if found is None else found.name)
+        yield from _validate_reference("secret", index, secret.secret_name, view.secrets.get(secret.secret_id))
     for index, config in enumerate(container.configs):
-        known = view.configs.get(config.config_id)
-        path = f"task.container.configs[{index}]"
-        yield from _validate_reference(path, "config", config.config_name, "" if known is None else known.name)
+        yield from _validate_reference("config", index, config.config_name, view.configs.get(config.config_id))
     yield from _find_missing_certificates(view, spec)
     yield from find_missing_policy_objects(view, spec)
     yield from validate_network_attachments(view, spec)
@@ -417,13 +401,13 @@ def _iter_port_tls_secrets(view: StoreView, spec: ServiceSpec) -> Iterable[tuple
             yield f"endpoint.ports[{index}].ingress.tls_secret", name, current.get(name.lower())
 
 
-def _validate_reference(path: str, noun: str, given: str, real: str) -> Iterable[Problem]:
-    if not real:
+def _validate_reference(noun: str, index: int, given: str, found: Named | None) -> Iterable[Problem]:
+    path = f"task.container.{noun}s[{index}]"
+    if found is None:
         yield Problem(path=path, reason=f"there is no such {noun}", value=given)
-    elif real != given:
-        yield Problem(
-            path=path, reason=f"the {noun} with this ID has a different name", value=given, hint=f"its name is {real!r}"
-        )
+    elif found.name != given:
+        hint = f"its name is {found.name!r}"
+        yield Problem(path=path, reason=f"the {noun} with this ID has a different name", value=given, hint=hint)
 
 
 def remove_task(view: StoreView, request: RemoveTaskRequest) -> RequestResult:

@@ -41,14 +41,7 @@ from swarmbus.dispatcher.core.scheduler.replacement_dry_run import TaskReplaceme
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
 from swarmbus.dispatcher.core.secret_rotation import find_spec_before_rotation, rotation_rollback_writes, undo_rotation
 from swarmbus.dispatcher.core.specs import list_unstored_templates, roll_back_service
-from swarmbus.dispatcher.core.tasks import (
-    NewId,
-    is_global,
-    is_job,
-    is_task_active,
-    new_task,
-    with_desired_state,
-)
+from swarmbus.dispatcher.core.tasks import NewId, is_global, is_job, is_task_active, new_task, with_desired_state
 from swarmbus.dispatcher.core.volume_affinity import find_pinned_node
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Node, Object, Service, Task, UpdateStatus
@@ -239,22 +232,16 @@ class RollingUpdateLoop:
                 break
             target = _get_pinned_node_or_slot(view, service, slot)
             if config.order is UpdateOrder.START_FIRST and old and not (slot != target and isinstance(target, str)):
-                start_steps.append(
-                    AtomicWriteStep(key=service.id, puts=(new_task(view, service, slot, self._new_id(), now),))
-                )
-                free_capacity -= 1
-                continue
-            if not trial.can_replace(target, [task for task in old if may_still_be_running(view, task)]):
+                stopped, desired = [], None
+            elif trial.can_replace(target, [task for task in old if may_still_be_running(view, task)]):
+                stopped = [with_desired_state(task, TaskState.SHUTDOWN) for task in old]
+                still = any(may_still_be_running(view, task) for task in view.get_slot_tasks(service.id, slot))
+                desired = TaskState.READY if still else None
+            else:
                 is_waiting = True
                 continue
-            still = any(may_still_be_running(view, task) for task in view.get_slot_tasks(service.id, slot))
-            desired = TaskState.READY if still else None
             fresh = new_task(view, service, slot, self._new_id(), now, desired=desired)
-            start_steps.append(
-                AtomicWriteStep(
-                    key=service.id, puts=(*(with_desired_state(task, TaskState.SHUTDOWN) for task in old), fresh)
-                )
-            )
+            start_steps.append(AtomicWriteStep(key=service.id, puts=(*stopped, fresh)))
             free_capacity -= 1
         return start_steps, is_waiting
 
@@ -334,14 +321,11 @@ def _plan_failure_action(view: PlannerView, service: Service, task: TaskId, now:
     status = service.update_status
     assert status is not None
     cause = build_task_failure_reason(view, task)
-    if status.state is UpdateState.ROLLBACK_STARTED:
-        state = UpdateState.ROLLBACK_PAUSED
-    elif find_spec_before_rotation(view, service) or (
-        get_failure_action(service) is FailureAction.ROLLBACK and service.previous_spec is not None
-    ):
+    is_rollback = status.state is UpdateState.ROLLBACK_STARTED
+    rolls_back = get_failure_action(service) is FailureAction.ROLLBACK and service.previous_spec is not None
+    if not is_rollback and (rolls_back or find_spec_before_rotation(view, service)):
         return AtomicWriteStep(key=service.id, puts=build_rollback_writes(view, service, cause, now))
-    else:
-        state = UpdateState.PAUSED
+    state = UpdateState.ROLLBACK_PAUSED if is_rollback else UpdateState.PAUSED
     return _update_reason_step(replace(service, update_status=replace(status, state=state)), cause)
 
 

@@ -28,7 +28,7 @@ from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.workloads.canary import is_canary_task, is_update_held, with_stable_spec
 from swarmbus.kit.model.workloads.scaling import get_canary_status
-from swarmbus.kit.model.workloads.spec_equivalence import is_same_code, is_task_up_to_date
+from swarmbus.kit.model.workloads.spec_equivalence import is_same_code, is_same_work, is_task_up_to_date
 from swarmbus.kit.state.view import StoreView
 
 
@@ -105,11 +105,11 @@ def _service_for_replacement(view: PlannerView, service: Service, task: Task) ->
     if get_canary_status(service) is not None:
         return service if is_canary(view, service, task) else with_stable_spec(service)
     before, template = service.previous_spec, view.spec(service.id, task.spec_version)
-    if not is_update_held(service) or before is None or template is None:
+    if not is_update_held(service) or before is None or template is None or not is_same_code(template, before):
         return service
-    is_old_code = is_same_code(template, before) and not is_same_code(template, service.spec)
-    if task.spec_version != service.previous_spec_version and not is_old_code:
-        return service
+    is_moved = task.spec_version == service.previous_spec_version and is_same_work(before, service.spec)
+    if is_same_code(before, service.spec) and not is_moved:
+        return service  # Only the secrets have changed, and every new task gets their current versions.
     return replace(service, spec=before, spec_version=service.previous_spec_version)
 
 

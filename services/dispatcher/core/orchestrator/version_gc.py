@@ -13,7 +13,7 @@ from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.secret_rotation import is_rotating_secrets
 from swarmbus.dispatcher.core.specs import iter_secret_and_config_ids
 from swarmbus.kit.model.ids import ConfigId, SecretId, ServiceId, build_spec_version_id
-from swarmbus.kit.model.objects import Config, Secret, Service, SpecVersion, Task
+from swarmbus.kit.model.objects import Config, Secret, Service, Task
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 
@@ -62,18 +62,11 @@ class SpecVersionCollector:
                 service is not None and version in {service.spec_version, service.previous_spec_version}
             ):
                 continue
-            if not _is_spec_version_in_use(view, spec):
+            slots = view.get_tasks_by_slot(service_id).values()
+            if not any(task.spec_version == version for slot in slots for task in slot.values()):
                 assert spec.id == build_spec_version_id(service_id, version)
                 steps.append(AtomicWriteStep(key=key, removes=(spec,)))
         return ReconcilePlan(steps=steps)
-
-
-def _is_spec_version_in_use(view: PlannerView, spec: SpecVersion) -> bool:
-    return any(
-        task.spec_version == spec.version
-        for slot in view.get_tasks_by_slot(spec.service_id).values()
-        for task in slot.values()
-    )
 
 
 class SecretConfigVersionCollector:

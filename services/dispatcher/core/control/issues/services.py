@@ -116,9 +116,8 @@ def _find_superseded_secret_issue(context: IssueContext, service: Service) -> It
         return
     if old.id not in wanted:
         is_canary = service.update_status is not None and service.update_status.state is UpdateState.UPDATING
-        remedy = (
-            f"run `swarmctl service promote --full {name}`" if is_canary else f"run `swarmctl service resume {name}`"
-        )
+        promote, resume = f"run `swarmctl service promote --full {name}`", f"run `swarmctl service resume {name}`"
+        remedy = promote if is_canary else resume
         remedy += f", or `swarmctl service abort {name}`" if can_abort_update(service) else ""
     elif may_use_newer_versions(view, service.spec):
         remedy = f"run `swarmctl service update --force {name}`"
