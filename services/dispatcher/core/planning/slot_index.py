@@ -85,7 +85,9 @@ class TaskSlotIndex:
     def sort_slot_by_age(self, task: Task, tasks: Mapping[TaskId, Task]) -> None:
         """Sort the given task's slot by age. Tasks that aren't stored yet count as the newest."""
         key, service = get_slot_key(task), task.service_id
-        ids = sorted(self.get_task_ids(service, key), key=lambda each: tasks[each].meta.created_at or inf)
+        # A task can be missing if the same transaction removes it, and that event hasn't been indexed yet.
+        ages = {each: tasks[each].meta.created_at for each in self.get_task_ids(service, key) if each in tasks}
+        ids = sorted(self.get_task_ids(service, key), key=lambda each: ages.get(each) or inf)
         self._services[service][get_slot_shard(key)][key] = tuple(ids)
 
     def remove_task(self, task: Task) -> None:
