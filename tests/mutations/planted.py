@@ -93,6 +93,10 @@ def _scaling(file: str, description: str, before: str, after: str, test: str) ->
     return Planted(description=description, file=path, before=before, after=after, units=units)
 
 
+def _releases(file: str, description: str, before: str, after: str) -> Planted:
+    return _scaling(file, description, before, after, "unit/dispatcher/test_rotation_and_releases.py")
+
+
 def _volumes(file: str, description: str, before: str, after: str) -> Planted:
     path = f"services/dispatcher/core/{file}"
     units = ("tests/unit/dispatcher/test_cluster_restores.py", "tests/sim/test_saved_seeds.py")
@@ -664,6 +668,37 @@ PLANTED = (
         before="await client.services.remove(service.id)",
         after="client.services.remove(service.id)",
         units=("tests/shell/test_swarmctl_runner.py",),
+    ),
+    # -- rotations and releases
+    _releases(
+        "specs.py",
+        "a canary that was rolled back stays a rollback target",
+        "    keep_previous = keep_previous and get_canary_status(service) is None\n",
+        "",
+    ),
+    _releases(
+        "control/services.py",
+        "a rollback restores a replaced secret",
+        "latest = use_latest_versions(view, SECRETS, spec)",
+        "latest = spec",
+    ),
+    _releases(
+        "control/secrets_configs.py",
+        "a rotation doesn't reach the stable version",
+        "switch(previous) if previous and is_secret else None",
+        "None",
+    ),
+    _releases(
+        "secret_rotation.py",
+        "a rotation replaces an update in progress",
+        "return is_rollback or is_update_held(service) or can_abort_update(service)",
+        "return False",
+    ),
+    _releases(
+        "control/services.py",
+        "scaling resumes a paused update",
+        "replace(kept, update_status=old.update_status) if is_scaled else kept",
+        "kept",
     ),
     # -- bus
     _bus(

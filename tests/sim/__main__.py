@@ -12,7 +12,7 @@ import time
 
 from tests.sim.corpus import load_corpus
 from tests.sim.run import SECONDS, Result, play, shorten
-from tests.sim.seed_kinds import SCALING_SEEDS_START, VOLUME_SEEDS_START, mix_scenarios
+from tests.sim.seed_kinds import RELEASE_SEEDS_START, SCALING_SEEDS_START, VOLUME_SEEDS_START, mix_scenarios
 
 LINES = 60
 
@@ -28,9 +28,11 @@ def main() -> int:
     parser.add_argument(
         "--first",
         type=int,
-        help=f"first new seed; from {SCALING_SEEDS_START}, all runs test scaling, and from {VOLUME_SEEDS_START}, local"
-        " volumes (default: from the clock)",
+        help=f"first new seed; from {SCALING_SEEDS_START}, all runs test scaling, from {VOLUME_SEEDS_START} local"
+        f" volumes, and from {RELEASE_SEEDS_START} releases (default: from the clock)",
     )
+    parser.add_argument("--runs", type=int, help="number of new seeds to run, regardless of --seconds")
+    parser.add_argument("--releases", action="store_true", help="run only new seeds that test releases")
     parser.add_argument("--corpus", action="store_true", help="run the seeds in the regression corpus")
     parser.add_argument("--lines", type=int, default=LINES, help="number of trailing trace lines to show")
     parser.add_argument("--trace", action="store_true", help="also show the trace of a successful run")
@@ -56,9 +58,10 @@ def _replay(seed: int, options: argparse.Namespace) -> int:
 
 def _run_new_seeds(options: argparse.Namespace) -> int:
     seed = options.first if options.first is not None else time.time_ns() // 1000 % SCALING_SEEDS_START
+    seed += RELEASE_SEEDS_START if options.releases and seed < SCALING_SEEDS_START else 0
     started_at, busy = time.perf_counter(), time.process_time()
     runs, virtual_s, failed = 0, 0.0, 0
-    while time.perf_counter() - started_at < options.seconds:
+    while runs < options.runs if options.runs else time.perf_counter() - started_at < options.seconds:
         result = play(mix_scenarios(seed), seconds=options.virtual)
         runs, virtual_s = runs + 1, virtual_s + result.virtual_s
         _print(_row(result))

@@ -21,7 +21,7 @@ from swarmbus.kit.model.states import Role
 from swarmbus.raft.core.commands import decode_transactions
 from swarmbus.raft.core.entries import Entry
 from swarmbus.raft.core.schema_compatibility import Vocabulary, collect_supported_schema_names, required_schema_names
-from tests.sim.seed_kinds import is_scaling_seed, is_volume_seed
+from tests.sim.seed_kinds import has_traffic, is_volume_seed
 
 if TYPE_CHECKING:
     from tests.sim.node import SimNode
@@ -50,12 +50,12 @@ class Builds:
     def __init__(self, seed: int) -> None:
         self._rng = random.Random(f"{seed}/builds")
         mixed = self._rng.random() < MIXED and not is_volume_seed(seed)
-        names = UNUSED_BY_SCALING if is_scaling_seed(seed) else NEW_NAMES
+        names = UNUSED_BY_SCALING if has_traffic(seed) else NEW_NAMES
         self.new_names = frozenset(self._rng.sample(names, self._rng.choice((1, 2)))) if mixed else frozenset()
         self.older: set[str] = set()
         """The names of the hosts that run the older build."""
         self._finished = False
-        self._has_older_gateways = is_scaling_seed(seed)
+        self._has_older_gateways = has_traffic(seed)
 
     def on_boot(self, node: SimNode) -> None:
         """Select the build for a host that is starting, which may differ from its previous one."""

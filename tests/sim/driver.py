@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from swarmbus.agent.drivers.api import Handle, Observed, TaskBundle
+from swarmbus.agent.drivers.api import Failed, Handle, Observed, TaskBundle
 from swarmbus.agent.drivers.fake import FakeController, FakeDriver
+
+BAD_SECRET = b"wrong"
+"""Tasks fail to start with a secret that has this value."""
 
 
 class SimDriver(FakeDriver):
@@ -14,5 +17,10 @@ class SimDriver(FakeDriver):
 
 
 class SimController(FakeController):
+    async def start(self) -> Handle:
+        if any(each.data == BAD_SECRET for each in self._bundle.payloads):
+            raise Failed("the secret is wrong")
+        return await super().start()
+
     async def inspect(self) -> Observed:
         return replace(await super().inspect(), container_id=f"sim-{self._bundle.id}", has_network=True)

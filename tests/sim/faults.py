@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.raft.shell.app import RaftApp
-from tests.sim.seed_kinds import is_scaling_seed, is_volume_seed
+from tests.sim.seed_kinds import has_traffic, is_volume_seed
 from tests.support.meetings import is_rollback_detectable
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ def draw(seed: int, seconds: float) -> tuple[Fault, ...]:
         at += rng.expovariate(1 / pace_s)
     if is_volume_seed(seed):
         return tuple(faults)
-    if is_scaling_seed(seed):
+    if has_traffic(seed):
         faults += _draw_long_faults(seed, seconds)
     return tuple(sorted((*faults, *_restored(seed, seconds)), key=lambda fault: fault.at))
 

@@ -29,8 +29,9 @@ from tests.sim.faults import VOLUME_RUN_FACTOR, Fault, draw, heal, inject_faults
 from tests.sim.loop import PARTY, Stalled, VirtualLoop
 from tests.sim.process import SimProcess
 from tests.sim.promise import Broken
+from tests.sim.release_workload import ReleaseWorkload
 from tests.sim.scaling_workload import ScalingWorkload
-from tests.sim.seed_kinds import is_scaling_seed, is_volume_seed
+from tests.sim.seed_kinds import has_traffic, is_release_seed, is_scaling_seed, is_volume_seed
 from tests.sim.trace import Trace
 from tests.sim.traffic import Traffic
 from tests.sim.volume_recovery import ClusterRecovery, VolumeRepair
@@ -114,10 +115,7 @@ def play(
         world.trace.open()
         loop.set_exception_handler(world.on_loop_error)
         try:
-            random_story = (
-                _volume_story if is_volume_seed(seed) else _scaling_story if is_scaling_seed(seed) else _story
-            )
-            scenario = story(world) if story is not None else random_story(world, result, chosen, seconds)
+            scenario = story(world) if story is not None else _choose_story(seed)(world, result, chosen, seconds)
             loop.run_until_complete(_play(world, result, scenario))
         except (Exception, Stalled) as error:  # noqa: BLE001 - any exception is the run's result
             result.failure = error
@@ -155,14 +153,14 @@ def _world(loop: VirtualLoop, seed: int, directory: Path) -> World:
         world = World(loop, seed, directory, (), managers=rng.choice((1, 1, 3)), workers=rng.choice((2, 3, 4)))
         world.raft_pace = 3.0
         return world
-    managers = rng.choice((1, 3, 3) if is_scaling_seed(seed) else (1, 3, 3, 3, 5))
+    managers = rng.choice((1, 3, 3) if has_traffic(seed) else (1, 3, 3, 3, 5))
     world = World(loop, seed, directory, all_checkers(), managers=managers, workers=rng.choice((1, 2, 3)))
     if rng.random() < 0.5:
         for node in world.nodes.values():
             node.clock.drift(rng.uniform(-5e-4, 5e-4))
             node.clock.wall_offset = rng.uniform(-30.0, 30.0)
     # Raft's heartbeats take most of the CPU time, and a scaling run is long.
-    world.raft_pace = 3.0 if is_scaling_seed(seed) else rng.choice((1.0, 3.0))
+    world.raft_pace = 3.0 if has_traffic(seed) else rng.choice((1.0, 3.0))
     return world
 
 
@@ -176,6 +174,12 @@ async def _play(world: World, result: Result, scenario: Coroutine[Any, Any, None
         result.failure = world.failure.result()
     else:
         story.result()
+
+
+def _choose_story(seed: int) -> Callable[[World, Result, tuple[Fault, ...], float], Coroutine[Any, Any, None]]:
+    if is_release_seed(seed):
+        return _release_story
+    return _volume_story if is_volume_seed(seed) else _scaling_story if is_scaling_seed(seed) else _story
 
 
 async def _story(world: World, result: Result, faults: tuple[Fault, ...], seconds: float) -> None:
@@ -231,6 +235,28 @@ async def _scaling_story(world: World, result: Result, faults: tuple[Fault, ...]
     for checker in world.checkers:
         checker.healed(world)
     result.done = dict(sorted(workload.done.items()))
+
+
+async def _release_story(world: World, result: Result, faults: tuple[Fault, ...], seconds: float) -> None:
+    workload = ReleaseWorkload(world)
+    result.done = workload.done
+    world.set_checkers(workload.create_checkers())
+    await world.boot()
+    await workload.prepare()
+    workload.start_users()
+    await asyncio.sleep(WARM_UP_S)
+    world.trace.note("world", "faults")
+    world.faulty = True
+    restore = world.spawn(workload.restore_cluster(seconds))
+    await inject_faults(world, faults, seconds)
+    heal(world)
+    await restore
+    await world.builds.finish(list(world.nodes.values()))
+    await workload.stop_users()
+    world.spawn(workload.finish_updates())
+    result.converged_s = await _converge(world, workload.list_unsettled_services)
+    for checker in world.checkers:
+        checker.healed(world)
 
 
 async def _volume_story(world: World, result: Result, faults: tuple[Fault, ...], seconds: float) -> None:

@@ -55,12 +55,12 @@ class ScalingWorkload:
     async def prepare(self) -> None:
         """Create the services and start their load, before the faults start."""
         rng, delay_s = self._rng, self._rng.choice((3.0, 10.0))
-        shop = self._draw_spec("shop", 8004, canary=STEPS)
+        shop = draw_http_service(rng, "shop", 8004, canary=STEPS)
         specs = (
-            _with_range(self._draw_spec("api", 8001), 1, 8, delay_s),
-            _with_range(self._draw_spec("trickle", 8002), 0, 2, delay_s),
-            _with_range(self._draw_spec("wiki", 8003), 0, 1, rng.choice((1.0, 3.0))),
-            _with_range(shop, 2, 6, delay_s) if rng.random() < 0.5 else shop,
+            with_range(draw_http_service(rng, "api", 8001), 1, 8, delay_s),
+            with_range(draw_http_service(rng, "trickle", 8002), 0, 2, delay_s),
+            with_range(draw_http_service(rng, "wiki", 8003), 0, 1, rng.choice((1.0, 3.0))),
+            with_range(shop, 2, 6, delay_s) if rng.random() < 0.5 else shop,
         )
         async with self._clients.client(self._world.managers[0]) as client:
             for spec in specs:
@@ -68,26 +68,6 @@ class ScalingWorkload:
         for name, rate in (("api", API_RATES[0]), ("trickle", 8.0), ("shop", 280.0)):
             self._traffic.set_rate(name, rate)
         self._traffic.loads["trickle"].entry = rng.randrange(60)
-
-    def _draw_spec(self, name: str, port: int, canary: tuple[CanaryStep, ...] = ()) -> ServiceSpec:
-        rng = self._rng
-        options = {"start_delay": str(rng.choice((0, 0.3, 2))), "stop_delay": str(rng.choice((0, 0.2, 4)))}
-        order = rng.choice((UpdateOrder.STOP_FIRST, UpdateOrder.START_FIRST))
-        update = UpdateConfig(parallelism=2, monitor_s=0.5, order=order, failure_action=FailureAction.ROLLBACK)
-        published = PortConfig(target_port=80, published_port=port, ingress=IngressConfig(http=HttpConfig()))
-        return ServiceSpec(
-            annotations=Annotations(name=name),
-            mode=Replicated(replicas=4),
-            task=TaskSpec(
-                driver="fake",
-                driver_options=options,
-                container=ContainerSpec(stop_grace_period_s=5.0),
-                restart=RestartPolicy(delay_s=0.5),
-            ),
-            update=replace(update, canary=canary),
-            rollback=replace(update, failure_action=FailureAction.CONTINUE),
-            endpoint=EndpointSpec(ports=(published,)),
-        )
 
     async def run(self) -> None:
         """Run the users and vary the load until canceled."""
@@ -135,7 +115,7 @@ class ScalingWorkload:
     async def _change_api(self, rng: random.Random, client: Client) -> str:
         match name := rng.choice(("deploy", "deploy", "roll back", "pin", "resume", "change range")):
             case "deploy":
-                await _deploy(rng, client, "api")
+                await deploy_version(rng, client, "api")
             case "roll back":
                 await client.services.rollback("api")
             case "pin":
@@ -153,11 +133,11 @@ class ScalingWorkload:
             case "abort":
                 await client.services.abort("shop")
             case _:
-                await _deploy(rng, client, "shop", name)
+                await deploy_version(rng, client, "shop", name)
         return f"{name} shop"
 
     async def _deploy_wiki(self, rng: random.Random, client: Client) -> str:
-        await _deploy(rng, client, "wiki")
+        await deploy_version(rng, client, "wiki")
         return "deploy wiki"
 
     async def _request_wiki(self, rng: random.Random, client: Client) -> str:
@@ -169,12 +149,32 @@ class ScalingWorkload:
         return f"load {rate:g}"
 
 
-def _with_range(spec: ServiceSpec, least: int, most: int, delay_s: float) -> ServiceSpec:
+def draw_http_service(rng: random.Random, name: str, port: int, canary: tuple[CanaryStep, ...] = ()) -> ServiceSpec:
+    options = {"start_delay": str(rng.choice((0, 0.3, 2))), "stop_delay": str(rng.choice((0, 0.2, 4)))}
+    order = rng.choice((UpdateOrder.STOP_FIRST, UpdateOrder.START_FIRST))
+    update = UpdateConfig(parallelism=2, monitor_s=0.5, order=order, failure_action=FailureAction.ROLLBACK)
+    published = PortConfig(target_port=80, published_port=port, ingress=IngressConfig(http=HttpConfig()))
+    return ServiceSpec(
+        annotations=Annotations(name=name),
+        mode=Replicated(replicas=4),
+        task=TaskSpec(
+            driver="fake",
+            driver_options=options,
+            container=ContainerSpec(stop_grace_period_s=5.0),
+            restart=RestartPolicy(delay_s=0.5),
+        ),
+        update=replace(update, canary=canary),
+        rollback=replace(update, failure_action=FailureAction.CONTINUE),
+        endpoint=EndpointSpec(ports=(published,)),
+    )
+
+
+def with_range(spec: ServiceSpec, least: int, most: int, delay_s: float) -> ServiceSpec:
     autoscale = Autoscale(min_replicas=least, max_replicas=most, targets=(TARGET,), scale_down_delay_s=delay_s)
     return with_autoscale(spec, autoscale)
 
 
-async def _deploy(rng: random.Random, client: Client, name: str, quality: str = "good") -> None:
+async def deploy_version(rng: random.Random, client: Client, name: str, quality: str = "good") -> None:
     env = (f"STAMP={rng.randrange(1 << 30)}", *(() if quality == "good" else (BAD,)))
 
     def change(spec: ServiceSpec) -> ServiceSpec:

@@ -6,6 +6,8 @@ SCALING_SEEDS_START = 1_000_000_000
 """Seeds from this number on run ``scaling_workload.py``, and lower ones run ``workload.py``."""
 VOLUME_SEEDS_START = 2_000_000_000
 """Seeds from this number on run ``volume_workload.py`` instead."""
+RELEASE_SEEDS_START = 3_000_000_000
+"""Seeds from this number on run ``release_workload.py``."""
 
 
 def is_scaling_seed(seed: int) -> bool:
@@ -13,11 +15,19 @@ def is_scaling_seed(seed: int) -> bool:
 
 
 def is_volume_seed(seed: int) -> bool:
-    return seed >= VOLUME_SEEDS_START
+    return VOLUME_SEEDS_START <= seed < RELEASE_SEEDS_START
+
+
+def is_release_seed(seed: int) -> bool:
+    return seed >= RELEASE_SEEDS_START
+
+
+def has_traffic(seed: int) -> bool:
+    return is_scaling_seed(seed) or is_release_seed(seed)
 
 
 def mix_scenarios(number: int) -> int:
-    """Return the seed for one of a series of consecutive numbers. Of every four, one tests scaling and one volumes."""
+    """Return the seed for one of a series of consecutive numbers. Each workload gets one of every four."""
     if number >= SCALING_SEEDS_START:
         return number
-    return number + (0, 0, SCALING_SEEDS_START, VOLUME_SEEDS_START)[number % 4]
+    return number + (0, RELEASE_SEEDS_START, SCALING_SEEDS_START, VOLUME_SEEDS_START)[number % 4]

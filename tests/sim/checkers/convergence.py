@@ -71,7 +71,7 @@ def _roles(world: World, state: StoreState) -> list[str]:
         if known is None:
             if node.node_id and not node.removed:
                 found.append(f"{node.name} was removed but is still running")
-        elif not known.spec.desired_role is known.role is node.role:
+        elif not known.backed_up_at and not known.spec.desired_role is known.role is node.role:
             found.append(f"{node.name} has role {node.role}, observed {known.role}, desired {known.spec.desired_role}")
     managers = {node.node_id for node in world.managers}
     if managers != world.reference.members:

@@ -9,6 +9,7 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.state.state import StoreState
+from tests.sim.checkers.placement import running_tasks
 from tests.sim.checkers.routes import QUIET_S
 from tests.sim.node import SimNode
 from tests.sim.promise import Checker
@@ -48,7 +49,9 @@ class Secrets(Checker):
     def _count(self, world: World, node: SimNode, secret_id: str) -> None:
         state = world.reference.state
         tasks = state.tasks_of_node(node.node_id).values()
-        is_needed = any(secret_id in needed(state, task) for task in tasks if task.desired_state <= TaskState.COMPLETE)
+        running = running_tasks(node)  # A task that is told to stop keeps running while its connections drain.
+        live = (task for task in tasks if task.desired_state <= TaskState.COMPLETE or task.id in running)
+        is_needed = any(secret_id in needed(state, task) for task in live)
         ticks = 0 if is_needed else self._needless.get((node.name, secret_id), 0) + 1
         self._needless[node.name, secret_id] = ticks
         if ticks > TICKS_MAX:
