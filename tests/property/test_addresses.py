@@ -16,6 +16,7 @@ from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.state.addresses import get_held_addresses, iter_network_address_pairs
 from swarmbus.kit.state.transaction import build_remove_op
 from tests.support.convergence import Swarm, a_service_spec
+from tests.support.core_invariants import check_address_leases
 
 _replace = msgspec.structs.replace
 
@@ -96,7 +97,7 @@ def test_ip_addresses_are_never_duplicated_or_leaked(story: list[tuple[str, int,
         if swarm.state.find_service_by_name(name) is not None:
             assert len(swarm.running(name)) == swarm.service(name).spec.mode.replicas  # type: ignore[union-attr]
     allocate = next(loop for loop in swarm.planning._loops if isinstance(loop, Allocator))
-    allocate.leases.check_invariants()
+    check_address_leases(allocate.leases)
     for network, size in (("small", 13), ("wide", 253)):
         used = sum(
             each == f"id-{network}"

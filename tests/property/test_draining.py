@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from swarmbus.dispatcher.core.sessions.connection_draining import ACK_TIMEOUT_S, ConnectionDraining
 from swarmbus.kit.messages.routes import AckRoutes
 from swarmbus.kit.model.ids import NodeId, TaskId
+from tests.support.core_invariants import check_connection_draining
 
 NODES = tuple(map(NodeId, ("n1", "n2", "n3")))
 STEPS = 150
@@ -60,7 +61,7 @@ class Scenario:
                 self.draining.on_route_table_published(self.epoch)
             case _:
                 self.now += rng.choice((0.01, 0.1, 1.0))
-        self.draining.check_invariants()
+        check_connection_draining(self.draining)
         self._release()
 
     def _toggle_connection(self, node: NodeId) -> None:

@@ -49,6 +49,7 @@ from tests.sim.checkers.archived import Archived
 from tests.sim.checkers.jobs import Jobs
 from tests.sim.checkers.observed import Observed
 from tests.support.convergence import Swarm, a_service_spec
+from tests.support.core_invariants import check_idle_slots, check_pending_view
 from tests.support.watched import watch
 
 _replace = msgspec.structs.replace
@@ -231,7 +232,7 @@ class Scenario:
     def check(self) -> None:
         """Compare the actual state with the desired state."""
         swarm = self.swarm
-        swarm.planning.pending.check()
+        check_pending_view(swarm.planning.pending)
         known = {service.id for service in swarm.state.services.values()}
         assert {task.service_id for task in swarm.state.tasks.values()} <= known, "tasks of a removed service are left"
         for service in swarm.state.services.values():
@@ -280,7 +281,7 @@ class Scenario:
         """Check that the per-slot caches of the updater and the orchestrator match a full scan."""
         planning = self.swarm.planning
         planning.loop(RollingUpdateLoop).check_invariants(planning.pending, self.swarm.now)
-        planning.loop(Orchestrator).check_invariants(planning.pending)
+        check_idle_slots(planning.loop(Orchestrator), planning.pending)
 
     def check_new_leader_is_idle(self) -> None:
         """Check that a new leader has nothing to do."""

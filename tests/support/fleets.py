@@ -33,6 +33,15 @@ from swarmbus.kit.model.states import Availability, NodeState, PlacementStrategy
 from swarmbus.kit.model.storage.volumes import VolumeUse
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from tests.support import fleet_volumes
+from tests.support.core_invariants import (
+    check_exclusive_claims,
+    check_free_resources,
+    check_load_buckets,
+    check_task_counts,
+    get_holder_counts_by_claim,
+    get_usage_by_volume,
+    iter_attribute_entries,
+)
 
 _replace = msgspec.structs.replace
 CONSTRAINTS = (
@@ -324,7 +333,7 @@ def snapshot_of(fleet: NodeIndex) -> dict[str, object]:
     return {
         "known": names(fleet.known),
         "ready": names(fleet.ready),
-        "facts": {(key, value): names(bits) for key, value, bits in fleet.postings.entries()},
+        "facts": {(key, value): names(bits) for key, value, bits in iter_attribute_entries(fleet.postings)},
         "names": {
             (key, node): names.find_nodes_by_name(get_node_identifier(known, key)) >> row & 1
             for key, names in fleet.postings.names.items()
@@ -346,7 +355,7 @@ def snapshot_of(fleet: NodeIndex) -> dict[str, object]:
         "services": dict(fleet.services),
         "ports": {
             port: {fleet.node_ids[row]: count for row, count in holders.items()}
-            for port, holders in fleet.ports.holder_counts_by_claim().items()
+            for port, holders in get_holder_counts_by_claim(fleet.ports).items()
         },
         "stocks": {
             (fleet.node_ids[row], kind): (stock.names, stock.count, stock.names_held, stock.count_held)
@@ -354,11 +363,11 @@ def snapshot_of(fleet: NodeIndex) -> dict[str, object]:
         },
         "volumes": {
             volume: ({fleet.node_ids[row]: count for row, count in rows.items()}, writers)
-            for volume, (rows, writers) in fleet.storage.get_usage_by_volume().items()
+            for volume, (rows, writers) in get_usage_by_volume(fleet.storage).items()
         },
         "shunned": {
             name: {fleet.node_ids[row]: count for row, count in holders.items()}
-            for name, holders in fleet.anti_affinity_claims.holder_counts_by_claim().items()
+            for name, holders in get_holder_counts_by_claim(fleet.anti_affinity_claims).items()
         },
     }
 
@@ -366,10 +375,10 @@ def snapshot_of(fleet: NodeIndex) -> dict[str, object]:
 def check(fleet: NodeIndex) -> None:
     """Assert that every set in the index agrees with its underlying columns."""
     for dimension in fleet.dimensions.values():
-        dimension.check_invariants()
-    fleet.totals.check_invariants()
+        check_free_resources(dimension)
+    check_load_buckets(fleet.totals)
     for account in fleet.accounts.values():
-        account.check()
+        check_task_counts(account)
         assert account.tasks, "a service has a scheduler account but no tasks"
         branches = account.branches
         if branches is not None and branches.epoch == fleet.facts_epoch:
@@ -380,9 +389,9 @@ def check(fleet: NodeIndex) -> None:
             assert {path: tasks for path, tasks in branches.tasks.items() if tasks} == counts, (
                 "the placement preference counts are out of sync"
             )
-    fleet.ports.check_invariants()
-    fleet.anti_affinity_claims.check_invariants()
+    check_exclusive_claims(fleet.ports)
+    check_exclusive_claims(fleet.anti_affinity_claims)
     if fleet.loads is not None:
-        fleet.loads.check_invariants()
+        check_load_buckets(fleet.loads)
         for row in fleet.row_of.values():
             assert fleet.loads.at[row] == fleet.compute_node_utilization(row), "a node's cached load is out of sync"

@@ -225,12 +225,6 @@ class HealthCheckStateMachine:
                 self._next_probe_at = now + self._early_max_s
                 return []
 
-    def check_invariants(self) -> None:
-        assert (self._next_probe_at is None) == (self._probe_started_at is not None), (
-            "exactly one probe must be running or scheduled"
-        )
-        assert self._failures <= self._retries, "failures must not exceed the retry limit"
-
     def _on_probe_succeeded(self, now: float) -> list[Action]:
         self._next_probe_at = now + self._interval_s
         self._failures = 0

@@ -209,17 +209,6 @@ class SessionStateMachine:
             case _:
                 assert_never(event)
 
-    def check(self) -> None:
-        assert (self._open_at is not None) == (self.stage is Stage.WAITING), (
-            "a reconnect must be scheduled exactly when the stage is WAITING"
-        )
-        assert (self._register_deadline is not None) == (self.stage is Stage.REGISTERING), (
-            "a timeout must be set exactly when the stage is REGISTERING"
-        )
-        if self.stage is not Stage.REGISTERED:
-            assert self._heartbeat_at is None, "heartbeats require a registered session"
-            assert self._assign_at is None, "assignments require a registered session"
-
     def _open_session(self) -> list[Action]:
         self.stage = Stage.SEARCHING
         self._open_at = None

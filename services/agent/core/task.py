@@ -292,13 +292,6 @@ class TaskStateMachine:
             case _:
                 assert_never(event)
 
-    def check(self) -> None:
-        assert self._operation is None or self._retry_at is None, "an operation and its retry cannot both be pending"
-        if self.status.state.terminal:
-            assert self._operation in {None, DriverOperation.REMOVE}, (
-                f"{self._operation} must not run in a terminal state"
-            )
-
     def describe(self) -> dict[str, str | int]:
         return {
             "task": self.task_id,

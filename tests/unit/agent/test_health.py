@@ -26,6 +26,7 @@ from swarmbus.agent.core.health import (
 )
 from swarmbus.kit.model.objects import PortStatus
 from swarmbus.kit.model.specs import ContainerSpec, HealthCheck
+from tests.support.core_invariants import check_health_machine
 from tests.support.seeds import SEED
 
 FAILURE = "connection refused"
@@ -47,10 +48,10 @@ class HealthCheckRunner:
         assert isinstance(probe, RunProbe)
         self.probe_times.append(self.now - 1000.0)
         assert self.machine.deadline() is None, "only one probe may be in flight"
-        self.machine.check_invariants()
+        check_health_machine(self.machine)
         self.now += takes_s
         actions = self.machine.step(self.now, result)
-        self.machine.check_invariants()
+        check_health_machine(self.machine)
         return list(actions)
 
 

@@ -30,6 +30,7 @@ from swarmbus.agent.core.session import (
     StopReconnecting,
 )
 from swarmbus.kit.model.ids import SessionId
+from tests.support.core_invariants import check_session_machine
 
 ONE, TWO = SessionId("one"), SessionId("two")
 
@@ -45,7 +46,7 @@ class SessionRunner:
         actions: list[Action] = []
         for event in events:
             actions = self.machine.step(self.time, event)
-            self.machine.check()
+            check_session_machine(self.machine)
         return actions
 
     def until_due(self) -> list[Action]:

@@ -35,6 +35,7 @@ from swarmbus.agent.shell.driver_calls import error_to_event
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import PortStatus, TaskStatus
 from swarmbus.kit.model.states import TaskState
+from tests.support.core_invariants import check_task_machine
 
 SEEN = Observed(container_id="c1", pid=7, ports=(PortStatus(target_port=80, port=20001),))
 HANDLE = Handle(b"handle")
@@ -58,7 +59,7 @@ class TaskRunner:
 
     def step(self, event: Event) -> list[Action]:
         actions = self.machine.step(EventTime(self.time, 1_000_000.0 + self.time), event)
-        self.machine.check()
+        check_task_machine(self.machine)
         return actions
 
     def steps(self, *events: Event) -> list[Action]:

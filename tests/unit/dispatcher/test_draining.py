@@ -7,6 +7,7 @@ from swarmbus.kit.messages.routes import AckRoutes
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.states import TaskState
+from tests.support.core_invariants import check_connection_draining
 
 ONE, TWO = NodeId("n1"), NodeId("n2")
 TASK, OTHER = TaskId("t1"), TaskId("t2")
@@ -34,7 +35,7 @@ def test_task_shutdown_waits_until_all_gateways_acknowledge_route_update() -> No
     draining.record_route_table_ack(TWO, AckRoutes(epoch=2))
     assert draining.release_drained_tasks(10.2) == (TASK,)
     assert draining.release_drained_tasks(10.3) == ()
-    draining.check_invariants()
+    check_connection_draining(draining)
 
 
 def test_acknowledgment_of_older_route_table_does_not_allow_task_shutdown() -> None:
@@ -88,7 +89,7 @@ def test_recently_disconnected_gateway_still_delays_task_shutdown() -> None:
     assert draining.release_drained_tasks(10.0) == ()
     assert draining.next_release_time() == 9.0 + ACK_TIMEOUT_S
     assert draining.release_drained_tasks(9.0 + ACK_TIMEOUT_S) == (TASK,)
-    draining.check_invariants()
+    check_connection_draining(draining)
 
 
 def test_reconnected_gateway_must_acknowledge_route_table_again() -> None:

@@ -33,6 +33,7 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.states import EndpointMode, FailureAction, PublishMode, TaskState, UpdateState
 from swarmbus.kit.state.transaction import ConflictReason, build_remove_op, build_update_op
 from tests.support.convergence import Swarm, a_service_spec
+from tests.support.core_invariants import check_address_leases
 from tests.support.diagnosis import why
 
 _replace = msgspec.structs.replace
@@ -449,7 +450,7 @@ def test_address_is_released_when_its_write_is_rejected() -> None:
     swarm.write(build_remove_op(swarm.tasks()[0]))
     swarm.settle()
     allocate = next(loop for loop in swarm.planning._loops if isinstance(loop, Allocator))
-    allocate.leases.check_invariants()
+    check_address_leases(allocate.leases)
     assert allocate.leases.free(NetworkId("id-small")) == 4
     assert len(swarm.running()) == 1
 

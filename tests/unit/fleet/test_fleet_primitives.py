@@ -23,6 +23,7 @@ from swarmbus.dispatcher.core.scheduler.node_index.index import GenericResourceP
 from swarmbus.dispatcher.core.scheduler.node_index.water_filling import distribute_tasks_evenly
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.specs import GenericResource
+from tests.support.core_invariants import check_free_resources, check_load_buckets
 
 ROWS = st.sets(st.integers(0, 400))
 GROUP = (ServiceId("s"), 1)
@@ -55,7 +56,7 @@ def test_resource_index_finds_exactly_nodes_with_enough_free_capacity(
     dimension = FreeResourceIndex(10)
     for row, free in changes:
         dimension.set_free_amount(row, free)
-        dimension.check_invariants()
+        check_free_resources(dimension)
     assert bitset_to_indexes(dimension.nodes_with_free_amount(amount)) == [
         row for row in range(10) if dimension.free[row] >= amount
     ]
@@ -71,7 +72,7 @@ def test_task_count_index_finds_least_loaded_nodes_among_candidates(
         levels.add_node(row, row)
     for row, level in changes:
         levels.move(row, level)
-        levels.check_invariants()
+        check_load_buckets(levels)
     lowest = min(levels.at[row] for row in candidates)
     expected = indexes_to_bitset(row for row in candidates if levels.at[row] == lowest)
     assert levels.find_least_loaded(indexes_to_bitset(candidates)) == (lowest, expected)

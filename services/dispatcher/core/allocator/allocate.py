@@ -167,13 +167,6 @@ class IpAddressLeases:
             )
         return max(0, min(left.values(), default=0))
 
-    def check_invariants(self) -> None:
-        """Assert that each range's count of used addresses matches the allocated addresses."""
-        for network, leases in self._networks.items():
-            for each in leases.ranges:
-                count = sum(_is_allocatable(each.address_range, key) for key in leases.held)
-                assert each.taken == count, f"{network}: {each.taken} addresses counted, {count} are held"
-
     def _record_addresses(self, holder: str, held: Iterable[NetworkAddresses]) -> None:
         for leases, key in self._lease_keys(held):
             if key not in leases.held:

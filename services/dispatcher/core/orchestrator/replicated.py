@@ -186,14 +186,6 @@ class Replicated:
                 steps += (AtomicWriteStep(key=key, puts=(task,)) for task in stopped)
         return ReconcilePlan(steps=steps, wakes=wakes)
 
-    def check_invariants(self, view: PlannerView) -> None:
-        """Assert that ``_idle`` contains exactly the slots that have no active task."""
-        known = {(service, slot) for service, slots in self._idle.items() for slot in slots}
-        slot_keys = {(task.service_id, get_slot_key(task)) for task in view.tasks.values()}
-        assert known == {
-            slot_key for slot_key in slot_keys if not any(map(is_task_active, view.get_slot_tasks(*slot_key)))
-        }
-
     def _find_vacant_slots(self, view: PlannerView, service: Service, now: float) -> Slices[dict[SlotKey, bool]]:
         """Return the slots that have old tasks but need a new one, each with whether the service slept in it."""
         slots = view.get_tasks_by_slot(service.id)

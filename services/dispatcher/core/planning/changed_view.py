@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import ItemsView, Iterable, Iterator, Mapping, Sequence, ValuesView
-from math import inf
 from typing import Generic, TypeVar, cast
 
 from swarmbus.dispatcher.core.planning.control_loop import SlotKey
@@ -215,24 +214,6 @@ class ViewWithPendingChanges:
         while tasks:  # Free the tasks in batches, because freeing them all together would block for too long.
             yield
             del tasks[-BATCH_SIZE:]
-
-    def check(self) -> None:
-        """Assert that the indexes are consistent with the tables."""
-        expected = TaskSlotIndex()
-        run_to_completion(expected.index_all_tasks(self.tasks))
-        for service in {task.service_id for task in self.tasks.values()}:
-            seen, wanted = (
-                self.get_tasks_by_slot(service),
-                ServiceSlotsView(expected.of(service), self.tasks.__getitem__),
-            )
-            assert seen.keys() == wanted.keys(), "the slot index is inconsistent"
-            assert all(seen[key].keys() == wanted[key].keys() for key in wanted)
-            for slot in seen.values():
-                ages = [task.meta.created_at or inf for task in slot.values()]
-                assert ages == sorted(ages), "the tasks of a slot are not sorted by age"
-        for node in {task.node_id for task in self.tasks.values()} - {None}:
-            expected_ids = {task.id for task in self.tasks.values() if task.node_id == node}
-            assert self.tasks_of_node(cast("NodeId", node)).keys() == expected_ids, "the node index is inconsistent"
 
     def _apply_change(
         self, table: Table, object_id: str, old: Object | None, new: Object | None

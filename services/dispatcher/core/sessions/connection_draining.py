@@ -189,10 +189,6 @@ class ConnectionDraining:
         ends += [gateway.expires_at for gateway in self._gateways.values() if gateway.expires_at is not None]
         return min(ends)
 
-    def check_invariants(self) -> None:
-        for node, gateway in self._gateways.items():
-            assert (gateway.streams == 0) == (gateway.expires_at is not None), node
-
     def _ack_deadline(self, held: _DeferredShutdown) -> float:
         """Return when a task is released even if some gateways haven't acknowledged."""
         return max(held.until, self._discovery_deadline)

@@ -120,11 +120,3 @@ class NodeLoadBuckets:
     def _add_buckets_up_to(self, level: int) -> None:
         while len(self.up_to) <= level:
             self.up_to.append(self.members)
-
-    def check_invariants(self) -> None:
-        """Assert that the sets are consistent with the levels."""
-        for level, bits in enumerate(self.up_to):
-            wanted = [row for row, at in enumerate(self.at) if self.members >> row & 1 and at <= level]
-            assert bits == indexes_to_bitset(wanted), f"level {level} is inconsistent"
-        assert self.up_to[-1] == self.members, "a member is above all levels"
-        assert not any(self.up_to[: self._lowest]), "a member is below the lowest level"

@@ -141,14 +141,3 @@ class FreeResourceIndex:
         low, high = (old, new) if old < new else (new, old)
         for cls in range(low + 1, high + 1):
             at_least[cls] ^= bits
-
-    def check_invariants(self) -> None:
-        """Assert that the sets are consistent with the amounts."""
-        assert self.total_free == sum(self.free), "the total free amount is inconsistent"
-        classes = [size_class(amount) for amount in self.free]
-        assert self._floor == [size_class_minimum(cls) for cls in classes], "a row's class is inconsistent"
-        for cls, bits in enumerate(self.at_least[1:], start=1):
-            assert bits == indexes_to_bitset(row for row, at in enumerate(classes) if at >= cls), (
-                f"class {cls} is inconsistent"
-            )
-        assert max(classes, default=0) < len(self.at_least), "a row is above all classes"

@@ -18,7 +18,7 @@ Invariants:
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Generic, TypeVar
 
 from swarmbus.dispatcher.core.planning.time_slicing import BATCH_SIZE, Slices
@@ -92,17 +92,6 @@ class ExclusiveClaimIndex(Generic[KeyT]):
         claim.bits &= ~(1 << row)
         if not claim.holders:
             del self._claims[key]
-
-    def holder_counts_by_claim(self) -> Mapping[KeyT, Mapping[int, int]]:
-        """Return the holders of all claims, for consistency checks."""
-        return {key: claim.holders for key, claim in self._claims.items()}
-
-    def check_invariants(self) -> None:
-        """Assert that the sets are consistent with the counts."""
-        for key, claim in self._claims.items():
-            assert claim.holders, f"claim {key} has no holders"
-            assert all(count > 0 for count in claim.holders.values()), f"claim {key} has a count below 1"
-            assert claim.bits == indexes_to_bitset(claim.holders), f"claim {key} is inconsistent"
 
 
 # Tracks named generic resources, such as GPUs: which ones each node has, which are assigned, and which a new task gets.

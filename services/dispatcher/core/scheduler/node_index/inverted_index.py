@@ -10,7 +10,7 @@ Values are stored with their original case, and constraints compare them case-in
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from types import MappingProxyType
 
@@ -124,12 +124,6 @@ class NodeAttributeIndex:
     def values(self, key: str) -> Mapping[str, PostingList]:
         """Return all values under a key, each with its rows."""
         return self._by_value.get(key, _NO_POSTINGS)
-
-    def entries(self) -> Iterable[tuple[str, str, Bits]]:
-        """Yield all entries, for consistency checks."""
-        for key, values in self._by_value.items():
-            for value, posting in values.items():
-                yield key, value, posting.node_bitset
 
 
 class UnindexedNodes:

@@ -141,10 +141,3 @@ class ServiceTaskCounts:
         for row, count in self.tasks.items():
             rows.setdefault(count, []).append(row)
         return {count: indexes_to_bitset(found) for count, found in rows.items()}
-
-    def check(self) -> None:
-        """Assert that the levels are consistent with the counts."""
-        assert all(count > 0 for count in self.tasks.values()), "a row is listed without tasks"
-        if self._levels is not None:
-            assert self._levels == self._compute_nodes_by_count(), "the levels of a service are inconsistent"
-            assert self._occupied == indexes_to_bitset(self.tasks), "the rows of a service are inconsistent"

@@ -276,10 +276,6 @@ class ClusterVolumeIndex:
                     parts = [part for each in parts for part in (each & mark, each & ~mark) if part]
         return parts
 
-    def get_usage_by_volume(self) -> dict[VolumeId, tuple[dict[int, int], int]]:
-        """Return the users of all volumes, for consistency checks."""
-        return {volume_id: (dict(users.rows), users.writers) for volume_id, users in self._users.items()}
-
 
 def normalize_mount_source(source: str) -> str:
     """Normalize a mount source for lookup. Group names are case-sensitive, and volume names aren't."""
