@@ -6,13 +6,15 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.cli.subcommands.why import format_diagnosis, format_issues
+from swarmbus.dispatcher.core.sessions.traffic import ServerErrors
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.routes import PortProblem, TrafficReport
 from swarmbus.kit.messages.service_load import ResponseCounts, ServiceTraffic, pack_rows
 from swarmbus.kit.messages.session import DiskUsage
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import EngineDescription
+from swarmbus.kit.model.objects import EngineDescription, Service
 from swarmbus.kit.model.specs import (
+    Dependency,
     EndpointSpec,
     Global,
     HttpConfig,
@@ -213,3 +215,41 @@ def test_port_that_no_task_listens_on_is_the_only_issue_of_its_error_responses()
     problem = PortProblem(service_id=website.swarm.service().id, port="8080/tcp", cause="nothing is listening")
     issue = agreed_issue(website.swarm, traffic=website.traffic, gateways={NodeId("n1"): (problem,)})
     assert (issue.kind, issue.severity) == ("port", "bad")
+
+
+@pytest.mark.parametrize("is_running_again", [False, True])
+def test_crash_loop_is_reported_after_many_replicas_have_restarted(is_running_again: bool) -> None:
+    swarm = Swarm(1)
+    swarm.create_service(replicas=120, restart=RestartPolicy(delay_s=0))
+    swarm.settle()
+    for task in swarm.running():
+        swarm.end_task(task, TaskState.FAILED, error=CRASH, timestamp=swarm.now)
+    swarm.advance_time(3600)
+    assert (len(swarm.running()), issues(swarm)) == (120, ())
+    slot = swarm.running()[-1].slot
+    if not is_running_again:
+        swarm.responsive_nodes.clear()
+    for _ in range(5):
+        task = next(each for each in swarm.tasks() if each.slot == slot and not each.status.state.terminal)
+        swarm.end_task(task, TaskState.FAILED, error=CRASH, timestamp=swarm.now)
+        swarm.advance_time(5)
+    assert [issue.name for issue in issues(swarm)] == ["web"]
+
+
+def test_findings_omit_text_of_root_cause_in_another_service() -> None:
+    class FailingTraffic:
+        def find_server_errors(self, service: Service, now: float) -> ServerErrors | None:
+            return ServerErrors(responses=100, errors=100, since=now) if service.name == "web" else None
+
+    swarm = Swarm(1)
+    swarm.create_service(name="db", restart=RestartPolicy(delay_s=600))
+    swarm.settle()
+    endpoint = EndpointSpec(ports=(PortConfig(target_port=80, published_port=8080),))
+    swarm.create_service(a_service_spec(depends_on=(Dependency(service="db"),), endpoint=endpoint))
+    swarm.settle()
+    swarm.end_task(swarm.running("db")[0], TaskState.FAILED, error="cannot pull hidden:1", timestamp=swarm.now)
+    swarm.advance_time(30)
+    reply = why(swarm.planning.pending, "web", swarm.now, traffic=FailingTraffic())
+    assert "hidden:1" in str(reply.issues)
+    assert reply.findings
+    assert "hidden:1" not in str(reply.findings)

@@ -75,6 +75,7 @@ def why(context: IssueContext, ref: str) -> WhyReply:
             issue=issue.key,
         )
         for issue in issues
+        if issue.object_id == owner  # Findings are not filtered for users who are limited to stacks.
     ]
     notes: tuple[str, ...] = ()
     if isinstance(obj, Service):

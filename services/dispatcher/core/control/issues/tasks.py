@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from itertools import islice, takewhile
+from heapq import nlargest
+from itertools import chain, islice, takewhile
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -135,10 +136,15 @@ def _build_issue(service: Service, severity: str, text: str) -> Issue:
 def _list_unsettled_tasks(context: IssueContext, service: Service) -> Iterator[Task]:
     """Yield the tasks that should run, except those that run and didn't replace a failed task."""
     tasks = context.state.tasks.get_service_tasks(service.id).values()
-    unsettled = tasks.filter_by_template(
-        lambda task: should_task_run(task) and (task.status.state is not TaskState.RUNNING or task.attempt > 0)
+    stopped = tasks.filter_by_template(
+        lambda task: should_task_run(task) and task.status.state is not TaskState.RUNNING
     )
-    return islice(unsettled, INSPECTED_TASKS_MAX)
+    restarted = tasks.filter_by_template(
+        lambda task: should_task_run(task) and task.status.state is TaskState.RUNNING and task.attempt > 0
+    )
+    # A task keeps its attempt count after it has recovered, so the newest ones are the likeliest to fail again.
+    newest = nlargest(INSPECTED_TASKS_MAX, restarted, key=lambda task: task.meta.created_at)
+    return chain(islice(stopped, INSPECTED_TASKS_MAX), newest)
 
 
 def _find_failures(context: IssueContext, service: Service) -> Iterator[_Problem]:
