@@ -49,7 +49,7 @@ FROZEN = {
     " preparing: (pulling|getting) ": ["cli/formatting/progress.py"],
     "^task {}$": [TASK_FINDINGS],
     "^service {}$": [FINDINGS, "dispatcher/core/control/diagnosis/certificates.py"],
-    "^nothing: $": ["kit/messages/diagnosis.py"],
+    "^nothing: $": ["kit/model/status/legacy_text.py"],
     "^the host was restarted$": ["agent/taskd/task.py"],
     "^task: {}, and its exit status is not known$": ["agent/taskd/task.py"],
     "^exited before it became healthy: {}$": ["agent/shell/health.py", "agent/drivers/docker_task.py"],

@@ -119,7 +119,8 @@ def remove_secret_or_config(view: StoreView, kind: SecretOrConfigKind[PayloadT],
     volumes = [volume.name for volume in find_volumes_using_secrets(view, ids)]
     if users or volumes:
         noun, names = ("service", users) if users else ("volume", volumes)
-        reason = f"is used by {noun}{'' if len(names) == 1 else 's'} {format_name_list(names)}"
+        dependents = f"{noun}{'' if len(names) == 1 else 's'} {format_name_list(names)}"
+        reason = f"is used by {dependents}"
         later = "wait for their update to finish, because a rollback would need it"
         hint = "remove it from them first" if current or volumes else later
         raise InvalidArgument.at(kind.noun, reason, value=payload.name, hint=hint)
