@@ -291,7 +291,7 @@ class Convergence:
         return ""
 
     def _has_finished(self, groups: tuple[Group, ...]) -> bool:
-        """Return whether a service that is used in place of a job, as is common in Swarm, has completed all tasks."""
+        """Return whether a service that is used instead of a job, as is common in Swarm, has completed all tasks."""
         runs_once = not self._is_job and self._service.spec.task.restart.condition is RestartCondition.NONE
         return runs_once and bool(groups) and all(map(self._is_slot_completed, groups))
 

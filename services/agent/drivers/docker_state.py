@@ -303,7 +303,7 @@ def format_port_and_protocol(need: PortNeed) -> str:
 def build_port_statuses(
     ports: tuple[PortNeed, ...], container: InspectedContainer, *, host_network: bool, is_internal: bool = False
 ) -> tuple[PortStatus, ...]:
-    """Return where the gateway reaches each port.
+    """Return the address at which the gateway reaches each port.
 
     The engine binds no host ports for a container that has only internal networks (``is_internal``), so the gateway on
     its node connects to the container's own address.

@@ -427,7 +427,7 @@ class DockerController:
                 await changed.wait()
 
     async def _get_exit(self, container: InspectedContainer) -> Exit:
-        """Return how a container exited. An application may exit with 0 when the engine stops it."""
+        """Return a container's exit result. An application may exit with 0 when the engine stops it."""
         end = exit_status(container)
         if not end.oom and await self._engine.has_restarted_since(end.finished_at):
             return build_node_exit(ReasonCode.ENGINE_STOPPED)

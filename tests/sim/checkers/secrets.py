@@ -49,7 +49,7 @@ class Secrets(Checker):
     def _count(self, world: World, node: SimNode, secret_id: str) -> None:
         state = world.reference.state
         tasks = state.tasks_of_node(node.node_id).values()
-        running = running_tasks(node)  # A task that is told to stop keeps running while its connections drain.
+        running = running_tasks(node)  # A stopping task keeps running while its connections drain.
         live = (task for task in tasks if task.desired_state <= TaskState.COMPLETE or task.id in running)
         is_needed = any(secret_id in needed(state, task) for task in live)
         ticks = 0 if is_needed else self._needless.get((node.name, secret_id), 0) + 1

@@ -64,7 +64,7 @@ def should_task_run(task: Task) -> bool:
 
 
 def describe_exit_cause(task: Task) -> str:
-    """Return why a task ended on its own, or an empty string if it didn't, or if its node is to blame."""
+    """Return the cause of a task's own exit. Empty if it didn't exit by itself, or if its node stopped it."""
     reason = get_status_reason(task.status)
     if task.status.state is TaskState.COMPLETE:
         return "exited with code 0"

@@ -77,7 +77,7 @@ class Reason(Value, frozen=True, kw_only=True):
 
 
 class UpdateReason(Value, frozen=True, kw_only=True):
-    """Why an update has its status. Several of the fields can apply at once, and all text is for display only."""
+    """Why an update has its status. Several of the fields can be set together, and all text is for display only."""
 
     code: ReasonCode = ReasonCode.NONE
     """The failure that paused the update or rolled it back. NONE if there was none, as in a manual rollback."""

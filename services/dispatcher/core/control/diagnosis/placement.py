@@ -169,7 +169,7 @@ def _find_node_to_restore(nodes: Iterable[Node | None]) -> Node | None:
 
 
 def describe_node_outage(node: Node) -> str:
-    """Return why a node accepts no tasks, such as "down and drained", or an empty string if it accepts them."""
+    """Return the reason that a node accepts no tasks, such as "down and drained", or an empty string."""
     state = "" if node.status.state is NodeState.READY else format_node_state(node).lower()
     availability = {Availability.PAUSE: "paused", Availability.DRAIN: "drained"}.get(node.spec.availability)
     return " and ".join(filter(None, (state, availability)))

@@ -23,7 +23,7 @@ RECENT_UPDATE_S = 600.0
 
 
 def diagnose_port_policies(view: StoreView, service: Service) -> Iterator[Finding]:
-    """Yield why a port responds with status 503: it is in maintenance mode, or its login can't be checked."""
+    """Yield the reasons that a port responds with status 503: maintenance mode, or a login that can't be checked."""
     about = f"service {service.name}"
     for port in () if service.endpoint is None else service.endpoint.ports:
         http = effective_port(port, service.spec.annotations.labels).ingress.http

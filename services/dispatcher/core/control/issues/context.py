@@ -89,7 +89,7 @@ def format_finding(finding: Finding) -> str:
 
 
 def build_service_issue(kind: str, service: Service, severity: str, finding: Finding, name: str = "") -> Issue:
-    """Return the issue for a finding. ``name`` tells it apart from the service's other issues of this kind."""
+    """Return the issue for a finding. ``name`` distinguishes it from the service's other issues of this kind."""
     return Issue(
         kind=kind,
         id=f"{service.id}:{name}" if name else service.id,

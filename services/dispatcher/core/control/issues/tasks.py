@@ -148,7 +148,7 @@ def _list_unsettled_tasks(context: IssueContext, service: Service) -> Iterator[T
 
 
 def _find_failures(context: IssueContext, service: Service) -> Iterator[_Problem]:
-    """Yield the tasks that fail or can't be scheduled, and those that have ended and aren't replaced."""
+    """Yield the tasks that fail or can't be scheduled, and those that have stopped and aren't replaced."""
     for task in _list_unsettled_tasks(context, service):
         errors = latest_errors_by_slot(_list_predecessors(context, task))
         why = get_task_failure_reason(task, errors, context.now)
