@@ -30,6 +30,16 @@ trap 'echo "stopped $MODE"; exit' TERM
 echo started
 sleep 1000 & wait
 """
+RESTRICTED = """import os, wsgiref.simple_server
+ALLOWED_HOSTS = {hosts}
+def app(environ, start_response):
+    is_allowed = "*" in ALLOWED_HOSTS or environ["HTTP_HOST"].partition(":")[0] in ALLOWED_HOSTS
+    status = "400 Error" if not is_allowed else "{status} Status" if environ["PATH_INFO"] == "/" else "404 Missing"
+    start_response(status, [])
+    return [b"{page}" if status.startswith("400") else b"hello"]
+wsgiref.simple_server.make_server("", int(os.environ["PORT"]), app).serve_forever()
+"""
+BAD_REQUEST = "<h1>Bad Request (400)</h1>"
 
 
 @pytest.fixture(scope="module")
@@ -117,6 +127,30 @@ def app(environ, start_response):
 wsgiref.simple_server.make_server("", int(os.environ["PORT"]), app).serve_forever()
 """
     assert "secure_web requires HTTPS" in deploy(node, write_files(tmp_path / "secure", {"main.py": server}))
+
+
+def test_deploy_fails_until_application_allows_host_of_its_address(node: SwarmNode, tmp_path: Path) -> None:
+    server = RESTRICTED.format(hosts=["127.0.0.1"], status=200, page="custom page")
+    directory = write_files(tmp_path / "literal", {"main.py": server})
+    deploy(node, directory, code=1)
+    (host,) = re.findall(r'hint: add "(.*)" to its allowed hosts', deploy(node, directory, code=1))
+    write_files(directory, {"main.py": server.replace("127.0.0.1", host)})
+    assert fetch_start_page(node, deploy(node, directory)) == "hello"
+
+
+def test_variable_that_host_error_suggests_serves_page(node: SwarmNode, tmp_path: Path) -> None:
+    server = RESTRICTED.format(hosts="[os.getenv('ALLOWED_HOSTS')]", status=200, page=BAD_REQUEST)
+    directory = write_files(tmp_path / "variable", {"main.py": server})
+    (command,) = re.findall(r"`swarmctl (env set .*)`", deploy(node, directory, code=1))
+    node.swarmctl(*command.split(), "--stable=0s")
+    assert fetch_start_page(node, deploy(node, directory)) == "hello"
+    node.swarmctl("env", "set", "variable", "ALLOWED_HOSTS=shop.example.org", "--stable=0s")
+
+
+@pytest.mark.parametrize("status", [400, 401, 403, 404])
+def test_api_is_deployed_when_its_start_page_is_client_error(node: SwarmNode, tmp_path: Path, status: int) -> None:
+    server = RESTRICTED.format(hosts=["*"], status=status, page=BAD_REQUEST)
+    assert f"GET / returned {status}" in deploy(node, write_files(tmp_path / f"api{status}", {"main.py": server}))
 
 
 def test_stop_signal_reaches_program_when_procfile_line_chains_several_commands(

@@ -13,6 +13,8 @@ from http import HTTPStatus
 from typing import Final, NamedTuple
 from urllib.parse import quote, urljoin, urlsplit
 
+from msgspec.structs import replace
+
 from swarmbus.client.client import Client
 from swarmbus.kit.errors import NotFound, PermissionDenied, ResourceExhausted, SwarmError, Unavailable, Unimplemented
 from swarmbus.kit.messages.exec import ForwardPort
@@ -26,6 +28,13 @@ _STATUS_LINE: Final = re.compile(rb"HTTP/1\.\d (\d{3})[ \t]*([ -~]{0,60})")
 _LOCATION: Final = re.compile(rb"(?im)^location:[ \t]*([!-~]+)")
 _END_OF_HEAD: Final = re.compile(rb"\r?\n\r?\n")
 _NOT_IMPLEMENTED: Final = 501
+_HOST_STATUSES: Final = frozenset({HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN, HTTPStatus.MISDIRECTED_REQUEST})
+_HOST_ERROR_PAGE: Final = re.compile(
+    rb"Invalid HTTP_HOST header|<h1>Bad Request \(400\)</h1>|Invalid host header|Host \S+ is not trusted|Blocked host"
+)
+"""Matches the pages of Django (with and without DEBUG), Starlette, Flask, and Rails for a host that isn't allowed."""
+_MISSING_PATH: Final = "/swarmctl-host-check"
+_HOST_CHECK_TIMEOUT_S: Final = 5.0
 
 
 class HttpResult(NamedTuple):
@@ -40,6 +49,8 @@ class HttpResult(NamedTuple):
     """False if the request couldn't be sent, or the task responded in another protocol."""
     needs_https: bool = False
     """Whether a port without TLS redirects to the same host with HTTPS."""
+    rejected_host: str = ""
+    """The requested host without its port, if the application doesn't allow that host."""
 
     @property
     def is_server_error(self) -> bool:
@@ -51,7 +62,7 @@ class HttpResult(NamedTuple):
         """Why no page can be expected at the requested address, although the task works, or an empty string."""
         if self.needs_https:
             return "it redirects to HTTPS, which this port doesn't serve"
-        return str(self) if self.status == HTTPStatus.BAD_REQUEST else ""
+        return str(self) if self.status == HTTPStatus.BAD_REQUEST or self.rejected_host else ""
 
     def __str__(self) -> str:
         if self.status:
@@ -63,13 +74,43 @@ async def send_http_request(
     client: Client, task_id: TaskId, address: PublishedAddress, path: str, timeout_s: float
 ) -> HttpResult:
     """Request a path from a task, with the headers of a request for the published address."""
-    host = address.authority.replace(WILDCARD, "www.", 1) if address.host else "localhost"
+    result = await _follow_redirects(client, task_id, address, path, timeout_s)
+    if result.status in _HOST_STATUSES and address.host and await _is_host_rejected(client, task_id, address, result):
+        return result._replace(rejected_host=re.sub(r":\d+$", "", _format_host_header(address)))
+    return result
+
+
+async def _is_host_rejected(client: Client, task_id: TaskId, address: PublishedAddress, result: HttpResult) -> bool:
+    """Return whether the Host header caused an error response, which an API may also send for other reasons."""
+    with suppress(TimeoutError, SwarmError):
+        async with asyncio.timeout(_HOST_CHECK_TIMEOUT_S):
+            # Django has one page for every bad request. Only a rejected host gets it for a path without a view.
+            page = await _fetch_response(client, task_id, address, _MISSING_PATH, until=_HOST_ERROR_PAGE)
+            if _HOST_ERROR_PAGE.search(page):
+                return True
+    for host in ("localhost", "127.0.0.1"):
+        other = await _follow_redirects(
+            client, task_id, replace(address, host=host), result.path, _HOST_CHECK_TIMEOUT_S
+        )
+        if 0 < other.status < HTTPStatus.BAD_REQUEST:
+            return True
+    return False
+
+
+def _format_host_header(address: PublishedAddress) -> str:
+    return address.authority.replace(WILDCARD, "www.", 1) if address.host else "localhost"
+
+
+async def _follow_redirects(
+    client: Client, task_id: TaskId, address: PublishedAddress, path: str, timeout_s: float
+) -> HttpResult:
+    host = _format_host_header(address)
     path = quote(path, safe="/?&=%:@+,;~")
     result = HttpResult(path)
     try:
         async with asyncio.timeout(timeout_s):
             for redirects in range(REDIRECTS_MAX + 1):
-                head = await _fetch_response_head(client, task_id, address, host, path)
+                head = await _fetch_response(client, task_id, address, path)
                 if (line := _STATUS_LINE.match(head)) is None:
                     reason = "the port does not serve HTTP" if head else "the connection was closed"
                     return HttpResult(path, detail=reason, is_conclusive=not head)
@@ -100,10 +141,11 @@ async def send_http_request(
     return result
 
 
-async def _fetch_response_head(
-    client: Client, task_id: TaskId, address: PublishedAddress, host: str, path: str
+async def _fetch_response(
+    client: Client, task_id: TaskId, address: PublishedAddress, path: str, until: re.Pattern[bytes] = _END_OF_HEAD
 ) -> bytes:
-    """Return the head of the final response, or the bytes that arrived if they aren't an HTTP response."""
+    """Return the final response through a pattern, or the bytes that arrived if they aren't an HTTP response."""
+    host = _format_host_header(address)
     forwarded = "" if address.port.ingress.http is None else f"X-Forwarded-Proto: {address.scheme}\r\n"
     headers = f"Host: {host}\r\nUser-Agent: swarmctl\r\nAccept: text/html, */*\r\n{forwarded}Connection: close\r\n"
     received = b""
@@ -116,6 +158,7 @@ async def _fetch_response_head(
                 # Skip interim responses, such as 103 Early Hints.
                 while (end := _END_OF_HEAD.search(received)) and received[9:10] == b"1":
                     received = received[end.end() :]
+                end = until.search(received)
                 if end or len(received) > HEAD_BYTES_MAX or not b"HTTP/".startswith(received[:5]):
-                    return received[: end.start()] if end else received
+                    return received[: end.end()] if end else received
     return received

@@ -358,14 +358,14 @@ class Rollout:
                 continue
             task_id, result = checked
             is_silent = not result.status and result.is_conclusive and verification.must_serve_http(address)
-            if result.is_server_error or is_silent:
+            if verification.is_error_response(result, address, self._applied[name], self._plan) or is_silent:
                 task = (await self._context.client.tasks.get(task_id)).task
                 if task.desired_state > TaskState.RUNNING:  # The task may have been replaced by another deployment.
                     await self._check_not_replaced((name,))
                 error = await (
                     describe_crash(self._context, self._applied[name], task)
                     if task.status.state is TaskState.FAILED
-                    else describe_http_failure(self._context, name, task.id, result)
+                    else describe_http_failure(self._context, self._applied[name], task.id, result)
                 )
                 self._waiter.record_failure(self._applied[name], error)
                 continue
@@ -393,7 +393,7 @@ class Rollout:
         if result.needs_https:
             self._note(f"warning: {address.service} requires HTTPS, so browsers can't open it on this port")
             self._note("  hint: publish it on port 443 with `x-ingress: {host: NAME, tls: auto}` in a stack file")
-        if result.status == 400:
+        if result.status == 400 or result.rejected_host:
             self._note(f"  hint: if the application restricts host names (ALLOWED_HOSTS), allow {address.host}")
 
     async def _find_already_failing(self, existing: Mapping[str, Service]) -> AsyncIterator[str]:
@@ -416,7 +416,7 @@ class Rollout:
             for task, address in product(running[:1], verification.select_checked_addresses(addresses, ())):
                 path = verification.get_check_path(address, plan)
                 result = await send_http_request(client, task.id, address, path, verification.GUESS_TIMEOUT_S)
-                if result.is_server_error:
+                if verification.is_error_response(result, address, service, plan):
                     yield service.name
 
 

@@ -168,7 +168,7 @@ class ServiceWaiter:
         # A version that refuses its clients never converges, so the release doesn't reach its HTTP check.
         last = watch.last
         if last and last.is_timed_out and (silent := await find_silent_task(self.context, service, last, self.plan)):
-            return await describe_http_failure(self.context, service.name, *silent)
+            return await describe_http_failure(self.context, service, *silent)
         return error
 
     async def try_wait(self, service: Service) -> str:

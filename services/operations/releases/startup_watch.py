@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.model.objects import Service, Task
+from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import TaskState, UpdateState
 from swarmbus.kit.model.status.legacy_text import CANARY_FAILED, get_status_reason, get_update_reason, parse_task_error
 from swarmbus.kit.model.status.progress import Progress, Stage
@@ -155,9 +156,22 @@ async def describe_crash(context: Context, service: Service, task: Task) -> Star
     return error
 
 
-async def describe_http_failure(context: Context, name: str, task_id: str, result: HttpResult) -> ResponseFailed:
+async def describe_http_failure(context: Context, service: Service, task_id: str, result: HttpResult) -> ResponseFailed:
     """Return the error for a task whose HTTP response shows that the application doesn't work."""
-    error = ResponseFailed(f"{name}: failed: {result}")
+    if host := result.rejected_host:
+        app = service.spec.annotations.labels.get(STACK_LABEL, "APP")
+        error = ResponseFailed(
+            f"{service.name}: failed: {result}, because the application doesn't allow the host {host}"
+        )
+        error.add_note(
+            f'  hint: add "{host}" to its allowed hosts (in Django, ALLOWED_HOSTS in the settings), and deploy again'
+        )
+        error.add_note(
+            f"  hint: if it reads them from the variable ALLOWED_HOSTS, run `swarmctl env set {app} ALLOWED_HOSTS={host}`"
+        )
+        error.add_note("  hint: if visitors use only another host name, use --check-path none")
+        return error
+    error = ResponseFailed(f"{service.name}: failed: {result}")
     _add_log_lines(error, await _fetch_log_lines(context, task_id, LINES))
     if not result.status:
         error.add_note(f"  hint: {PORT_HINT}")

@@ -84,7 +84,7 @@ async def select_undone(waiter: ServiceWaiter, status: ReleaseStatus, *, is_reje
         for name in broken
     ):
         if not is_variables:
-            note("the previous version also responded with a server error, so it was not restored")
+            note("the previous version also responded with an error, so it was not restored")
         return None
     removed = [step for step in plan.steps[: status.applied] if plan.rolls_back and _can_recreate(step)]
     undone = [step.name for step in removed]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Container, Iterable, Mapping, Sequence
 from math import inf
 from typing import Final
@@ -37,6 +38,8 @@ SERVER_ERRORS_MAX: Final = 3
 """The number of server errors that fail a deployment. An application may respond with 503 while it warms up."""
 PORT_WAIT_S: Final = 5.0
 """How long a problem with a port or volume can last before it fails a deployment."""
+_HOST_NAME: Final = re.compile(r"[^:]*[a-z][^:]*")
+_DOMAIN_VARIABLE: Final = re.compile(r"\w*ALLOWED_HOSTS=(?:.*[, ])?\w[\w.-]*\.[a-z]{2,}")
 
 
 def get_watch_period(spec: ServiceSpec, plan: ReleasePlan) -> float:
@@ -159,6 +162,19 @@ def select_checked_addresses(addresses: Iterable[PublishedAddress], built: Conta
 def must_serve_http(address: PublishedAddress) -> bool:
     """Return whether the lack of a response is a failure, instead of a sign of another protocol."""
     return address.port.ingress.http is not None or (address.is_http and address.service.endswith("_web"))
+
+
+def is_error_response(result: HttpResult, address: PublishedAddress, service: Service, plan: ReleasePlan) -> bool:
+    """Return whether a response fails a release.
+
+    An application must allow the host of its address. It may reject a node's address if it has a domain name, in a
+    port's options or in a variable, because then its visitors use that name.
+    """
+    if not (plan.is_app and result.rejected_host):
+        return result.is_server_error
+    has_variable = any(map(_DOMAIN_VARIABLE.match, service.spec.task.container.env))
+    has_name = any(_HOST_NAME.fullmatch(each.host) for each in list_published_addresses(service, ()))
+    return bool(_HOST_NAME.fullmatch(address.host)) or not (has_name or has_variable)
 
 
 async def check_http(
