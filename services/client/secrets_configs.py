@@ -98,9 +98,12 @@ class Configs:
 
         return await self._all.update(ref, secrets_configs.UPDATE_CONFIG, build_request)
 
-    async def rotate(self, ref: str, data: bytes) -> secrets_configs.Rotation:
-        """Create a new version and update the services that use it. Failed updates are rolled back. Safe to retry."""
-        request = secrets_configs.RotateConfigRequest(config_id=(await self.get(ref)).id, data=data)
+    async def rotate(self, ref: str, data: bytes, *, skipped: tuple[str, ...] = ()) -> secrets_configs.Rotation:
+        """Create a new version and update the services that use it. Failed updates are rolled back. Safe to retry.
+
+        The services named in ``skipped`` keep their version.
+        """
+        request = secrets_configs.RotateConfigRequest(config_id=(await self.get(ref)).id, data=data, skipped=skipped)
         return await self._connection.create(secrets_configs.ROTATE_CONFIG, request)
 
     async def remove(self, ref: str) -> Config:

@@ -141,6 +141,7 @@ def generate_requests(method: Any, name: str, objects: Sequence[Object]) -> Iter
         **{f"{kind}_id": [name] for kind in ("service", "task", "secret", "config", "network")},
         "name": [name],
         "services": [(name,)],
+        "skipped": [(), (name,)],
         "node": ["n1", "n2"],
         "version": [0 if stored is None else stored.meta.version],
         "spec": specs.get(noun, []),

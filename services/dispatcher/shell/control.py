@@ -378,6 +378,7 @@ class ControlApi:
             rotate = partial(rule, SECRETS, request.secret_id, request.data, request.request_id, ids.new("secret"))
         else:
             rotate = partial(rule, CONFIGS, request.config_id, request.data, request.request_id, ids.new("config"))
+            rotate = partial(rotate, skipped=frozenset(request.skipped))
         created, users = await self._requests.change_with_result(context, lambda: rotate(self._requests.now()))
         if isinstance(created, Secret):
             return payload_messages.Rotation(secret=without_payload(created), services=users)

@@ -100,6 +100,8 @@ class RotateConfigRequest(Order, frozen=True, kw_only=True):
     config_id: ConfigId
     data: bytes
     request_id: str = ""
+    skipped: tuple[str, ...] = ()
+    """The names of the services that keep their version. A leader of an earlier release updates them too."""
 
 
 class Rotation(Value, frozen=True, kw_only=True):

@@ -6,7 +6,7 @@ update policy. If one service's update fails, all the updates are rolled back (s
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Container
 from functools import partial
 
 from msgspec.structs import replace
@@ -166,6 +166,7 @@ def rotate_secret_or_config(
     request_id: str,
     fresh_id: str,
     now: float,
+    skipped: Container[str] = (),
 ) -> tuple[RequestResult, tuple[str, ...]]:
     """Return the writes that create a new version and update the services that use it, and those services' names."""
     version_id = derive_object_id(f"{kind.noun}/rotate", request_id, fresh_id)
@@ -187,14 +188,15 @@ def rotate_secret_or_config(
     fresh = kind.object_class(id=version_id, spec=spec, number=number)  # type: ignore[arg-type]
     replaced = replace(old, superseded_by=version_id)
     ids: set[str] = {each.id for each in list_versions(view, kind, old)}
-    users = [service for service in view.services.values() if kind.used_by(service.spec) & ids]
+    services = [each for each in view.services.values() if each.name not in skipped]
+    users = [service for service in services if kind.used_by(service.spec) & ids]
     status = UpdateStatus(started_at=now, message=f"{kind.noun} {old.name} rotated to version {number}")
     ops: list[Op] = [build_update_op(replaced), create(fresh)]
     volumes = find_volumes_using_secrets(view, ids)
     ops += (build_update_op(replace_volume_secret(each, ids, SecretId(version_id))) for each in volumes)
     switch = partial(kind.replace_version_references, old=ids, new=version_id)
     stopped: list[Task] = []
-    for service in view.services.values():
+    for service in services:
         changed: Service = _switch_service(view, kind, service, switch, status)
         if changed != service:
             ops += (build_update_op(changed), *map(create, list_unstored_templates(view, changed)))
