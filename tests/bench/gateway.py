@@ -27,6 +27,7 @@ import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
+from operator import truediv
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -273,7 +274,7 @@ async def main(rounds: int, wanted: list[str]) -> None:
                 for candidate in found:
                     for name, value in (await one_round(candidate)).items():
                         figures[candidate.name].setdefault(name, []).append(value)
-    show(figures)
+    show(figures, local="swarmbus")
 
 
 @contextmanager
@@ -335,16 +336,19 @@ async def between_nodes(rounds: int) -> None:
             for candidate in found:
                 for name, value in (await one_round(candidate)).items():
                     figures[candidate.name].setdefault(name, []).append(value)
-    show(figures)
+    show(figures, local="own node")
 
 
-def show(figures: dict[str, dict[str, list[float]]]) -> None:
-    """Print the medians side by side."""
+def show(figures: dict[str, dict[str, list[float]]], *, local: str) -> None:
+    """Print the medians side by side, and each CPU time's median ratio to the candidate ``local``."""
     names = list(figures)
     sys.stdout.write(f"{'':32}" + "".join(f"{name:>14}" for name in names) + "\n")
     for row in figures[names[0]]:
         values = [statistics.median(figures[name][row]) for name in names]
         sys.stdout.write(f"{row:32}" + "".join(f"{value:14.2f}" for value in values) + "\n")
+        if local in figures and row.startswith(("us per", "bulk processor")):
+            ratios = [statistics.median(map(truediv, figures[name][row], figures[local][row])) for name in names]
+            sys.stdout.write(f"{'  ratio to ' + local:32}" + "".join(f"{ratio:14.2f}" for ratio in ratios) + "\n")
 
 
 if __name__ == "__main__":

@@ -6,21 +6,28 @@ browser's headers and 100 different paths, and responses are 1 KiB. The candidat
 results are medians of the rounds, and of each round's ratio to HAProxy. Caddy and Traefik are skipped unless they are
 on the PATH.
 
-Three more kinds of candidates run only if they are named, and are also compared with ``swarmbus``: ``watched`` has its
-traffic collected every second, ``canary`` also sends 5% to a canary, and ``git:REVISION`` is an earlier data plane.
+Three kinds of requests miss the fast path: a POST with a 256-byte body, a GET with a header that changes with each
+request, and a GET whose response is compressed with gzip (Caddy and Traefik are left out). h2load can't change headers,
+so wrk sends those requests, and only with HTTP/1.1.
+
+More candidates run only if they are named, and are also compared with ``swarmbus``: ``remote`` has its tasks on another
+node (both gateways combined, with TLS between them), ``watched`` has its traffic collected every second, ``canary``
+also sends 5% to a canary, and ``git:REVISION`` is an earlier data plane.
 """
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import os
+import re
 import shutil
 import statistics
 import subprocess
 import sys
 import tempfile
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import NamedTuple
@@ -28,21 +35,25 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from swarmbus.kit.messages.routes import Route
+from swarmbus.kit.messages.routes import Backend, Route
+from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig
 from swarmbus.kit.runtime.tasks import TaskOwner
 from tests.bench.gateway import BACKENDS, NGINX, process, reachable
+from tests.process.test_mesh import two_nodes
 from tests.support.packages import ensure_installed
 from tests.support.pki import web_certificate
 from tests.support.plane_home import HOST, Plane, backend, plane, route
 from tests.support.ports import free_port
 from tests.support.swarm import ROOT
 
-PACKAGES = {"nghttp2-client": "h2load", "nginx-light": "nginx", "haproxy": "haproxy"}
+PACKAGES = {"nghttp2-client": "h2load", "nginx-light": "nginx", "haproxy": "haproxy", "wrk": "wrk"}
 ROUNDS = 5
 REQUESTS = 3000
 HSTS_S = 31536000
 PATHS = [f"/assets/{number * 2654435761:012x}.svg" for number in range(100)]
+CONTENT = "".join(PATHS).encode()[:1024]
+BODY_BYTES = 256
 BROWSER_HEADERS = (
     'sec-ch-ua-platform: "Linux"',
     "user-agent: Mozilla/5.0 (X11; Linux x86_64) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/156.0.0.0 Safari/537.36",
@@ -57,11 +68,20 @@ BROWSER_HEADERS = (
     "accept-language: en-US,en;q=0.9",
     "cookie: session=0f3a9c1be27d48a5b6c7d8e9f0a1b2c3; theme=dark; consent=necessary",
 )
-LOADS = {
+PROTOCOLS = {
     "HTTP/1.1": ("http", "--h1", "-c32"),
     "HTTP/1.1, TLS": ("https", "--h1", "-c32"),
     "HTTP/2, TLS": ("https", "-c4", "-m16"),
 }
+GET, POST, CHANGING, GZIP = KINDS = ("GET", "POST", "changing headers", "gzip")
+PORT_NAMES = ("http", "https", "http_gzip", "https_gzip")
+CHANGING_SCRIPT = """local paths, number = {%s}, 0
+request = function()
+  number = number + 1
+  wrk.headers["x-request-id"] = string.format("%%016x", number * 2654435761)
+  return wrk.format("GET", paths[number %% #paths + 1])
+end
+"""
 HAPROXY = """global
   nbthread 1
   maxconn 1000
@@ -81,6 +101,17 @@ listen secure
   bind {host}:{https} ssl crt {pem} alpn h2,http/1.1
   http-request set-header x-forwarded-proto https
   http-response set-header strict-transport-security max-age={hsts_s}
+{servers}
+listen plain_gzip
+  bind {host}:{http_gzip}
+  http-request set-header x-forwarded-proto http
+  compression algo gzip
+{servers}
+listen secure_gzip
+  bind {host}:{https_gzip} ssl crt {pem} alpn h2,http/1.1
+  http-request set-header x-forwarded-proto https
+  http-response set-header strict-transport-security max-age={hsts_s}
+  compression algo gzip
 {servers}
 """
 CADDY = """{{
@@ -124,11 +155,11 @@ asyncio.run(serve())
 
 class Proxy(NamedTuple):
     name: str
-    pid: int
+    pids: tuple[int, ...]
     ports: dict[str, int]
 
     def read_cpu_s(self) -> float:
-        threads = Path(f"/proc/{self.pid}/task").glob("*/schedstat")
+        threads = (path for pid in self.pids for path in Path(f"/proc/{pid}/task").glob("*/schedstat"))
         return sum(int(path.read_text().split()[0]) for path in threads) / 1e9
 
 
@@ -169,15 +200,22 @@ def configure_traefik(work_dir: Path, ports: dict[str, int], tasks: Sequence[int
 PEERS = {"haproxy": configure_haproxy, "caddy": configure_caddy, "traefik": configure_traefik}
 
 
-def build_routes(name: str, ports: dict[str, int], tasks: Sequence[int], pem: bytes) -> list[Route]:
-    backends = [backend(f"t{port}", port) for port in tasks]
+def build_routes(
+    name: str, ports: dict[str, int], tasks: Sequence[int], pem: bytes, locate: Callable[[str, int], Backend] = backend
+) -> list[Route]:
+    backends = [locate(f"t{port}", port) for port in tasks]
     if name == "canary":
         backends.append(replace(backend("canary", tasks[0]), is_canary=True))
-    website = IngressConfig(http=HttpConfig(hosts=("localhost",), hsts_s=HSTS_S), tls_secret="site")
-    routes = [
-        route(ports["http"], *backends, ingress=IngressConfig(http=HttpConfig())),
-        replace(route(ports["https"], *backends, ingress=website), certificate=pem),
-    ]
+    routes = []
+    for suffix, compress in (("", False), ("_gzip", True)):
+        plain = IngressConfig(http=HttpConfig(compress=compress))
+        website = IngressConfig(
+            http=HttpConfig(hosts=("localhost",), hsts_s=HSTS_S, compress=compress), tls_secret="site"
+        )
+        routes += [
+            route(ports["http" + suffix], *backends, ingress=plain),
+            replace(route(ports["https" + suffix], *backends, ingress=website), certificate=pem),
+        ]
     return [replace(each, canary_version=2, canary_percent=5.0) for each in routes] if name == "canary" else routes
 
 
@@ -188,18 +226,26 @@ async def collect_traffic_every_second(running: Plane) -> None:
 
 
 @asynccontextmanager
-async def run_data_plane(name: str, directory: Path, routes: Sequence[Route]) -> AsyncIterator[int]:
-    """Run one of the swarmbus candidates, and yield the PID of its worker."""
+async def run_data_plane(name: str, directory: Path, tasks: Sequence[int], pem: bytes) -> AsyncIterator[Proxy]:
+    """Run one of the swarmbus candidates."""
     directory.mkdir()
-    if not name.startswith("git:"):
+    ports = {port_name: free_port() for port_name in PORT_NAMES}
+    routes = build_routes(name, ports, tasks, pem)
+    if name.startswith("git:"):
+        with run_earlier_data_plane(name.removeprefix("git:"), directory, routes) as pid:
+            yield Proxy(name, (pid,), ports)
+    elif name == "remote":
+        async with two_nodes(directory) as nodes:
+            routes = build_routes(name, ports, tasks, pem, nodes.far_backend)
+            for node in (nodes.far, nodes.near):
+                await node.show(*(replace(each, nodes=(NodeId("n1"),)) for each in routes))
+            yield Proxy(name, (nodes.near.pids[0], nodes.far.pids[0]), ports)
+    else:
         async with plane(directory) as running, TaskOwner("bench") as owner:
             await running.show(*routes)
             if name != "swarmbus":
                 owner.spawn("collect", collect_traffic_every_second(running))
-            yield running.pids[0]
-        return
-    with run_earlier_data_plane(name.removeprefix("git:"), directory, routes) as pid:
-        yield pid
+            yield Proxy(name, (running.pids[0],), ports)
 
 
 @contextmanager
@@ -218,12 +264,15 @@ def run_earlier_data_plane(revision: str, directory: Path, routes: Sequence[Rout
 async def run_proxies(work_dir: Path, wanted: Sequence[str]) -> AsyncIterator[list[Proxy]]:
     (work_dir / "www" / "assets").mkdir(parents=True)
     for path in PATHS:
-        (work_dir / "www" / path[1:]).write_bytes(b"x" * 1024)
+        (work_dir / "www" / path[1:]).write_bytes(CONTENT)
+    (work_dir / "body").write_bytes(CONTENT[:BODY_BYTES])
+    (work_dir / "changing.lua").write_text(CHANGING_SCRIPT % json.dumps(PATHS)[1:-1])
     work_dir.chmod(0o755)
     pem = web_certificate("localhost")
     (work_dir / "site.pem").write_bytes(pem)
     tasks = [free_port() for _ in range(BACKENDS)]
-    listen = " ".join(f"listen {HOST}:{port} backlog=4096;" for port in tasks) + " tcp_nopush on;"
+    listen = " ".join(f"listen {HOST}:{port} backlog=4096;" for port in tasks)
+    listen += " tcp_nopush on; error_page 405 =200 $uri;"  # Respond to a POST with the file.
     (work_dir / "nginx.conf").write_text(NGINX.format(home=work_dir, listen=listen))
     isolated = ("env", "GOMAXPROCS=1", *(f"{name}={work_dir}" for name in ("HOME", "XDG_DATA_HOME", "XDG_CONFIG_HOME")))
     async with AsyncExitStack() as stack:
@@ -231,56 +280,95 @@ async def run_proxies(work_dir: Path, wanted: Sequence[str]) -> AsyncIterator[li
         proxies = []
         for name, configure in PEERS.items():
             if shutil.which(name) and (name == "haproxy" or name in wanted or not wanted):
-                ports = {"http": free_port(), "https": free_port()}
-                proxies.append(
-                    Proxy(name, stack.enter_context(process(*isolated, *configure(work_dir, ports, tasks))).pid, ports)
-                )
+                ports = {port_name: free_port() for port_name in PORT_NAMES[: None if name == "haproxy" else 2]}
+                running = stack.enter_context(process(*isolated, *configure(work_dir, ports, tasks)))
+                proxies.append(Proxy(name, (running.pid,), ports))
         variants = [name for name in wanted if name not in PEERS]
         for number, name in enumerate([*variants, "swarmbus"]):
-            ports = {"http": free_port(), "https": free_port()}
-            candidate = run_data_plane(name, work_dir / str(number), build_routes(name, ports, tasks, pem))
-            proxies.append(Proxy(name, await stack.enter_async_context(candidate), ports))
+            proxies.append(await stack.enter_async_context(run_data_plane(name, work_dir / str(number), tasks, pem)))
         for port in (*tasks, *(port for proxy in proxies for port in proxy.ports.values())):
             await reachable(port)
         yield proxies
 
 
-async def measure_cpu_us(proxy: Proxy, load: Sequence[str], requests: int) -> float | None:
-    """Return the CPU time per request, or None if any request failed."""
-    scheme, *options = load
-    port, before = proxy.ports[scheme], proxy.read_cpu_s()
-    client = await asyncio.create_subprocess_exec(
-        "h2load", f"-n{requests}", *options, f"--connect-to={HOST}:{port}", *(f"-H{line}" for line in BROWSER_HEADERS),
-        *(f"{scheme}://localhost:{port}{path}" for path in PATHS), stdout=asyncio.subprocess.PIPE,
-    )  # fmt: skip
-    output = (await client.communicate())[0].decode()
-    return (proxy.read_cpu_s() - before) / requests * 1e6 if f"status codes: {requests} 2xx" in output else None
+async def run_client(work_dir: Path, *command: str) -> str:
+    client = await asyncio.create_subprocess_exec(*command, cwd=work_dir, stdout=asyncio.subprocess.PIPE)
+    return (await client.communicate())[0].decode()
+
+
+async def send_requests(work_dir: Path, proxy: Proxy, protocol: str, kind: str, requests: int) -> int:
+    """Return the number of requests that were sent, or 0 if any failed. wrk sends requests for one second."""
+    scheme, *options = PROTOCOLS[protocol]
+    port = proxy.ports[f"{scheme}_gzip" if kind == GZIP else scheme]
+    origin = f"{scheme}://localhost:{port}"
+    headers = [f"-H{line.replace(', br, zstd', '') if kind == GZIP else line}" for line in BROWSER_HEADERS]
+    if kind == CHANGING:
+        output = await run_client(work_dir, "wrk", "-t1", "-c32", "-d1s", "-schanging.lua", *headers, origin)
+        sent = re.search(r"(\d+) requests in", output)
+        return int(sent[1]) if sent and "Non-2xx" not in output and "Socket errors" not in output else 0
+    if kind == POST:
+        options.append("-dbody")
+    urls = (origin + path for path in PATHS)
+    output = await run_client(
+        work_dir, "h2load", f"-n{requests}", *options, f"--connect-to={HOST}:{port}", *headers, *urls
+    )
+    if f"status codes: {requests} 2xx" not in output:
+        return 0
+    # A worker that has used up its compression budget sends responses uncompressed.
+    content_bytes = int(re.findall(r"\((\d+)\) data", output)[0])
+    return requests if kind != GZIP or content_bytes < requests * len(CONTENT) * 0.7 else 0
+
+
+async def measure_cpu_us(work_dir: Path, proxy: Proxy, protocol: str, kind: str) -> float:
+    """Return the CPU time per request."""
+    before = proxy.read_cpu_s()
+    requests = await send_requests(work_dir, proxy, protocol, kind, REQUESTS)
+    assert requests, f"{protocol}, {kind}: requests to {proxy.name} failed"
+    return (proxy.read_cpu_s() - before) / requests * 1e6
+
+
+async def measure_rounds(
+    work_dir: Path, proxies: Sequence[Proxy], protocol: str, kind: str, rounds: int
+) -> dict[str, list[float]]:
+    """Return the CPU time per request in each round, by candidate."""
+    proxies = [proxy for proxy in proxies if kind != GZIP or "http_gzip" in proxy.ports]
+    async with asyncio.timeout(120.0):  # Warm up. Traefik listens before it has loaded its routes.
+        for proxy in proxies:
+            while not await send_requests(work_dir, proxy, protocol, kind, 200):
+                continue
+    results: dict[str, list[float]] = {proxy.name: [] for proxy in proxies}
+    for _ in range(rounds):
+        for proxy in proxies:
+            results[proxy.name].append(await measure_cpu_us(work_dir, proxy, protocol, kind))
+    return results
+
+
+def compute_median_ratio(results: dict[str, list[float]], name: str, base: str) -> float:
+    return statistics.median(own / other for own, other in zip(results[name], results[base], strict=True))
+
+
+def print_row(title: str, names: Sequence[str], cells: dict[str, str]) -> None:
+    sys.stdout.write(f"{title:32}" + "".join(f"{cells.get(name, '-'):>16}" for name in names) + "\n")
+    sys.stdout.flush()
 
 
 async def main(rounds: int, wanted: Sequence[str]) -> None:
     with tempfile.TemporaryDirectory() as directory:
         async with run_proxies(Path(directory), wanted) as proxies:
-            sys.stdout.write(
-                f"{'us per request (ratio)':24}" + "".join(f"{proxy.name:>16}" for proxy in proxies) + "\n"
-            )
-            for name, load in LOADS.items():
-                async with asyncio.timeout(120.0):  # Warm up. Traefik listens before it has loaded its routes.
-                    for proxy in proxies:
-                        while await measure_cpu_us(proxy, load, 200) is None:
-                            continue
-                results = [[await measure_cpu_us(proxy, load, REQUESTS) for proxy in proxies] for _ in range(rounds)]
-                assert all(map(all, results)), f"{name}: requests failed: {results}"
-                cells = (
-                    f"{statistics.median(row[index] for row in results):.0f} "
-                    f"({statistics.median(row[index] / row[0] for row in results):.2f})"
-                    for index in range(len(proxies))
-                )
-                sys.stdout.write(f"{name:24}" + "".join(f"{cell:>16}" for cell in cells) + "\n")
+            names = [proxy.name for proxy in proxies]
+            print_row("us per request (ratio)", names, {name: name for name in names})
+            for kind, protocol in itertools.product(KINDS, PROTOCOLS):
+                if kind == CHANGING and "--h1" not in PROTOCOLS[protocol]:
+                    continue
+                results = await measure_rounds(Path(directory), proxies, protocol, kind, rounds)
+                cells = {
+                    name: f"{statistics.median(times):.0f} ({compute_median_ratio(results, name, 'haproxy'):.2f})"
+                    for name, times in results.items()
+                }
+                print_row(f"{protocol}, {kind}", names, cells)
                 if set(wanted) - set(PEERS):
-                    ratios = (
-                        statistics.median(row[index] / row[-1] for row in results) for index in range(len(proxies))
-                    )
-                    sys.stdout.write(f"{'  ratio to swarmbus':24}" + "".join(f"{each:16.3f}" for each in ratios) + "\n")
+                    ratios = {name: f"{compute_median_ratio(results, name, 'swarmbus'):.3f}" for name in results}
+                    print_row("  ratio to swarmbus", names, ratios)
 
 
 if __name__ == "__main__":
