@@ -18,6 +18,7 @@ from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import TaskState, UpdateState
+from swarmbus.kit.model.status.exit_causes import suggest_missing_program_fix
 from swarmbus.kit.model.status.legacy_text import CANARY_FAILED, get_status_reason, get_update_reason, parse_task_error
 from swarmbus.kit.model.status.progress import Progress, Stage
 from swarmbus.kit.model.status.reasons import NO_REASON, ReasonCode, UpdateReason, describe_reason
@@ -34,9 +35,6 @@ JOB_LINES: Final = 50
 UNRESPONSIVE_S: Final = 8.0
 """If an application doesn't respond within this time, it may be listening on the wrong port."""
 FAILURES_MAX: Final = 3
-_COMMAND_NOT_FOUND: Final = 127
-"""The exit code of a shell that can't find a program."""
-_NOT_FOUND_OUTPUT: Final = re.compile(r": (?:command )?not found$|(?<!shared object file): No such file or directory$")
 _COLORS: Final = re.compile(r"\x1b\[[0-9;]*m")
 
 
@@ -198,12 +196,8 @@ async def _describe_task_exit(context: Context, name: str, task: Task, lines: Se
 def _describe_exit(task: Task, lines: Sequence[str]) -> str:
     """Return how a task failed. ``lines`` is its last output, which is empty if its node didn't respond in time."""
     status = task.status
-    may_lack_program = not lines or any(map(_NOT_FOUND_OUTPUT.search, lines))
-    if status.exit_code == _COMMAND_NOT_FOUND and not status.container_id and may_lack_program:
-        return (
-            f"exited with code {status.exit_code}, which usually means that a program was not found; add it to the "
-            "application's dependencies, or install it on the nodes"
-        )
+    if fix := suggest_missing_program_fix(status, lines, is_app=True):
+        return f"exited with code {status.exit_code}: {fix}"
     reason = get_status_reason(status)
     if reason.code is ReasonCode.EXITED or not status.error:
         return f"exited with code {status.exit_code}"

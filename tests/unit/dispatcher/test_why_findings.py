@@ -162,7 +162,10 @@ def test_finding_reports_starting_task() -> None:
     ("status", "remedy"),
     [
         ({"error": "never healthy: no answer"}, "allow more time for startup with --health-start-period"),
-        ({"exit_code": 127}, "install it on the nodes, or use an absolute path or set --workdir"),
+        (
+            {"exit_code": 127},
+            "; if the log shows that a program was not found, install it on the nodes, or use an absolute path or set --workdir",
+        ),
         ({"exit_code": 127, "container_id": "c"}, "check `swarmctl logs --tail 50 web`"),
         ({"exit_code": 1}, "check `swarmctl logs --tail 50 web`"),
     ],

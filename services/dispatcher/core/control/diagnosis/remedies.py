@@ -8,12 +8,11 @@ from __future__ import annotations
 
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.status.exit_causes import suggest_missing_program_fix
 from swarmbus.kit.model.status.legacy_text import get_status_reason
 from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 
-COMMAND_NOT_FOUND_EXIT_CODE = 127
-"""The exit code that shells and the native process launcher use for a command that is not found."""
 FOREGROUND_REMEDY = (
     "run the process in the foreground (nginx: `daemon off;`); for work that runs to completion, use --mode "
     "replicated-job"
@@ -44,11 +43,6 @@ def suggest_exit_fix(service: Service, task: Task) -> str:
     remedy = f"fix the cause of the failure; check {format_logs_command(service)}"
     if code is ReasonCode.NEVER_HEALTHY:
         return f"{remedy}, or allow more time for startup with --health-start-period"
-    if task.status.exit_code == COMMAND_NOT_FOUND_EXIT_CODE and not task.status.container_id:
-        alternative = (
-            "add it to the application's dependencies"
-            if is_app_process(service.spec)
-            else "use an absolute path or set --workdir"
-        )
-        return f"{remedy}; a program was not found: install it on the nodes, or {alternative}"
+    if fix := suggest_missing_program_fix(task.status, (), is_app=is_app_process(service.spec)):
+        return f"{remedy}; {fix}"
     return remedy
