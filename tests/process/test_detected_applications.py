@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shutil
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -151,6 +152,23 @@ def test_variable_that_host_error_suggests_serves_page(node: SwarmNode, tmp_path
 def test_api_is_deployed_when_its_start_page_is_client_error(node: SwarmNode, tmp_path: Path, status: int) -> None:
     server = RESTRICTED.format(hosts=["*"], status=status, page=BAD_REQUEST)
     assert f"GET / returned {status}" in deploy(node, write_files(tmp_path / f"api{status}", {"main.py": server}))
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
+def test_terminated_deploy_stops_its_build_and_removes_temporary_directories(
+    node: SwarmNode, tmp_path: Path, number: signal.Signals
+) -> None:
+    started, scratch = tmp_path / "pid", tmp_path / "tmp"
+    scratch.mkdir()
+    files = {"index.html": "", "Procfile": f"build: echo $$ > {started}.new; mv {started}.new {started}; sleep 60"}
+    command = (Path(sys.executable).with_name("swarmctl"), "deploy", "-s", node.control_socket)
+    env = clean_environment() | {"XDG_CACHE_HOME": str(tmp_path / "cache"), "TMPDIR": str(scratch)}
+    with subprocess.Popen(command, cwd=write_files(tmp_path / "stopped", files), env=env) as process:
+        wait_until(started.exists, "the build starts")
+        process.send_signal(number)
+    assert process.returncode == -number
+    assert not [*scratch.iterdir(), *tmp_path.glob("cache/swarmbus/builds/*")]
+    assert not Path("/proc", started.read_text().strip()).exists()
 
 
 def test_stop_signal_reaches_program_when_procfile_line_chains_several_commands(

@@ -25,6 +25,7 @@ UNUSED_S: Final = 30 * 86400.0
 ENTRIES_MAX: Final = 20
 """The number of entries that a cache retains, not counting those that a concurrent deployment may be using."""
 IN_USE_S: Final = 3 * 3600.0
+_STAGING: Final = ".half-"
 _FLUSHED_FILES_MAX: Final = 100
 
 
@@ -60,7 +61,7 @@ def get_or_build_directory(
     try:
         os.utime(entry)
     except FileNotFoundError:
-        staging = Path(mkdtemp(prefix=".half-", dir=cache))
+        staging = Path(mkdtemp(prefix=_STAGING, dir=cache))
         try:
             build(staging)
             staging.chmod(0o755)
@@ -97,5 +98,6 @@ def _prune_cache(cache: Path, now: float, entries_max: int) -> None:
         with suppress(FileNotFoundError):  # Another deployment may be pruning the cache concurrently.
             ages.append((now - entry.stat().st_mtime, entry))
     for rank, (age_s, entry) in enumerate(sorted(ages)):
-        if age_s > (UNUSED_S if rank < entries_max else IN_USE_S):
+        is_retained = rank < entries_max and not entry.name.startswith(_STAGING)  # A killed build leaves its directory.
+        if age_s > (UNUSED_S if is_retained else IN_USE_S):
             remove_atomically(entry)

@@ -7,14 +7,17 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from itertools import takewhile
 from pathlib import Path
+from threading import Event
 from typing import Final
 
 from swarmbus.kit.errors import FailedPrecondition
 
 ERROR_CHARACTERS_MAX: Final = 2000
 TIMEOUT_S: Final = 3600.0
+_POLL_INTERVAL_S: Final = 0.2
 _ENVIRONMENT: Final = {"UV_PYTHON_INSTALL_BIN": "0", "SOURCE_DATE_EPOCH": "315532800"}
 """Environment variables for uv.
 
@@ -36,10 +39,12 @@ def find_uv() -> str:
     return shutil.which("uv") or (str(sibling) if sibling.exists() else "")
 
 
-def run_uv(*args: str, env: Mapping[str, str] | None = None, cwd: Path | None = None) -> str:
+def run_uv(
+    *args: str, env: Mapping[str, str] | None = None, cwd: Path | None = None, canceled: Event | None = None
+) -> str:
     """Run uv and return its output. Raises UvFailed with uv's error message, or FailedPrecondition if uv is missing.
 
-    ``env`` replaces this process's environment.
+    ``env`` replaces this process's environment. Setting ``canceled`` stops uv.
     """
     program = find_uv()
     if not program:
@@ -51,20 +56,29 @@ def run_uv(*args: str, env: Mapping[str, str] | None = None, cwd: Path | None = 
     if environment.get("UV_OFFLINE", "0").lower() not in {"", "0", "false"}:
         args = tuple(arg for arg in args if not arg.startswith("--refresh"))
     subcommand = " ".join(takewhile(lambda arg: not arg.startswith("-"), args))
-    try:
-        done = subprocess.run(
-            (os.path.abspath(program), *args),
-            capture_output=True,
-            errors="replace",
-            check=False,
-            env=environment,
-            cwd=cwd,
-            timeout=TIMEOUT_S,
-        )
-    except subprocess.TimeoutExpired:
-        raise FailedPrecondition(f"uv {subcommand} did not finish within {TIMEOUT_S / 60:.0f} minutes") from None
-    if done.returncode:
-        failed = UvFailed(f"uv {subcommand}: {done.stderr.strip()[-ERROR_CHARACTERS_MAX:]}")
-        failed.stderr = done.stderr
+    with subprocess.Popen(
+        (os.path.abspath(program), *args),
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        errors="replace",
+        env=environment,
+        cwd=cwd,
+    ) as process:
+        try:
+            stdout, stderr = _read_output(process, subcommand, canceled or Event())
+        finally:
+            process.kill()
+    if process.returncode:
+        failed = UvFailed(f"uv {subcommand}: {stderr.strip()[-ERROR_CHARACTERS_MAX:]}")
+        failed.stderr = stderr
         raise failed
-    return done.stdout.strip()
+    return stdout.strip()
+
+
+def _read_output(process: subprocess.Popen[str], subcommand: str, canceled: Event) -> tuple[str, str]:
+    for _ in range(round(TIMEOUT_S / _POLL_INTERVAL_S)):
+        if canceled.is_set():
+            raise FailedPrecondition("the deployment was interrupted")
+        with suppress(subprocess.TimeoutExpired):
+            return process.communicate(timeout=_POLL_INTERVAL_S)
+    raise FailedPrecondition(f"uv {subcommand} did not finish within {TIMEOUT_S / 60:.0f} minutes")

@@ -13,7 +13,6 @@ from pathlib import Path
 from tempfile import mkdtemp
 from typing import Final
 
-from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.operations.images.build_cache import compute_cache_key, hash_files
 from swarmbus.operations.images.build_step import select_host_variables
 from swarmbus.operations.images.python.project_files import PYPROJECT, find_workspace_root, read_pyproject_table
@@ -60,9 +59,7 @@ class Workspace:
 
     def run_uv(self, *args: str, cwd: Path | None = None) -> str:
         """Run uv with the application's uv settings, and return its output. Raises UvFailed."""
-        if self.request.canceled.is_set():
-            raise FailedPrecondition("the deployment was interrupted")
-        return run_uv(*args, env=self._env, cwd=cwd or self.directory)
+        return run_uv(*args, env=self._env, cwd=cwd or self.directory, canceled=self.request.canceled)
 
     def create_directory(self) -> Path:
         return Path(mkdtemp(dir=self._scratch))
