@@ -16,6 +16,8 @@ _STANDARD_LIBRARIES: Final = re.compile(r"lib(c|m|dl|rt|resolv|util|pthread|gcc_
 _LIBRARY_NAME: Final = re.compile(r"\.(node|dylib|so[.\d]*)$")
 _PACKAGE: Final = re.compile(r".*node_modules/((?:@[^/]+/)?[^/]+?)(?:[-.](?:linux|darwin)[^/]*)?/.*")
 """Matches a path in an npm package, and captures the package's name without a platform suffix."""
+_DESKTOP_PROGRAM: Final = re.compile(r"(?:^|/)node_modules/.+/(?:(?:darwin|macos|osx|mac\.noindex)/.+|xsel)$")
+"""Matches an executable that an npm package runs only on macOS, or to use the clipboard of a desktop."""
 _LISTED_MAX: Final = 5
 _HINT: Final = "deploy from a Linux host with the nodes' architecture and distribution, or use a Dockerfile"
 
@@ -37,7 +39,7 @@ def select_binaries(directory: Path, names: Iterable[str]) -> dict[str, Path]:
     return {
         name: path
         for name, path in paths
-        if (_LIBRARY_NAME.search(name) or os.access(path, os.X_OK))
+        if (_LIBRARY_NAME.search(name) or (os.access(path, os.X_OK) and not _DESKTOP_PROGRAM.search(name)))
         and not path.is_symlink()
         and (binary := read_binary_platform(path)) is not None
         and binary.system != "Windows"

@@ -158,18 +158,25 @@ def _build_missing_requirements_error(directory: Path, framework: str) -> Invali
 def _build_missing_procfile_error(directory: Path, candidates: Sequence[StartCommand]) -> InvalidArgument:
     if len(candidates) > 1:
         reason, hint = "there are several ways to start the application", "one of these lines"
+        if len({each.process for each in candidates}) > 1:
+            hint = "one of these lines for each process"
     elif candidates:
         reason, hint = f"the start command is uncertain (detected {candidates[0].kind})", "a line like this"
     else:
         known = [name for name in (*DEPENDENCY_FILES, PACKAGE_JSON, GO_MOD) if (directory / name).exists()]
         reason = f"no start command was detected for {known[0]}" if known else "no supported application was detected"
         hint = f"the command that starts your server, or `{SERVE} DIRECTORY` for a site"
-    lines = "".join(f"\n      {each.process}: {each.line}" for each in candidates or [StartCommand("", "COMMAND")])
-    remedy = f"{candidates[0].remedy}\n    otherwise, " if len(candidates) == 1 and candidates[0].remedy else ""
+    suggested = [each for each in candidates or [StartCommand("", "COMMAND")] if each.line]
+    lines = "".join(f"\n      {each.process}: {each.line}" for each in suggested)
+    hints = [each.remedy for each in candidates if each.remedy]
+    if lines:
+        hints.append(
+            f"create a file named {PROCFILE} with {hint}:{lines}\n    {PORT_HINT}; if it isn't a server, name the line `worker`"
+        )
     return InvalidArgument.at(
         str(directory.absolute()),
         f"no {PROCFILE} or stack file found, and {reason}",
-        hint=f"{remedy}create a file named {PROCFILE} with {hint}:{lines}\n    {PORT_HINT}; if it isn't a server, name the line `worker`",
+        hint="\n    otherwise, ".join(hints),
     )
 
 

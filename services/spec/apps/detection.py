@@ -71,7 +71,10 @@ def _detect_workspace_members(root: Path) -> list[StartCommand]:
     members = read_workspace_members(root)
     has_server_code = bool(members) and any((root / name).exists() for name in (*DEPENDENCY_FILES, GO_MOD))
     return [
-        each._replace(line=f"cd {shlex.quote(path)} && {each.line}", is_certain=each.is_certain and not has_server_code)
+        each._replace(
+            line=each.line and f"cd {shlex.quote(path)} && {each.line}",
+            is_certain=each.is_certain and not has_server_code,
+        )
         for path, package in members.items()
         if (package.is_server and "start" in package.scripts)
         or not any(other.depends_on(package.name) for other in members.values())

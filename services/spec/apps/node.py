@@ -6,7 +6,7 @@ import json
 import posixpath
 import re
 import shlex
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -71,6 +71,8 @@ class NodePackage(NamedTuple):
     homepage: str
     workspaces: tuple[str, ...]
     """Glob patterns for the directories of the workspace's members."""
+    sveltekit_adapter: str
+    """The name of the SvelteKit adapter, such as ``node``, or an empty string."""
 
     @property
     def build_script(self) -> str:
@@ -80,19 +82,6 @@ class NodePackage(NamedTuple):
     @property
     def is_server(self) -> bool:
         return any(each in self.dependencies for each in _SERVER_PACKAGES)
-
-    @property
-    def sveltekit_adapter(self) -> str:
-        """The name of the SvelteKit adapter, such as ``node``, or an empty string. ``auto`` counts only if it is alone."""
-        names = (
-            re.fullmatch(r"(?:@sveltejs/|svelte-)adapter-(.+)", each)
-            for each in {**self.dependencies, **self.dev_dependencies}
-        )
-        return min(
-            (each[1] for each in names if each),
-            key=lambda each: (each == "auto", each != "node", each != "static"),
-            default="",
-        )
 
     def depends_on(self, name: str) -> bool:
         return name in self.dependencies or name in self.dev_dependencies
@@ -120,7 +109,18 @@ def read_node_package(directory: Path) -> NodePackage | None:
         main=str(data.get("main") or ""),
         homepage=str(data.get("homepage") or ""),
         workspaces=tuple(map(str, workspaces)) if isinstance(workspaces, list) else (),
+        sveltekit_adapter=_find_sveltekit_adapter(
+            directory, [*read_table("dependencies"), *read_table("devDependencies")]
+        ),
     )
+
+
+def _find_sveltekit_adapter(directory: Path, packages: Iterable[str]) -> str:
+    """Return the installed adapter that the configuration imports. Among several, ``auto`` is the last choice."""
+    installed = [found for each in packages if (found := re.fullmatch(r"(?:@sveltejs/|svelte-)adapter-(.+)", each))]
+    config = _read_config(directory, "svelte") + _read_config(directory, "vite") if installed else ""
+    names = [each[1] for each in installed if each[0] in config] or [each[1] for each in installed]
+    return min(names, key=lambda each: (each == "auto", each != "node", each != "static"), default="")
 
 
 def detect_node_commands(directory: Path, package: NodePackage) -> list[StartCommand]:
@@ -165,9 +165,7 @@ def _detect_server(directory: Path, package: NodePackage) -> list[StartCommand]:
     ):
         return [StartCommand("Bun", f"bun run {watched[1]}")]
     if (adapter := package.sveltekit_adapter) not in {"", "static"}:
-        is_certain = adapter in {"auto", "node"}
-        kind = "SvelteKit" if is_certain else "SvelteKit, which must first use @sveltejs/adapter-node"
-        return [StartCommand(kind, "node build", is_certain=is_certain)]
+        return [_build_sveltekit_command(directory, package, adapter)]
     for name, kind, line in _SERVER_BUILDERS:
         if package.depends_on(name) and package.build_script:
             return [StartCommand(kind, line)]
@@ -179,6 +177,24 @@ def _detect_server(directory: Path, package: NodePackage) -> list[StartCommand]:
     if posixpath.normpath(package.main) in entries:
         entries = entries[:1]
     return [StartCommand("Node.js", f"node {shlex.quote(name)}") for name in entries]
+
+
+def _build_sveltekit_command(directory: Path, package: NodePackage, adapter: str) -> StartCommand:
+    if adapter in {"auto", "node"}:
+        warning = (
+            "SvelteKit rejects forms on a port without a host name until you run `swarmctl env set APP ORIGIN=URL`"
+        )
+        return StartCommand("SvelteKit", "node build", (warning,))
+    locked = (owner for name, owner in LOCK_FILES.items() if (directory / name).exists())
+    manager = package.package_manager.partition("@")[0] or next(locked, "npm")
+    config = "svelte" if "adapter" in _read_config(directory, "svelte") else "vite"
+    remedy = (
+        f"run `{manager} add -D @sveltejs/adapter-node`, and import the adapter from that package in "
+        f"{next((each.name for each in directory.glob(f'{config}.config.*')), 'svelte.config.js')}"
+    )
+    return StartCommand(
+        f"SvelteKit with adapter-{adapter}, which builds no Node.js server", "", (), False, remedy=remedy
+    )
 
 
 def _runs_development_server(directory: Path, package: NodePackage, script: str) -> bool:

@@ -7,8 +7,9 @@ from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
+from swarmbus.spec.apps.command_tokens import list_command_tokens
 from swarmbus.spec.apps.dockerfile import DOCKERFILE
-from swarmbus.spec.apps.python import SETTINGS_MODULE, read_dependency_names
+from swarmbus.spec.apps.python import SETTINGS_MODULE, find_unstarted_bot, read_dependency_names
 from swarmbus.spec.apps.source_tree import find_source_files, read_optional_text
 
 _TASK_QUEUES: Final = frozenset({"celery", "rq", "django-rq", "dramatiq", "huey", "arq", "django-q2"})
@@ -17,12 +18,16 @@ _DEBUG_SETTING: Final = re.compile(r"(?m)^DEBUG\s*=\s*([^#\n]*)")
 _IMPORTS_MAX: Final = 5
 
 
-def warn_about_missing_services(directory: Path, processes: Collection[str]) -> Iterator[str]:
+def warn_about_missing_services(directory: Path, processes: Mapping[str, str]) -> Iterator[str]:
     """Yield warnings about a worker or a volume that an application without a stack file seems to need."""
     if set(processes) - {"release"} == {"web"}:
         hint = "\n  hint: to run one, create a Procfile with the web line and `worker: {}`"
         if declared := _RENDER_WORKER.search(read_optional_text(directory / "render.yaml")):
             yield "render.yaml declares a worker, but none is deployed" + hint.format(declared[1].strip("\"' "))
+        elif processes["web"] and (
+            bot := find_unstarted_bot(directory, list_command_tokens(directory, processes.values()))
+        ):
+            yield "the application has a bot, but only its web process is deployed" + hint.format(bot)
         elif queues := sorted(read_dependency_names(directory) & _TASK_QUEUES):
             yield f"the application uses {queues[0]}, but no worker is deployed" + hint.format("COMMAND")
     volumes = re.findall(r"(?im)^\s*VOLUME\s+(.*)", read_optional_text(directory / DOCKERFILE))

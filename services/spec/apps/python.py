@@ -10,7 +10,7 @@ import re
 import shlex
 import tomllib
 import warnings
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -37,6 +37,7 @@ _BOT_MODULES: Final = frozenset(
     {"discord", "nextcord", "disnake", "hikari", "telegram", "aiogram", "telebot", "pyrogram", "telethon"}
 )
 _STARTS_BOT: Final = re.compile(r"\.(?:run|\w*polling|run_until_disconnected)\(")
+_IMPORT: Final = re.compile(r"(?m)^(?:import|from) (\w+)")
 _READS_PORT: Final = re.compile(r"""["']PORT["']""")
 _APP_NAMES: Final = ("app", "application")
 _MENTIONS_APP: Final = re.compile("|".join(("app", *_FRAMEWORKS)))
@@ -284,7 +285,7 @@ def _detect_programs(directory: Path, files: list[Path]) -> list[StartCommand]:
     found = {}
     for file in (each for each in files if len(each.parts) == 1 or each.stem in _PROGRAM_NAMES):
         text, name = read_optional_text(directory / file), shlex.quote(str(file))
-        imported = set(re.findall(r"(?m)^(?:import|from) (\w+)", text))
+        imported = set(_IMPORT.findall(text))
         if imported & {each.lower() for each in _FRAMEWORKS}:
             continue
         if "streamlit" in imported:
@@ -296,6 +297,26 @@ def _detect_programs(directory: Path, files: list[Path]) -> list[StartCommand]:
             found[file] = _build_bot_command(name, text)
     nearest = [each for each in found if len(each.parts) == len(next(iter(found)).parts)]
     return [found[each] for each in [each for each in nearest if each.stem in _PROGRAM_NAMES] or nearest]
+
+
+def find_unstarted_bot(directory: Path, tokens: Collection[str]) -> str:
+    """Return the command for a bot that the commands with these tokens don't start, or an empty string."""
+    files = [each for each in find_source_files(directory, ".py") if len(each.parts) == 1 or each.stem == "bot"]
+    texts = {each: read_optional_text(directory / each) for each in files}
+    for file, text in texts.items():
+        is_bot = file.stem == "bot" or not _BOT_MODULES.isdisjoint(_IMPORT.findall(text))
+        if not is_bot or any(f"/{file}".endswith(f"/{each}") for each in tokens):
+            continue
+        # The `run` method of a web application starts only its development server.
+        starts_bot = _STARTS_BOT.search(text.replace("app.run(", ""))
+        mentions = re.compile(rf"(?m)^\s*(?:import|from) .*\b{re.escape(file.stem)}\b")
+        is_imported = any(each.rpartition(".")[2] == file.stem for each in tokens) or any(
+            mentions.search(other) for each, other in texts.items() if each != file
+        )
+        # An import runs a module, except for its `__main__` block.
+        if (starts_bot and "__main__" in text) if is_imported else (starts_bot or str(file) == "bot.py"):
+            return f"python3 {shlex.quote(str(file))}"
+    return ""
 
 
 def _build_bot_command(name: str, text: str) -> StartCommand:

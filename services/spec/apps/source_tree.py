@@ -26,7 +26,7 @@ class StartCommand(NamedTuple):
     kind: str
     """The framework or language, as shown to the user."""
     line: str
-    """The command, as it would appear in a Procfile."""
+    """The command, as it would appear in a Procfile. Empty if none works until ``remedy`` is applied."""
     warnings: tuple[str, ...] = ()
     is_certain: bool = True
     """False for a guess, which is suggested to the user but never run."""

@@ -23,6 +23,7 @@ from tests.support.convergence import a_node
 from tests.support.source_apps import write_files
 
 WSGI = {"shop/wsgi.py": "os.environ.setdefault('DJANGO_SETTINGS_MODULE', 'shop.settings.dev')"}
+BOT, MAIN = "import discord\n", "if __name__ == '__main__': "
 OWN = platform.machine()
 OTHER, OTHER_PLATFORM = ("aarch64", "linux/arm64") if OWN == "x86_64" else ("x86_64", "linux/amd64")
 
@@ -54,13 +55,47 @@ def test_flask_debug_warning_appears_only_when_script_is_run(tmp_path: Path) -> 
 
 def test_undeployed_worker_and_volume_cause_warnings(tmp_path: Path) -> None:
     write_files(tmp_path, {"requirements.txt": "celery[redis]"})
-    assert "uses celery, but no worker" in next(warn_about_missing_services(tmp_path, ["web", "release"]))
-    assert not list(warn_about_missing_services(tmp_path, ["web", "jobs"]))
+    assert "uses celery, but no worker" in next(warn_about_missing_services(tmp_path, {"web": "a", "release": "b"}))
+    assert not list(warn_about_missing_services(tmp_path, {"web": "a", "jobs": "b"}))
     render = 'services:\n  - type: worker\n    startCommand: "celery -A tasks worker"\n  - type: web'
     write_files(tmp_path, {"render.yaml": render, "Dockerfile": 'FROM a\nVOLUME ["/app/data"]'})
-    worker, volume = warn_about_missing_services(tmp_path, ["web"])
+    worker, volume = warn_about_missing_services(tmp_path, {"web": "a"})
     assert "`worker: celery -A tasks worker`" in worker
     assert "a volume for /app/data," in volume
+
+
+@pytest.mark.parametrize(
+    ("files", "line", "worker"),
+    [
+        ({"bot.py": "while True: poll()", "app.py": ""}, "gunicorn app:app", "python3 bot.py"),
+        ({"bot.py": f"{BOT}import flask\n{MAIN}client.run(TOKEN)"}, "gunicorn bot:app", "python3 bot.py"),
+        ({"main.py": f"{BOT}import flask\nclient.run(TOKEN)"}, "gunicorn keep_alive:app", "python3 main.py"),
+        ({"bot.py": f"{BOT}{MAIN}client.run(TOKEN)", "app.py": "import bot"}, "gunicorn app:app", "python3 bot.py"),
+        ({"bot.py": f"{BOT}{MAIN}client.run(TOKEN)"}, "python3 bot.py & gunicorn app:app", ""),
+        ({"bot.py": f"{BOT}{MAIN}app.run()"}, "gunicorn bot:app", ""),
+        ({"bot.py": BOT, "app.py": "from bot import reply"}, "gunicorn app:app", ""),
+    ],
+)
+def test_bot_causes_warning_when_web_process_does_not_start_it(
+    tmp_path: Path, files: dict[str, str], line: str, worker: str
+) -> None:
+    warnings = "".join(warn_about_missing_services(write_files(tmp_path, files), {"web": line}))
+    assert warnings.endswith(f"`worker: {worker}`") if worker else not warnings
+
+
+@pytest.mark.parametrize(
+    ("name", "is_checked"),
+    [
+        ("node_modules/term-size/vendor/macos/term-size", False),
+        ("node_modules/clipboardy/fallbacks/linux/xsel", False),
+        ("node_modules/@esbuild/darwin-arm64/bin/esbuild", True),
+        ("node_modules/sqlite/prebuilds/darwin/sqlite.node", True),
+        ("bin/macos/server", True),
+    ],
+)
+def test_desktop_programs_in_packages_are_not_checked(tmp_path: Path, name: str, is_checked: bool) -> None:
+    shutil.copyfile(shutil.which("git"), write_files(tmp_path, {name: "#!"}) / name)
+    assert bool(select_binaries(tmp_path, [name])) == is_checked
 
 
 def test_binaries_are_checked_against_architecture_and_libraries_of_nodes(tmp_path: Path) -> None:

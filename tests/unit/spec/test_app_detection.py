@@ -169,7 +169,6 @@ def test_start_command_is_detected_and_reported(tmp_path: Path, files: dict[str,
         ({"pyproject.toml": "broken", "compose.yaml": "services: {db: {image: postgres}}"}, ["COMMAND"]),
         ({"main.py": ""}, ["python3 main.py"]),
         (WORKSPACE | package("astro", build="astro build"), ["cd apps/web && npm start", "swarmctl static dist"]),
-        (package("vite", "@sveltejs/adapter-vercel", build="vite build"), ["node build"]),
         (
             WORKSPACE | {"pnpm-workspace.yaml": "packages: [apps/*]"},
             [f"cd apps/{e} && npm start" for e in ("old", "web")],
@@ -215,6 +214,21 @@ def test_start_command_is_only_suggested_when_detection_is_uncertain(
         detect_app_definition(write_files(tmp_path, files), NO_DOCKER)
     assert [each.strip() for each in caught.value.problems[0].hint.splitlines()[1:-1]] == [f"web: {e}" for e in lines]
     assert find_procfile_command(tmp_path, "web") == ()
+
+
+@pytest.mark.parametrize("config", ["svelte.config.js", "vite.config.ts"])
+def test_sveltekit_is_deployed_only_after_its_configuration_imports_node_adapter(tmp_path: Path, config: str) -> None:
+    adapters = ("@sveltejs/adapter-vercel", "@sveltejs/adapter-node")
+    files = {config: f"import adapter from '{adapters[0]}'", "pnpm-lock.yaml": ""}
+    for installed in (adapters[:1], adapters):
+        write_files(tmp_path, files | package("vite", *installed, build="vite build"))
+        with pytest.raises(InvalidArgument, match="adapter-vercel") as caught:
+            detect_app_definition(tmp_path, NO_DOCKER)
+        expected = f"run `pnpm add -D {adapters[1]}`, and import the adapter from that package in {config}"
+        assert caught.value.problems[0].hint == expected
+    found = detect_app_definition(write_files(tmp_path, {config: files[config].replace(*adapters)}), NO_DOCKER)
+    assert found.programs == {"web": "node build"}
+    assert "ORIGIN" in found.notes[-1]
 
 
 @pytest.mark.parametrize("base", ["https://cdn.test/shop/", "//cdn.test/"])
