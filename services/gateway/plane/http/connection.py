@@ -19,8 +19,8 @@ from swarmbus.gateway.plane.load_balancing.connections import ConnectionTracker
 from swarmbus.gateway.plane.messages import PortSettings
 from swarmbus.gateway.plane.transport.framed_tls import FramedTlsSocket
 from swarmbus.gateway.plane.transport.loop import BOTH_ON_EDGE, GONE, READ
-from swarmbus.gateway.plane.transport.relay import SharedWorkerResources
-from swarmbus.gateway.plane.transport.tls_stream import TlsStream
+from swarmbus.gateway.plane.transport.relay import CHUNK_BYTES, SharedWorkerResources
+from swarmbus.gateway.plane.transport.tls_stream import RECORD_BYTES_MAX, TlsStream
 from swarmbus.kit import portable
 
 FLUSH_THRESHOLD_BYTES = 1 << 16
@@ -59,7 +59,7 @@ class HttpEndpoint(HttpPeerBuffers, ABC):
 
 
 class HttpConnection(HttpEndpoint):
-    __slots__ = ("_is_raw", "_peer_closed", "_shared", "owner", "sock")
+    __slots__ = ("_peer_closed", "_shared", "_tls", "owner", "sock")
 
     def __init__(
         self,
@@ -70,8 +70,8 @@ class HttpConnection(HttpEndpoint):
     ) -> None:
         super().__init__(reader)
         self.sock = sock
-        self._is_raw = isinstance(sock, socket.socket)
-        self.may_read = not self._is_raw
+        self._tls = None if isinstance(sock, socket.socket) else sock
+        self.may_read = self._tls is not None
         """Whether data may have arrived since the last empty read. For plain sockets, epoll events set this flag."""
         self._peer_closed = False
         """Whether epoll reported that the peer closed the connection. If so, reads continue until EOF.
@@ -94,7 +94,7 @@ class HttpConnection(HttpEndpoint):
         self._shared.loop.watch_or_update_fd(self.sock.fileno(), self.on_event, BOTH_ON_EDGE)
 
     def on_event(self, events: int) -> None:
-        if events & READ or not self._is_raw:
+        if events & READ or self._tls is not None:
             self.may_read = True
         if events & GONE:
             self._peer_closed = self.may_read = True
@@ -117,22 +117,24 @@ class HttpConnection(HttpEndpoint):
     def read(self) -> bool:
         if self.at_eof or not self.may_read:
             return False
-        shared, sock = self._shared, self.sock
+        tls = self._tls
         try:
-            count = sock.recv_into(shared.buffer)
+            if tls is None:
+                data = self.sock.recv(CHUNK_BYTES)
+                self.may_read = self._peer_closed or len(data) == CHUNK_BYTES
+            else:
+                data = tls.recv(RECORD_BYTES_MAX)
+                # The pool checks a connection only if ``may_read`` is set, and must discard one to a stopping node.
+                self.may_read = self._peer_closed or tls.is_leaving or tls.has_unread_data()
         except BlockingIOError:
             self.may_read = False
             return False
-        if not count:
+        if data:
+            self.reader.data += data
+        else:
             self.at_eof = True
             self.may_read = False
             self.reader.end()
-            return True
-        if self._is_raw:
-            self.may_read = self._peer_closed or count == len(shared.buffer)
-        else:
-            self.may_read = self._peer_closed or not isinstance(sock, TlsStream) or sock.has_unread_records()
-        self.reader.data += shared.view[:count].tobytes()
         return True
 
     def flush(self) -> bool:
@@ -177,7 +179,7 @@ class TaskConnection(HttpConnection):
 
     @property
     def is_leaving(self) -> bool:
-        return isinstance(self.sock, FramedTlsSocket) and self.sock.is_leaving
+        return self._tls is not None and self._tls.is_leaving
 
     @property
     def unread_bytes(self) -> int:

@@ -19,7 +19,7 @@ import struct
 from collections.abc import Callable
 from typing import Any
 
-from swarmbus.gateway.plane.transport.tls_stream import TlsSocket
+from swarmbus.gateway.plane.transport.tls_stream import RECORD_BYTES_MAX, TlsSocket
 
 FRAME_BYTES_MAX = 16_000
 """The maximum payload size, chosen so that a frame and its length prefix fit in one TLS record."""
@@ -27,25 +27,24 @@ _LENGTH = struct.Struct("!H")
 _END = _LENGTH.pack(0)
 _LEAVING = 0xFFFF
 DRAIN_READS_MAX = 4
+_CUT_MESSAGE = "peer gateway's node is down or was removed from the cluster"
 
 
 class FramedTlsSocket(TlsSocket):
     def __init__(self, sock: ssl.SSLSocket) -> None:
-        self._sock = sock
+        super().__init__(sock)
         self._head = b""
         """The unsent part of the current frame's length prefix."""
         self._remaining_out = 0
         """The number of unsent bytes in the current frame's payload."""
-        self._head_in = b""
         self._remaining_in = 0
+        """The number of unread bytes in the current frame's payload."""
         self._ended_in = False
         self._ended_out = False
         self._resets = False
         self._is_cut = False
         self._notice = b""
         """The pending notice that this node is stopping, which is sent before the next frame."""
-        self.is_leaving = False
-        """Whether the peer's node is stopping."""
         self.reuse: Callable[[FramedTlsSocket], bool] | None = None
         """Called on close to return the connection to its pool. Returns False if it can't be reused."""
         self.uses = 0
@@ -82,43 +81,56 @@ class FramedTlsSocket(TlsSocket):
 
     def handshake(self) -> None:
         """Continue the handshake. Raises BlockingIOError until it is complete."""
-        self._raise_if_blocked()
+        if self._is_cut:
+            raise ConnectionResetError(_CUT_MESSAGE)
         super().handshake()
 
     def send(self, data: memoryview | bytes) -> int:
-        self._raise_if_blocked()
-        if not self._remaining_out:
-            self._remaining_out = min(len(data), FRAME_BYTES_MAX)
-            self._head, self._notice = self._notice + _LENGTH.pack(self._remaining_out), b""
-        sent = self._write(self._head + bytes(data[: self._remaining_out]))
-        taken = max(0, sent - len(self._head))
-        self._head = self._head[sent:]
-        self._remaining_out -= taken
-        return taken
-
-    def recv_into(self, buffer: bytearray) -> int:
-        """Read the available data. Return 0 after the peer has closed its direction."""
-        self._raise_if_blocked()
-        while not self._remaining_in:
-            if self._ended_in:
-                return 0
-            head = self._read_some(2 - len(self._head_in))
-            self._head_in += head
-            if len(self._head_in) == 2:
-                (self._remaining_in,) = _LENGTH.unpack(self._head_in)
-                self._head_in = b""
-                if self._remaining_in == _LEAVING:
-                    self.is_leaving, self._remaining_in = True, 0
-                else:
-                    self._ended_in = not self._remaining_in
+        if self._is_cut:
+            raise ConnectionResetError(_CUT_MESSAGE)
+        size = self._remaining_out
+        if not size:
+            size = self._remaining_out = min(FRAME_BYTES_MAX, len(data))
+            self._head, self._notice = self._notice + _LENGTH.pack(size), b""
+        head = self._head
         try:
-            count = self._sock.recv_into(buffer, min(self._remaining_in, len(buffer)))
+            taken = self._sock.write(head + data[:size]) - len(head)
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
             raise BlockingIOError from None
-        if not count:
-            raise ConnectionResetError("peer gateway closed the connection unexpectedly")
-        self._remaining_in -= count
-        return count
+        if taken < 0:
+            self._head = head[taken:]
+            return 0
+        self._head, self._remaining_out = b"", size - taken
+        return taken
+
+    def recv(self, size: int) -> bytes:
+        """Read up to ``size`` bytes of one frame. Return empty bytes after the peer has closed its direction."""
+        if self._is_cut:
+            raise ConnectionResetError(_CUT_MESSAGE)
+        while not self._ended_in:
+            data, remaining = self._unread, self._remaining_in
+            if len(data) < (1 if remaining else 2):
+                try:
+                    record = self._sock.read(RECORD_BYTES_MAX)
+                except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+                    raise BlockingIOError from None
+                if not record:
+                    raise ConnectionResetError("peer gateway closed the connection unexpectedly")
+                # Most records contain exactly one frame.
+                if not (data or remaining) and 0 < len(record) - 2 == record[0] << 8 | record[1] <= size:
+                    return record[2:]
+                self._unread = data + record
+            elif remaining:
+                payload = data[: min(remaining, size)]
+                self._unread, self._remaining_in = data[len(payload) :], remaining - len(payload)
+                return payload
+            else:
+                length, self._unread = data[0] << 8 | data[1], data[2:]
+                if length == _LEAVING:
+                    self.is_leaving = True
+                else:
+                    self._remaining_in, self._ended_in = length, not length
+        return b""
 
     def shutdown(self, how: int) -> None:
         """Close the sending direction. The receiving direction stays open."""
@@ -168,21 +180,8 @@ class FramedTlsSocket(TlsSocket):
         if not (is_reusable and self.reuse is not None and self.reuse(self)):
             self._sock.close()
 
-    def _raise_if_blocked(self) -> None:
-        if self._is_cut:
-            raise ConnectionResetError("peer gateway's node is down or was removed from the cluster")
-
     def _write(self, data: bytes) -> int:
         try:
             return self._sock.send(data)
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
             raise BlockingIOError from None
-
-    def _read_some(self, count: int) -> bytes:
-        try:
-            data = self._sock.recv(count)
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
-            raise BlockingIOError from None
-        if not data:
-            raise ConnectionResetError("peer gateway closed the connection unexpectedly")
-        return data

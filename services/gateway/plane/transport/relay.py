@@ -23,6 +23,7 @@ from contextlib import suppress
 from typing import Protocol
 
 from swarmbus.gateway.plane.transport.loop import GONE, READ, WRITE, EpollEventLoop
+from swarmbus.gateway.plane.transport.tls_stream import RECORD_BYTES_MAX, TlsSocket
 from swarmbus.kit import portable
 
 CHUNK_BYTES = 1 << 16
@@ -38,7 +39,6 @@ _SPLICE_FLAGS = os.SPLICE_F_MOVE | os.SPLICE_F_NONBLOCK
 RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 READ_OR_GONE = READ | GONE
 READ_AND_WRITE = READ | WRITE
-SMALL_BYTES = 1 << 14
 FIRST_READ_BYTES = len(b"HTTP/1.1 5")
 read, write = os.read, os.write
 
@@ -95,7 +95,7 @@ class RelaySocket(Protocol):
     def recv_into(self, buffer: bytearray) -> int:
         """Read the available data. Return 0 at EOF."""
 
-    def send(self, data: memoryview) -> int:
+    def send(self, data: memoryview | bytes) -> int:
         """Write some of the data and return the number of bytes written."""
 
     def shutdown(self, how: int) -> None:
@@ -130,6 +130,7 @@ class RelayEndpoint:
         "_shared",
         "_shut",
         "_sock",
+        "_tls",
         "bytes_transferred",
         "can_use_fast_path",
         "dead",
@@ -146,6 +147,7 @@ class RelayEndpoint:
     ) -> None:
         """``is_raw`` means that neither end uses TLS, so data can be transferred directly between the descriptors."""
         self._sock = sock
+        self._tls = sock if isinstance(sock, TlsSocket) else None
         self._is_raw = is_raw
         self._fd = sock.fileno()
         self._shared = shared
@@ -167,7 +169,7 @@ class RelayEndpoint:
         self.can_use_fast_path = is_raw
         """Whether ``on_event`` can forward data with a single read and write.
 
-        This requires that nothing is buffered, no bulk transfer is active, and neither end uses TLS.
+        This requires that nothing is buffered, no bulk transfer is active, and ``on_first_read`` isn't set.
         """
         self.bytes_transferred = 0
         """The number of bytes forwarded from this side to the peer."""
@@ -192,19 +194,21 @@ class RelayEndpoint:
         if events != READ_AND_WRITE or not self.can_use_fast_path or not self.peer.can_use_fast_path:
             self._handle_event_slow_path(events)
             return
+        tls, peer = self._tls, self.peer
         try:
-            data = read(self._fd, SMALL_BYTES)
+            data = read(self._fd, RECORD_BYTES_MAX) if tls is None else tls.recv(RECORD_BYTES_MAX)
         except BlockingIOError:
             return
         except OSError:
             self._on_socket_error()
             return
         try:
-            sent = write(self.peer._fd, data)
+            # Never send empty data, because an empty frame closes a connection between gateways.
+            sent = (write(peer._fd, data) if peer._tls is None else peer._sock.send(data)) if data else 0
         except OSError:
             sent = 0  # Buffer the data. The next write shows whether the error is permanent.
         self.bytes_transferred += sent
-        if 0 < sent == len(data) < SMALL_BYTES:
+        if 0 < sent == len(data) < RECORD_BYTES_MAX and (tls is None or not tls.has_unread_data()):
             return
         self.ended = not data
         if sent < len(data):
@@ -243,7 +247,8 @@ class RelayEndpoint:
         except BlockingIOError:
             if self._pipe is not None and not self._piped:
                 self._return_pipe_to_pool()
-            self.can_use_fast_path = self._is_raw and self._pending is None and not self._piped and not self._full_reads
+            is_busy = self._pending is not None or self._piped or self._full_reads or self.ended
+            self.can_use_fast_path = not is_busy and self.on_first_read is None
             return
         except OSError:
             self._on_socket_error()

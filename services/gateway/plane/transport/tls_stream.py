@@ -13,11 +13,14 @@ import os
 import socket
 import ssl
 import termios
-from typing import cast
+from abc import ABC, abstractmethod
 
 from swarmbus.kit import portable
 
+RECORD_BYTES_MAX = 1 << 14
 _ZERO_INT = bytes(4)
+_queued_bytes = bytearray(4)
+"""Receives the result of FIONREAD. ``fcntl.ioctl`` is slower with an immutable argument."""
 ALPN_PROTOCOLS = ["http/1.1", "h2", "postgresql", "mqtt", "amqp", "imap", "pop3", "ftp", "xmpp-client", "dot", "irc"]
 """The ALPN protocols that a non-HTTP port accepts. Some clients, such as gRPC, require their protocol to be negotiated.
 
@@ -44,10 +47,33 @@ def _empty_password_callback() -> str:
     return ""
 
 
-class TlsSocket:
+class TlsSocket(ABC):
     """Base class that gives a nonblocking TLS socket the interface of a plain socket."""
 
-    _sock: ssl.SSLSocket
+    def __init__(self, sock: ssl.SSLSocket) -> None:
+        self._sock = sock
+        self._fd = sock.fileno()
+        self._unread = b""
+        """Decrypted data that ``recv`` hasn't returned yet."""
+        self.is_leaving = False
+        """Whether the peer is a gateway whose node is stopping."""
+
+    @abstractmethod
+    def recv(self, size: int) -> bytes:
+        """Read up to ``size`` bytes from one TLS record. Return empty bytes at EOF."""
+
+    def recv_into(self, buffer: bytearray) -> int:
+        data = self.recv(len(buffer))
+        buffer[: len(data)] = data
+        return len(data)
+
+    def has_unread_data(self) -> bool:
+        """Return whether more data has arrived. This costs less than a failed read, which raises two exceptions.
+
+        The result is valid only after a read with a size that fits a whole TLS record.
+        """
+        fcntl.ioctl(self._fd, termios.FIONREAD, _queued_bytes)
+        return _queued_bytes != _ZERO_INT or self._unread != b""
 
     def handshake(self) -> None:
         """Continue the handshake. Raises BlockingIOError until it is complete, and OSError if it fails."""
@@ -72,8 +98,7 @@ class TlsStream(TlsSocket):
 
     def __init__(self, sock: socket.socket, context: ssl.SSLContext) -> None:
         """Take ownership of the socket. Raises OSError if it is already disconnected."""
-        self._sock = context.wrap_socket(sock, server_side=True, do_handshake_on_connect=False)
-        self._fd = self._sock.fileno()
+        super().__init__(context.wrap_socket(sock, server_side=True, do_handshake_on_connect=False))
         self._sent_close_notify = False
         self._tls_closed = False
         """Whether both sides have sent close_notify, so any further data isn't TLS."""
@@ -82,19 +107,11 @@ class TlsStream(TlsSocket):
     def alpn_protocol(self) -> str | None:
         return self._sock.selected_alpn_protocol()
 
-    def has_unread_records(self) -> bool:
-        """Return whether the kernel has more data. This costs less than a failed read, which raises two exceptions.
-
-        The result is valid only after a read into a buffer that fits a whole TLS record.
-        """
-        return fcntl.ioctl(self._fd, termios.FIONREAD, _ZERO_INT) != _ZERO_INT
-
-    def recv_into(self, buffer: bytearray) -> int:
+    def recv(self, size: int) -> bytes:
         if self._tls_closed:
-            return 0
+            return b""
         try:
-            # The cast is safe, because SSLSocket.read() returns a byte count when it is given a buffer.
-            return cast("int", self._sock.read(len(buffer), buffer))
+            return self._sock.read(size)
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
             raise BlockingIOError from None
 
