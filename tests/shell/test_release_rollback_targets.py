@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from swarmbus import DeployFailed
-from swarmbus.cli.subcommands.import_stack import to_standby
 from swarmbus.client.services import Services
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, SwarmError, Unavailable
 from swarmbus.kit.model.objects import Service
@@ -179,21 +178,5 @@ def test_aborted_first_canary_restores_config(run: Any) -> None:
         assert await blog.wait_for_outcome() is ReleaseState.ROLLED_BACK
         container = blog.spec("web").task.container
         assert (container.image, blog.state.configs[container.configs[0].config_id].spec.data) == ("v1", b"v1")
-
-    run(test)
-
-
-def test_stack_on_standby_starts_only_with_option(run: Any) -> None:
-    async def test(blog: Blog) -> None:
-        for version in "v1", "v2":
-            await blog.deploy(render(web=version))
-        await blog.client.services.update("blog_web", lambda spec: to_standby(spec, 1))
-        with pytest.raises(FailedPrecondition, match="blog_web is on standby"):
-            await blog.roll_back()
-        for content in render(web="v3"), render(renamed="v3"):
-            with pytest.raises(FailedPrecondition, match="blog_web is on standby"):
-                await blog.deploy(content)
-        await blog.deploy(render(web="v3"), drop_settings=True)
-        assert blog.swarm.running("blog_web")
 
     run(test)

@@ -171,7 +171,8 @@ class Clusters:
 
     def run(self, *arguments: str) -> bool:
         """Run the command, and return whether it succeeded."""
-        parser, text = CommandParser("import", ""), io.StringIO()
+        parser, pipe = CommandParser("import", ""), io.BytesIO()
+        text, errors = io.TextIOWrapper(pipe), io.TextIOWrapper(pipe)
         COMMANDS[0].arguments(parser)
         flags = parser.read(["--stack=shop", f"--host=unix://{self.docker.socket_path}", *arguments])
 
@@ -183,7 +184,7 @@ class Clusters:
             async with AsyncExitStack() as stack:
                 stack.push_async_callback(bus.close)
                 client = await stack.enter_async_context(Client(SOCKET, bus=bus))
-                command = asyncio.ensure_future(COMMANDS[0].run(Context(client, CommandOutput(text, text)), flags))
+                command = asyncio.ensure_future(COMMANDS[0].run(Context(client, CommandOutput(text, errors)), flags))
                 self._command = command
 
                 def is_done() -> bool:
@@ -200,7 +201,8 @@ class Clusters:
                     self._command = None
 
         is_ok = run_async(run())
-        self.output, self.changes_left, self.docker.is_reachable = text.getvalue(), -1, True
+        text.flush()
+        self.output, self.changes_left, self.docker.is_reachable = pipe.getvalue().decode(), -1, True
         assert not self._had_two_writers
         return is_ok
 
@@ -268,8 +270,38 @@ def test_failed_verification_restores_old_services(both: Clusters) -> None:
         "RestartPolicy": {"Condition": "none"},
     }
     assert not both.run(*APPLY)
-    assert "runs in Docker Swarm again" in both.output
+    assert both.output.endswith("stack shop runs in Docker Swarm\n")
     both.check_runs_in_docker()
+
+
+def test_failed_migration_reports_error_and_service_that_stays(both: Clusters) -> None:
+    assert both.run(*APPLY), both.output
+    _copy_service(both, "shop_agent", "shop_added")
+    both.run(*ROLLBACK)
+    spec = both.docker.services["shop_agent"]["Spec"]
+    spec["TaskTemplate"]["ContainerSpec"]["Image"] = "broken"
+    spec["UpdateConfig"] = {"FailureAction": "rollback"}
+    assert not both.run(*APPLY)
+    assert "shop_agent: rolled back" in both.output
+    assert "not returned to Docker Swarm: shop_added" in both.output
+    for text in "runs in Docker Swarm", "hint:   ", "0 of 0 tasks":
+        assert text not in both.output
+
+
+def test_migration_labels_nodes_and_prints_plan_before_it_stops_services(both: Clusters) -> None:
+    assert both.run(*APPLY), both.output
+    assert both.output.index("> migrate service") < both.output.index("stopping shop_agent")
+    assert both.run(*ROLLBACK), both.output
+    assert all("swarmbus.migrated.shop" in each.spec.annotations.labels for each in both.swarm.state.nodes.values())
+
+
+def test_repeated_migration_measures_downtime_from_its_own_start(both: Clusters) -> None:
+    assert both.run(*APPLY), both.output
+    both.swarm.remove_service("shop_web")
+    labels = both.docker.services["shop_web"]["Spec"]["Labels"]
+    labels[RECORD_LABEL] = json.dumps({**json.loads(labels[RECORD_LABEL]), "stopped_at": 1.0})
+    assert both.run(*APPLY), both.output
+    assert float(both.output.partition("downtime: ")[2].split()[0]) < 3600
 
 
 def test_port_conflict_is_found_before_any_service_stops(both: Clusters) -> None:
@@ -418,7 +450,30 @@ def test_rollback_is_rejected_while_task_of_removed_global_service_runs(both: Cl
     both.swarm.responsive_nodes.clear()
     both.swarm.remove_service("shop_files")
     assert not both.run("--rollback")
-    assert "a task of a removed service is still running" in both.output
+    assert "a task of the removed service shop_files still writes" in both.output
+
+
+def test_rollback_ignores_task_of_removed_service_without_its_data(both: Clusters) -> None:
+    assert both.run(*APPLY), both.output
+    both.swarm.remove_service("shop_db")
+    both.swarm.advance_time(5)
+    both.swarm.responsive_nodes.clear()
+    both.swarm.remove_service("shop_agent")
+    assert both.run("--rollback"), both.output
+
+
+def test_other_stack_on_host_path_prevents_rollback_only_if_it_replaced_service(both: Clusters) -> None:
+    both.docker.add("shop_files", BIND, hosts=("n1",))
+    assert both.run(*APPLY), both.output
+    spec = both.swarm.service("shop_files").spec
+    both.swarm.create_service(replace(spec, annotations=replace(spec.annotations, name="store_files", labels={})))
+    both.swarm.advance_time(5)
+    assert both.run("--rollback"), both.output
+    assert "warning: service store_files writes to the same" in both.output
+    both.swarm.remove_service("shop_files")
+    both.swarm.advance_time(5)
+    assert not both.run("--rollback")
+    assert "shop_files: service store_files writes to the same" in both.output
 
 
 def test_rollback_fails_if_service_has_no_replicas_in_either_cluster(both: Clusters) -> None:

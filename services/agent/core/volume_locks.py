@@ -13,6 +13,9 @@ a clone of it to read.
 A pinned volume has one writer, counting everything on the host. Its task therefore also waits for *foreign* containers
 and processes, which are those that aren't this node's tasks. ``shell.foreign_writers`` finds them.
 
+A migrated stack's data has writers in only one cluster. A task therefore waits for that stack's Docker Swarm containers
+on any volume. On a host path, only the stack's own tasks wait, because stacks often share one, such as a log directory.
+
 Invariant: a task that may still be running counts as a writer, regardless of what happened to its node, agent, or
 container engine.
 """
@@ -21,9 +24,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from swarmbus.agent.core.task_bundle import NodeFacts, build_template_scope
 from swarmbus.agent.core.templates import TemplateError, render_mount_source
@@ -153,6 +158,8 @@ class ForeignContainer:
     mounts: tuple[ContainerMount, ...]
     service: str = ""
     """The container's service in Docker Swarm or in another swarmbus cluster, if any."""
+    stack: str = ""
+    """The container's stack in Docker Swarm, if any."""
     is_global: bool = False
     swarmbus_node: str = ""
     """The ID of the swarmbus node whose task this is, which may be an earlier identity of this host."""
@@ -184,6 +191,24 @@ def find_foreign_container(
     )
     user = min(users, key=lambda each: (each.state != "running", each.name), default=None)
     return None if user is None else _describe_foreign_container(volume, user, host)
+
+
+def find_migrated_container(
+    target: WritableLocation, directory: str, containers: Iterable[ForeignContainer], host: str
+) -> VolumeWait | None:
+    """Return the wait for a Docker Swarm container that may write inside ``directory``, or to one of its ancestors."""
+    for each in filter(_may_run, containers):
+        paths = (PurePosixPath(mount.path) for mount in each.mounts if mount.is_writable and mount.path)
+        if any(
+            path.is_relative_to(directory) or (not target.engine and PurePosixPath(directory).is_relative_to(path))
+            for path in paths
+        ):
+            wait = _describe_foreign_container(target.name, each, host)
+            move = (
+                f"remove this task's service, and use `swarmctl import docker --stack {each.stack}` to move the stack"
+            )
+            return replace(wait, remedy=f"{move}; or {wait.remedy}")
+    return None
 
 
 def _may_run(container: ForeignContainer) -> bool:

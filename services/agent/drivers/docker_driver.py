@@ -47,6 +47,7 @@ from swarmbus.kit.model.networking.engine_names import NODE_LABEL, STANDALONE_LA
 from swarmbus.kit.model.networking.subnets import to_subnet_plugins
 from swarmbus.kit.model.objects import EngineDescription
 from swarmbus.kit.model.specs import Resources
+from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.workloads.standalone_containers import is_standalone
 from swarmbus.kit.runtime.host.resolver import standalone_resolver_path
@@ -95,6 +96,7 @@ async def _describe_container(
             for each in found.mounts or ()
         ),
         service=service,
+        stack=found.labels.get(STACK_LABEL, "") if service and TASK_LABEL not in found.labels else "",
         # The name of a global service's task has the node ID where other tasks have their slot.
         is_global=f".{found.labels.get(f'{_SWARM_LABEL}node.id')}." in found.name,
         swarmbus_node=found.labels.get(NODE_LABEL, "") if TASK_LABEL in found.labels else "",

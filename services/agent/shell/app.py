@@ -108,6 +108,11 @@ class AgentApp(DeferredReadinessMixin):
         )
         self._use_firewall = use_firewall
         self._firewall = TaskFirewall(runtime.node.facts.node_id, settings.state_dir / "worker", self._owner)
+        self._foreign_writers = ForeignWriterDetector(
+            self._drivers.get_volume_capable_drivers,
+            lambda: self.tasks.entries.values(),  # noqa: PLW0108 - self.tasks is created later
+            self._build_node_facts(),
+        )
         self.tasks = TaskRunner(
             firewall=self._firewall,
             log_archive=LogArchive(settings, runtime.clock),
@@ -128,11 +133,7 @@ class AgentApp(DeferredReadinessMixin):
                 self._local_volumes,
                 lambda volume: self.tasks.find_volume_user(volume),  # noqa: PLW0108 - self.tasks is created later
                 lambda: self.tasks.retry_volume_blocked_tasks(),  # noqa: PLW0108 - self.tasks is created later
-                ForeignWriterDetector(
-                    self._drivers.get_volume_capable_drivers,
-                    lambda: self.tasks.entries.values(),  # noqa: PLW0108 - self.tasks is created later
-                    self._build_node_facts(),
-                ),
+                self._foreign_writers,
             ),
         )
         self._disks = DiskUsageMonitor(
@@ -153,6 +154,7 @@ class AgentApp(DeferredReadinessMixin):
             outbox=outbox,
             credentials=self._credentials,
             describe=self.describe_node,
+            on_node=self._foreign_writers.update_node,
             disks=lambda: self._disks.latest,
             usage=self._usage,
             metrics=self._metrics,

@@ -23,12 +23,17 @@ from swarmbus.agent.core.volume_locks import (
     describe_engine_outage,
     describe_foreign_process,
     find_foreign_container,
+    find_migrated_container,
 )
 from swarmbus.agent.drivers.api import SupportsForeignMounts
 from swarmbus.agent.shell.managed_task import ManagedTask
 from swarmbus.agent.taskd.processes import all_pids, read_proc_stat
 from swarmbus.kit.errors import SwarmError
+from swarmbus.kit.model.objects import Node
+from swarmbus.kit.model.stacks import MIGRATED_LABEL_PREFIX, STACK_LABEL
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.status.legacy_text import get_status_reason
+from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.status.volume_waits import VolumeWait
 from swarmbus.kit.runtime.log import Log
 
@@ -54,6 +59,34 @@ class ForeignWriterDetector:
         self._volumes_dir = node.volumes_dir
         self._hostname = node.hostname
         self._log = Log("volumes")
+        self._migrated_stacks: set[str] = set()
+
+    def update_node(self, node: Node) -> None:
+        labels = (each for each in node.spec.annotations.labels if each.startswith(MIGRATED_LABEL_PREFIX))
+        self._migrated_stacks = {each.removeprefix(MIGRATED_LABEL_PREFIX) for each in labels} - {""}
+
+    async def find_migrated(self, entry: ManagedTask) -> VolumeWait | None:
+        """Return the wait for a migrated stack that writes to a task's data from Docker Swarm, or None."""
+        own = self._migrated_stacks & {entry.spec.annotations.labels.get(STACK_LABEL)}
+        targets = sorted(each for each in entry.write_targets if each.engine or (own and each.name.startswith("/")))
+        engine = self._engines().get("docker")
+        if not (targets and self._migrated_stacks and isinstance(engine, SupportsForeignMounts)):
+            return None
+        try:
+            async with asyncio.timeout(TIMEOUT_S):
+                listing = await engine.list_foreign_mounts()
+        except (SwarmError, TimeoutError) as error:
+            wait = describe_engine_outage(targets[0].name, str(error) or "the engine timed out", self._hostname)
+            return wait if engine.has_responded() else None
+        # A migration leaves exited containers. They count only for a task that has seen Docker Swarm run the stack.
+        has_waited = get_status_reason(entry.machine.status).code is ReasonCode.VOLUME_IN_USE
+        containers = [each for each in listing.containers if has_waited or each.state != "exited"]
+        for target in targets:
+            directory = listing.volumes.get(target.name) if target.engine else target.name
+            rivals = (each for each in containers if each.stack in (self._migrated_stacks if target.engine else own))
+            if directory and (found := find_migrated_container(target, directory, rivals, self._hostname)):
+                return found
+        return None
 
     async def find(
         self, volume: WritableLocation, task_id: str, *, counts_readers: bool = False, is_quick: bool = False

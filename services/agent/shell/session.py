@@ -90,6 +90,7 @@ class DispatcherSession:
         outbox: TaskStatusOutbox,
         credentials: Credentials,
         describe: Callable[[], NodeDescription],
+        on_node: Callable[[Node], None],
         disks: Callable[[], tuple[messages.DiskUsage, ...]],
         usage: TaskUsageMonitor,
         metrics: MetricCommandRunner,
@@ -105,6 +106,7 @@ class DispatcherSession:
         self._outbox = outbox
         self._credentials = credentials
         self._describe = describe
+        self._on_node = on_node
         self._disks = disks
         self._host_usage = HostUsageMeter()
         self._usage = usage
@@ -340,6 +342,8 @@ class _SessionAttempt:
         registered = SessionId("")
         async with connection.open(messages.SESSION, request) as stream:
             async for message in stream:
+                if message.node is not None:  # The node's labels must be known before the first assignment arrives.
+                    session._on_node(message.node)
                 if not registered:
                     registered = message.session_id
                     session._link.record_success()

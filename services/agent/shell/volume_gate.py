@@ -46,11 +46,13 @@ class VolumeGate:
         entry.is_held_back = entry.is_held_back or not entry.was_released
         self._check_own_tasks(entry)
         pinned = self._assignments().get_pinned_volumes(entry.task.id) or ()
+        detector = self._copies.foreign_writers
+        wait = await detector.find_migrated(entry) if entry.spec.task.copies is None else None
         for volume in sorted(each for each in entry.write_targets if each.name in pinned):
-            wait = await self._copies.foreign_writers.find(volume, entry.task.id)
-            if wait is not None and not await _has_started(controller):
-                entry.is_held_back = True
-                raise Blocked(wait.task_error, retry_after_s=POLL_INTERVAL_S)
+            wait = wait or await detector.find(volume, entry.task.id)
+        if wait is not None and not await _has_started(controller):
+            entry.is_held_back = True
+            raise Blocked(wait.task_error, retry_after_s=POLL_INTERVAL_S)
         await self._check_volumes_exist(entry, controller)
         self._check_own_tasks(entry)  # A backup may have started while the host was inspected.
         entry.is_held_back, entry.was_released = False, True

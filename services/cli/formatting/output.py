@@ -93,7 +93,7 @@ class CommandOutput:
         self._start_error()
         self.print_to_stderr(message)
         for hint in hints:
-            self.print_to_stderr(f"  hint: {hint}")
+            self.print_to_stderr(hint if hint.startswith("  ") else f"  hint: {hint}")  # Indented text is formatted.
 
     def _start_error(self) -> None:
         self.err.write(colorize("error:", TextStyle.BAD, color=has_color(self.err)) + " ")

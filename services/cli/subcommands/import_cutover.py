@@ -94,8 +94,7 @@ class Cutover(DeploymentObserver):
         if self._status.errors:
             raise decode_error(self._status.errors[0])
         if olds:
-            running_at = max(self._running_at.values(), default=self._context.clock.wall())
-            self._report_downtime(min(each.record.stopped_at for each in olds), running_at)
+            self._report_downtime(self._stopped_at, max(self._running_at.values(), default=self._context.clock.wall()))
 
     async def _save(self, status: ReleaseStatus) -> None:
         self._status = status
@@ -121,7 +120,8 @@ class Cutover(DeploymentObserver):
             self._report_downtime(self._stopped_at or started_at, self._context.clock.wall())
 
     def _report_downtime(self, start: float, end: float) -> None:
-        self._context.output.print_line(f"downtime: {end - start:.1f} s, from the first stop until all tasks ran again")
+        span = "from this command's first stop until all tasks ran again; clients may take longer to reconnect"
+        self._context.output.print_line(f"downtime: {end - start:.1f} s, {span}")
 
     def _stop_in_docker(self, names: Collection[str], *, is_rollback: bool = False) -> list[import_stack.OldService]:
         """Put services on standby, even if they already are, and return them as they were written."""
@@ -129,11 +129,9 @@ class Cutover(DeploymentObserver):
         for old in import_stack.list_old_services(self._docker.read_state(), self._plan.stack):
             if old.name not in names:
                 continue
-            stopped_at = self._context.clock.wall()
             if not is_rollback:
                 self._note(f"stopping {old.name} in Docker Swarm")
-                stopped_at = old.record.stopped_at or stopped_at  # An interrupted run may have stopped it.
-            record = replace(old.record, stopped_at=stopped_at, write_id=SystemIds().new("write"))
+            record = replace(old.record, write_id=SystemIds().new("write"))
             written.append(replace(old, record=record))
             self._update_in_docker(old, import_stack.to_docker_standby(written[-1]))
         return written

@@ -131,15 +131,7 @@ async def _migrate_stack(context: Context, flags: argparse.Namespace, source: Do
     command = f"swarmctl import docker --stack {stack}"
     try:
         if flags.rollback:
-            await cutover.roll_back(steps)
-            if staying := [each.name for each in steps if each.why == import_stack.STAYS_REASON]:
-                hint = "remove them here, and wait until their tasks have exited before you start them in Docker Swarm"
-                output.print_error(f"these services were not returned to Docker Swarm: {', '.join(staying)}", [hint])
-                return CommandExitCode.FAILED
-            stopped = [each.name for each in import_stack.list_old_services(docker, stack) if each.record.replicas == 0]
-            exception = f", but these services have no replicas: {', '.join(stopped)}" if stopped else ""
-            output.print_line(f"stack {stack} runs in Docker Swarm{exception}")
-            return CommandExitCode.OK
+            return await _roll_back(context, cutover, docker, steps, stack)
         return await _cut_over(context, cutover, source, steps, stack)
     except BaseException:
         output.on_interrupt = ""
@@ -180,16 +172,35 @@ async def _cut_over(
             undone = import_stack.plan_rollback(docker, cluster, stack)
             _print_plan(context, undone)
             _check_plan(undone)
-            await cutover.roll_back(undone)
-            output.print_line(f"the migration failed, and stack {stack} runs in Docker Swarm again")
+            output.print_to_stderr(f"the migration failed, so stack {stack} returns to Docker Swarm")
+            await _roll_back(context, cutover, docker, undone, stack)
         return CommandExitCode.FAILED
     output.print_line(f"stack {stack} runs in swarmbus; to return it to Docker Swarm, add --rollback")
+    return CommandExitCode.OK
+
+
+async def _roll_back(
+    context: Context,
+    cutover: Cutover,
+    docker: import_plan.DockerSwarmState,
+    steps: Sequence[import_plan.ImportStep],
+    stack: str,
+) -> CommandExitCode:
+    await cutover.roll_back(steps)
+    if staying := [each.name for each in steps if each.why == import_stack.STAYS_REASON]:
+        hint = "remove them here, and wait until their tasks have exited before you start them in Docker Swarm"
+        context.output.print_error(f"these services were not returned to Docker Swarm: {', '.join(staying)}", [hint])
+        return CommandExitCode.FAILED
+    stopped = [each.name for each in import_stack.list_old_services(docker, stack) if each.record.replicas == 0]
+    exception = f", but these services have no replicas: {', '.join(stopped)}" if stopped else ""
+    context.output.print_line(f"stack {stack} runs in Docker Swarm{exception}")
     return CommandExitCode.OK
 
 
 def _print_plan(context: Context, steps: Sequence[import_plan.ImportStep]) -> None:
     for line in import_plan.format_import_plan(steps):
         context.output.print_line(replace_control_chars(line))
+    context.output.flush()  # Otherwise, a pipe receives the plan after the progress messages.
 
 
 def _check_plan(steps: Sequence[import_plan.ImportStep]) -> None:
@@ -237,8 +248,8 @@ async def _fetch_both_clusters(
     if docker.hosts.keys() & view.nodes.keys():
         raise UsageError(f"{source.address} is a socket of this cluster", "pass Docker's own socket with --host")
     services = {each.name: each for each in await context.client.services.list()}
-    ids, tasks = await _fetch_existing_object_ids(context), await context.client.tasks.list()
-    return docker, import_stack.Cluster(view=view, ids=ids, services=services, tasks=tasks)
+    ids, found = await _fetch_existing_object_ids(context), await context.client.tasks.list_with_specs()
+    return docker, import_stack.Cluster(view=view, ids=ids, services=services, tasks=found.tasks, specs=found.specs)
 
 
 async def _wait_for_services(context: Context, steps: list[import_plan.ImportStep], *, detach: bool) -> CommandExitCode:

@@ -5,6 +5,9 @@ constraint stops a global service too, and keeps ``service scale`` from starting
 same update records in a label what is needed to restore the service. So any later run can continue or undo a migration.
 
 Invariant: a service with data on its hosts starts only on those hosts, in both directions.
+
+These plans check only the move itself. Afterward, each node keeps its tasks from writing next to the stack's Docker
+Swarm containers, whichever client starts them (``agent/core/volume_locks.py``). A node label enables that check.
 """
 
 from __future__ import annotations
@@ -25,9 +28,9 @@ from swarmbus.dispatcher.core.tasks import is_global
 from swarmbus.dispatcher.core.volume_affinity import is_volume_unpinned
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
-from swarmbus.kit.model.objects import Node, Service, Task, get_stack_name
+from swarmbus.kit.model.objects import Node, Service, SpecVersion, Task, get_stack_name
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
-from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.stacks import MIGRATED_LABEL_PREFIX, STACK_LABEL
 from swarmbus.kit.model.states import Availability, MountType, NodeState
 from swarmbus.kit.model.workloads.constraints import (
     STANDBY,
@@ -51,7 +54,6 @@ class Record(Struct, frozen=True, kw_only=True):
     ports: list[dict[str, Any]]
     slots: list[tuple[int, str]]
     """Each slot with the ID of its last node, because Docker Swarm deletes the tasks."""
-    stopped_at: float = 0.0
     write_id: str = ""
     """Identifies the update that wrote the record. Empty if the service isn't on standby."""
 
@@ -80,6 +82,8 @@ class Cluster(Struct, frozen=True, kw_only=True):
     ids: Ids
     services: Mapping[str, Service]
     tasks: Collection[Task]
+    specs: Collection[SpecVersion]
+    """The templates of ``tasks``."""
 
 
 def list_old_services(docker: DockerSwarmState, stack: str) -> list[OldService]:
@@ -140,8 +144,10 @@ def plan_migration(docker: DockerSwarmState, cluster: Cluster, stack: str) -> li
     olds = {each.name: each for each in list_old_services(docker, stack)}
     own = {name for name in olds.keys() & cluster.services if get_stack_name(cluster.services[name]) == stack}
     replaceable = {("service", name) for name in own if is_on_standby(cluster.services[name].spec)}
+    marker = {f"{MIGRATED_LABEL_PREFIX}{stack}": ""}
     source = replace(
         docker,
+        nodes=[{**each, "Spec": {"Labels": (each["Spec"].get("Labels") or {}) | marker}} for each in docker.nodes],
         services=[{"ID": each.id, "Spec": each.spec} for each in olds.values()],
         stopped_slots={each.id: each.record.slots for each in olds.values()},
     )
@@ -248,10 +254,9 @@ def _plan_restore(old: OldService, docker: DockerSwarmState, cluster: Cluster, s
     pinned = {names.get(each.node_id, each.node_id) for each in pins if each}
     hosts = set() if is_global(spec) else pinned or _list_recorded_hosts(old, docker)
     live = [each for each in cluster.tasks if not each.status.state.terminal and each.node_id]
-    owners = {each.id for each in cluster.services.values()}
-    orphaned = {names.get(each.node_id) for each in live if each.service_id not in owners}
     used = {names.get(each.node_id, "") for each in live if new and each.service_id == new.id}
-    sources = {each.key.name for each in volumes} & list_written(spec)
+    # If the service is gone, a service of another stack that has its host paths is probably its successor.
+    sources = list_written(spec) if new is None else {each.key.name for each in volumes} & list_written(spec)
     if list_written(current) and current.task.container.image != spec.task.container.image:
         command = f"docker service update --detach --image {current.task.container.image} {old.name}"
         why = f"its image has changed, and the old one may not be able to read the data; run `{command}`"
@@ -263,30 +268,35 @@ def _plan_restore(old: OldService, docker: DockerSwarmState, cluster: Cluster, s
         names[each.id] for each in view.nodes.values() if each.status.state is NodeState.DOWN
     }:
         why = "it may still run on a node that is down; start that node, or remove it from this cluster"
-    elif new is None and orphaned & (hosts or _list_recorded_hosts(old, docker)):
-        why = "a task of a removed service is still running on the host that has its data; wait until it has exited"
     elif missing := hosts - {host for each, host in docker.hosts.items() if each not in _list_down_nodes(docker)}:
         why = f"its data is on host {min(missing)}, which is not a ready Docker Swarm node"
     elif len(pinned) > 1 or (hosts and used - hosts):
         why = f"its data is on several hosts ({', '.join(sorted(hosts | used))}), which Docker Swarm cannot track"
     else:
-        return replace(step, warnings=tuple(_restrict_to_hosts(step.service, hosts, {*docker.hosts.values()})))
+        shared = _describe_other_writer(cluster, spec, stopped, list_written(spec))
+        added = _restrict_to_hosts(step.service, hosts, {*docker.hosts.values()})
+        return replace(step, warnings=(*added, f"{shared}, unless they can share it") if shared else tuple(added))
     return replace(step, verb="miss", why=why)
 
 
 def _describe_other_writer(
-    cluster: Cluster, spec: ServiceSpec, ignored: Collection[str], volumes: Collection[str] = ()
+    cluster: Cluster, spec: ServiceSpec, ignored: Collection[str], sources: Collection[str] = ()
 ) -> str:
-    """Name a running service of this cluster that writes to the data of ``spec``, or return an empty string.
+    """Name a service whose running task writes to the data of ``spec``, or return an empty string.
 
-    Stacks often share a host path, such as a log directory, so other stacks count only if they write to ``volumes``.
+    Stacks often share a host path, such as a log directory, so other stacks count only if they write to ``sources``.
     """
-    running = {each.service_id for each in cluster.tasks if not each.status.state.terminal and each.node_id}
-    for name, other in sorted(cluster.services.items()):
-        own = list_written(spec) if get_stack_name(other) == spec.annotations.labels.get(STACK_LABEL) else volumes
-        pairs = product(map(PurePosixPath, own), map(PurePosixPath, list_written(other.spec)))
-        is_shared = any(one.is_relative_to(two) or two.is_relative_to(one) for one, two in pairs)
-        if is_shared and other.id in running and name not in ignored:
+    live = (each for each in cluster.tasks if not each.status.state.terminal and each.node_id)
+    running = {(each.service_id, each.spec_version) for each in live}
+    names = {each.id: name for name, each in cluster.services.items()}
+    for other in (each for each in cluster.specs if (each.service_id, each.version) in running):
+        is_own = other.annotations.labels.get(STACK_LABEL) == spec.annotations.labels.get(STACK_LABEL)
+        own = list_written(spec) if is_own else sources
+        pairs = product(map(PurePosixPath, own), map(PurePosixPath, list_written(other)))
+        is_shared = any(one == two or (is_own and (one in two.parents or two in one.parents)) for one, two in pairs)
+        if is_shared and (name := names.get(other.service_id)) not in ignored:
+            if name is None:
+                return f"a task of the removed service {other.annotations.name} still writes to its data; wait until it exits"
             return f"service {name} writes to the same volume or host path; stop it first"
     return ""
 
@@ -307,7 +317,7 @@ def _warn_about_network(docker: DockerSwarmState, network: str, migrated: Collec
             yield f"{spec['Name']} and this stack can reach each other on it only while they are in the same cluster"
 
 
-def list_written(spec: ServiceSpec) -> set[str]:
+def list_written(spec: ServiceSpec | SpecVersion) -> set[str]:
     """Return the named volumes and host paths that a service can write data to."""
     mounts = (each for each in spec.task.container.mounts if each.type in {MountType.VOLUME, MountType.BIND})
     return {each.source for each in mounts if each.source and not each.read_only and not each.source.endswith(".sock")}

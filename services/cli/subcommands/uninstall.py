@@ -18,6 +18,7 @@ class _UninstallResult(msgspec.Struct, frozen=True, kw_only=True):
     was_installed: bool
     is_destroyed: bool
     kept: list[str]
+    standby: str
 
 
 def _add_arguments(parser: CommandParser) -> None:
@@ -55,6 +56,9 @@ async def _uninstall_host(context: Context, flags: argparse.Namespace) -> None:
     report(f"swarmbus was removed from {host}" if result.was_installed else f"swarmbus is not installed on {host}")
     if result.kept:
         report(f"kept {', '.join(result.kept)}")
+    if result.standby:
+        report(f"warning: these migrated services are still stopped in Docker Swarm: {result.standby}")
+        report("  hint: to start them there, run `docker stack deploy` with their stack files")
     if result.is_destroyed and host.target:
         contexts = SavedContexts()
         for name, address in list(contexts.addresses.items()):

@@ -22,6 +22,8 @@ SHARED_LABEL: Final = "swarmbus.shared"
 Its value is a comma-separated list of the stacks whose services can use the object. It affects only users who are
 limited to stacks.
 """
+MIGRATED_LABEL_PREFIX: Final = "swarmbus.migrated."
+"""Precedes a stack's name in the label of each node on whose host that stack was migrated from Docker Swarm."""
 _PATTERN = re.compile(r"[A-Za-z0-9*?][A-Za-z0-9_.*?-]{0,62}")
 
 

@@ -74,7 +74,14 @@ def uninstall(request: dict[str, Any]) -> dict[str, Any]:
     for directory in (state / "worker" / "volumes", state / "worker", Path("/run/swarmbus"), DROP_IN.parent):
         with suppress(OSError):  # Keep a directory that isn't empty.
             directory.rmdir()
-    return {"was_installed": is_installed, "is_destroyed": is_destroyed, "kept": remove_empty_state_dir(state)}
+    kept, standby = remove_empty_state_dir(state), list_standby_services() if is_destroyed else ""
+    return {"was_installed": is_installed, "is_destroyed": is_destroyed, "kept": kept, "standby": standby}
+
+
+def list_standby_services() -> str:
+    """Return the names of the Docker Swarm services that a migration stopped, if this host is one of its managers."""
+    command = ("docker", "service", "ls", "--filter=label=swarmbus.migration", "--format={{.Name}}")
+    return ", ".join(run_and_get_output("timeout", "10", *command).split())
 
 
 def read_settings() -> dict[str, str]:
@@ -129,9 +136,11 @@ def leave_cluster(home: Path, state: Path, settings: dict[str, str], request: di
     is_manager = role.endswith("manager")
     is_last = is_manager and all(each["node_id"] == node_id for each in managers)
     if is_last and not request["destroy_cluster"]:
+        standby = list_standby_services()
+        advice = f". Docker Swarm has {standby} on standby: see `swarmctl import docker --stack NAME --rollback`"
         sys.exit(
             "this is the last manager, so uninstalling it permanently deletes the cluster with its services and "
-            "secrets: promote another node first, or confirm with --destroy-cluster"
+            "secrets: promote another node first, or confirm with --destroy-cluster" + (advice if standby else "")
         )
     if is_manager and not is_last and request["force"]:
         sys.exit(

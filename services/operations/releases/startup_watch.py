@@ -135,10 +135,10 @@ class ServiceStartupMonitor:
             error.add_note(f"  hint: {PORT_HINT}; if it needs longer to start, raise the health check's start_period")
         if cause.code is not ReasonCode.IMAGE_UNAVAILABLE:
             error.add_note(f"  hint: run `swarmctl logs {task_id}` for the full output")
-        if is_rolled_back:
+        if is_rolled_back and self.last.desired:
             image = format_short_image(image) if (image := service.spec.task.container.image) else name
             error.add_note(f"{image} is still running, {self.last.done} of {self.last.desired} tasks")
-        elif self._is_watched and not self.last.job:
+        elif self._is_watched and not is_rolled_back and not self.last.job:
             error.add_note(f"the cluster keeps retrying; run `swarmctl why {name}` for the current status")
         return error
 

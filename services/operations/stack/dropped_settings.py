@@ -5,7 +5,7 @@ Invariant: without an explicit option, a stack file can't remove a control, or r
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from swarmbus.kit.errors import FailedPrecondition
@@ -15,7 +15,6 @@ from swarmbus.kit.model.networking.port_policies import format_access_options
 from swarmbus.kit.model.scaling_specs import ScaleTarget
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.workloads.constraints import is_on_standby
 from swarmbus.kit.model.workloads.scaling import get_percentage_base
 from swarmbus.operations.context import Context
 from swarmbus.operations.stack.drift import fetch_deployed_spec
@@ -30,26 +29,18 @@ class _Route(NamedTuple):
     hosts_and_paths: tuple[str, ...]
 
 
-async def check_dropped_settings(
-    context: Context, steps: Sequence[ServiceStep], existing: Iterable[ServiceSpec], *, is_allowed: bool
-) -> list[str]:
+async def check_dropped_settings(context: Context, steps: Sequence[ServiceStep], *, is_allowed: bool) -> list[str]:
     """Return a warning for each such setting that changes. Raises FailedPrecondition if that needs ``is_allowed``."""
     warnings = []
 
-    async def confirm(change: str, *, needs_option: bool, cause: str = "", hint: str = "") -> None:
+    async def confirm(change: str, *, needs_option: bool, cause: str = "") -> None:
         # A viewer can only plan, and can't see which spec was deployed.
         if needs_option and not is_allowed and await context.get_role() is not UserRole.VIEWER:
             error = FailedPrecondition(f"the deployment {change}{cause}")
-            error.add_note(hint or "put this value in the stack file, or confirm the change with --drop-settings")
+            error.add_note("put this value in the stack file, or confirm the change with --drop-settings")
             raise error
         warnings.append(f"the deployment {change}")
 
-    standby = min((each.annotations.name for each in existing if is_on_standby(each)), default="")
-    started = (each for each in steps if each.spec and not is_on_standby(each.spec))
-    if standby and any(each.old is None or is_on_standby(each.old) for each in started):
-        cause = ", so the stack may run in Docker Swarm; to move it, use `swarmctl import docker --stack`"
-        change = f"starts services although {standby} is on standby"
-        await confirm(change, needs_option=True, cause=cause, hint="if it doesn't run there, add --drop-settings")
     for step in steps:
         for change, wanted in _find_controls_lost_in_move(step, steps):
             await confirm(change, needs_option=not wanted)

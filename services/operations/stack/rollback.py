@@ -189,8 +189,7 @@ async def _plan_restore(
     for step in unlisted:
         note(f"warning: {step.name} is not in that release, and keeps running; use --prune to remove it")
     ordered = free_ports_first([step for step in steps if step not in unlisted])
-    is_allowed = deployment.options.drops_settings
-    for warning in await check_dropped_settings(context, ordered, current.values(), is_allowed=is_allowed):
+    for warning in await check_dropped_settings(context, ordered, is_allowed=deployment.options.drops_settings):
         note(f"warning: {warning}")
     return ordered
 

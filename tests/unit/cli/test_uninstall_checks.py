@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+from argparse import Namespace
+from io import StringIO
 from pathlib import Path
+from unittest.mock import Mock
 
+import msgspec
 import pytest
 
+from swarmbus.cli.formatting.output import CommandOutput
+from swarmbus.cli.subcommands.uninstall import COMMANDS
 from swarmbus.operations.provision import remote_uninstall
+from swarmbus.operations.provision.remote_host import RemoteHost
 from swarmbus.operations.upgrade.discovery import LocalNode
+from tests.support.running import run_async
 
 
 @pytest.fixture(autouse=True)
@@ -50,3 +58,28 @@ def test_mount_inside_installation_is_kept(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setattr(remote_uninstall, "MOUNT_TABLE", tmp_path / "mountinfo")
     remote_uninstall.MOUNT_TABLE.write_text(table)
     check_rejected("my data is a mount point")
+
+
+def test_uninstall_of_cluster_warns_about_standby_services(monkeypatch: pytest.MonkeyPatch) -> None:
+    def run_step(_: RemoteHost, verb: str, response_type: type[object], **request: object) -> object:
+        return msgspec.convert(remote_uninstall.uninstall(request), response_type)
+
+    replacements = {
+        "check_can_uninstall": lambda *_: None,
+        "has_node_identity": lambda _: True,
+        "leave_cluster": lambda *_: True,
+        "is_root": lambda: False,
+        "remove_unit": lambda: None,
+        "remove_path": lambda _: None,
+        "run_and_get_output": lambda *command: "shop_db\nshop_web" if "docker" in command else "",
+    }
+    for name, value in replacements.items():
+        monkeypatch.setattr(remote_uninstall, name, value)
+    monkeypatch.setattr(Path, "rmdir", lambda _: None)
+    monkeypatch.setattr(RemoteHost, "run_step", run_step)
+    flags, text = (
+        Namespace(machine="", local=True, state_dir=None, destroy_cluster=True, force=False, volumes=False),
+        StringIO(),
+    )
+    run_async(COMMANDS[0].run(Mock(output=CommandOutput(text, text)), flags))
+    assert "still stopped in Docker Swarm: shop_db, shop_web\n" in text.getvalue()
