@@ -24,7 +24,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -196,18 +195,16 @@ def find_foreign_container(
 def find_migrated_container(
     target: WritableLocation, directory: str, containers: Iterable[ForeignContainer], host: str
 ) -> VolumeWait | None:
-    """Return the wait for a Docker Swarm container that may write inside ``directory``, or to one of its ancestors."""
+    """Return the wait for a container that may write inside ``directory``, or to an ancestor of a host path."""
+    root = directory.rstrip("/") + "/"
     for each in filter(_may_run, containers):
-        paths = (PurePosixPath(mount.path) for mount in each.mounts if mount.is_writable and mount.path)
-        if any(
-            path.is_relative_to(directory) or (not target.engine and PurePosixPath(directory).is_relative_to(path))
-            for path in paths
-        ):
+        paths = (mount.path.rstrip("/") + "/" for mount in each.mounts if mount.is_writable and mount.path)
+        if any(path.startswith(root) or (not target.engine and root.startswith(path)) for path in paths):
             wait = _describe_foreign_container(target.name, each, host)
-            move = (
-                f"remove this task's service, and use `swarmctl import docker --stack {each.stack}` to move the stack"
+            command = f"swarmctl import docker --stack {each.stack}"
+            return replace(
+                wait, remedy=f"remove this task's service and move the stack with `{command}`, or {wait.remedy}"
             )
-            return replace(wait, remedy=f"{move}; or {wait.remedy}")
     return None
 
 

@@ -128,13 +128,7 @@ class AgentApp(DeferredReadinessMixin):
             on_finished=self._volumes.notify_tasks_changed,
             on_mount=self._local_volumes.request_scan,
             overlay=self._overlay,
-            copies=VolumeCopyContext(
-                settings.state_dir / "worker",
-                self._local_volumes,
-                lambda volume: self.tasks.find_volume_user(volume),  # noqa: PLW0108 - self.tasks is created later
-                lambda: self.tasks.retry_volume_blocked_tasks(),  # noqa: PLW0108 - self.tasks is created later
-                self._foreign_writers,
-            ),
+            copies=self._create_copy_context(),
         )
         self._disks = DiskUsageMonitor(
             lambda: (str(settings.state_dir.absolute()), *self._drivers.get_storage_directories())
@@ -143,6 +137,15 @@ class AgentApp(DeferredReadinessMixin):
         self._metrics = MetricCommandRunner(runtime.clock, self.tasks.entries)
         self._retained_images = ListedImageRetainer(runtime.clock)
         self._session = self._create_session(outbox, advertised)
+
+    def _create_copy_context(self) -> VolumeCopyContext:
+        return VolumeCopyContext(
+            self._settings.state_dir / "worker",
+            self._local_volumes,
+            lambda volume: self.tasks.find_volume_user(volume),  # noqa: PLW0108 - self.tasks is created later
+            lambda: self.tasks.retry_volume_blocked_tasks(),  # noqa: PLW0108 - self.tasks is created later
+            self._foreign_writers,
+        )
 
     def _create_session(self, outbox: TaskStatusOutbox, advertised: str) -> DispatcherSession:
         return DispatcherSession(
