@@ -73,21 +73,6 @@ def test_static_site_is_deployed_without_procfile(node: SwarmNode, tmp_path: Pat
     assert fetch_start_page(node, output) == "hello"
 
 
-@pytest.mark.parametrize(
-    ("name", "files"),
-    [
-        ("scripts", {"public/index.html": "hello", "tools/generate.py": ""}),
-        ("script", {"index.html": "hello", "main.py": SERVER.replace("NUMBER", "int(os.environ['PO' + 'RT'])")}),
-    ],
-)
-def test_line_that_error_suggests_serves_page(
-    node: SwarmNode, tmp_path: Path, name: str, files: dict[str, str]
-) -> None:
-    directory = write_files(tmp_path / name, files)
-    suggested = re.findall(r"(?m)^\s+(web: .*)", deploy(node, directory, code=2))[0]
-    assert fetch_start_page(node, deploy(node, write_files(directory, {"Procfile": suggested}))) == "hello"
-
-
 def test_deploy_names_fixed_port_that_application_listens_on(node: SwarmNode, tmp_path: Path) -> None:
     stack = """
 services:

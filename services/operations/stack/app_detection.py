@@ -168,7 +168,7 @@ def _build_missing_procfile_error(directory: Path, candidates: Sequence[StartCom
         hint = f"the command that starts your server, or `{SERVE} DIRECTORY` for a site"
     suggested = [each for each in candidates or [StartCommand("", "COMMAND")] if each.line]
     lines = "".join(f"\n      {each.process}: {each.line}" for each in suggested)
-    hints = [each.remedy for each in candidates if each.remedy]
+    hints = [each.remedy for each in candidates if each.remedy and (len(candidates) == 1 or not each.line)]
     if lines:
         hints.append(
             f"create a file named {PROCFILE} with {hint}:{lines}\n    {PORT_HINT}; if it isn't a server, name the line `worker`"

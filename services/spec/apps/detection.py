@@ -58,9 +58,10 @@ def _check_sites(directory: Path, commands: list[StartCommand]) -> list[StartCom
         return commands
     kind = commands[0].kind
     code = find_server_code(directory, is_python_site=kind == MKDOCS, is_published=kind == PLAIN_SITE)
-    return [
-        each._replace(kind=f"{each.kind}, but also {code}", is_certain=False) if code else each for each in commands
-    ]
+    if not code:
+        return commands
+    remedy = f"if {code} belongs to a server, start it with a `web` line in a Procfile; a site would not run it"
+    return [each._replace(kind=f"{each.kind}, but also {code}", is_certain=False, remedy=remedy) for each in commands]
 
 
 def _detect_workspace_members(root: Path) -> list[StartCommand]:

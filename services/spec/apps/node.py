@@ -53,6 +53,8 @@ _SERVER_BUILDERS: Final = (
     ("nuxt", "Nuxt", f"node {NUXT_SERVER}"),
     ("next", "Next.js", "next start"),
 )
+_NODE_ADAPTER_VERSIONS: Final = {"1": "@1", "2": "@5"}
+"""The last version of adapter-node for each earlier major version of SvelteKit."""
 _SERVER_PACKAGES: Final = ("express", "fastify", "koa", "hono", "elysia", "next", "nuxt", "@nestjs/core", "@hapi/hapi")
 _BOT_PACKAGES: Final = ("discord.js", "eris", "telegraf", "grammy", "node-telegram-bot-api", "tmi.js")
 _ENTRY_FILES: Final = ("server.js", "index.js", "app.js", "main.js", "server.mjs", "index.mjs")
@@ -185,15 +187,20 @@ def _build_sveltekit_command(directory: Path, package: NodePackage, adapter: str
             "SvelteKit rejects forms on a port without a host name until you run `swarmctl env set APP ORIGIN=URL`"
         )
         return StartCommand("SvelteKit", "node build", (warning,))
+    kind = f"SvelteKit with adapter-{adapter}, which builds no Node.js server"
+    return StartCommand(kind, "", is_certain=False, remedy=suggest_node_adapter(directory, package))
+
+
+def suggest_node_adapter(directory: Path, package: NodePackage) -> str:
+    """Return the steps that make SvelteKit build a Node.js server."""
     locked = (owner for name, owner in LOCK_FILES.items() if (directory / name).exists())
     manager = package.package_manager.partition("@")[0] or next(locked, "npm")
-    config = "svelte" if "adapter" in _read_config(directory, "svelte") else "vite"
-    remedy = (
-        f"run `{manager} add -D @sveltejs/adapter-node`, and import the adapter from that package in "
-        f"{next((each.name for each in directory.glob(f'{config}.config.*')), 'svelte.config.js')}"
-    )
-    return StartCommand(
-        f"SvelteKit with adapter-{adapter}, which builds no Node.js server", "", (), False, remedy=remedy
+    major = re.search(r"\d+", {**package.dependencies, **package.dev_dependencies}.get("@sveltejs/kit", ""))
+    version = _NODE_ADAPTER_VERSIONS.get(major[0] if major else "", "")
+    tool = "svelte" if "adapter" in _read_config(directory, "svelte") else "vite"
+    config = next((each.name for each in directory.glob(f"{tool}.config.*")), "svelte.config.js")
+    return (
+        f"run `{manager} add -D @sveltejs/adapter-node{version}`, and import the adapter from that package in {config}"
     )
 
 

@@ -22,6 +22,7 @@ from swarmbus.operations.images.build_cache import IN_USE_S, UNUSED_S, get_or_bu
 from swarmbus.operations.images.packaging import PLACEHOLDER, build_app_files, mask_variables, select_build_variables
 from swarmbus.operations.images.source_files import list_application_files, list_build_only_files
 from swarmbus.operations.images.toolchain import BuildCommand, BuildRequest, Toolchain
+from swarmbus.operations.images.uv import run_uv
 from tests.support.source_apps import write_files
 
 
@@ -239,3 +240,18 @@ def test_build_cache_stores_no_entry_when_syncfs_fails(tmp_path: Path, monkeypat
             get_or_build_directory(tmp_path, "key", SystemClock(), _write_many_files)
     assert not list(tmp_path.iterdir())
     assert len(list(get_or_build_directory(tmp_path, "key", SystemClock(), _write_many_files).iterdir())) == 150
+
+
+def test_cache_removes_staging_directory_of_killed_build(tmp_path: Path) -> None:
+    write_files(tmp_path, {".half-killed/file": "", ".half-running/file": ""})
+    os.utime(tmp_path / ".half-killed", (0, SystemClock().wall() - IN_USE_S - 60))
+    get_or_build_directory(tmp_path, "new", SystemClock(), lambda _: None)
+    assert sorted(each.name for each in tmp_path.iterdir()) == [".half-running", "new"]
+
+
+def test_uv_is_stopped_when_deployment_is_interrupted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(write_files(tmp_path, {"uv": "#!/bin/sh\nexec sleep 3600"})), prepend=os.pathsep)
+    canceled = Event()
+    canceled.set()
+    with pytest.raises(FailedPrecondition, match="was interrupted"):
+        run_uv("pip", "install", canceled=canceled)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -212,7 +213,7 @@ def test_start_command_is_only_suggested_when_detection_is_uncertain(
 ) -> None:
     with pytest.raises(InvalidArgument, match="no Procfile or stack file found") as caught:
         detect_app_definition(write_files(tmp_path, files), NO_DOCKER)
-    assert [each.strip() for each in caught.value.problems[0].hint.splitlines()[1:-1]] == [f"web: {e}" for e in lines]
+    assert re.findall(r"(?m)^ +web: (.*)", caught.value.problems[0].hint) == lines
     assert find_procfile_command(tmp_path, "web") == ()
 
 
@@ -229,6 +230,14 @@ def test_sveltekit_is_deployed_only_after_its_configuration_imports_node_adapter
     found = detect_app_definition(write_files(tmp_path, {config: files[config].replace(*adapters)}), NO_DOCKER)
     assert found.programs == {"web": "node build"}
     assert "ORIGIN" in found.notes[-1]
+
+
+@pytest.mark.parametrize(("kit", "version"), [("^1.20.4", "@1"), ("^2.52.2", "@5"), ("^3.0.0", ""), ("latest", "")])
+def test_suggested_node_adapter_supports_version_of_sveltekit(tmp_path: Path, kit: str, version: str) -> None:
+    text = json.dumps({"devDependencies": {"@sveltejs/kit": kit, "@sveltejs/adapter-netlify": "1"}})
+    with pytest.raises(InvalidArgument) as caught:
+        detect_app_definition(write_files(tmp_path, {"package.json": text}), NO_DOCKER)
+    assert f"`npm add -D @sveltejs/adapter-node{version}`" in caught.value.problems[0].hint
 
 
 @pytest.mark.parametrize("base", ["https://cdn.test/shop/", "//cdn.test/"])

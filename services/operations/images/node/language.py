@@ -38,7 +38,15 @@ from swarmbus.operations.images.source_files import REGISTRY_FILES
 from swarmbus.operations.images.toolchain import CREDENTIAL_NAME, BuildCommand, BuildRequest, CachedOutput, Toolchain
 from swarmbus.spec.apps.command_tokens import list_command_tokens
 from swarmbus.spec.apps.go import GO_MOD
-from swarmbus.spec.apps.node import LOCK_FILES, NEXT_SERVER, NUXT_SERVER, PACKAGE_JSON, NodePackage, read_node_package
+from swarmbus.spec.apps.node import (
+    LOCK_FILES,
+    NEXT_SERVER,
+    NUXT_SERVER,
+    PACKAGE_JSON,
+    NodePackage,
+    read_node_package,
+    suggest_node_adapter,
+)
 from swarmbus.spec.apps.node_workspaces import PNPM_WORKSPACE, read_workspace_members, sort_with_dependencies
 from swarmbus.spec.apps.python import DEPENDENCY_FILES
 from swarmbus.spec.apps.source_tree import read_optional_text
@@ -483,7 +491,8 @@ def _list_commands(
 
     def run_script(name: str, path: str = "") -> tuple[BuildCommand, ...]:
         file = posixpath.join(path, PACKAGE_JSON)
-        hint = f"fix the {name} script in {file}, or set {DISABLE_VARIABLE}=1 if the application needs no Node.js"
+        skip = f"run `swarmctl env set APP {DISABLE_VARIABLE}=1`"
+        hint = f"fix the {name} script in {file}; if the application needs no Node.js, {skip}"
         command = BuildCommand(f"{manager.name} run {shlex.quote(name)}", hint, directory=path)
         return (command,) if name in project.packages[path].scripts else ()
 
@@ -496,6 +505,9 @@ def _list_commands(
     # The root's build script usually builds every member, which is more than one member's processes need.
     runs_in_member = all(line.startswith("cd ") for line in request.start_commands) and package.build_script == "build"
     finish = [BuildCommand(_COPY_NEXT_ASSETS, label="copy assets")] if NEXT_SERVER in project.tokens else []
+    if package.sveltekit_adapter == "auto" and "node build" in request.start_commands:
+        # Early versions of adapter-auto succeed without building a server.
+        finish.append(BuildCommand("test -f build/index.js", suggest_node_adapter(request.directory, package)))
     if (
         prunes
         and manager.prune

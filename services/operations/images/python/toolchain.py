@@ -134,8 +134,8 @@ def _list_django_commands(request: BuildRequest, packages: Path) -> Iterator[Bui
     yield BuildCommand(
         f"{prefix}python -c {shlex.quote(_COLLECT_STATIC)}",
         label=f"{prefix}python manage.py collectstatic --noinput",
-        hint="if the settings need a variable, set it with `swarmctl env set`; to skip this step, set "
-        "DISABLE_COLLECTSTATIC=1",
+        hint="if the settings need a variable, set it with `swarmctl env set`; to skip this step, run "
+        "`swarmctl env set APP DISABLE_COLLECTSTATIC=1`",
         ignored_errors=_SKIPPED,
     )
 
