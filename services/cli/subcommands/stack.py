@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import argparse
+import asyncio
 import os
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -27,7 +29,7 @@ from swarmbus.cli.framework.parser import (
 from swarmbus.cli.stack.history import add_history_arguments, show_stack_history
 from swarmbus.cli.subcommands.image_resolution import add_image_arguments, parse_image_resolve_mode
 from swarmbus.cli.subcommands.service import print_service_tasks, print_services
-from swarmbus.kit.errors import InvalidArgument, NotFound, SwarmError
+from swarmbus.kit.errors import DeadlineExceeded, InvalidArgument, NotFound, PermissionDenied, SwarmError, Unimplemented
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.stacks import STACK_LABEL
@@ -50,6 +52,9 @@ from swarmbus.spec.stack.networks import NOUN as NETWORK
 from swarmbus.spec.stack.networks import list_stack_network_names as networks_of_stack
 
 STACK_HEADER = ("NAME", "SERVICES", "EXPIRES")
+RELEASE_END_S = 30.0
+"""How long ``stack rm`` waits for a release to end after its services are removed."""
+RELEASE_POLL_S = 0.2
 
 
 class StackSummary(Value, frozen=True, kw_only=True):
@@ -304,6 +309,7 @@ async def _remove_stack(context: Context, stack: str) -> CommandExitCode:
 
     A preview environment's expiry time is set to now, which makes the cluster remove its volumes too.
     """
+    has_release = await _has_active_release(context, stack)
     services = await list_stack_services(context, stack, with_one_off=True)
     # Treat the stack as a preview environment only if all of its services expire. Otherwise, it was redeployed as a
     # permanent stack.
@@ -316,16 +322,15 @@ async def _remove_stack(context: Context, stack: str) -> CommandExitCode:
     )
     others += [(NETWORK, name) for name in networks_of_stack(await fetch_networks_by_name(context), STACK_LABEL, stack)]
     others = [each for each in others if end is None or each != ("config", expiry_record_name(stack))]
-    if not services and not others and end is None:
+    if not services and not others and end is None and not has_release:
         raise NotFound(f"there is no stack {stack!r}")
-    outcome = CommandExitCode.OK
-    for service in services:
-        context.output.print_to_stderr(f"removing service {service.name}")
-        try:
-            context.output.print_line((await context.client.services.remove(service.id)).id)
-        except SwarmError as error:
-            print_error_with_hints(context.output, error)
-            outcome = outcome or exit_code_for_error(error)
+    outcome, deadline = await _remove_services(context, services), context.clock.monotonic() + RELEASE_END_S
+    while has_release and not outcome:  # A release or its rollback can create services until it ends.
+        if context.clock.monotonic() >= deadline:
+            raise DeadlineExceeded(f"a release of stack {stack} is still in progress: run this command again")
+        await asyncio.sleep(RELEASE_POLL_S)
+        has_release = await _has_active_release(context, stack)
+        outcome = await _remove_services(context, await list_stack_services(context, stack, with_one_off=True))
     for noun, name in others:
         try:
             await remove_stack_resource(context, noun, name)
@@ -339,6 +344,25 @@ async def _remove_stack(context: Context, stack: str) -> CommandExitCode:
         await record_expiry(context, stack, replace(end, at=min(end.at, await fetch_cluster_time(context))))
     else:
         await _report_remaining_volumes(context, services)
+    return outcome
+
+
+async def _has_active_release(context: Context, stack: str) -> bool:
+    with suppress(Unimplemented, PermissionDenied, NotFound):
+        return any(each.state.is_active for each in await context.client.releases.list(stack))
+    return False
+
+
+async def _remove_services(context: Context, services: Sequence[Service]) -> CommandExitCode:
+    outcome = CommandExitCode.OK
+    for service in services:
+        context.output.print_to_stderr(f"removing service {service.name}")
+        try:
+            with suppress(NotFound):  # A release may have removed the service.
+                context.output.print_line((await context.client.services.remove(service.id)).id)
+        except SwarmError as error:
+            print_error_with_hints(context.output, error)
+            outcome = outcome or exit_code_for_error(error)
     return outcome
 
 
