@@ -567,9 +567,11 @@ def test_rollback_that_needs_pruned_network_changes_nothing(run: Any) -> None:
     async def test(blog: Blog) -> None:
         await blog.deploy(render(web={"image": "v1", "x-driver": "docker", "deploy": {"replicas": 0}}))
         await blog.deploy(render(web="v2"), prune=True)
-        with pytest.raises(FailedPrecondition, match="a network that blog_web used was removed"):
+        with pytest.raises(FailedPrecondition, match="a network that blog_web used was removed") as rejected:
             await blog.roll_back()
         assert blog.images() == {"web": "v2"}
+        assert "`swarmctl stack history blog 1`" in rejected.value.__notes__[0]
+        await blog.deploy((await blog.client.releases.get("blog", 1)).plan.file)
 
     run(test)
 

@@ -28,7 +28,7 @@ from swarmbus.operations.stack.apply import list_secrets_and_configs, select_cur
 from swarmbus.operations.stack.deployment import Deployment, to_release_steps
 from swarmbus.operations.stack.dropped_settings import check_dropped_settings, find_dropped_controls
 from swarmbus.operations.stack.last_applied import file_settable_spec
-from swarmbus.operations.stack.order import free_ports_first
+from swarmbus.operations.stack.order import free_ports_first, list_port_conflicts
 from swarmbus.operations.stack.plan import DeploymentPlan, ServiceStep, plan_services
 from swarmbus.operations.stack.planner import admit_plan
 from swarmbus.operations.stack.variables_record import add_variables, fetch_variables
@@ -62,7 +62,7 @@ async def roll_back_stack(deployment: Deployment, stack: str, to: str = "", *, i
         release = records.ReleasePlan(
             stack=stack, source=f"rollback to {number}", file=target.file, restores=number, check_path=target.check_path
         )
-        steps = await _plan_restore(deployment, target, latest, existing)
+        steps = await _plan_restore(deployment, number, target, latest, existing)
         context.output.print_to_stderr(f"{stack}: rolling back to release {number} ({target.source})")
     plan = await admit_plan(
         context.client, DeploymentPlan(stack=stack, steps=steps), StackFile(name=stack, services=()), None
@@ -141,7 +141,11 @@ def _get_content(specs: Mapping[str, ServiceSpec]) -> dict[str, object]:
 
 
 async def _plan_restore(
-    deployment: Deployment, target: records.ReleasePlan, latest: Mapping[str, ServiceSpec], existing: Sequence[Service]
+    deployment: Deployment,
+    number: int,
+    target: records.ReleasePlan,
+    latest: Mapping[str, ServiceSpec],
+    existing: Sequence[Service],
 ) -> tuple[ServiceStep, ...]:
     context, note = deployment.context, deployment.context.output.print_to_stderr
     current, payloads = {each.name: each.spec for each in existing}, await list_secrets_and_configs(context.client)
@@ -149,7 +153,7 @@ async def _plan_restore(
     variables = await fetch_variables(context.client, target.stack)
     recorded = {name: spec for name, spec in target.specs.items() if not records.is_unscheduled_job(spec)}
     admin_only = await fetch_admin_only(context, recorded.values())
-    advice = f"deploy the release's file instead; `swarmctl stack history {target.stack} RELEASE` shows it"
+    advice = _format_redeploy_hint(number, target)
     untrusted = _find_untrusted(admin_only, recorded, current, payloads)
     if (
         untrusted
@@ -186,12 +190,28 @@ async def _plan_restore(
     unlisted = [
         step for step in steps if step.old and not (step.spec or deployment.options.prune or is_app_process(step.old))
     ]
-    for step in unlisted:
-        note(f"warning: {step.name} is not in that release, and keeps running; use --prune to remove it")
+    for step in tuple(unlisted):
+        if step.name in latest and any(list_port_conflicts(step.old, spec) for spec in specs):
+            note(f"warning: {step.name} is not in that release, and is removed, because that release needs its port")
+            unlisted.remove(step)
+        else:
+            note(f"warning: {step.name} is not in that release, and keeps running; use --prune to remove it")
     ordered = free_ports_first([step for step in steps if step not in unlisted])
     for warning in await check_dropped_settings(context, ordered, is_allowed=deployment.options.drops_settings):
         note(f"warning: {warning}")
     return ordered
+
+
+def _format_redeploy_hint(number: int, target: records.ReleasePlan) -> str:
+    history = f"swarmctl stack history {target.stack} {number}"
+    if target.built or target.is_app:
+        return (
+            f"check out the source code of release {number}, and run `swarmctl deploy`; `{history}` names its version"
+        )
+    return (
+        f"save the stack file that `{history}` prints, set its images to the listed ones, and run "
+        f"`swarmctl stack deploy -c FILE {target.stack}`, which also creates the file's networks"
+    )
 
 
 def _find_untrusted(
