@@ -25,16 +25,28 @@ def find_release_issues(context: IssueContext, service: Service) -> Iterator[Iss
     if newest is None or context.now - newest.meta.updated_at > VISIBLE_S:
         return
     for record in decode_releases([newest]):
-        release, errors = record.release, [each for each in record.status.errors if each.service == service.name]
-        is_undone = release.state is ReleaseState.ROLLED_BACK
+        release, is_undone = record.release, record.release.state is ReleaseState.ROLLED_BACK
         # A service that only waited has an issue of its own for as long as it still waits.
-        if not any(each.has_output for each in errors) or service.meta.updated_at > release.finished_at:
+        failed = [each.service for each in record.status.errors if each.has_output]
+        # If the rollback removed the failed service, or a write was rejected, another service has the issue.
+        candidates = (*failed, *record.status.undone, *release.images) if is_undone else ()
+        substitute = next(filter(context.state.find_service_by_name, candidates), "")
+        if service.name not in (*failed, substitute) or _get_change_time(context, service) > release.finished_at:
             continue
         remedy = f"read the error with `swarmctl stack history {stack} {release.number}`, fix it, and deploy again"
         finding = Finding(about="", state="", waits_for="", remedy=remedy, since=release.finished_at)
-        text = f"service {service.name} failed in release {release.number} of stack {stack}"
+        text = f"release {release.number} of stack {stack}"
+        text = f"service {service.name} failed in {text}" if service.name in failed else f"an error occurred in {text}"
         issue = build_service_issue("update", service, WARN, finding, "release")
         yield replace(issue, text=text + (", which was rolled back" if is_undone else ""))
+
+
+def _get_change_time(context: IssueContext, service: Service) -> float:
+    """Return when a service's last update started. Scaling and the progress of a rollback don't count."""
+    template = context.view.spec(service.id, service.spec_version)
+    if template is None or service.job_status is not None:
+        return service.meta.updated_at
+    return max(template.meta.created_at, 0.0 if service.update_status is None else service.update_status.started_at)
 
 
 def was_job_rolled_back(context: IssueContext, service: Service) -> bool:
