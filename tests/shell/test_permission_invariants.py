@@ -67,7 +67,7 @@ from tests.support.seeds import SEED
 VIEWER = replace(OPERATOR, name="vera", role=UserRole.VIEWER)
 PASSWORDS = b"ada:$2y$05$" + b"a" * 53
 WRITES = [each for each in METHODS if (getattr(each, "is_write", False) or each is OPEN) and each is not START_RELEASE]
-"""A release changes objects only through the other methods, as its user. ``test_releases.py`` checks that."""
+"""A release changes objects only through the other methods, as its user. ``test_release_outcomes.py`` checks that."""
 OPERATOR_WRITES = [each for each in WRITES if MINIMUM_ROLE.get(each.name, UserRole.ADMIN) is not UserRole.ADMIN]
 
 PROTECTED = {"ops_panel", "site_login", "site_sso", "site_users", "site_agent", "site_missing"}

@@ -68,6 +68,7 @@ async def _show_release(context: Context, flags: argparse.Namespace) -> None:
     lines += [f"started {format_timestamp(release.started_at)} by {by}, from {release.source}"]
     lines += [f"  {name}: {image or 'no image'}" for name, image in release.images.items()]
     lines += [line for error in reply.errors for line in (error.message, *error.notes)]
+    lines += [f"warning: {each}" for each in reply.warnings]
     if file and reply.untrusted_author:
         lines += [f"warning: operator {reply.untrusted_author} supplied this file, so read it before you deploy it"]
     for line in (*lines, *(("", *file.splitlines()) if file else ())):

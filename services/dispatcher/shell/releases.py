@@ -215,10 +215,9 @@ class ReleaseRunner:
                     error if isinstance(error, SwarmError) else Internal("the release crashed: see the leader's log")
                 )
                 if not is_transient(known):
+                    errors = (*status.errors, encode_error(known))
                     with suppress(SwarmError):
-                        await save(
-                            replace(status, state=ReleaseState.FAILED, errors=(encode_error(known),), addresses=())
-                        )
+                        await save(replace(status, state=ReleaseState.FAILED, errors=errors, addresses=()))
                 await asyncio.sleep(RETRY_S)
         self._log.info("release ended", stack=release.stack, number=release.number, state=status.state.value)
 

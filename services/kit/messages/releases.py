@@ -37,6 +37,7 @@ class ReleaseReply(Value, frozen=True, kw_only=True):
     plan: ReleasePlan | None = None
     """The plan. It has the stack file only if the caller may deploy all of its services."""
     errors: tuple[ReleaseError, ...] = ()
+    warnings: tuple[str, ...] = ()
     untrusted_author: str = ""
     """If the caller is an admin, the operator who supplied the file. Nothing proves that the file matches the specs."""
 

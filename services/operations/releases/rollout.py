@@ -101,7 +101,8 @@ class Rollout:
                 stopped.append(encode_error(error))
             await self._conclude(stopped)
         if self._status.state is ReleaseState.ROLLING_BACK:
-            await self._update(state=await undo_release(self._waiter, self._status))
+            state, warnings = await undo_release(self._waiter, self._status)
+            await self._update(state=state, warnings=warnings)
         self._context.output.on_interrupt = ""
 
     async def _update(self, **changes: Any) -> None:

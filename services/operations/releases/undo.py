@@ -39,6 +39,7 @@ from swarmbus.operations.releases.steps import (
     replace_spec,
     skip_canary,
 )
+from swarmbus.operations.stack.dropped_settings import describe_lost_controls
 from swarmbus.operations.stack.order import list_port_conflicts
 from swarmbus.operations.stack.variables_record import apply_changes, update_variables
 
@@ -145,13 +146,13 @@ def _is_removable_process(plan: ReleasePlan, step: ReleaseStep) -> bool:
     return has_previous and not has_removed and not is_unscheduled_job(step.spec)
 
 
-async def undo_release(waiter: ServiceWaiter, status: ReleaseStatus) -> ReleaseState:
-    """Roll back the selected services, wait for them, and return the release's final state."""
+async def undo_release(waiter: ServiceWaiter, status: ReleaseStatus) -> tuple[ReleaseState, tuple[str, ...]]:
+    """Roll back the selected services, wait for them, and return the release's final state and warnings."""
     context, plan, note = waiter.context, waiter.plan, waiter.context.output.print_to_stderr
     context.output.on_interrupt = "interrupted: some services may still run the version that failed"
     await _restore_variables(context, plan)
-    restored, is_complete = await _undo_steps(waiter, status)
-    for service in restored:
+    is_complete = True
+    for service in await _undo_steps(waiter, status):
         if await waiter.wait(service, idle_s=plan.idle_s, rollback=True):
             note(f"{service.name} runs its previous version again")
             old = next(step.old for step in plan.steps if step.name == service.name)
@@ -162,18 +163,24 @@ async def undo_release(waiter: ServiceWaiter, status: ReleaseStatus) -> ReleaseS
     current = {each.name: each for each in await list_stack_services(context, plan.stack)}
     if remaining := [step.name for step in plan.steps if _has_new_spec(plan, step, current)]:
         note(f"these services keep the version of the failed release: {', '.join(remaining)}")
-    if remaining or not is_complete:
-        return ReleaseState.FAILED
+    removed = (step for step in plan.steps[: status.applied] if step.spec is None and step.name not in current)
+    if missing := [step.name for step in removed if step.old is not None and not is_unscheduled_job(step.old)]:
+        note(f"these services stay removed: {', '.join(missing)}")
+    undone = (step.spec for step in plan.steps if step.spec is not None and step.name in status.undone)
+    lost = describe_lost_controls(undone, {name: each.spec for name, each in current.items()})
+    warnings = tuple(f"the rollback removed or changed {each}" for each in lost)
+    if remaining or missing or not is_complete:
+        return ReleaseState.FAILED, warnings
     if plan.previous_variables is not None:
         note(f"the variables of {plan.stack} are unchanged")
-    return ReleaseState.ROLLED_BACK
+    return ReleaseState.ROLLED_BACK, warnings
 
 
-async def _undo_steps(waiter: ServiceWaiter, status: ReleaseStatus) -> tuple[list[Service], bool]:
-    """Return the services to wait for, and whether all removed services were created again."""
+async def _undo_steps(waiter: ServiceWaiter, status: ReleaseStatus) -> list[Service]:
+    """Undo the selected steps, and return the services to wait for."""
     context, plan, note = waiter.context, waiter.plan, waiter.context.output.print_to_stderr
     current = {each.name: each for each in await list_stack_services(context, plan.stack)}
-    restored, is_complete = [], True
+    restored = []
     # Without services, the user has removed the stack, unless the release and its rollback removed them all.
     has_stack = bool(current) or all(
         step.spec is None or (step.old is None and step.name in status.undone) for step in plan.steps[: status.applied]
@@ -188,14 +195,11 @@ async def _undo_steps(waiter: ServiceWaiter, status: ReleaseStatus) -> tuple[lis
             elif step.spec is None and step.old is not None and has_stack:
                 note(f"creating {step.name} again")
                 restored.append(await context.client.services.create(step.old))
-            elif step.spec is None:
-                is_complete = False
         except SwarmError as error:
             if is_transient(error):
                 raise
             note(f"warning: {step.name} {'still has the new version' if step.spec else 'stays removed'}: {error}")
-            is_complete = is_complete and step.spec is not None
-    return restored, is_complete
+    return restored
 
 
 async def _restore_variables(context: Context, plan: ReleasePlan) -> None:
@@ -229,9 +233,12 @@ async def _undo_unless_changed(waiter: ServiceWaiter, step: ReleaseStep, service
     if target and step.old and is_same_deployment(step.old, service.spec) and not is_same_deployment(target, step.old):
         # The service's own rollback has kept a config that the deployment rotated.
         return [await replace_spec(waiter.context, service, service.spec, with_size_of(target, service.spec))]
-    update = service.update_status
-    is_unfinished = update is not None and update.state in {UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED}
-    return [service] if is_unfinished else []
+    state, old = service.update_status and service.update_status.state, _get_previous_spec(waiter.plan, step)
+    if state in {UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED, UpdateState.ROLLBACK_COMPLETED}:
+        return [] if state is UpdateState.ROLLBACK_COMPLETED else [service]
+    # An interrupted run may have updated or created the service without waiting for it.
+    is_restored = old is not None and not is_unscheduled_job(old) and is_same_deployment(old, service.spec)
+    return [service] if is_restored else []
 
 
 async def _undo_step(waiter: ServiceWaiter, step: ReleaseStep, service: Service) -> list[Service]:

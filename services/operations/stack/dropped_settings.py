@@ -5,7 +5,7 @@ Invariant: without an explicit option, a stack file can't remove a control, or r
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from swarmbus.kit.errors import FailedPrecondition
@@ -42,8 +42,8 @@ async def check_dropped_settings(context: Context, steps: Sequence[ServiceStep],
         warnings.append(f"the deployment {change}")
 
     for step in steps:
-        for change, wanted in _find_controls_lost_in_move(step, steps):
-            await confirm(change, needs_option=not wanted)
+        for control, wanted in _find_controls_lost_in_move(step.old, (each.spec for each in steps if each.spec)):
+            await confirm(f"removes or changes {control}", needs_option=not wanted)
         for target in find_orphaned_targets(step.old, step.spec) if step.old and step.spec else ():
             change = f"removes the {target.metric} reservation or limit of {step.name}"
             await confirm(f"{change}, to which its target of {format_target_value(target)} refers", needs_option=True)
@@ -61,16 +61,25 @@ async def check_dropped_settings(context: Context, steps: Sequence[ServiceStep],
     return warnings
 
 
-def _find_controls_lost_in_move(step: ServiceStep, steps: Sequence[ServiceStep]) -> Iterator[tuple[str, str]]:
-    """Yield each change of a control, with its new value, on a port that another service takes over."""
-    if step.old is None or not any(_get_controls_by_route(step.old).values()):
+def _find_controls_lost_in_move(old: ServiceSpec | None, specs: Iterable[ServiceSpec]) -> Iterator[tuple[str, str]]:
+    """Yield each control that changes, with its new value, on a port that another service takes over."""
+    if old is None or not any(_get_controls_by_route(old).values()):
         return
-    for taker in (each for each in steps if each is not step):
-        for held, port in list_port_conflicts(step.old, taker.spec):
+    for taker in (each for each in specs if each.annotations.name != old.annotations.name):
+        for held, port in list_port_conflicts(old, taker):
             for name, value in format_access_options(held.ingress).items():
                 if (wanted := format_access_options(port.ingress).get(name, "")) != value:
-                    moved = f"port {port.published_port}, which moves from {step.name} to {taker.name}"
-                    yield f"removes or changes {name}={value} on {moved}", wanted
+                    moved = f"which moves from {old.annotations.name} to {taker.annotations.name}"
+                    yield f"{name}={value} on port {port.published_port}, {moved}", wanted
+
+
+def describe_lost_controls(before: Iterable[ServiceSpec], after: Mapping[str, ServiceSpec]) -> Iterator[str]:
+    """Yield each control, with its port, that the services in ``after`` lack or have with another value."""
+    for old in before:
+        service = old.annotations.name
+        yield from (control for control, _ in _find_controls_lost_in_move(old, after.values()))
+        for route, name, value, _ in sorted(set(find_dropped_controls(old, after.get(service, old)))):
+            yield f"{name}={value} on port {route.target} of {service}"
 
 
 def find_orphaned_targets(old: ServiceSpec, new: ServiceSpec) -> Iterator[ScaleTarget]:

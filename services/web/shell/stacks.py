@@ -78,7 +78,7 @@ class StackHandlers:
         self._context.require_write_access(request, "releases of a stack")
         reply = await self._context.client.releases.get(request.match_info["ref"], int(request.match_info["number"]))
         assert reply.plan is not None, "a release that is read by its number has a plan"
-        errors = ["\n".join((each.message, *each.notes)) for each in reply.errors]
+        errors = ["\n".join((each.message, *each.notes)) for each in reply.errors] + list(reply.warnings)
         file = {"file": reply.plan.file, "built": reply.plan.built, "untrusted_author": reply.untrusted_author}
         return json_response({"errors": errors, **file})
 

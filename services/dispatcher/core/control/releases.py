@@ -97,6 +97,8 @@ def start_release(
     _validate_plan(plan, operator)
     earlier = list_records(state, plan.stack)
     _check_plan_is_current(state, plan, earlier, now)
+    if operator is not None:
+        _check_may_supersede(state, plan, earlier)
     release = Release(
         id=release_id,
         stack=plan.stack,
@@ -155,6 +157,26 @@ def _check_plan_is_current(state: StoreState, plan: ReleasePlan, earlier: Sequen
             continue
         if not any(is_same_deployment(spec, service.spec) for spec in (step.old, step.spec) if spec is not None):
             raise concurrent_change_error(step.name, "created" if step.old is None else "changed")
+
+
+def _check_may_supersede(state: StoreState, plan: ReleasePlan, earlier: Sequence[ReleaseRecord]) -> None:
+    """Keep an operator from stopping a protected service's verification and rollback with a change that is denied."""
+    protection = Protection(state)
+    for record in (each for each in earlier if each.release.state.is_active):
+        for name in _list_conflicts(record.unpack_plan(), plan):
+            if protection.get_reason("service", name):
+                raise PermissionDenied(
+                    f"cannot supersede release {record.release.number}, because only an admin may change {name}"
+                )
+
+
+def _list_conflicts(active: ReleasePlan, new: ReleasePlan) -> list[str]:
+    """Return the names of the services for which two plans have different results."""
+    wanted = {step.name: step.spec for step in new.all_steps}
+    shared = ((step.name, step.spec, wanted[step.name]) for step in active.all_steps if step.name in wanted)
+    return [
+        name for name, one, other in shared if not (is_same_deployment(one, other) if one and other else one is other)
+    ]
 
 
 def _check_restored_specs(state: StoreState, plan: ReleasePlan) -> User | None:
@@ -216,7 +238,8 @@ def with_status(record: ReleaseRecord, status: ReleaseStatus, now: float) -> Rel
         replace(each, message=each.message[: 4 * _TEXT_LENGTH_MAX], notes=_shorten(each.notes))
         for each in (*status.errors[: _ERRORS_MAX - 1], *status.errors[_ERRORS_MAX - 1 :][-1:])
     )
-    return replace(record, release=release, status=replace(status, errors=tuple(errors)))
+    status = replace(status, errors=tuple(errors), warnings=_shorten(status.warnings[:_ERRORS_MAX]))
+    return replace(record, release=release, status=status)
 
 
 def _shorten(notes: Iterable[str]) -> tuple[str, ...]:
@@ -249,11 +272,8 @@ def stop_restored_release(obj: Object, now: float) -> Object:
 
 def find_superseded(records: Sequence[ReleaseRecord]) -> Iterator[tuple[ReleaseRecord, ReleaseStatus]]:
     """Yield each of a stack's active releases that conflicts with the newest about a service, with its end."""
-    active = [each for each in records[:-1] if each.release.state.is_active]
-    wanted = {step.name: step.spec for step in records[-1].unpack_plan().all_steps} if active else {}
-    for record in active:
-        pairs = ((step.spec, wanted[step.name]) for step in record.unpack_plan().all_steps if step.name in wanted)
-        if not all(is_same_deployment(old, new) if old and new else old is new for old, new in pairs):
+    for record in (each for each in records[:-1] if each.release.state.is_active):
+        if _list_conflicts(record.unpack_plan(), records[-1].unpack_plan()):
             number = records[-1].release.number
             yield (
                 record,
@@ -289,4 +309,6 @@ def describe_release(state: StoreState, record: ReleaseRecord, operator: User | 
             plan = replace(plan, file="")
         errors = () if operator.stacks else errors  # Another user's errors can name objects outside the stack.
     untrusted = record.author.name if record.author is not None and operator is None else ""
-    return ReleaseReply(release=record.release, plan=plan, errors=errors, untrusted_author=untrusted)
+    return ReleaseReply(
+        release=record.release, plan=plan, errors=errors, warnings=record.status.warnings, untrusted_author=untrusted
+    )

@@ -156,6 +156,8 @@ class ReleaseStatus(Value, frozen=True, kw_only=True):
     errors: tuple[ReleaseError, ...] = ()
     undone: tuple[str, ...] = ()
     """The services that the rollback changes."""
+    warnings: tuple[str, ...] = ()
+    """Reports each access control that the rollback removed."""
     awaiting_promotion: tuple[str, ...] = ()
     addresses: tuple[PublishedAddress, ...] = ()
 
