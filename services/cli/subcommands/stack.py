@@ -325,7 +325,7 @@ async def _remove_stack(context: Context, stack: str) -> CommandExitCode:
     if not services and not others and end is None and not has_release:
         raise NotFound(f"there is no stack {stack!r}")
     outcome, deadline = await _remove_services(context, services), context.clock.monotonic() + RELEASE_END_S
-    while has_release and not outcome:  # A release or its rollback can create services until it ends.
+    while has_release and not outcome:  # A release or its rollback can create services until it finishes.
         if context.clock.monotonic() >= deadline:
             raise DeadlineExceeded(f"a release of stack {stack} is still in progress: run this command again")
         await asyncio.sleep(RELEASE_POLL_S)
