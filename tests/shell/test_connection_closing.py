@@ -29,6 +29,7 @@ from tests.support.plane_home import HOST, identity
 
 TURNS_MAX = 500
 RESET = struct.pack("ii", 1, 0)
+GET = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
 POST = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nhi"
 RESPONSE = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 
@@ -216,6 +217,42 @@ def test_post_request_does_not_reuse_backend_connection_that_has_been_idle_too_l
         task = scene.accept_task_connection()
         scene.receive_until(task, b"hi")
         scene.relay(task, client, RESPONSE, b"ok")
+
+
+def connect_on_fast_path(scene: Scene) -> tuple[socket.socket, socket.socket]:
+    """Return a client and a task that have completed an exchange, so that the next GET takes the fast path."""
+    scene.route(HTTP._replace(idle_timeout_s=60.0, answer_timeout_s=600.0))
+    client = scene.connect_client(GET)
+    task = scene.accept_task_connection()
+    scene.receive_until(task, b"\r\n\r\n")
+    scene.relay(task, client, RESPONSE, b"ok")
+    return client, task
+
+
+@pytest.mark.parametrize("method", ["announce_shutdown", "close"])
+def test_request_is_forwarded_when_stop_starts_in_same_iteration(scene: Scene, method: str) -> None:
+    client, task = connect_on_fast_path(scene)
+    (flow,) = scene.near.ports.connections.flows
+    client.sendall(GET)
+    scene.near.loop.call_soon(getattr(flow, method))
+    scene.receive_until(task, b"\r\n\r\n")
+    scene.relay(task, client, RESPONSE, b"ok")
+
+
+@pytest.mark.parametrize("closer", ["gateway", "client"])
+def test_slow_response_is_forwarded_when_connection_closes_in_same_iteration(scene: Scene, closer: str) -> None:
+    client, task = connect_on_fast_path(scene)
+    (flow,) = scene.near.ports.connections.flows
+    scene.relay(client, task, GET, b"\r\n\r\n")
+    scene.turn(100.0)
+    task.sendall(RESPONSE)
+    if closer == "gateway":
+        scene.near.loop.call_soon(flow.close)
+    else:
+        client.shutdown(socket.SHUT_WR)
+    scene.receive_until(client, b"ok")
+    scene.wait_readable(client)
+    assert client.recv(1) == b""
 
 
 def test_lost_node_causes_no_client_errors_regardless_of_task_count(scene: Scene, tmp_path: Path) -> None:

@@ -15,12 +15,11 @@ from swarmbus.gateway.core.load_balancing.load_balancer import BackendTarget
 from swarmbus.gateway.plane.messages import PortSettings
 from swarmbus.gateway.plane.transport.framed_tls import FramedTlsSocket
 from swarmbus.gateway.plane.transport.tls_stream import create_server_tls_context
-from tests.shell.test_connection_closing import RESPONSE, Scene
+from tests.shell.test_connection_closing import GET, RESPONSE, Scene
 from tests.shell.test_data_plane_worker import HTTP
 from tests.support.pki import web_certificate
 from tests.support.plane_home import HOST
 
-GET = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
 END, LEAVING = b"\0\0", b"\xff\xff"
 Pair = tuple[ssl.SSLSocket, FramedTlsSocket]
 

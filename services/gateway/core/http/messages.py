@@ -39,8 +39,11 @@ CHUNKED = -1
 UNTIL_CLOSE = -2
 """Special body length: the body ends when the connection closes."""
 _TOKEN = rb"[!#$%&'*+.^_`|~0-9A-Za-z-]++"
-_TEXT = rb"[^\0\n\v\f\r]*+"
-"""The characters allowed in a line. Some applications put other control characters in their cookies."""
+_TEXT = rb"[\x0e-\xff\x01-\t]*+"
+"""The characters allowed in a line, which are all except NUL, LF, VT, FF, and CR. A negated set is slower to match.
+
+Some applications put other control characters in their cookies.
+"""
 _HEADERS = rb"((?>(?:\r\n" + _TOKEN + rb":" + _TEXT + rb")*))"
 """Matches a sequence of header lines.
 

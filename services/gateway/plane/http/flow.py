@@ -471,34 +471,40 @@ class HttpProxyFlow(ABC):
     # -- the fast path: each step returns False to leave the rest to _relay_data
 
     def _send_get(self, request: Request, service: PublishedPort, target: BackendTarget) -> bool:
-        """Send a GET without a body on a pooled connection, if there is one."""
+        """Queue a GET without a body on a pooled connection, if there is one."""
         connections, exchanges = self._connections, self._exchanges
         task = self._task = connections.task_pool.take(target)
         if task is None:
             return False
         task.owner = self
         now = self.idle_since = connections.loop.now
-        head = exchanges.start_get(request, service.settings, service.pool, service.traffic, task, target, now)
+        task.outbox = exchanges.start_get(request, service.settings, service.pool, service.traffic, task, target, now)
         self.bytes_at_last_check = exchanges.moved
-        try:
-            if not task.needs_ack:
-                task.needs_ack = True
-                task.apply_ack_timeout()
-            sent = task.sock.send(head)
-        except OSError:
-            sent = 0
-        if sent == len(head):
-            self._is_fast = True
-        else:
-            task.outbox = head[sent:]
+        if not task.needs_ack:
+            task.needs_ack = True
+            task.apply_ack_timeout()
+        self._is_fast = True
+        connections.loop.writes.append(self._write_get)
         return True
+
+    def _write_get(self) -> None:
+        task = self._task
+        if task is None or not task.outbox:
+            return
+        try:
+            if self._is_fast:
+                task.outbox = task.outbox[task.sock.send(task.outbox) :]
+        except OSError:
+            pass  # The next write shows whether the error is permanent.
+        if task.outbox:
+            self._relay_or_abort()
 
     def _receive_complete_response(self) -> bool:
         """Queue the response to ``_send_get`` for the client if it arrives in one read, and pool the connection."""
         task, connections = self._task, self._connections
         assert task is not None, "the fast path has a task connection"
         try:
-            if not task.read():
+            if task.outbox or not task.read():
                 return False
         except OSError:
             self._exchanges.on_task_connection_lost()

@@ -69,6 +69,11 @@ class EpollEventLoop:
         self._purge_at = _TIMERS_MIN
         """The size of the timer heap at which canceled timers are removed from it."""
         self._deferred: list[Callable[[], None]] = []
+        self.writes: list[Callable[[], None]] = []
+        """Callbacks that write to sockets at the end of this iteration.
+
+        Consecutive writes cost less than scattered ones: the CPU's caches stay warm, and a receiver wakes up only once.
+        """
         self._pending_close: list[Closable] = []
         self._stopped = False
         self.now = self._monotonic()
@@ -153,10 +158,20 @@ class EpollEventLoop:
                 self.run_catching_errors(work)
         if self._timers and self._timers[0][0] <= self.now:
             self._run_expired_timers()
+        if self.writes:
+            self._run_writes()
         if self._pending_close:
             for sock in self._pending_close:
                 self.run_catching_errors(sock.close)
             self._pending_close.clear()
+
+    def _run_writes(self) -> None:
+        for write in self.writes:
+            try:
+                write()
+            except Exception:  # noqa: BLE001 - this is run_catching_errors, inlined for speed
+                self._handle_callback_error(write)
+        self.writes.clear()
 
     def _handle_callback_error(self, work: Callable[..., None]) -> None:
         """Log the current exception, and call ``abort`` on the object that the callback belongs to, if it has one."""
@@ -181,7 +196,7 @@ class EpollEventLoop:
                 self.run_catching_errors(timer.callback)
 
     def _compute_poll_timeout_s(self) -> float:
-        if self._deferred:
+        if self._deferred or self.writes:
             return 0.0
         timers = self._timers
         while timers and timers[0][2].cancelled:
