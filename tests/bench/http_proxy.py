@@ -1,6 +1,6 @@
 """Compares an HTTP port with HAProxy in HTTP mode, Caddy, and Traefik: CPU time per request, all in one run.
 
-``python -m tests.bench.http_proxy [ROUNDS [CANDIDATE…]]``. Each proxy has one thread, pools its connections to the
+``python -m tests.bench.http_proxy [ROUNDS [CANDIDATE|KIND…]]``. Each proxy has one thread, pools connections to the
 same three web servers, and adds forwarding headers. HTTPS ports route by host name and add HSTS. Requests have a
 browser's headers and 100 different paths, and responses are 1 KiB. The candidates alternate within each round. The
 results are medians of the rounds, and of each round's ratio to HAProxy. Caddy and Traefik are skipped unless they are
@@ -8,7 +8,8 @@ on the PATH.
 
 Three kinds of requests miss the fast path: a POST with a 256-byte body, a GET with a header that changes with each
 request, and a GET whose response is compressed with gzip (Caddy and Traefik are left out). h2load can't change headers,
-so wrk sends those requests, and only with HTTP/1.1.
+so wrk sends those requests, and only with HTTP/1.1. To measure fewer kinds, name them: ``GET``, ``POST``,
+``changing``, or ``gzip``.
 
 More candidates run only if they are named, and are also compared with ``swarmbus``: ``remote`` has its tasks on another
 node (both gateways combined, with TLS between them), ``watched`` has its traffic collected every second, ``canary``
@@ -73,7 +74,7 @@ PROTOCOLS = {
     "HTTP/1.1, TLS": ("https", "--h1", "-c32"),
     "HTTP/2, TLS": ("https", "-c4", "-m16"),
 }
-GET, POST, CHANGING, GZIP = KINDS = ("GET", "POST", "changing headers", "gzip")
+GET, POST, CHANGING, GZIP = KINDS = ("GET", "POST", "changing", "gzip")
 PORT_NAMES = ("http", "https", "http_gzip", "https_gzip")
 CHANGING_SCRIPT = """local paths, number = {%s}, 0
 request = function()
@@ -352,12 +353,14 @@ def print_row(title: str, names: Sequence[str], cells: dict[str, str]) -> None:
     sys.stdout.flush()
 
 
-async def main(rounds: int, wanted: Sequence[str]) -> None:
+async def main(rounds: int, arguments: Sequence[str]) -> None:
+    kinds = [kind for kind in KINDS if kind in arguments] or KINDS
+    wanted = [name for name in arguments if name not in KINDS]
     with tempfile.TemporaryDirectory() as directory:
         async with run_proxies(Path(directory), wanted) as proxies:
             names = [proxy.name for proxy in proxies]
             print_row("us per request (ratio)", names, {name: name for name in names})
-            for kind, protocol in itertools.product(KINDS, PROTOCOLS):
+            for kind, protocol in itertools.product(kinds, PROTOCOLS):
                 if kind == CHANGING and "--h1" not in PROTOCOLS[protocol]:
                     continue
                 results = await measure_rounds(Path(directory), proxies, protocol, kind, rounds)

@@ -127,6 +127,7 @@ def test_connection_is_not_pooled_when_stop_notice_precedes_response(scene: Scen
     assert scene.near.ports.connections.task_pool.count == 1
     scene.relay(client, task, GET, b"\r\n\r\n")
     for flow in scene.far.ports.connections.flows:
+        flow._client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # Both arrive together.
         flow.announce_shutdown()
     task.sendall(RESPONSE)
     scene.far.loop.turn(0.1)
