@@ -6,11 +6,13 @@ import subprocess
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from swarmbus.agent.core.volume_locks import ContainerMount, EngineMounts, ForeignContainer, WritableLocation
+from swarmbus.agent.drivers.docker_driver import list_foreign_mounts
+from swarmbus.agent.drivers.docker_state import ContainerState, ContainerSummary, MountPoint
 from swarmbus.agent.shell.foreign_writers import ForeignWriterDetector
 from swarmbus.kit.messages.session import SessionMessage
 from swarmbus.kit.model.ids import SessionId
@@ -94,7 +96,6 @@ def find_migrated(container: ForeignContainer, target: WritableLocation, stack: 
     [
         (VOLUME, "shop", {}, True),
         (VOLUME, "", {}, True),
-        (VOLUME, "shop", {"state": "created"}, True),
         (VOLUME, "blog", {"stack": "blog"}, False),
         (VOLUME, "shop", {"mounts": (ContainerMount(path="/"),)}, False),
         (WritableLocation("", "data"), "shop", {}, False),
@@ -105,12 +106,32 @@ def find_migrated(container: ForeignContainer, target: WritableLocation, stack: 
         (WritableLocation("", "/srv/files/uploads"), "shop", {}, True),
         (WritableLocation("", "/srv"), "shop", {}, True),
         (WritableLocation("", "/srv/files2"), "shop", {}, False),
+        (WritableLocation("", "//srv//files"), "shop", {}, True),
+        (PATH, "shop", {"mounts": (ContainerMount(path="/srv/./x/../files"),)}, True),
+        (WritableLocation("docker", "plugin"), "shop", {"mounts": (ContainerMount(path="", volume="plugin"),)}, True),
+        (WritableLocation("docker", "plugin"), "shop", {"mounts": (ContainerMount(path="", volume="other"),)}, False),
     ],
 )
 def test_task_waits_for_migrated_stack_in_docker_swarm(
     target: WritableLocation, stack: str, changes: dict[str, Any], *, waits: bool
 ) -> None:
     assert ("import docker --stack shop" in find_migrated(replace(OLD, **changes), target, stack)) is waits
+
+
+def test_task_waits_for_migrated_stack_when_path_is_symbolic_link(tmp_path: Path) -> None:
+    (tmp_path / "link").symlink_to(PATH.name)
+    assert find_migrated(OLD, WritableLocation("", str(tmp_path / "link")))
+
+
+@pytest.mark.parametrize("error", ["", "no such file or directory"])
+def test_created_container_counts_unless_its_start_failed(error: str) -> None:
+    labels = {"com.docker.swarm.service.name": "shop_db", STACK_LABEL: "shop"}
+    found = ContainerSummary(id="c", state="created", labels=labels, mounts=[MountPoint(name="data")])
+    engine = AsyncMock()
+    engine.list_local_volumes.return_value, engine.list_containers.return_value = (), [found]
+    engine.inspect.return_value = Mock(state=ContainerState(error=error))
+    (container,) = run_async(list_foreign_mounts(engine, Mock())).containers
+    assert ("as shut down, run `docker rm c`" in find_migrated(container, VOLUME)) is not bool(error)
 
 
 def test_exited_container_of_migrated_stack_counts_only_when_task_was_waiting(

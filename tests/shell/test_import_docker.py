@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -14,6 +15,7 @@ from swarmbus.cli.framework import local_nodes
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.swarmctl import main
 from swarmbus.kit.model.objects import LocalVolume
+from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.storage.local_volumes import HeldVolume, VolumeKey, build_local_volume_id
 from swarmbus.kit.state.transaction import create
 from tests.support.control_server import ControlServer, ServedSocket
@@ -68,6 +70,7 @@ DOCKER_OBJECTS: dict[str, Any] = {
         JOB,
     ],
     "tasks": [],
+    "volumes": {"Volumes": None},
 }
 
 
@@ -193,3 +196,46 @@ def test_docker_swarm_socket_is_not_listed_as_cluster(tmp_path: Path) -> None:
             stack.callback(ServedSocket(path).close)
         found = [each for each in local_nodes.find_control_sockets() if each.startswith(f"{tmp_path}/")]
     assert found == [str(tmp_path / "swarm/control.sock")]
+
+
+@pytest.mark.parametrize("mode", [(), ("--stack", "shop")], ids=["by name", "stack"])
+@pytest.mark.parametrize(
+    ("kind", "data", "has_operator", "text"),
+    [
+        ("config", "other", False, "config site, but it differs from the one in Docker Swarm"),
+        ("config", "hello", True, ""),
+        ("secret", "x", True, "secret password, but operator ci could have changed it"),
+        ("secret", "x", False, ""),
+    ],
+)
+def test_admin_only_service_gets_no_existing_object_that_operator_could_have_written(
+    served: ControlServer,
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
+    capsys: Text,
+    *,
+    mode: tuple[str, ...],
+    kind: str,
+    data: str,
+    has_operator: bool,
+    text: str,
+) -> None:
+    name, key = "site" if kind == "config" else "password", kind.capitalize()
+    used = {f"{key}s": [reference(key, name)], "Mounts": [{"Type": "bind", "Source": "/srv", "Target": "/srv"}]}
+    for path, objects in ("services", [service("web", **used)]), ("nodes", []), ("containers/json", []):
+        monkeypatch.setitem(DOCKER_OBJECTS, path, objects)
+    (tmp_path / "data").write_text(data)
+    assert main([kind, "create", "--label", "com.docker.stack.namespace=shop", name, str(tmp_path / "data")]) == 0
+    if has_operator:
+        operator = User(name="ci", role=UserRole.OPERATOR, public_key=b"c" * 32, ends_at=2e9, stacks=("shop",))
+        monkeypatch.setattr("swarmbus.client.users.Users.list", AsyncMock(return_value=[operator]))
+    main(["import", "docker", *mode])
+    output = capsys.readouterr().out
+    assert text in output
+    assert ("miss service web" in output) is bool(text)
+    if text:
+        assert main(["import", "docker", *mode, "--apply"]) == CommandExitCode.FAILED
+        assert not served.state.services
+        capsys.readouterr()
+        assert main(["import", "docker", *mode, "--trust-existing"]) == 0
+        assert "miss service web" not in capsys.readouterr().out

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from swarmbus.cli.formatting.output import CommandOutput
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.parser import CommandParser, UsageError
+from swarmbus.cli.subcommands.import_cutover import Cutover
 from swarmbus.cli.subcommands.import_docker import COMMANDS
 from swarmbus.cli.subcommands.import_stack import RECORD_LABEL
 from swarmbus.client.client import Client
@@ -26,7 +27,8 @@ from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages import control
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Task
-from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.specs import Mount, Placement
+from swarmbus.kit.model.states import MountType, TaskState
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.workloads.constraints import STANDBY
 from tests.support.convergence import Swarm
@@ -58,6 +60,7 @@ class Manager(ScriptedEngine):
         self.services: dict[str, Json] = {}
         self.tasks: list[Json] = []
         self.containers: list[Json] = []
+        self.lists: dict[str, object] = {}
         self.is_reachable = True
 
     def add(self, name: str, *mounts: Json, hosts: tuple[str, ...] = ("n2",), **fields: Any) -> Json:
@@ -89,6 +92,8 @@ class Manager(ScriptedEngine):
                 return 500, {"message": "the command has crashed"}
             case ["nodes"]:
                 return 200, self.nodes
+            case [kind] if kind in self.lists:
+                return 200, self.lists[kind]
             case ["containers", "json"]:
                 return 200, self.containers
             case ["services"]:
@@ -284,7 +289,7 @@ def test_failed_migration_reports_error_and_service_that_stays(both: Clusters) -
     assert not both.run(*APPLY)
     assert "shop_agent: rolled back" in both.output
     assert "not returned to Docker Swarm: shop_added" in both.output
-    for text in "runs in Docker Swarm", "hint:   ", "0 of 0 tasks":
+    for text in "runs in Docker Swarm", "hint:   ", "0 of 0 tasks", "cannot roll back", "keep the version":
         assert text not in both.output
 
 
@@ -484,3 +489,102 @@ def test_rollback_fails_if_service_has_no_replicas_in_either_cluster(both: Clust
     both.swarm.advance_time(60)
     assert not both.run(*ROLLBACK)
     assert "not returned to Docker Swarm: shop_imported" in both.output
+
+
+def _add_writer(both: Clusters, mount: Mount) -> None:
+    """Create a service of the stack in swarmbus that Docker Swarm doesn't have."""
+    spec = both.swarm.service("shop_agent").spec
+    task = replace(spec.task, placement=Placement(), container=replace(spec.task.container, mounts=(mount,)))
+    both.swarm.create_service(replace(spec, annotations=replace(spec.annotations, name="shop_new"), task=task))
+    both.swarm.advance_time(5)
+
+
+BOUND = {"type": "none", "o": "bind", "device": "/srv//files"}
+
+
+@pytest.mark.parametrize(
+    "mount",
+    [
+        Mount(source="/srv/x/../files", target="/d"),
+        Mount(source="/var/lib/docker/volumes/data/_data", target="/d"),
+        Mount(type=MountType.VOLUME, source="bound", target="/d", volume_driver_options=BOUND),
+        Mount(type=MountType.VOLUME, source="external", target="/d"),
+    ],
+)
+def test_rollback_is_rejected_when_other_mount_has_same_data(both: Clusters, mount: Mount) -> None:
+    both.docker.add("shop_files", BIND)
+    both.docker.lists["volumes"] = {"Volumes": [{"Name": "external", "Options": BOUND}]}
+    assert both.run(*APPLY), both.output
+    _add_writer(both, mount)
+    assert not both.run(*ROLLBACK)
+    assert "shop_new writes to the same volume or host path" in both.output
+    assert not both.docker.tasks
+
+
+def _act_before(monkeypatch: pytest.MonkeyPatch, owner: type, method: str, act: Callable[[], object]) -> None:
+    """Run another client's action just before the first call of a method."""
+    original = getattr(owner, method)
+
+    def call(*arguments: Any, **options: Any) -> Any:
+        monkeypatch.setattr(owner, method, original)
+        act()
+        return original(*arguments, **options)
+
+    monkeypatch.setattr(owner, method, call)
+
+
+@pytest.mark.parametrize("method", ["_wait_until_stopped", "_list_unstarted"])
+def test_rollback_leaves_docker_swarm_stopped_when_writer_is_deployed_meanwhile(
+    both: Clusters, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    both.docker.add("shop_files", BIND)
+    assert both.run(*APPLY), both.output
+    _act_before(monkeypatch, Cutover, method, lambda: _add_writer(both, Mount(source="/srv/files", target="/d")))
+    assert not both.run(*ROLLBACK)
+    assert "shop_files was left stopped: service shop_new writes" in both.output
+    assert ("starting shop_files" in both.output) is (method == "_list_unstarted")
+    assert not both.docker.tasks
+    both.swarm.remove_service("shop_new")
+    both.swarm.advance_time(5)
+    assert both.run(*ROLLBACK), both.output
+    assert both.docker.list_hosts("shop_files") == ["n2"]
+
+
+@pytest.mark.parametrize("method", ["_wait_until_stopped", "make_progress_callback"])
+def test_migration_leaves_swarmbus_stopped_when_docker_swarm_service_is_renamed_meanwhile(
+    both: Clusters, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    def rename() -> None:
+        del both.docker.services["shop_files"]
+        both.docker.add("shop_renamed", BIND)
+
+    both.docker.add("shop_files", BIND)
+    _act_before(monkeypatch, Cutover, method, rename)
+    assert not both.run(*APPLY)
+    assert "shop_renamed stays in Docker Swarm, and writes to /srv/files" in both.output
+    assert not both.list_hosts("shop_files")
+    both.check_runs_in_docker()
+
+
+def test_rollback_continues_when_service_is_removed_meanwhile(both: Clusters, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert both.run(*APPLY), both.output
+    _act_before(monkeypatch, Cutover, "_wait_until_stopped", lambda: both.swarm.remove_service("shop_db"))
+    assert both.run(*ROLLBACK), both.output
+    both.check_runs_in_docker()
+
+
+def test_preview_lists_container_that_was_shut_down_before_its_start(both: Clusters) -> None:
+    status = {"State": "shutdown", "ContainerStatus": {"ContainerID": "old"}}
+    both.docker.tasks.append({**both.docker.tasks[0], "Status": status})
+    labels = both.original["shop_agent"]["Labels"]
+    both.docker.containers.append({"Id": "old", "State": "created", "Labels": labels, "Mounts": [BIND]})
+    assert not both.run()
+    assert "run `docker rm old`" in both.output
+
+
+def test_migration_does_not_make_existing_standby_service_admin_only(both: Clusters) -> None:
+    assert both.run(*APPLY), both.output
+    assert both.run(*ROLLBACK), both.output
+    both.docker.services["shop_agent"]["Spec"]["TaskTemplate"]["ContainerSpec"]["Mounts"] = [BIND]
+    assert not both.run(*APPLY)
+    assert "run `swarmctl service rm shop_agent`" in both.output

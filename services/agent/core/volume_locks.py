@@ -36,6 +36,7 @@ from swarmbus.kit.model.objects import SpecVersion, Task
 from swarmbus.kit.model.states import MountType, TaskState
 from swarmbus.kit.model.status.volume_waits import VolumeWait
 from swarmbus.kit.model.storage.local_volumes import get_volume_engine
+from swarmbus.kit.model.storage.mounted_data import MountedData, locate_data
 from swarmbus.kit.model.validation.template_limits import mount_source_template_limits
 
 SWARM_RESTART_S = 10.0
@@ -94,7 +95,7 @@ def get_writable_locations(task: Task, spec: SpecVersion, node: NodeFacts) -> fr
         if mount.type is MountType.VOLUME:
             found.add(WritableLocation(engine, source))
         elif mount.type is MountType.BIND and not source.endswith(".sock"):
-            found.add(WritableLocation("", source.rstrip("/") or "/"))
+            found.add(WritableLocation("", locate_data(source).path or source))
     return frozenset(found)
 
 
@@ -143,7 +144,12 @@ def reason_to_wait(
 class ContainerMount:
     path: str
     """The host path of a bind mount's source, or of a volume's data."""
+    volume: str = ""
     is_writable: bool = True
+
+    @property
+    def data(self) -> MountedData:
+        return locate_data(self.volume or self.path, directory=self.path)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -181,31 +187,29 @@ def find_foreign_container(
     A mount of an ancestor doesn't count, because monitoring agents mount ``/`` or the engine's whole directory. Docker's
     ``NAME`` above ``NAME/_data`` is the exception. Set ``counts_readers`` if the directory is about to be replaced.
     """
-    root = directory.removesuffix("/_data").rstrip("/") + "/"
-    users = (
-        each
-        for each in containers
-        if _may_run(each)
-        and any((mount.is_writable or counts_readers) and f"{mount.path}/".startswith(root) for mount in each.mounts)
-    )
+    data = locate_data(directory.removesuffix("/_data"))
+    users = (each for each in containers if _uses(each, data, counts_readers=counts_readers))
     user = min(users, key=lambda each: (each.state != "running", each.name), default=None)
     return None if user is None else _describe_foreign_container(volume, user, host)
 
 
 def find_migrated_container(
-    target: WritableLocation, directory: str, containers: Iterable[ForeignContainer], host: str
+    data: MountedData, stack: str, containers: Iterable[ForeignContainer], host: str
 ) -> VolumeWait | None:
-    """Return the wait for a container that may write inside ``directory``, or to an ancestor of a host path."""
-    root = directory.rstrip("/") + "/"
-    for each in filter(_may_run, containers):
-        paths = (mount.path.rstrip("/") + "/" for mount in each.mounts if mount.is_writable and mount.path)
-        if any(path.startswith(root) or (not target.engine and root.startswith(path)) for path in paths):
-            wait = _describe_foreign_container(target.name, each, host)
-            command = f"swarmctl import docker --stack {each.stack}"
-            return replace(
-                wait, remedy=f"remove this task's service and move the stack with `{command}`, or {wait.remedy}"
-            )
+    """Return the wait for a container that may write to the data of a task of ``stack``, or None."""
+    for each in containers:
+        if _uses(each, data, counts_parent=each.stack == stack):
+            wait = _describe_foreign_container(data.volume or data.path, each, host)
+            move = f"remove this task's service and move the stack with `swarmctl import docker --stack {each.stack}`"
+            return wait if each.state == "created" else replace(wait, remedy=f"{move}, or {wait.remedy}")
     return None
+
+
+def _uses(
+    container: ForeignContainer, data: MountedData, *, counts_readers: bool = False, counts_parent: bool = False
+) -> bool:
+    mounts = (each for each in container.mounts if each.is_writable or counts_readers)
+    return _may_run(container) and any(data.overlaps(each.data, counts_parent=counts_parent) for each in mounts)
 
 
 def _may_run(container: ForeignContainer) -> bool:
@@ -230,8 +234,11 @@ def _describe_foreign_container(volume: str, user: ForeignContainer, host: str) 
         owner = f" of Docker Swarm service {user.service}"
         command = f"rm {user.service}" if user.is_global else f"scale {user.service}=0"
         remedy = f"run `docker service {command}` on a Docker Swarm manager"
-        # Swarm retains a container that never started as part of the service's task history.
-        remedy += f"; if the container remains, run `docker rm {short_id}` on {host}" if user.state == "created" else ""
+        if user.state == "created":  # Swarm retains a container that never started in the service's task history.
+            removal = f"run `docker rm {short_id}` on {host}"
+            remedy = (
+                f"if `docker service ps {user.service}` shows its task as shut down, {removal}; otherwise, {remedy}"
+            )
     return VolumeWait(volume=volume, cause=f"container {user.name} ({short_id}){owner} uses it", remedy=remedy)
 
 

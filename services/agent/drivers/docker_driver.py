@@ -49,6 +49,7 @@ from swarmbus.kit.model.objects import EngineDescription
 from swarmbus.kit.model.specs import Resources
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.storage.mounted_data import locate_data
 from swarmbus.kit.model.workloads.standalone_containers import is_standalone
 from swarmbus.kit.runtime.host.resolver import standalone_resolver_path
 from swarmbus.kit.runtime.notifier import ChangeNotifier
@@ -64,20 +65,14 @@ _SWARM_LABEL = "com.docker.swarm."
 
 async def list_foreign_mounts(engine: DockerEngineClient, context: DriverContext) -> EngineMounts:
     """Return the engine's volumes and foreign containers. Raises Temporary or EngineError."""
-    volumes = {each.name: _get_data_directory(each) for each in await engine.list_local_volumes()}
+    found = await engine.list_local_volumes()
+    volumes = {each.name: locate_data(each.name, each.options, each.path).path for each in found}
     containers = [
         await _describe_container(engine, each, volumes, context)
         for each in await engine.list_containers()
         if each.mounts and not (TASK_LABEL in each.labels and each.labels.get(NODE_LABEL) == context.node_id)
     ]
     return EngineMounts(volumes=volumes, containers=tuple(containers))
-
-
-def _get_data_directory(volume: LocalVolume) -> str:
-    """Return the host directory that holds a volume's data. Several volumes can be bound to the same one."""
-    options = volume.options or {}
-    is_bound = "bind" in options.get("o", "") and options.get("device", "").startswith("/")
-    return options["device"] if is_bound else volume.path
 
 
 async def _describe_container(
@@ -87,12 +82,14 @@ async def _describe_container(
     # Only the status text has the time of the exit. Use it to skip the request for all but the most recent exits.
     is_recent = service and found.state == "exited" and "second" in found.status
     seen = await engine.inspect(found.id) if is_recent else None
+    # A container that failed to start stays in the state "created". Docker Swarm never starts it again.
+    created = await engine.inspect(found.id) if service and found.state == "created" else None
     return ForeignContainer(
         id=found.id,
         name=found.name,
-        state=found.state,
+        state="dead" if created is not None and created.state.error else found.state,
         mounts=tuple(
-            ContainerMount(path=volumes.get(each.name, each.source), is_writable=each.is_writable)
+            ContainerMount(path=volumes.get(each.name, each.source), volume=each.name, is_writable=each.is_writable)
             for each in found.mounts or ()
         ),
         service=service,

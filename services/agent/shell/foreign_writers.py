@@ -35,6 +35,7 @@ from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.legacy_text import get_status_reason
 from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.status.volume_waits import VolumeWait
+from swarmbus.kit.model.storage.mounted_data import locate_data
 from swarmbus.kit.runtime.log import Log
 
 POLL_INTERVAL_S = 2.0
@@ -67,7 +68,8 @@ class ForeignWriterDetector:
 
     async def find_migrated(self, entry: ManagedTask) -> VolumeWait | None:
         """Return the wait for a migrated stack that writes to a task's data from Docker Swarm, or None."""
-        own = self._migrated_stacks & {entry.spec.annotations.labels.get(STACK_LABEL)}
+        stack = entry.spec.annotations.labels.get(STACK_LABEL, "")
+        own = self._migrated_stacks & {stack}
         targets = sorted(each for each in entry.write_targets if each.engine or (own and each.name.startswith("/")))
         engine = self._engines().get("docker")
         if not (targets and self._migrated_stacks and isinstance(engine, SupportsForeignMounts)):
@@ -81,12 +83,22 @@ class ForeignWriterDetector:
         # A migration leaves exited containers. They count only for a task that has seen Docker Swarm run the stack.
         has_waited = get_status_reason(entry.machine.status).code is ReasonCode.VOLUME_IN_USE
         containers = [each for each in listing.containers if has_waited or each.state != "exited"]
-        for target in targets:
-            directory = listing.volumes.get(target.name) if target.engine else target.name
-            rivals = (each for each in containers if each.stack in (self._migrated_stacks if target.engine else own))
-            if directory and (found := find_migrated_container(target, directory, rivals, self._hostname)):
-                return found
-        return None
+        containers = [each for each in containers if each.stack in self._migrated_stacks]
+
+        def find_rival(resolve: Callable[[str], str]) -> VolumeWait | None:
+            for target in targets:
+                data = locate_data(target.name, directory=listing.volumes.get(target.name, ""))
+                data = data._replace(path=data.path and resolve(data.path))
+                rivals = (
+                    _resolve_mount_paths(each, resolve) for each in containers if target.engine or each.stack in own
+                )
+                if found := find_migrated_container(data, stack, rivals, self._hostname):
+                    return found
+            return None
+
+        if (found := find_rival(str)) or not containers:
+            return found
+        return await self._inspect_host(lambda: find_rival(os.path.realpath), targets[0])
 
     async def find(
         self, volume: WritableLocation, task_id: str, *, counts_readers: bool = False, is_quick: bool = False
@@ -126,9 +138,14 @@ class ForeignWriterDetector:
             writer = None if found or own_pids is None else _find_writing_process(Path(directory), own_pids)
             return found if writer is None else describe_foreign_process(volume.name, *writer, self._hostname)
 
+        return await self._inspect_host(inspect_host, volume)
+
+    async def _inspect_host(
+        self, inspect: Callable[[], VolumeWait | None], volume: WritableLocation
+    ) -> VolumeWait | None:
         try:
             async with asyncio.timeout(TIMEOUT_S):
-                return await asyncio.to_thread(inspect_host)
+                return await asyncio.to_thread(inspect)
         except TimeoutError:
             # Continue, because an unresponsive network mount of an unrelated container must not block every database.
             self._log.warning("timed out checking host processes for volume writers", volume=volume.name)
@@ -146,8 +163,10 @@ class ForeignWriterDetector:
         return pids - {0}
 
 
-def _resolve_mount_paths(container: ForeignContainer) -> ForeignContainer:
-    mounts = (replace(each, path=os.path.realpath(each.path)) for each in container.mounts if each.path)
+def _resolve_mount_paths(
+    container: ForeignContainer, resolve: Callable[[str], str] = os.path.realpath
+) -> ForeignContainer:
+    mounts = (replace(each, path=each.path and resolve(each.data.path)) for each in container.mounts)
     return replace(container, mounts=tuple(mounts))
 
 

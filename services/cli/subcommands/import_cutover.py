@@ -3,6 +3,8 @@
 Invariant: a service starts in one cluster only after its tasks have exited in the other. An interruption at any point
 leaves it running in at most one. That also holds if a migration and a rollback run concurrently: each one writes the
 specs of both clusters before it waits, and afterward starts a service only if its spec is still the one that it wrote.
+
+Another client can deploy a writer at any time, so the check for other writers is repeated before and after the start.
 """
 
 from __future__ import annotations
@@ -10,7 +12,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
@@ -18,9 +19,9 @@ from msgspec.structs import replace
 from swarmbus.cli.formatting.progress import create_progress_display
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.subcommands import import_stack
-from swarmbus.cli.subcommands.import_plan import ImportStep
+from swarmbus.cli.subcommands.import_plan import DockerSwarmState, ImportStep
 from swarmbus.cli.subcommands.import_source import DockerSwarm
-from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, Unimplemented
+from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, NotFound, SwarmError, Unimplemented
 from swarmbus.kit.messages.deployments import CheckDeploymentRequest
 from swarmbus.kit.messages.quotas import PlannedService
 from swarmbus.kit.model.objects import Service
@@ -28,6 +29,7 @@ from swarmbus.kit.model.releases.records import PlanAction, ReleasePlan, Release
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.status.progress import Progress
+from swarmbus.kit.model.workloads.constraints import is_on_standby
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.operations.releases.rollout import Rollout
 from swarmbus.operations.releases.service_waiter import DeploymentObserver, decode_error
@@ -39,13 +41,19 @@ WAIT_S: Final = 300.0
 
 
 class Cutover(DeploymentObserver):
-    def __init__(self, context: Context, docker: DockerSwarm, plan: ReleasePlan) -> None:
+    def __init__(
+        self,
+        context: Context,
+        docker: DockerSwarm,
+        plan: ReleasePlan,
+        fetch_clusters: Callable[[], Awaitable[tuple[DockerSwarmState, import_stack.Cluster]]],
+    ) -> None:
         """``plan`` has the stack's name and the options for verifying it."""
+        self._fetch_clusters = fetch_clusters
         self._context = context
         self._docker = docker
         self._plan = plan
         self._note = context.output.print_to_stderr
-        self._status = ReleaseStatus()
         self._stopped_at = 0.0
         self._running_at: dict[str, float] = {}
 
@@ -80,6 +88,7 @@ class Cutover(DeploymentObserver):
         self._stopped_at = self._context.clock.wall()
         olds = self._stop_in_docker(specs)
         await self._wait_until_stopped(olds, {})
+        await self._check_writers(olds, is_rollback=False)
         steps = tuple(
             ReleaseStep(
                 verb=PlanAction.UPDATE if name in specs else PlanAction.LEAVE,
@@ -90,38 +99,71 @@ class Cutover(DeploymentObserver):
             )
             for name, each in sorted(services.items())
         )
-        await Rollout(self._context, replace(self._plan, steps=steps), self, self._status, self._save).run()
-        if self._status.errors:
-            raise decode_error(self._status.errors[0])
+        try:
+            await Rollout(self._context, replace(self._plan, steps=steps), self, ReleaseStatus(), self._save).run()
+            await self._check_writers(olds, is_rollback=False)
+        except SwarmError:
+            # The return that follows stops only the services that Docker Swarm still has, and it can be rejected.
+            self._context.output.on_interrupt = ""
+            await self._stop_in_swarmbus(specs)
+            raise
         if olds:
             self._report_downtime(self._stopped_at, max(self._running_at.values(), default=self._context.clock.wall()))
 
     async def _save(self, status: ReleaseStatus) -> None:
-        self._status = status
+        """Raise a rollout's first error, before it tries to roll back the services to their standby specs."""
+        if status.errors:
+            raise decode_error(status.errors[0])
+
+    async def _check_writers(self, olds: Sequence[import_stack.OldService], *, is_rollback: bool) -> None:
+        docker, cluster = await self._fetch_clusters()
+        import_stack.check_sole_writers(docker, cluster, self._plan.stack, olds, is_rollback=is_rollback)
 
     async def roll_back(self, steps: Sequence[ImportStep]) -> None:
         """Stop the new services, restore the old ones, and wait until they run."""
         specs = {step.name: step.service for step in steps if step.verb == "restore"}
         started_at, olds = self._context.clock.wall(), self._stop_in_docker(specs, is_rollback=True)
-        new_services = {}
-        for name in [each.name for each in await self._context.client.services.list() if each.name in specs]:
-            self._note(f"stopping {name} in swarmbus")
-            new_services[name] = await self._context.client.services.update(
-                name, lambda spec: import_stack.to_standby(spec, spec.task.force_update + 1)
-            )
-        await self._wait_until_stopped(
-            [each for each in olds if import_stack.list_written(each.convert())], new_services
-        )
+        with_data = [each for each in olds if import_stack.list_written(each.convert())]
+        await self._wait_until_stopped(with_data, await self._stop_in_swarmbus(specs))
+        await self._check_writers(with_data, is_rollback=True)
         for old in olds:
             self._note(f"starting {old.name} in Docker Swarm")
             self._update_in_docker(old, specs[old.name])
-        await self._wait(partial(self._list_unstarted, olds), "start in Docker Swarm", WAIT_S)
+
+        async def list_unstarted() -> Collection[str]:
+            pending = self._list_unstarted(olds)
+            docker, cluster = await self._fetch_clusters()
+            try:
+                import_stack.check_sole_writers(docker, cluster, self._plan.stack, with_data, is_rollback=True)
+            except FailedPrecondition:
+                for old in olds:
+                    self._note(
+                        f"stopping {old.name} in Docker Swarm again, because both clusters may write to its stack's data"
+                    )
+                    service = self._docker.get(f"/services/{old.id}")
+                    self._docker.update_service(service, import_stack.to_docker_standby(old))
+                await self._wait_until_stopped(olds, {})
+                raise
+            return pending
+
+        await self._wait(list_unstarted, "start in Docker Swarm", WAIT_S)
         if olds:
             self._report_downtime(self._stopped_at or started_at, self._context.clock.wall())
 
     def _report_downtime(self, start: float, end: float) -> None:
         span = "from this command's first stop until all tasks ran again; clients may take longer to reconnect"
         self._context.output.print_line(f"downtime: {end - start:.1f} s, {span}")
+
+    async def _stop_in_swarmbus(self, names: Collection[str]) -> dict[str, Service]:
+        """Put services on standby, even if they already are, and return them."""
+        services = self._context.client.services
+        found = {each.name: each for each in await services.list() if each.name in names}
+        for name, service in found.items():
+            if not is_on_standby(service.spec):
+                self._note(f"stopping {name} in swarmbus")
+            with suppress(NotFound):
+                await services.update(name, lambda spec: import_stack.to_standby(spec, spec.task.force_update + 1))
+        return found
 
     def _stop_in_docker(self, names: Collection[str], *, is_rollback: bool = False) -> list[import_stack.OldService]:
         """Put services on standby, even if they already are, and return them as they were written."""
@@ -160,8 +202,12 @@ class Cutover(DeploymentObserver):
         """Return the services whose tasks may still run. A node that is down counts only if a task there has data."""
         client, found = self._context.client, set()
         down = {each.id for each in await client.nodes.list() if each.status.state is NodeState.DOWN}
+        for each in await client.services.list():
+            if each.name in services and not is_on_standby(each.spec):
+                raise FailedPrecondition(f"service {each.name} was started again in swarmbus by another client")
+        tasks = await client.tasks.list()  # A service that was removed in the meantime can still have tasks.
         for name, service in services.items():
-            for task in await client.services.tasks(service.id):
+            for task in (each for each in tasks if each.service_id == service.id):
                 may_run = task.status.state <= TaskState.RUNNING or task.status.state is TaskState.ORPHANED
                 # A pending task can still be scheduled until the leader has acted on the update.
                 is_placeable = task.node_id or task.desired_state <= TaskState.RUNNING
@@ -169,7 +215,7 @@ class Cutover(DeploymentObserver):
                     found.add(name)
         return found
 
-    async def _list_unstarted(self, olds: Sequence[import_stack.OldService]) -> Collection[str]:
+    def _list_unstarted(self, olds: Sequence[import_stack.OldService]) -> Collection[str]:
         tasks, found = [each for each in self._docker.get("/tasks") if each["DesiredState"] == "running"], []
         for old in olds:
             states = [each["Status"]["State"] for each in tasks if each["ServiceID"] == old.id]

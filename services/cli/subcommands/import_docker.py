@@ -9,6 +9,7 @@ import argparse
 import os
 import re
 from collections.abc import Collection, Sequence
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -19,7 +20,7 @@ from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag
-from swarmbus.cli.subcommands import import_plan, import_stack
+from swarmbus.cli.subcommands import import_plan, import_stack, import_trust
 from swarmbus.cli.subcommands.import_cutover import Cutover
 from swarmbus.cli.subcommands.import_source import DOCKER_SOCKET, DockerSwarm
 from swarmbus.client.parsing import parse_duration_s
@@ -27,6 +28,7 @@ from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError
 from swarmbus.kit.model.objects import Object
 from swarmbus.kit.model.releases.records import ReleasePlan
 from swarmbus.kit.model.specs import ConfigSpec, NetworkSpec, NodeSpec, SecretSpec
+from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import Transaction, create
@@ -66,6 +68,11 @@ def _add_arguments(parser: CommandParser) -> None:
         "--check-path", metavar="PATH", help="path to request from a migrated web service, or none (default /)"
     )
     add_boolean_flag(parser, _DISCARD_FLAG, help="migrate even if that deletes the data in anonymous volumes")
+    add_boolean_flag(
+        parser,
+        import_trust.TRUST_FLAG,
+        help="let admin-only services use existing objects that an operator could have written",
+    )
     parser.declare_requirement("--detach", requires="--apply")
     for flag in "--rollback", "--stable", "--check-path", _DISCARD_FLAG:
         parser.declare_requirement(flag, requires="--stack")
@@ -73,14 +80,19 @@ def _add_arguments(parser: CommandParser) -> None:
 
 async def _import_docker_swarm(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     source = DockerSwarm(flags.host or os.environ.get("DOCKER_HOST") or DOCKER_SOCKET)
-    if flags.stack is not None:
-        return await _migrate_stack(context, flags, source)
+    return await (_import_services if flags.stack is None else _migrate_stack)(context, flags, source)
+
+
+async def _import_services(context: Context, flags: argparse.Namespace, source: DockerSwarm) -> CommandExitCode:
     docker, cluster = await _fetch_both_clusters(context, source)
     unknown = set(flags.services) - {each["Spec"]["Name"] for each in docker.services}
     if unknown:
         raise NotFound(f"the Docker Swarm cluster has no service {', '.join(sorted(unknown))}")
     docker = _with_secret_values(source, docker, cluster, flags.services)
-    steps = import_plan.plan_import(docker, cluster.ids, cluster.view, flags.services)
+    planned = import_plan.plan_import(docker, cluster.ids, cluster.view, flags.services)
+    steps, trusted = await import_trust.reject_untrusted(
+        context, planned, docker, cluster, trusts_existing=flags.trust_existing
+    )
     _print_plan(context, steps)
     to_do = [step for step in steps if step.verb in {"create", "label"}]
     if not to_do:
@@ -91,10 +103,12 @@ async def _import_docker_swarm(context: Context, flags: argparse.Namespace) -> C
         return CommandExitCode.OK
     outcome = CommandExitCode.OK
     networks = {each["Id"]: each["Name"] for each in docker.networks}
-    created = []
+    created, ids = [], dict(cluster.ids)
     for step in to_do:
         try:
-            await _apply_import_step(context, step, networks)
+            if trusted and step.noun == "service":
+                import_trust.check_not_rotated(ids, await _fetch_existing_object_ids(context), trusted)
+            await _apply_import_step(context, step, ids, networks)
         except SwarmError as error:
             context.output.print_to_stderr(f"{step.noun} {step.name} was skipped:")
             print_error_with_hints(context.output, error)
@@ -114,7 +128,8 @@ async def _migrate_stack(context: Context, flags: argparse.Namespace, source: Do
     stack, output = flags.stack, context.output
     watch_s = None if flags.stable is None else parse_duration_s(flags.stable, "--stable")
     check_path = parse_check_path(flags.check_path or "/", "--check-path")
-    cutover = Cutover(context, source, ReleasePlan(stack=stack, watch_s=watch_s, check_path=check_path))
+    plan = ReleasePlan(stack=stack, watch_s=watch_s, check_path=check_path)
+    cutover = Cutover(context, source, plan, partial(_fetch_both_clusters, context, source))
     docker, cluster = await _fetch_both_clusters(context, source)
     if flags.rollback:
         steps = import_stack.plan_rollback(docker, cluster, stack)
@@ -123,6 +138,10 @@ async def _migrate_stack(context: Context, flags: argparse.Namespace, source: Do
         steps = import_stack.plan_migration(_with_secret_values(source, docker, cluster, olds), cluster, stack)
         containers, discard = source.get("/containers/json?all=1"), flags.discard_anonymous_volumes
         steps = [_check_anonymous_volumes(each, olds.get(each.name), containers, discard=discard) for each in steps]
+        steps += _list_abandoned_containers(docker, containers, stack)
+        steps, trusted = await import_trust.reject_untrusted(
+            context, steps, docker, cluster, trusts_existing=flags.trust_existing
+        )
     _print_plan(context, steps)
     _check_plan(steps)
     if not flags.apply:
@@ -132,7 +151,7 @@ async def _migrate_stack(context: Context, flags: argparse.Namespace, source: Do
     try:
         if flags.rollback:
             return await _roll_back(context, cutover, docker, steps, stack)
-        return await _cut_over(context, cutover, source, steps, stack)
+        return await _cut_over(context, cutover, source, steps, stack, ids=dict(cluster.ids), trusted=trusted)
     except BaseException:
         output.on_interrupt = ""
         output.print_to_stderr(
@@ -143,14 +162,22 @@ async def _migrate_stack(context: Context, flags: argparse.Namespace, source: Do
 
 
 async def _cut_over(
-    context: Context, cutover: Cutover, source: DockerSwarm, steps: Sequence[import_plan.ImportStep], stack: str
+    context: Context,
+    cutover: Cutover,
+    source: DockerSwarm,
+    steps: Sequence[import_plan.ImportStep],
+    stack: str,
+    *,
+    ids: dict[tuple[str, str], str],
+    trusted: Collection[tuple[str, str]],
 ) -> CommandExitCode:
     """Apply a migration's steps, and roll back if the services that it starts don't work."""
     output, specs = context.output, {}
     try:
         for step in (each for each in steps if each.verb in {"create", "label"}):
-            await _apply_import_step(context, step, {})
+            await _apply_import_step(context, step, ids, {})
         docker, cluster = await _fetch_both_clusters(context, source)
+        import_trust.check_not_rotated(ids, cluster.ids, trusted)
         networks = {each["Id"]: each["Name"] for each in docker.networks}
         for step in (each for each in steps if each.verb == "migrate"):
             specs[step.name] = import_plan.service_spec(step.service, cluster.ids, networks)
@@ -158,6 +185,7 @@ async def _cut_over(
         prepared = {name: each for name, each in services.items() if each} | await cutover.prepare(
             specs, cluster.services
         )
+        import_trust.check_not_rotated(ids, await _fetch_existing_object_ids(context), trusted)
     except SwarmError as error:
         print_error_with_hints(output, error)
         output.print_to_stderr("no service was stopped")
@@ -230,6 +258,20 @@ def _check_anonymous_volumes(
     return replace(step, warnings=(*step.warnings, text)) if paths or not own else step
 
 
+def _list_abandoned_containers(
+    docker: import_plan.DockerSwarmState, containers: Sequence[Json], stack: str
+) -> list[import_plan.ImportStep]:
+    """Return a miss for each container whose task was shut down before its start. A node can't tell that it won't run."""
+    # Docker Swarm removes the containers of a replicated service on standby.
+    kept = {each["ID"] for each in docker.services if "Replicated" not in each["Spec"]["Mode"]}
+    tasks = (each for each in docker.tasks if each["ServiceID"] in kept and each["Status"]["State"] == "shutdown")
+    ended = {each["Status"].get("ContainerStatus", {}).get("ContainerID") for each in tasks}
+    own = (each for each in containers if (each["Labels"] or {}).get(STACK_LABEL) == stack and each["Mounts"])
+    why = "it never started, and new tasks on its data would wait for it; run `docker rm {}`"
+    names = (each["Id"][:12] for each in own if each["State"] == "created" and each["Id"] in ended)
+    return [import_plan.ImportStep(verb="miss", noun="container", name=name, why=why.format(name)) for name in names]
+
+
 def _with_secret_values(
     source: DockerSwarm, docker: import_plan.DockerSwarmState, cluster: import_stack.Cluster, names: Collection[str]
 ) -> import_plan.DockerSwarmState:
@@ -249,7 +291,14 @@ async def _fetch_both_clusters(
         raise UsageError(f"{source.address} is a socket of this cluster", "pass Docker's own socket with --host")
     services = {each.name: each for each in await context.client.services.list()}
     ids, found = await _fetch_existing_object_ids(context), await context.client.tasks.list_with_specs()
-    return docker, import_stack.Cluster(view=view, ids=ids, services=services, tasks=found.tasks, specs=found.specs)
+    return docker, import_stack.Cluster(
+        view=view,
+        ids=ids,
+        services=services,
+        tasks=found.tasks,
+        specs=found.specs,
+        volume_options=source.read_volume_options(),
+    )
 
 
 async def _wait_for_services(context: Context, steps: list[import_plan.ImportStep], *, detach: bool) -> CommandExitCode:
@@ -279,15 +328,18 @@ async def _fetch_volume_placement_state(context: Context) -> StoreState:
     return state
 
 
-async def _apply_import_step(context: Context, step: import_plan.ImportStep, networks: dict[str, str]) -> None:
-    client = context.client
+async def _apply_import_step(
+    context: Context, step: import_plan.ImportStep, ids: dict[tuple[str, str], str], networks: dict[str, str]
+) -> None:
+    """Apply a step, and add its object to ``ids``. A service gets only these objects, which the plan has checked."""
+    client, key = context.client, (step.noun, step.name)
     match step.spec:
         case NetworkSpec() as network:
-            await client.networks.create(network)
+            ids[key] = (await client.networks.create(network)).id
         case ConfigSpec() as config:
-            await client.configs.create(config)
+            ids[key] = (await client.configs.create(config)).id
         case SecretSpec() as secret:
-            await client.secrets.create(secret)
+            ids[key] = (await client.secrets.create(secret)).id
         case None if step.noun == "node":
 
             def add_labels(spec: NodeSpec) -> NodeSpec:
@@ -296,9 +348,7 @@ async def _apply_import_step(context: Context, step: import_plan.ImportStep, net
 
             await client.nodes.update(step.name, add_labels)
         case None:
-            await client.services.create(
-                import_plan.service_spec(step.service, await _fetch_existing_object_ids(context), networks)
-            )
+            await client.services.create(import_plan.service_spec(step.service, ids, networks))
 
 
 async def _fetch_existing_object_ids(context: Context) -> dict[tuple[str, str], str]:

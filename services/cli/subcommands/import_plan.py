@@ -203,13 +203,16 @@ def _plan_config_import(found: Json, existing: Ids) -> ImportStep:
     name = found["Name"]
     if ("config", name) in existing:
         return ImportStep(verb="leave", noun="config", name=name)
+    return ImportStep(verb="create", noun="config", name=name, spec=parse_config_spec(found))
+
+
+def parse_config_spec(found: Json) -> ConfigSpec:
     with read_object_strictly(found) as body:
-        spec = ConfigSpec(
+        return ConfigSpec(
             annotations=Annotations(name=body.get_str("Name"), labels=body.get_str_map("Labels")),
             data=body.get_base64_bytes("Data"),
             templating=body.get_object("Templating").get_str("Name"),
         )
-    return ImportStep(verb="create", noun="config", name=name, spec=spec)
 
 
 def _plan_secret_import(found: Json, existing: Ids, values: Mapping[str, bytes]) -> ImportStep:

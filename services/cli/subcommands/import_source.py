@@ -19,6 +19,7 @@ UNIX = "unix://"
 DOCKER_SOCKET = "unix:///var/run/docker.sock"
 RESPONSE_TIMEOUT_S = 30.0
 SWARM_SCOPE_FILTER = quote(json.dumps({"scope": ["swarm"]}))
+LOCAL_DRIVER_FILTER = quote(json.dumps({"driver": ["local"]}))
 _FRAME_HEADER_BYTES = 8
 
 
@@ -43,6 +44,11 @@ class DockerSwarm:
             services=services,
             tasks=self.get("/tasks"),
         )
+
+    def read_volume_options(self) -> dict[str, dict[str, str]]:
+        """Return the driver options of the local volumes on the manager's own host, by name."""
+        found = dict(self.get(f"/volumes?filters={LOCAL_DRIVER_FILTER}")).get("Volumes") or ()
+        return {each["Name"]: each.get("Options") or {} for each in found}
 
     def read_secret(self, secret: Json, tasks: list[Json]) -> bytes | None:
         """Return a secret's value from a container on the manager's own host, or None if there is no such container.

@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from copy import deepcopy
 from itertools import product
-from pathlib import PurePosixPath
 from typing import Any, Final
 
 import msgspec
@@ -26,12 +25,13 @@ from swarmbus.cli.subcommands import import_plan
 from swarmbus.cli.subcommands.import_plan import DockerSwarmState, Ids, ImportStep
 from swarmbus.dispatcher.core.tasks import is_global
 from swarmbus.dispatcher.core.volume_affinity import is_volume_unpinned
-from swarmbus.kit.errors import NotFound
+from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.objects import Node, Service, SpecVersion, Task, get_stack_name
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.stacks import MIGRATED_LABEL_PREFIX, STACK_LABEL
 from swarmbus.kit.model.states import Availability, MountType, NodeState
+from swarmbus.kit.model.storage.mounted_data import MountedData, locate_data
 from swarmbus.kit.model.workloads.constraints import (
     STANDBY,
     is_on_standby,
@@ -84,6 +84,8 @@ class Cluster(Struct, frozen=True, kw_only=True):
     tasks: Collection[Task]
     specs: Collection[SpecVersion]
     """The templates of ``tasks``."""
+    volume_options: Mapping[str, Mapping[str, str]]
+    """The driver options of the volumes on the Docker Swarm manager's host. A mount of an external volume has none."""
 
 
 def list_old_services(docker: DockerSwarmState, stack: str) -> list[OldService]:
@@ -210,14 +212,11 @@ def _plan_start(
         why = "Docker Swarm could not return each replica to its volume's host; import this service by name first"
     elif down := {each.get("NodeID", "") for each in list_live_tasks(docker, old)} & _list_down_nodes(docker):
         why = f"it may still run on a node that is down; start that node, or run `docker node rm {min(down)}`"
-    names = {each["ID"]: each["Spec"]["Name"] for each in docker.services}
-    for task in (each for each in docker.tasks if _is_live(each) and docker.hosts.get(each.get("NodeID", "")) in hosts):
-        name = names.get(task["ServiceID"], task["ServiceID"])
-        mounts = task["Spec"].get("ContainerSpec", {}).get("Mounts") or ()
-        written = {each.get("Source") for each in mounts if not each.get("ReadOnly")}
-        if name not in migrated and (shared := [each.key.name for each in volumes if each.key.name in written]):
-            why = f"{name} stays in Docker Swarm, and writes to volume {min(shared)}; stop it first"
-    why = _describe_other_writer(cluster, spec, migrated) or why
+    why = (
+        _describe_other_writer(cluster, spec, migrated)
+        or _describe_docker_writer(old, docker, cluster, migrated)
+        or why
+    )
     if why:
         return replace(step, verb="miss", why=why)
     is_pinned = any(not is_volume_unpinned(cluster.view, spec, each) for each in volumes)
@@ -255,14 +254,12 @@ def _plan_restore(old: OldService, docker: DockerSwarmState, cluster: Cluster, s
     hosts = set() if is_global(spec) else pinned or _list_recorded_hosts(old, docker)
     live = [each for each in cluster.tasks if not each.status.state.terminal and each.node_id]
     used = {names.get(each.node_id, "") for each in live if new and each.service_id == new.id}
-    # If the service is gone, a service of another stack that has its host paths is probably its successor.
-    sources = list_written(spec) if new is None else {each.key.name for each in volumes} & list_written(spec)
     if list_written(current) and current.task.container.image != spec.task.container.image:
         command = f"docker service update --detach --image {current.task.container.image} {old.name}"
         why = f"its image has changed, and the old one may not be able to read the data; run `{command}`"
-    elif list_written(current) != list_written(spec):
+    elif {*map(str, list_written(current))} != {*map(str, list_written(spec))}:
         why = "its mounts have changed; give it the same ones with `docker service update --detach`"
-    elif rival := _describe_other_writer(cluster, spec, stopped, sources):
+    elif rival := _describe_successor(old, cluster, stopped):
         why = rival
     elif list_written(spec) and used & {
         names[each.id] for each in view.nodes.values() if each.status.state is NodeState.DOWN
@@ -273,14 +270,59 @@ def _plan_restore(old: OldService, docker: DockerSwarmState, cluster: Cluster, s
     elif len(pinned) > 1 or (hosts and used - hosts):
         why = f"its data is on several hosts ({', '.join(sorted(hosts | used))}), which Docker Swarm cannot track"
     else:
-        shared = _describe_other_writer(cluster, spec, stopped, list_written(spec))
+        shared = _describe_other_writer(cluster, spec, stopped, list_written(spec, cluster))
         added = _restrict_to_hosts(step.service, hosts, {*docker.hosts.values()})
         return replace(step, warnings=(*added, f"{shared}, unless they can share it") if shared else tuple(added))
     return replace(step, verb="miss", why=why)
 
 
+def check_sole_writers(
+    docker: DockerSwarmState, cluster: Cluster, stack: str, olds: Collection[OldService], *, is_rollback: bool
+) -> None:
+    """Raise FailedPrecondition if services that have stopped in one cluster would not be the only writers in the other."""
+    own = (each["Spec"] for each in docker.services if (each["Spec"].get("Labels") or {}).get(STACK_LABEL) == stack)
+    migrated = {each["Name"] for each in own} | {each.name for each in olds}
+    for old in olds:
+        if is_rollback:
+            why = _describe_successor(old, cluster, ())
+        else:
+            why = _describe_docker_writer(old, docker, cluster, ())
+            why = why or _describe_other_writer(cluster, old.convert(), migrated)
+        if why:
+            raise FailedPrecondition(f"stack {stack} changed during the move, so {old.name} was left stopped: {why}")
+
+
+def _describe_docker_writer(
+    old: OldService, docker: DockerSwarmState, cluster: Cluster, ignored: Collection[str]
+) -> str:
+    """Name a Docker Swarm service whose task writes to a service's data on its hosts, or return an empty string."""
+    spec, hosts = old.convert(), _list_recorded_hosts(old, docker)
+    services = {each["ID"]: each["Spec"] for each in docker.services}
+    for task in (each for each in docker.tasks if _is_live(each) and docker.hosts.get(each.get("NodeID", "")) in hosts):
+        container = task["Spec"].get("ContainerSpec", {})
+        service = services.get(task["ServiceID"], {"Name": task["ServiceID"], "Labels": container.get("Labels")})
+        is_own = (service.get("Labels") or {}).get(STACK_LABEL) == spec.annotations.labels.get(STACK_LABEL)
+        own = _list_volumes(old, cluster) | (list_written(spec, cluster) if is_own else set())
+        for mount in container.get("Mounts") or () if service["Name"] not in ignored else ():
+            options = ((mount.get("VolumeOptions") or {}).get("DriverConfig") or {}).get("Options")
+            written = _locate(mount.get("Source", ""), options, cluster)
+            shared = [each for each in own if each.overlaps(written, counts_parent=is_own)]
+            if shared and not mount.get("ReadOnly"):
+                return f"{service['Name']} stays in Docker Swarm, and writes to {min(shared)}; stop it first"
+    return ""
+
+
+def _describe_successor(old: OldService, cluster: Cluster, ignored: Collection[str]) -> str:
+    """Name a service of this cluster that keeps an old service from being restored, or return an empty string."""
+    spec = old.convert()
+    written = list_written(spec, cluster)
+    # If the service is gone, a service of another stack that has its host paths is probably its successor.
+    sources = written & _list_volumes(old, cluster) if old.name in cluster.services else written
+    return _describe_other_writer(cluster, spec, ignored, sources)
+
+
 def _describe_other_writer(
-    cluster: Cluster, spec: ServiceSpec, ignored: Collection[str], sources: Collection[str] = ()
+    cluster: Cluster, spec: ServiceSpec, ignored: Collection[str], sources: Collection[MountedData] = ()
 ) -> str:
     """Name a service whose running task writes to the data of ``spec``, or return an empty string.
 
@@ -291,9 +333,8 @@ def _describe_other_writer(
     names = {each.id: name for name, each in cluster.services.items()}
     for other in (each for each in cluster.specs if (each.service_id, each.version) in running):
         is_own = other.annotations.labels.get(STACK_LABEL) == spec.annotations.labels.get(STACK_LABEL)
-        own = list_written(spec) if is_own else sources
-        pairs = product(map(PurePosixPath, own), map(PurePosixPath, list_written(other)))
-        is_shared = any(one == two or (is_own and (one in two.parents or two in one.parents)) for one, two in pairs)
+        pairs = product(list_written(spec, cluster) if is_own else sources, list_written(other, cluster))
+        is_shared = any(one.overlaps(two, counts_parent=is_own) for one, two in pairs)
         if is_shared and (name := names.get(other.service_id)) not in ignored:
             if name is None:
                 return f"a task of the removed service {other.annotations.name} still writes to its data; wait until it exits"
@@ -317,16 +358,28 @@ def _warn_about_network(docker: DockerSwarmState, network: str, migrated: Collec
             yield f"{spec['Name']} and this stack can reach each other on it only while they are in the same cluster"
 
 
-def list_written(spec: ServiceSpec | SpecVersion) -> set[str]:
+def list_written(spec: ServiceSpec | SpecVersion, cluster: Cluster | None = None) -> set[MountedData]:
     """Return the named volumes and host paths that a service can write data to."""
     mounts = (each for each in spec.task.container.mounts if each.type in {MountType.VOLUME, MountType.BIND})
-    return {each.source for each in mounts if each.source and not each.read_only and not each.source.endswith(".sock")}
+    written = (each for each in mounts if each.source and not each.read_only and not each.source.endswith(".sock"))
+    return {_locate(each.source, each.volume_driver_options, cluster) for each in written}
+
+
+def _list_volumes(old: OldService, cluster: Cluster) -> set[MountedData]:
+    """Return the local volumes of all of a service's slots."""
+    spec, slots = old.convert(), old.record.slots or [(1, "")]
+    volumes = (each for slot, _ in slots for each in list_slot_volume_mounts(spec, "", slot))
+    return {_locate(each.key.name, each.mount.volume_driver_options, cluster) for each in volumes}
+
+
+def _locate(source: str, options: Mapping[str, str] | None, cluster: Cluster | None) -> MountedData:
+    return locate_data(source, options or (cluster.volume_options.get(source) if cluster else None))
 
 
 def _list_recorded_hosts(old: OldService, docker: DockerSwarmState) -> set[str]:
     """Return the hosts that have a service's data, which is in local volumes or in host paths that it writes to."""
     spec = old.convert()
-    has_data = [*list_slot_volume_mounts(spec, "", 1)] or any(each.startswith("/") for each in list_written(spec))
+    has_data = [*list_slot_volume_mounts(spec, "", 1)] or any(each.path for each in list_written(spec))
     return {docker.hosts.get(node, node) for _, node in old.record.slots if has_data}
 
 
