@@ -131,6 +131,7 @@ async def _migrate_stack(context: Context, flags: argparse.Namespace, source: Do
     plan = ReleasePlan(stack=stack, watch_s=watch_s, check_path=check_path)
     cutover = Cutover(context, source, plan, partial(_fetch_both_clusters, context, source))
     docker, cluster = await _fetch_both_clusters(context, source)
+    trusted: Collection[tuple[str, str]] = ()
     if flags.rollback:
         steps = import_stack.plan_rollback(docker, cluster, stack)
     else:
