@@ -36,7 +36,7 @@ from swarmbus.kit.model.objects import SpecVersion, Task
 from swarmbus.kit.model.states import MountType, TaskState
 from swarmbus.kit.model.status.volume_waits import VolumeWait
 from swarmbus.kit.model.storage.local_volumes import get_volume_engine
-from swarmbus.kit.model.storage.mounted_data import MountedData, locate_data
+from swarmbus.kit.model.storage.mounted_data import DataLocation, locate_data
 from swarmbus.kit.model.validation.template_limits import mount_source_template_limits
 
 SWARM_RESTART_S = 10.0
@@ -148,7 +148,7 @@ class ContainerMount:
     is_writable: bool = True
 
     @property
-    def data(self) -> MountedData:
+    def data(self) -> DataLocation:
         return locate_data(self.volume or self.path, directory=self.path)
 
 
@@ -194,7 +194,7 @@ def find_foreign_container(
 
 
 def find_migrated_container(
-    data: MountedData, stack: str, containers: Iterable[ForeignContainer], host: str
+    data: DataLocation, stack: str, containers: Iterable[ForeignContainer], host: str
 ) -> VolumeWait | None:
     """Return the wait for a container that may write to the data of a task of ``stack``, or None."""
     for each in containers:
@@ -206,7 +206,7 @@ def find_migrated_container(
 
 
 def _uses(
-    container: ForeignContainer, data: MountedData, *, counts_readers: bool = False, counts_parent: bool = False
+    container: ForeignContainer, data: DataLocation, *, counts_readers: bool = False, counts_parent: bool = False
 ) -> bool:
     mounts = (each for each in container.mounts if each.is_writable or counts_readers)
     return _may_run(container) and any(data.overlaps(each.data, counts_parent=counts_parent) for each in mounts)

@@ -31,7 +31,7 @@ from swarmbus.kit.model.objects import Node, Service, SpecVersion, Task, get_sta
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.stacks import MIGRATED_LABEL_PREFIX, STACK_LABEL
 from swarmbus.kit.model.states import Availability, MountType, NodeState
-from swarmbus.kit.model.storage.mounted_data import MountedData, locate_data
+from swarmbus.kit.model.storage.mounted_data import DataLocation, locate_data
 from swarmbus.kit.model.workloads.constraints import (
     STANDBY,
     is_on_standby,
@@ -322,7 +322,7 @@ def _describe_successor(old: OldService, cluster: Cluster, ignored: Collection[s
 
 
 def _describe_other_writer(
-    cluster: Cluster, spec: ServiceSpec, ignored: Collection[str], sources: Collection[MountedData] = ()
+    cluster: Cluster, spec: ServiceSpec, ignored: Collection[str], sources: Collection[DataLocation] = ()
 ) -> str:
     """Name a service whose running task writes to the data of ``spec``, or return an empty string.
 
@@ -358,21 +358,21 @@ def _warn_about_network(docker: DockerSwarmState, network: str, migrated: Collec
             yield f"{spec['Name']} and this stack can reach each other on it only while they are in the same cluster"
 
 
-def list_written(spec: ServiceSpec | SpecVersion, cluster: Cluster | None = None) -> set[MountedData]:
+def list_written(spec: ServiceSpec | SpecVersion, cluster: Cluster | None = None) -> set[DataLocation]:
     """Return the named volumes and host paths that a service can write data to."""
     mounts = (each for each in spec.task.container.mounts if each.type in {MountType.VOLUME, MountType.BIND})
     written = (each for each in mounts if each.source and not each.read_only and not each.source.endswith(".sock"))
     return {_locate(each.source, each.volume_driver_options, cluster) for each in written}
 
 
-def _list_volumes(old: OldService, cluster: Cluster) -> set[MountedData]:
+def _list_volumes(old: OldService, cluster: Cluster) -> set[DataLocation]:
     """Return the local volumes of all of a service's slots."""
     spec, slots = old.convert(), old.record.slots or [(1, "")]
     volumes = (each for slot, _ in slots for each in list_slot_volume_mounts(spec, "", slot))
     return {_locate(each.key.name, each.mount.volume_driver_options, cluster) for each in volumes}
 
 
-def _locate(source: str, options: Mapping[str, str] | None, cluster: Cluster | None) -> MountedData:
+def _locate(source: str, options: Mapping[str, str] | None, cluster: Cluster | None) -> DataLocation:
     return locate_data(source, options or (cluster.volume_options.get(source) if cluster else None))
 
 

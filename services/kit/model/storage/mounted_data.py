@@ -13,7 +13,7 @@ from typing import NamedTuple
 _VOLUME_DIRECTORY = re.compile(r"/volumes/([^/]+)/_data(?:/|$)")
 
 
-class MountedData(NamedTuple):
+class DataLocation(NamedTuple):
     volume: str
     """The name of the Docker volume that has the data, if any."""
     path: str
@@ -22,7 +22,7 @@ class MountedData(NamedTuple):
     def __str__(self) -> str:
         return f"volume {self.volume}" if self.volume else self.path
 
-    def overlaps(self, other: MountedData, *, counts_parent: bool) -> bool:
+    def overlaps(self, other: DataLocation, *, counts_parent: bool) -> bool:
         """Return whether a writer of ``other`` writes to this data.
 
         With ``counts_parent``, a directory above a host path counts too. One above Docker's own directory for a volume
@@ -34,7 +34,7 @@ class MountedData(NamedTuple):
         return _contains(self.path, other.path) or (counts_parent and _contains(other.path, self.path))
 
 
-def locate_data(source: str, options: Mapping[str, str] | None = None, directory: str = "") -> MountedData:
+def locate_data(source: str, options: Mapping[str, str] | None = None, directory: str = "") -> DataLocation:
     """Return the data of a host path or a volume name.
 
     ``options`` are a volume's driver options, which can bind it to a host path. ``directory`` is where the engine keeps
@@ -42,9 +42,9 @@ def locate_data(source: str, options: Mapping[str, str] | None = None, directory
     """
     if source.startswith("/"):
         found = _VOLUME_DIRECTORY.search(path := _normalize(source))
-        return MountedData(found[1] if found else "", path)
+        return DataLocation(found[1] if found else "", path)
     device = options.get("device", "") if options and "bind" in options.get("o", "") else ""
-    return MountedData(source, _normalize(device) or _normalize(directory))
+    return DataLocation(source, _normalize(device) or _normalize(directory))
 
 
 def _normalize(path: str) -> str:
