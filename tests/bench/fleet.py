@@ -14,18 +14,18 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from swarmbus.dispatcher.core.sessions.pacing import HEARTBEATS_PER_S
-from swarmbus.dispatcher.core.sessions.sessions import GRACE_AFTER_LEADER_CHANGE
+from swarmbus.client.blocking import BlockingClient
 from swarmbus.kit.errors import SwarmError
-from swarmbus.kit.model.states import NodeState
+from swarmbus.kit.messages.routes import REPORT_INTERVAL_S
+from swarmbus.kit.model.states import NodeState, Role
 from tests.bench.large_swarm import http_get, run_swarmctl
 from tests.bench.orchestration import cpu_s, memory_mb
-from tests.support.fleet import count_running, count_workers, create_services, running_fleet
+from tests.support.fleet import count_running, create_services, running_fleet
 from tests.support.ports import free_port
 from tests.support.swarm import Swarm, SwarmNode
 
 PHASE_TIMEOUT_S = 900
-IDLE_S = 30
+IDLE_S = 50
 
 
 @contextmanager
@@ -52,30 +52,40 @@ def poll(is_done) -> None:
                 return
         except SwarmError as error:
             print(f"  {error}", flush=True)
-        threading.Event().wait(3)
+        threading.Event().wait(5)
     raise TimeoutError("the phase did not finish")
 
 
-def measure_failover(swarm: Swarm, leader: SwarmNode, nodes: int, ids: tuple[str, ...]) -> None:
+def wait_for_routes(client: BlockingClient, service_id: str) -> None:
+    """Stop one task. It stops only once every gateway has the current table."""
+    running = count_running(client, (service_id,))
+    client.services.scale(service_id, running - 1)
+    poll(lambda: count_running(client, (service_id,)) < running)
+
+
+def measure_failover(swarm: Swarm, leader: SwarmNode, nodes: int, ids: tuple[str, ...]) -> SwarmNode:
+    """Kill the leader, and return the next one."""
     with leader.client() as client:
         tasks = {task.id for task in client.tasks.list()}
+    killed_at, down = time.time(), 0
     leader.kill()
-    leader, killed_at, down = swarm.leader(), time.monotonic(), 0
+    leader = swarm.leader()
     with leader.client() as client:
 
         def have_reconnected() -> bool:
             nonlocal down
-            states = count_workers(client)
-            down = max(down, states[NodeState.DOWN])
-            return states[NodeState.READY] >= nodes and time.monotonic() - killed_at > 10
+            workers = [node.status for node in client.nodes.list() if node.role is Role.WORKER]
+            down = max(down, sum(each.state is NodeState.DOWN for each in workers))
+            return sum(each.state is NodeState.READY and each.since > killed_at for each in workers) >= nodes
 
-        with measure("failover, until all workers are ready", leader):
+        with measure("failover, until all workers are ready and have routes", leader):
             poll(have_reconnected)
-        # Wait until the deadline for the nodes' first heartbeats has passed.
-        grace_s = GRACE_AFTER_LEADER_CHANGE * max(5, nodes / HEARTBEATS_PER_S)
-        poll(lambda: have_reconnected() and time.monotonic() - killed_at > grace_s)
+            print(f"  all workers are ready {time.time() - killed_at:.0f} s after the kill", flush=True)
+            wait_for_routes(client, ids[-1])
+        poll(have_reconnected)
         replaced = len({task.id for task in client.tasks.list()} - tasks)
         print(f"  workers marked as down: {down}; tasks replaced: {replaced}; running: {count_running(client, ids)}")
+    return leader
 
 
 def main() -> None:
@@ -89,6 +99,7 @@ def main() -> None:
         swarm = stack.enter_context(Swarm(Path(directory), {"SWARMBUS_ELECTION_TICK": "10"}))
         options, dashboard = ("--availability", "drain", "--log-level", "info"), f"127.0.0.1:{free_port()}"
         leader = swarm.start("m1", *options, "--listen-http", dashboard)
+        print("leader:", *(f"{each.process} {each.pid}" for each in leader.status().processes if each.pid), flush=True)
         for number in range(1, flags.managers):
             swarm.join(f"m{number + 1}", *options, role="manager")
         with measure(f"join of {flags.nodes} nodes", leader):
@@ -101,15 +112,9 @@ def main() -> None:
                 client, flags.services, flags.replicas, has_ports=not flags.no_ports, has_overlay=flags.overlay
             )
             poll(lambda: count_running(client, ids) == flags.services * flags.replicas)
-            # Tasks stop only once every gateway has the table, so this includes the delivery of the routes.
-            client.services.scale(ids[0], flags.replicas - 1)
-            poll(lambda: count_running(client, ids[:1]) < flags.replicas)
+            wait_for_routes(client, ids[0])
         with measure("idle", leader):
             threading.Event().wait(IDLE_S)
-        fleet.traffic.touch()
-        with measure("every gateway reports traffic", leader):
-            threading.Event().wait(IDLE_S)
-        fleet.traffic.unlink()
         for name, query in {
             "service ls": lambda: run_swarmctl(leader, ("service", "ls")),
             "why": lambda: run_swarmctl(leader, ("why",)),
@@ -119,7 +124,11 @@ def main() -> None:
             query()
             print(f"{name}: {time.monotonic() - started:.1f} s", flush=True)
         if flags.managers >= 3:
-            measure_failover(swarm, leader, flags.nodes, ids)
+            leader = measure_failover(swarm, leader, flags.nodes, ids)
+        fleet.traffic.touch()
+        threading.Event().wait(2 * REPORT_INTERVAL_S)  # The busiest gateways first receive every backend.
+        with measure("every gateway reports traffic", leader):
+            threading.Event().wait(IDLE_S)
 
 
 if __name__ == "__main__":

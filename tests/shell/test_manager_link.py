@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.kit.bus.accepted_connections import AcceptedConnections
 from swarmbus.kit.bus.api import Caller, Context
 from swarmbus.kit.bus.ports import parse_address
 from swarmbus.kit.bus.rpc import Table
@@ -316,5 +317,24 @@ def test_concurrent_callers_share_one_dial() -> None:
         await managers.start(0)
         connections = await asyncio.gather(*(managers.link.wait_for_connection() for _ in range(10)))
         assert len(set(map(id, connections))) == 1
+
+    run_scenario(scenario, count=1)
+
+
+def test_workers_of_a_busy_manager_reconnect_in_turns_within_its_ping_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(AcceptedConnections, "_choose_pause_s", lambda _: 40.0)
+
+    async def scenario(managers: Managers) -> None:
+        await managers.start(0)
+        delays = []
+        for _ in range(10):
+            connection = await managers.link.wait_for_connection()
+            await asyncio.sleep(200)
+            assert connection.lost is None
+            await managers.link.report(connection, Unavailable("the dispatcher restarted"))
+            lost_at = now()
+            await managers.call_until_success()
+            delays.append(now() - lost_at)
+        assert min(delays) < 20 < max(delays) <= 41
 
     run_scenario(scenario, count=1)

@@ -23,11 +23,12 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmbus.agent.core.session import REGISTER_TIMEOUT_S
-from swarmbus.agent.shell.session import HEARTBEAT_TIMEOUT_S
+from swarmbus.agent.shell.session import get_heartbeat_timeout_s
 from swarmbus.client.blocking import BlockingClient
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.reconnect import BackOff, send_on_change
 from swarmbus.kit.bus.session import ManagerLink
+from swarmbus.kit.bus.zmq_socket import new_context
 from swarmbus.kit.errors import DeadlineExceeded, SwarmError, Unavailable
 from swarmbus.kit.messages import overlay, routes, session
 from swarmbus.kit.messages.service_load import ResponseCounts, ServiceTraffic, ServiceUsage, pack_rows
@@ -47,6 +48,7 @@ from swarmbus.kit.model.specs import (
     TaskSpec,
 )
 from swarmbus.kit.model.states import NodeState, Role
+from swarmbus.kit.runtime import log
 from swarmbus.kit.runtime.tasks import TaskOwner
 from tests.support.fake_agents import JOIN_CONCURRENCY, FakeAgent
 from tests.support.ports import free_port
@@ -62,6 +64,7 @@ class _TableHeader(msgspec.Struct):
 
 class StubNode(FakeAgent):
     _session_id = SessionId("")
+    _is_busy = False
     has_overlay = False
 
     async def run(self) -> None:
@@ -112,11 +115,12 @@ class StubNode(FakeAgent):
                 ServiceUsage(service_id=each, tasks=count, cpu_cores=0.1, memory_bytes=1e8) for each, count in counts
             ]
             heartbeat = session.Heartbeat(session_id=first.session_id, usage=pack_rows(usage))
-            reply = await connection.call(session.HEARTBEAT, heartbeat, timeout_s=HEARTBEAT_TIMEOUT_S)
+            reply = await connection.call(session.HEARTBEAT, heartbeat, timeout_s=get_heartbeat_timeout_s(connection))
             await asyncio.sleep(reply.period_s)
 
     async def _run_gateway(self, connection: Connection, link: ManagerLink) -> None:
-        request = routes.WatchRoutes(mesh_port=4244, in_parts=True, has_policies=True, reports_traffic=True)
+        features = dict.fromkeys(("in_parts", "has_policies", "reports_traffic", "accepts_subsets"), True)
+        request = routes.WatchRoutes(mesh_port=4244, was_busy=self._is_busy, **features)
         acknowledge = lambda epoch: connection.call(routes.ACK, routes.AckRoutes(epoch=epoch))  # noqa: E731
         await _run_until_one_ends(
             _follow_table(connection, link, routes.WATCH.name, request, acknowledge), self._report_traffic(connection)
@@ -131,7 +135,7 @@ class StubNode(FakeAgent):
                 counts = {"arrivals": 10, "completions": 10, "responses": ResponseCounts(total=10, latencies={7: 10})}
                 services = {task.service_id for task in self.tasks.values()}
                 rows = pack_rows([ServiceTraffic(service_id=each, **counts) for each in services])
-                await connection.call(routes.REPORT, replace(report, other_services=rows))
+                self._is_busy = (await connection.call(routes.REPORT, replace(report, other_services=rows))).is_busy
             await asyncio.sleep(routes.REPORT_INTERVAL_S)
 
     async def _run_overlay(self, connection: Connection, link: ManagerLink) -> None:
@@ -185,7 +189,7 @@ def running_fleet(manager: SwarmNode, token: str, count: int, directory: Path, *
     """Run stub nodes in separate processes, and yield once all have registered."""
     fleet = Fleet(directory)
     with ExitStack() as stack:
-        log = stack.enter_context(fleet.log.open("a"))
+        errors = stack.enter_context(fleet.log.open("a"))
         for first in range(0, count, NODES_PER_PROCESS):
             last = min(count, first + NODES_PER_PROCESS)
             arguments = (manager.remote_api, token, first, last, directory, int(has_overlay))
@@ -195,7 +199,7 @@ def running_fleet(manager: SwarmNode, token: str, count: int, directory: Path, *
                 env=clean_environment(),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
-                stderr=log,
+                stderr=errors,
             )
             stack.enter_context(stubs)
             stack.callback(stubs.kill)
@@ -232,11 +236,13 @@ def count_workers(client: BlockingClient) -> Counter[NodeState]:
 async def _run_stubs(address: str, token: str, first: str, last: str, directory: str, has_overlay: str) -> None:
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
-    gate = asyncio.Semaphore(JOIN_CONCURRENCY)
+    log.set_up("stubs", "warning")
+    gate, context = asyncio.Semaphore(JOIN_CONCURRENCY), new_context()
 
     async def join(owner: TaskOwner, number: int) -> None:
         node = StubNode(number, Path(directory))
         node.has_overlay = has_overlay == "1"
+        node._bus._context = context  # Each context has two threads.
         async with gate:
             await node.join(address, token)
             owner.spawn(node.name, node.run())

@@ -76,6 +76,11 @@ It is short because the whole cluster may be stopping, but not zero because a ne
 """
 
 
+def get_heartbeat_timeout_s(connection: Connection) -> float:
+    """A leader with many nodes gets more time, because its load grows further if they all reconnect."""
+    return HEARTBEAT_TIMEOUT_S + connection.pause_s / 3
+
+
 class DispatcherSession:
     """The node's session, which is reopened whenever it is lost."""
 
@@ -432,7 +437,9 @@ class _SessionAttempt:
         """Confirm with the leader that the session is still valid, so that its assigned tasks may start."""
         assert self._connection is not None, "a registered session has a connection"
         request = messages.Heartbeat(session_id=session_id)
-        send_heartbeat = partial(self._connection.call, messages.HEARTBEAT, request, timeout_s=HEARTBEAT_TIMEOUT_S)
+        send_heartbeat = partial(
+            self._connection.call, messages.HEARTBEAT, request, timeout_s=get_heartbeat_timeout_s(self._connection)
+        )
         await self._session._tasks.start_confirmation.run(send_heartbeat)
 
     async def _send_heartbeat(self, session_id: SessionId) -> None:
@@ -447,7 +454,9 @@ class _SessionAttempt:
             metrics=session._metrics.get_latest_values(),
             wants_retained_images=session._retained_images.is_list_due(),
         )
-        reply = await self._connection.call(messages.HEARTBEAT, request, timeout_s=HEARTBEAT_TIMEOUT_S)
+        reply = await self._connection.call(
+            messages.HEARTBEAT, request, timeout_s=get_heartbeat_timeout_s(self._connection)
+        )
         session._usage.schedule_pass(reply.period_s)
         session._metrics.set_commands(reply.metrics)
         if request.wants_retained_images:

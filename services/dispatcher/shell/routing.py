@@ -1,20 +1,14 @@
 """Streams route tables to gateways and overlay tables to nodes. It runs only on the leader.
 
-``core/sessions/routes.py`` and ``overlay_table.py`` build the tables. A node receives its full table first, and then
-every change. A task is instructed to stop only after no gateway or node routes traffic to it (see
-``core/sessions/connection_draining.py``).
+``core/sessions/routes.py`` and ``overlay_table.py`` build the tables, and ``table_streams.py`` sends them. A task is
+instructed to stop only after no gateway or node routes traffic to it (see ``core/sessions/connection_draining.py``).
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing
-from functools import cache, cached_property
-from typing import Generic, TypeVar
-
-from msgspec import Struct, field
 
 from swarmbus.dispatcher.core.sessions.connection_draining import (
     ConnectionDraining,
@@ -22,9 +16,7 @@ from swarmbus.dispatcher.core.sessions.connection_draining import (
     get_minimum_drain_s,
 )
 from swarmbus.dispatcher.core.sessions.overlay_table import OverlayTableBuilder
-from swarmbus.dispatcher.core.sessions.pacing import TABLE_INTERVAL_MAX_S, TABLE_UPDATES_PER_S
-from swarmbus.dispatcher.core.sessions.routes import RouteTableBuilder, filter_table_for_node, split_large_routes
-from swarmbus.dispatcher.shell.stream_signals import StreamSignal, StreamSignalGroup
+from swarmbus.dispatcher.shell.table_streams import OverlayStreams, RouteStreams
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.method import Empty
@@ -35,7 +27,7 @@ from swarmbus.kit.messages.routes import (
     RouteTable,
     WatchRoutes,
 )
-from swarmbus.kit.model.ids import NetworkId, NodeId, TaskId
+from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.objects import Object, Service, Task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.node_status_messages import expected_by
@@ -43,12 +35,6 @@ from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.view import StoreView
-from swarmbus.kit.wire.chunking import split_stream_message
-
-BuilderT = TypeVar("BuilderT", RouteTableBuilder, OverlayTableBuilder)
-TableT = TypeVar("TableT", RouteTable, OverlayTable)
-CHANGES_MAX = 64
-"""A reader that falls this many changes behind gets the full table again."""
 
 
 class RoutingTablePublisher:
@@ -68,8 +54,8 @@ class RoutingTablePublisher:
         self._clock = clock
         self._wake = wake
         self._release = release
-        self._routes = _RouteStreams(RouteTableBuilder(state), interval_s)
-        self._overlays = _OverlayStreams(OverlayTableBuilder(state), interval_s)
+        self._routes = RouteStreams(state, interval_s)
+        self._overlays = OverlayStreams(OverlayTableBuilder(state), interval_s)
         self.outdated_gateways: set[NodeId] = set()
         """The nodes whose gateway, when it last connected, didn't support access controls and request rewriting."""
         self.gateways_without_reports: set[NodeId] = set()
@@ -135,7 +121,7 @@ class RoutingTablePublisher:
 
     def flush(self, now: float, loop_now: float) -> None:
         """Publish the changes, and release the tasks that no longer receive traffic."""
-        self._routes.flush(self._state, loop_now)
+        self._routes.flush(loop_now)
         self._overlays.flush(self._state, loop_now)
         if not self._routes.builder.is_stale:
             self._gateways.on_route_table_published(self._routes.builder.epoch)
@@ -157,6 +143,7 @@ class RoutingTablePublisher:
         waiter_id = TaskId(f"tasks of {node}")
         done = self._gateway_waiters.setdefault(waiter_id, asyncio.Event())
         self._gateways.defer_task_shutdown(waiter_id, self._clock.wall())
+        self._routes.builder.is_urgent = True
         self._wake()
         await done.wait()
 
@@ -203,25 +190,24 @@ class RoutingTablePublisher:
             self.gateways_without_reports.discard(node)
         else:
             self.gateways_without_reports.add(node)
+        if request.was_busy:
+            self.record_gateway_load(node, 1.0)
         self._routes.builder.record_gateway_discovery(node, is_served=request.serves_discovery)
         if request.mesh_port or self._routes.builder.is_stale:
             self._routes.builder.record_gateway_mesh_port(self._state, node, request.mesh_port)
             self._wake()
         try:
-            async with aclosing(self._routes.watch()) as tables:
-                async for shared in tables:
-                    table = filter_table_for_node(
-                        shared.table, node, has_policies=request.has_policies, reports_traffic=request.reports_traffic
-                    )
-                    if not request.in_parts:
-                        yield table
-                        continue
-                    is_shared = table is shared.table
-                    for part in shared.parts if is_shared else split_stream_message(split_large_routes(table)):
-                        yield part
+            async with aclosing(self._routes.watch(node, request)) as parts:
+                async for part in parts:
+                    yield part
         finally:
             self._gateways.on_gateway_disconnected(node, self._clock.wall())
             self._wake()
+
+    def record_gateway_load(self, node: NodeId, load: float) -> bool:
+        """Record a gateway's load, and return whether it is one of the busiest, which receive every backend."""
+        self._routes.record_load(node, load, self._clock.monotonic())
+        return node in self._routes.busy_gateways
 
     async def acknowledge_routes(self, context: Context, ack: AckRoutes) -> Empty:
         """Record that a gateway has applied a table."""
@@ -253,149 +239,3 @@ class RoutingTablePublisher:
         self._overlays.record_ack(NodeId(context.caller.node_id), ack.epoch)
         self._wake()
         return Empty()
-
-
-class _SharedTable(Generic[TableT]):
-    """A table or a change, whose entries are encoded only once for all of its readers."""
-
-    def __init__(self, table: TableT, split_rows: Callable[[TableT], TableT] = lambda table: table) -> None:
-        self.table: TableT = table
-        self._split_rows: Callable[[TableT], TableT] = split_rows
-
-    @cached_property
-    def parts(self) -> tuple[TableT, ...]:
-        return tuple(split_stream_message(self._split_rows(self.table)))
-
-
-class _TableStreams(Generic[BuilderT]):
-    """The streams that send one table, either routes or overlays, to its readers."""
-
-    def __init__(self, builder: BuilderT, interval_s: float) -> None:
-        self.builder: BuilderT = builder
-        self.wake_ups = StreamSignalGroup()
-        self._interval_s = interval_s
-        self._flushed_at = float("-inf")
-
-    def seconds_until_flush(self, loop_now: float) -> float | None:
-        """Return the seconds until the next flush, or None if nothing has changed."""
-        interval_s = max(self._interval_s, min(len(self.wake_ups) / TABLE_UPDATES_PER_S, TABLE_INTERVAL_MAX_S))
-        return max(0.0, self._flushed_at + interval_s - loop_now) if self.builder.is_stale else None
-
-    def _start_flush(self, loop_now: float) -> bool:
-        """Start a flush and return True, if there are changes and the minimum interval has passed."""
-        if self.seconds_until_flush(loop_now) != 0:
-            return False
-        self._flushed_at = loop_now
-        return True
-
-
-class _RouteStreams(_TableStreams[RouteTableBuilder]):
-    """The route table streams of all gateways."""
-
-    def __init__(self, builder: RouteTableBuilder, interval_s: float) -> None:
-        super().__init__(builder, interval_s)
-        self._queues: dict[StreamSignal, deque[_SharedTable[RouteTable]]] = {}
-        self._get_full_table = cache(lambda: _SharedTable(builder.build_full_table(), split_large_routes))
-
-    async def watch(self) -> AsyncGenerator[_SharedTable[RouteTable], None]:
-        """Yield the route table and its changes for as long as this manager is the leader."""
-        wake_up = self.wake_ups.add()
-        queue = self._queues[wake_up] = deque([self._get_full_table()])
-        try:
-            while True:
-                while queue:
-                    yield queue.popleft()
-                await wake_up.wait()
-        finally:
-            self.wake_ups.remove(wake_up)
-            del self._queues[wake_up]
-
-    def flush(self, view: StoreView, loop_now: float) -> None:
-        if not self._start_flush(loop_now):
-            return
-        self._get_full_table.cache_clear()
-        if (table := self.builder.refresh(view)) is None:
-            return
-        shared = _SharedTable(table, split_large_routes)
-        for queue in self._queues.values():
-            queue.append(shared)
-            if len(queue) > CHANGES_MAX:
-                queue.clear()
-                queue.append(self._get_full_table())
-        self.wake_ups.notify()
-
-
-class _OverlaySubscriber(Struct):
-    node: NodeId
-    networks: frozenset[NetworkId]
-    queue: deque[_SharedTable[OverlayTable]] = field(default_factory=deque)
-    sent_epoch: int = 0
-    """The table version that was last sent to the node."""
-    acked_epoch: int = -1
-    """The table version that the node last acknowledged."""
-
-    def send(self, shared: _SharedTable[OverlayTable]) -> None:
-        if shared.table.full:
-            self.queue.clear()
-        self.queue.append(shared)
-        self.sent_epoch = shared.table.epoch
-
-
-class _OverlayStreams(_TableStreams[OverlayTableBuilder]):
-    """The overlay table streams of all nodes."""
-
-    def __init__(self, builder: OverlayTableBuilder, interval_s: float) -> None:
-        super().__init__(builder, interval_s)
-        self._watchers: dict[NodeId, dict[StreamSignal, _OverlaySubscriber]] = {}
-
-    async def watch(
-        self, view: StoreView, node: NodeId, request: WatchOverlays
-    ) -> AsyncGenerator[_SharedTable[OverlayTable], None]:
-        """Yield a node's overlay table and its changes for as long as this manager is the leader."""
-        self.builder.set_tunnel_endpoint(view, node, request)
-        wake_up, watcher = self.wake_ups.add(), _OverlaySubscriber(node, self.builder.get_node_networks(node))
-        self._watchers.setdefault(node, {})[wake_up] = watcher
-        watcher.send(_SharedTable(self.builder.build_full_table(watcher.networks)))
-        try:
-            while True:
-                while watcher.queue:
-                    yield watcher.queue.popleft()
-                await wake_up.wait()
-        finally:
-            self.wake_ups.remove(wake_up)
-            del self._watchers[node][wake_up]
-            if not self._watchers[node]:
-                del self._watchers[node]
-
-    def flush(self, view: StoreView, loop_now: float) -> None:
-        """Send each node the changes that affect it. Nodes on the same networks share one message."""
-        if not self._start_flush(loop_now) or not self.builder.refresh(view):
-            return
-
-        @cache
-        def build(networks: frozenset[NetworkId], *, is_full: bool) -> _SharedTable[OverlayTable] | None:
-            table = (self.builder.build_full_table if is_full else self.builder.build_incremental_update)(networks)
-            return None if table is None else _SharedTable(table)
-
-        for node, watchers in self._watchers.items():
-            networks = self.builder.get_node_networks(node)
-            for wake_up, watcher in watchers.items():
-                is_full = networks != watcher.networks or len(watcher.queue) >= CHANGES_MAX
-                watcher.networks = networks
-                if (shared := build(networks, is_full=is_full)) is not None:
-                    watcher.send(shared)
-                    wake_up.notify()
-
-    def record_ack(self, node: NodeId, epoch: int) -> None:
-        """Record that a node has applied this version of the overlay table to its kernel."""
-        for watcher in self._watchers.get(node, {}).values():
-            watcher.acked_epoch = max(watcher.acked_epoch, epoch)
-
-    def acknowledged_epochs(self) -> Iterator[tuple[NodeId, int]]:
-        """Yield each node with the version of the overlay table that it is up to date with.
-
-        A node that has acknowledged everything sent to it counts as having the newest version, because later changes
-        didn't affect it.
-        """
-        for watcher in (each for watchers in self._watchers.values() for each in watchers.values()):
-            yield watcher.node, self.builder.epoch if watcher.acked_epoch >= watcher.sent_epoch else watcher.acked_epoch

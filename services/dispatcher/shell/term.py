@@ -122,6 +122,7 @@ class LeaderTerm:
         )
         self.planning.loop(AutoscaleLoop).gaps.outdated_gateways = self.routing.gateways_without_reports
         self.planning.loop(CanaryLoop).gateways_without_reports = self.routing.gateways_without_reports
+        self.intake.record_gateway_load = self.routing.record_gateway_load
         self.logs = LogStreams(state, runtime.ids, self.agents)
         self.exec_streams = ExecStreams(state, runtime.ids, store, reads, self.agents, self._count_command)
         self.images = ImageLookupBroker(state, runtime.ids, self.agents)

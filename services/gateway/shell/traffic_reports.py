@@ -111,6 +111,7 @@ class TrafficCollector:
 class TrafficReporter:
     def __init__(self, table: RouteTableReplica) -> None:
         self._table = table
+        self.is_busy = False
         self._watched: frozenset[str] = frozenset()
         self._is_watching = asyncio.Event()
 
@@ -147,7 +148,9 @@ class TrafficReporter:
             busy = sorted({TaskId(task) for reply in replies for task in reply.busy_tasks})
             report = replace(report, busy_tasks=tuple(busy[:ROWS_MAX]))
             try:
-                planner.set_interval((await connection.call(REPORT, report)).interval_s)
+                reply = await connection.call(REPORT, report)
+                planner.set_interval(reply.interval_s)
+                self.is_busy = reply.is_busy
             except Unimplemented:
                 raise
             except SwarmError as error:

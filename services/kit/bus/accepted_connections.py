@@ -11,7 +11,10 @@ from collections.abc import Iterator
 from swarmbus.kit.bus.call_types import Caller, Limits
 from swarmbus.kit.bus.server_connection import ServerConnection, is_anonymous
 from swarmbus.kit.errors import ResourceExhausted, SwarmError
-from swarmbus.kit.messages.method import USER
+from swarmbus.kit.messages.method import USER, WORKER
+
+PINGS_PER_S = 200
+"""Workers ping less often if a listener has so many connections that they would exceed this rate."""
 
 
 class AcceptedConnections:
@@ -42,6 +45,11 @@ class AcceptedConnections:
         self._live[connection] = None
         self._anonymous += is_anonymous(connection.peer)
         connection.on_lost = lambda error: self._on_connection_lost(connection)
+        if connection.peer.role == WORKER:
+            connection.choose_pause_s = self._choose_pause_s
+
+    def _choose_pause_s(self) -> float:
+        return max(0.0, len(self._live) / PINGS_PER_S - self._limits.heartbeat_interval_s)
 
     def cut(self, public_key: bytes, error: SwarmError) -> None:
         for connection in [connection for connection in self._live if connection.peer.public_key == public_key]:

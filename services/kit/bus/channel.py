@@ -24,6 +24,8 @@ from swarmbus.kit.wire.codec import decode, decode_frame, encode, encode_frame
 _log = Log("bus")
 
 SILENT_INTERVALS_MAX = 3
+PAUSE_MAX_S = 45.0
+"""The longest pause between heartbeats that a listener can request."""
 FLUSH_RETRY_S = 0.01
 """The interval between attempts to send queued data.
 
@@ -49,6 +51,10 @@ class Channel:
         self.peer = peer
         self.limits = limits
         self.on_lost: Callable[[SwarmError], None] = _ignore_error
+        self.choose_pause_s: Callable[[], float] = float
+        """On the listener's end, returns the time to add to the interval before the peer's next ping."""
+        self.pause_s = 0.0
+        """The time that was added to the interval after the last ping."""
         self._link = link
         self._loop = asyncio.get_running_loop()
         self._gone: SwarmError | None = None
@@ -205,6 +211,13 @@ class Channel:
         if self._pings:
             self._send(frames.Ping())
 
+    def _pause_heartbeats(self, pause_s: float) -> None:
+        """Delay the next heartbeat. If that one gets no response, the following ones have the usual interval."""
+        self.pause_s = min(pause_s, PAUSE_MAX_S)
+        if pause_s and self._gone is None:
+            self._beat_timer.cancel()
+            self._beat_timer = self._loop.call_later(self._heartbeat_s + self.pause_s, self._on_heartbeat_timer)
+
     def _on_batch(self, batch: frames.Batch) -> None:
         self.accept_batches()
         self._sends_batches = True
@@ -214,12 +227,15 @@ class Channel:
 
     def _dispatch(self, frame: frames.Frame | frames.Unknown) -> None:
         if isinstance(frame, frames.Ping):
-            self._send(frames.Pong())
+            self._pause_heartbeats(self.choose_pause_s())
+            self._send(frames.Pong(int(self.pause_s * 1000)))
+        elif isinstance(frame, frames.Pong):
+            self._pause_heartbeats(frame.pause_ms / 1000 if self._pings else 0.0)
         elif isinstance(frame, frames.Goaway):
             self._on_goaway(frame)
         elif isinstance(frame, frames.Unknown):
             self._on_unknown_frame(frame)
-        elif not isinstance(frame, frames.Pong):
+        else:
             self._on_frame(frame)
 
     def _on_goaway(self, frame: frames.Goaway) -> None:

@@ -8,6 +8,7 @@ the results of calls show whether a manager is usable, so the caller must report
 Invariants:
 - There is at most one connection at a time.
 - There is a delay between two consecutive attempts, unless the second one follows a redirect from the first.
+- The nodes of a large cluster reconnect at random times, so that their handshakes don't overload a new leader.
 """
 
 from __future__ import annotations
@@ -88,6 +89,8 @@ BACK_OFF_MAX_S = 8.0
 FAILURES_AFTER_RESPONSE = 3
 """When a manager responds, the count of consecutive failures is capped at this value, to shorten the backoff."""
 DIAL_TIMEOUT_S = 5.0
+QUICK_FAILURE_S = 4.0
+"""An attempt that fails within this time was refused or redirected, which doesn't indicate an overloaded manager."""
 
 _log = Log("managers")
 
@@ -108,6 +111,11 @@ class ManagerLink:
         """The managers that haven't responded since the last success. Cleared when no other manager is left to try."""
         self._failures = 0
         self._failed_at = 0.0
+        self._dialed_at = 0.0
+        self._pause_s = 0.0
+        """The longest ping pause since the last success. It grows with the number of nodes that may be reconnecting."""
+        self._turn_at = 0.0
+        """The earliest time for the next attempt, which is random within ``_pause_s``."""
         self._skipped_backoff = False
         """Whether the last attempt followed a redirect without a delay."""
         self._changed = asyncio.Event()
@@ -140,7 +148,7 @@ class ManagerLink:
 
     def record_success(self) -> None:
         """Record a successful call, which raises the manager's weight and resets the backoff."""
-        self._failures = 0
+        self._failures, self._pause_s = 0, 0.0
         self._skipped_backoff = False
         self._unresponsive.clear()
         self.problem = None
@@ -194,6 +202,7 @@ class ManagerLink:
 
     async def _try_connect(self) -> None:
         await self._wait_for_backoff()
+        self._dialed_at = asyncio.get_running_loop().time()
         leader, self._leader = self._leader, None
         peer = leader or self._select_manager()
         if peer is None:
@@ -243,6 +252,9 @@ class ManagerLink:
     def _count_failure(self) -> None:
         self._failures += 1
         self._failed_at = asyncio.get_running_loop().time()
+        self._pause_s = max(self._pause_s, 0.0 if self._connection is None else self._connection.pause_s)
+        if self._pause_s and self._failed_at - self._dialed_at > QUICK_FAILURE_S:
+            self._turn_at = self._failed_at + self._rng.uniform(0, self._pause_s)
 
     async def _wait_for_backoff(self) -> None:
         """Wait for the backoff delay since the last failure, or until the set of managers changes.
@@ -250,6 +262,8 @@ class ManagerLink:
         A redirect to the leader is followed immediately, unless the previous attempt also skipped its delay. Time that
         has already passed counts toward the delay.
         """
+        if (wait_s := self._turn_at - asyncio.get_running_loop().time()) > 0:
+            await asyncio.sleep(wait_s)
         self._skipped_backoff = self._leader is not None and not self._skipped_backoff
         if self._failures == 0 or self._skipped_backoff:
             return

@@ -151,6 +151,10 @@ class WatchRoutes(Value, frozen=True, kw_only=True):
     """Whether the gateway reports load, wakes services, and splits traffic. If not, it can't select canary tasks."""
     serves_discovery: bool = False
     """Whether the gateway lists the addresses of tasks for external clients, over HTTP or DNS."""
+    accepts_subsets: bool = False
+    """Whether a route can have only some of its backends, and ``more_backends`` can repeat one of them."""
+    was_busy: bool = False
+    """The previous leader's last ``TrafficReportReply.is_busy``."""
 
 
 class RouteTable(Part, frozen=True, kw_only=True):
@@ -232,6 +236,8 @@ class TrafficReportReply(Value, frozen=True, kw_only=True):
 
     interval_s: float = REPORT_INTERVAL_S
     """The minimum time until the gateway's next report."""
+    is_busy: bool = False
+    """Whether the gateway is one of the busiest, which receive every backend even in a large cluster."""
 
 
 class WakeServices(Value, frozen=True, kw_only=True):

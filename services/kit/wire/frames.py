@@ -77,6 +77,9 @@ class Ping(Struct, frozen=True, array_like=True, gc=False, tag=4):
 class Pong(Struct, frozen=True, array_like=True, gc=False, tag=5):
     """The response to a Ping."""
 
+    pause_ms: Small = 0
+    """The time that a listener with many peers adds to the interval before the next ping."""
+
 
 class CastFrame(Struct, frozen=True, array_like=True, gc=False, tag=6):
     """A one-way message."""

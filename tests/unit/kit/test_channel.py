@@ -7,9 +7,13 @@ import asyncio
 import msgpack
 import pytest
 
+from swarmbus.kit.bus.accepted_connections import PINGS_PER_S, AcceptedConnections
 from swarmbus.kit.bus.api import Caller, Limits
 from swarmbus.kit.bus.channel import Channel
+from swarmbus.kit.bus.rpc import Table
+from swarmbus.kit.bus.server_connection import ServerConnection
 from swarmbus.kit.errors import InvalidArgument, ResourceExhausted, Unavailable
+from swarmbus.kit.messages.method import MANAGER, WORKER
 from swarmbus.kit.wire import frames
 from swarmbus.kit.wire.codec import decode, decode_frame, encode_frame
 from tests.support.running import run_async
@@ -130,3 +134,28 @@ def test_invalid_batch_closes_connection(data: bytes) -> None:
         assert PONG not in unpack_batches(pipe.sent)
 
     asyncio.run(check())
+
+
+def test_listener_with_many_workers_lengthens_only_the_wait_before_the_next_ping() -> None:
+    async def check() -> None:
+        accepted, limits, ends = AcceptedConnections(Limits()), Limits(), {}
+        for role in (*[WORKER] * (20 * PINGS_PER_S - 1), MANAGER):
+            pipe = Pipe()
+            pipe.has_capacity = True
+            end = ServerConnection(pipe, Table(), peer=Caller(role=role), limits=limits, inside=False, on_broken=print)
+            accepted.add(end)
+            ends[role] = end, pipe
+        for end, _ in ends.values():
+            end.feed(PING)
+        assert [decode_frame(pipe.sent[0]).pause_ms for _, pipe in ends.values()] == [15_000, 0]
+
+        client = Channel(Pipe(), peer=Caller(), limits=limits, heartbeat_s=5.0, pings=True)
+        client.feed(ends[WORKER][1].sent[0])
+        now = asyncio.get_running_loop().time()
+        assert [round(each._beat_timer.when() - now) for each in (client, ends[WORKER][0])] == pytest.approx(
+            [20, 20], abs=2
+        )
+        client._on_heartbeat_timer()
+        assert client._beat_timer.when() < now + 10
+
+    run_async(check())

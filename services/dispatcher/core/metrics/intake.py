@@ -9,7 +9,7 @@ node that has a task of that service.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
@@ -88,6 +88,8 @@ class ReportIntake:
         self._canaries = planning.loop(CanaryLoop)
         self._busy_tasks = planning.loop(Replicated).busy_tasks
         self.pacer = ReportPacer()
+        self.record_gateway_load: Callable[[NodeId, float], bool] = lambda _node, _load: False
+        """Takes a gateway's requests per second plus its requests in flight, and returns whether it is busy."""
         history = history or MetricsHistory()
         self._canaries.get_baseline_error_ratio = partial(compute_baseline_error_ratio, history)
         self.recorder = HistoryRecorder(state, history, self._get_node_services)
@@ -127,17 +129,16 @@ class ReportIntake:
         self._busy_tasks[node] = report.busy_tasks[:ROWS_MAX]
         if report.lost_s >= DURATION_MIN_S:
             self.recorder.record_loss(min(report.lost_s, DURATION_MAX_S), now)
-        if _is_plausible(report.other_duration_s):
-            self._record_responses(report.other_duration_s, others, now)
+        load = 0.0
+        for duration_s, rows in ((report.other_duration_s, others), (report.duration_s, watched)):
+            if _is_plausible(duration_s):
+                self.recorder.record_traffic(duration_s, rows, now)
+                self.traffic.record_responses(self._state, rows, now)
+                load += sum(row.arrivals + row.request_seconds for row in rows) / duration_s
         if _is_plausible(report.duration_s):
-            self._record_responses(report.duration_s, watched, now)
             self.pacer.record_report(node, len(watched), now)
             self._deliver_traffic(node, report.duration_s, watched, now)
-        return TrafficReportReply(interval_s=self.pacer.interval_s)
-
-    def _record_responses(self, duration_s: float, rows: Sequence[ServiceTraffic], now: float) -> None:
-        self.recorder.record_traffic(duration_s, rows, now)
-        self.traffic.record_responses(self._state, rows, now)
+        return TrafficReportReply(interval_s=self.pacer.interval_s, is_busy=self.record_gateway_load(node, load))
 
     def record_wake(self, node: NodeId, request: WakeServices, now: float) -> None:
         services = self._state.services

@@ -1,6 +1,6 @@
 """Slows the exchanges between the leader and its nodes as a cluster grows, so that their cost per second is limited.
 
-Small clusters aren't affected: heartbeats slow down above 1,000 nodes, and table updates above 20 nodes.
+Small clusters aren't affected: heartbeats slow down above 500 nodes, and table updates above 20 nodes.
 """
 
 from __future__ import annotations
@@ -10,17 +10,40 @@ from typing import Final
 from swarmbus.kit.model.cluster_specs import DispatcherConfig
 from swarmbus.kit.state.view import StoreView
 
-HEARTBEATS_PER_S: Final = 200
+HEARTBEATS_PER_S: Final = 100
 TABLE_UPDATES_PER_S: Final = 400
 """The rate at which nodes are sent changes of a route or overlay table. Changes in between are combined."""
-TABLE_INTERVAL_MAX_S: Final = 1.5
+URGENT_INTERVAL_MAX_S: Final = 1.5
 """ACME validation, a node's shutdown, and a task's start wait only a few seconds for the next table."""
+TABLE_BYTES_PER_S: Final = 40 << 20
+"""The rate at which a large cluster is sent route tables. Heartbeats share their connection to the leader's gateway."""
+MESSAGE_BYTES_MIN: Final = 20 << 10
+"""A shorter message costs the leader as much as one of this size."""
 ACKS_PER_S: Final = 100
 """The rate at which a busy leader is assumed to deliver a table and receive its acknowledgments."""
-RECONNECTS_PER_S: Final = 50
+RECONNECTS_PER_S: Final = 40
 """The rate at which nodes are assumed to reconnect to a new leader."""
 
 
 def get_heartbeat_period_s(view: StoreView) -> float:
     configured = DispatcherConfig() if view.cluster is None else view.cluster.spec.dispatcher
     return max(configured.heartbeat_period_s, len(view.nodes) / HEARTBEATS_PER_S)
+
+
+def get_table_interval_s(readers: int, *, is_urgent: bool) -> float:
+    """Return the minimum time between two changes of a table."""
+    interval_s = readers / TABLE_UPDATES_PER_S
+    return min(interval_s, URGENT_INTERVAL_MAX_S) if is_urgent else interval_s
+
+
+class SendPacer:
+    """Gives messages their turns, in the order of their arrival."""
+
+    def __init__(self) -> None:
+        self._free_at = float("-inf")
+
+    def reserve(self, size: int, now: float) -> float:
+        """Return the seconds until a message of this many bytes may be sent."""
+        start = max(now, self._free_at)
+        self._free_at = start + max(size, MESSAGE_BYTES_MIN) / TABLE_BYTES_PER_S
+        return start - now

@@ -20,6 +20,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.sessions.addresses import is_routable_address
+from swarmbus.dispatcher.core.sessions.backend_subsets import GROUPS
 from swarmbus.dispatcher.core.sessions.canary_traffic import CanaryTasks, find_canary_tasks
 from swarmbus.dispatcher.core.sessions.forwarded_ports import get_forwarded_port, overlay_namespace_address
 from swarmbus.dispatcher.core.sessions.route_policies import (
@@ -179,7 +180,14 @@ class RouteTableBuilder:
         self._revoked: tuple[objects.RevokedCertificate, ...] = ()
         self._stale: dict[ServiceId, None] = dict.fromkeys(view.services)
         self._is_cluster_stale = True
+        self.is_urgent = False
+        """Whether an ACME server, a node that is stopping, or the client of a sleeping service waits for a change."""
         self._mesh_ports: dict[NodeId, int] = {}
+        self._assumed_mesh_port = 0
+        """The port of a large cluster's gateways that haven't connected yet. It is that of the first one that has.
+
+        After a leader change, gateways reconnect over many seconds. Until then, their tasks would be unreachable.
+        """
         self._discovery_nodes: set[NodeId] = set()
         self._ingress_config = _cluster_ingress_config(view)
         self.epoch = 0
@@ -194,6 +202,8 @@ class RouteTableBuilder:
         if isinstance(obj, objects.Task):
             if obj.service_id in self._of_service and _backend_changed(old, event.new):
                 self._stale[obj.service_id] = None
+                routes = filter(None, map(self._routes.get, self._of_service[obj.service_id]))
+                self.is_urgent |= any(route.hold_s and not route.backends for route in routes)
         elif isinstance(obj, objects.Service):
             if _service_fields_for_routes(old) != _service_fields_for_routes(event.new):
                 self._stale[obj.id] = None
@@ -204,14 +214,14 @@ class RouteTableBuilder:
             self._mark_dependent_services_stale(obj)
             self._stale |= dict.fromkeys(self._omitted)  # They may fit with a smaller version.
         elif isinstance(obj, objects.Cluster):
-            self._is_cluster_stale = True
+            self._is_cluster_stale = self.is_urgent = True
             if self._ingress_config != _cluster_ingress_config(view):
                 self._ingress_config = _cluster_ingress_config(view)
                 self._stale |= dict.fromkeys(view.services)
 
     def refresh(self, view: StoreView) -> RouteTable | None:
         """Return the changes since the last call as the next version of the table, or None if there are none."""
-        stale, self._stale = self._stale, {}
+        stale, self._stale, self.is_urgent = self._stale, {}, False
         changed: dict[str, Route] = {}
         removed: dict[str, None] = {}
         for service_id, found in self._build_routes_that_fit(view, stale).items():
@@ -306,9 +316,14 @@ class RouteTableBuilder:
 
         The port is retained while the gateway restarts.
         """
-        if 0 < port <= PORT_MAX and self._mesh_ports.get(node) != port:
-            self._mesh_ports[node] = port
+        if not 0 < port <= PORT_MAX:
+            return
+        if not self._assumed_mesh_port and len(view.nodes) > GROUPS:
+            self._assumed_mesh_port = port
+            self._stale |= dict.fromkeys(self._of_service)
+        if self._mesh_ports.get(node, self._assumed_mesh_port) != port:
             self._mark_node_services_stale(view, node)
+        self._mesh_ports[node] = port
 
     def record_gateway_discovery(self, node: NodeId, *, is_served: bool) -> None:
         """Record whether a node's gateway serves service discovery to external clients."""
@@ -457,7 +472,7 @@ class RouteTableBuilder:
         """Return the address at which a node's gateway accepts connections for its tasks, or an empty string if
         unknown.
         """
-        addr, port = node.status.addr, self._mesh_ports.get(node.id, 0)
+        addr, port = node.status.addr, self._mesh_ports.get(node.id, self._assumed_mesh_port)
         if not (addr and port):
             return ""
         return f"[{addr}]:{port}" if ":" in addr else f"{addr}:{port}"

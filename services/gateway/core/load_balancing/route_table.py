@@ -6,7 +6,7 @@ Each update has a sequence number, called its epoch. The gateway applies the upd
 Invariants:
 
 - The copy equals the dispatcher's table at the same epoch, except that it omits tasks with an invalid address or port.
-  Nodes report these values, so they can be invalid.
+  Nodes report these values, so they can be invalid. In a large cluster, a route can have a subset of its backends.
 - An incremental update that doesn't have the next epoch is ignored, and the caller receives a ``MissedRouteUpdate``.
 """
 
@@ -77,10 +77,10 @@ def _with_all_tasks(update: RouteTable) -> tuple[Route, ...]:
     """Return an update's routes, merging backends that were split across several entries."""
     if not update.more_backends:
         return update.routes
-    tasks = {route.key: list(route.backends) for route in update.routes}
+    tasks = {route.key: {each.task_id: each for each in route.backends} for route in update.routes}
     for more in update.more_backends:
-        tasks[more.key] += more.backends
-    return tuple(msgspec.structs.replace(route, backends=tuple(tasks[route.key])) for route in update.routes)
+        tasks[more.key] |= {each.task_id: each for each in more.backends}
+    return tuple(msgspec.structs.replace(route, backends=tuple(tasks[route.key].values())) for route in update.routes)
 
 
 def _without_invalid_backends(route: Route) -> Route:

@@ -1,0 +1,261 @@
+"""Sends the route and overlay tables to their readers: each gets its full table first, and then every change."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncGenerator, Iterator
+from functools import cache, cached_property
+from typing import Generic, TypeVar
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from swarmbus.dispatcher.core.sessions.backend_subsets import GROUPS, BackendSubsets, BusyGateways, GatewayGroups
+from swarmbus.dispatcher.core.sessions.overlay_table import OverlayTableBuilder
+from swarmbus.dispatcher.core.sessions.pacing import SendPacer, get_table_interval_s
+from swarmbus.dispatcher.core.sessions.routes import (
+    BACKENDS_MAX,
+    RouteTableBuilder,
+    filter_table_for_node,
+    split_large_routes,
+)
+from swarmbus.dispatcher.shell.stream_signals import StreamSignal, StreamSignalGroup
+from swarmbus.kit.messages.overlay import OverlayTable, WatchOverlays
+from swarmbus.kit.messages.routes import RouteTable, WatchRoutes
+from swarmbus.kit.model.ids import NetworkId, NodeId
+from swarmbus.kit.state.view import StoreView
+from swarmbus.kit.wire.chunking import split_stream_message
+from swarmbus.kit.wire.codec import encode
+
+BuilderT = TypeVar("BuilderT", RouteTableBuilder, OverlayTableBuilder)
+CHANGES_MAX = 64
+"""A reader that falls this many changes behind gets the full table again."""
+
+
+class _SharedRoutes:
+    """A route table or a change. Each variant of it is encoded only once for all gateways that receive it."""
+
+    def __init__(self, table: RouteTable, node_count: int) -> None:
+        self.table = table
+        self.node_count = node_count
+        self._serving_nodes = tuple(map(frozenset, {route.nodes for route in table.routes if route.nodes is not None}))
+        self._variants: dict[object, tuple[tuple[RouteTable, ...], int]] = {}
+
+    @cached_property
+    def _subsets(self) -> BackendSubsets:
+        return BackendSubsets(self.table, max(self.node_count, GROUPS))
+
+    def get_parts(self, node: NodeId, request: WatchRoutes, group: int | None) -> tuple[tuple[RouteTable, ...], int]:
+        """Return a gateway's messages and their size, which is 0 if they aren't paced.
+
+        Without a group, the messages have every backend.
+        """
+        served = tuple(node in each for each in self._serving_nodes)
+        key = group, served, request.in_parts, request.has_policies, request.reports_traffic or node
+        if key not in self._variants:
+            table = filter_table_for_node(
+                self.table if group is None else self._subsets.build_group_table(group),
+                node,
+                has_policies=request.has_policies,
+                reports_traffic=request.reports_traffic,
+            )
+            parts = tuple(split_stream_message(split_large_routes(table))) if request.in_parts else (table,)
+            self._variants[key] = parts, sum(len(encode(each)) for each in parts) if self.node_count > GROUPS else 0
+        parts, size = self._variants[key]
+        if group is None or not (own := self._subsets.get_own_backends(node)):
+            return parts, size
+        *first, last = parts
+        for at in range(BACKENDS_MAX, len(own), BACKENDS_MAX):
+            more = own[at : at + BACKENDS_MAX]
+            first.append(RouteTable(epoch=last.epoch, full=last.full, more_follows=True, more_backends=more))
+        return (*first, replace(last, more_backends=last.more_backends + own[:BACKENDS_MAX])), size
+
+
+class _SharedOverlays:
+    """An overlay table or a change, whose entries are encoded only once for all of its readers."""
+
+    def __init__(self, table: OverlayTable) -> None:
+        self.table = table
+
+    @cached_property
+    def parts(self) -> tuple[OverlayTable, ...]:
+        return tuple(split_stream_message(self.table))
+
+
+class _TableStreams(Generic[BuilderT]):
+    """The streams that send one table, either routes or overlays, to its readers."""
+
+    def __init__(self, builder: BuilderT, interval_s: float) -> None:
+        self.builder: BuilderT = builder
+        self.wake_ups = StreamSignalGroup()
+        self._interval_s = interval_s
+        self._flushed_at = float("-inf")
+
+    @property
+    def is_urgent(self) -> bool:
+        return True
+
+    def seconds_until_flush(self, loop_now: float) -> float | None:
+        """Return the seconds until the next flush, or None if nothing has changed."""
+        interval_s = max(self._interval_s, get_table_interval_s(len(self.wake_ups), is_urgent=self.is_urgent))
+        return max(0.0, self._flushed_at + interval_s - loop_now) if self.builder.is_stale else None
+
+    def _start_flush(self, loop_now: float) -> bool:
+        """Start a flush and return True, if there are changes and the minimum interval has passed."""
+        if self.seconds_until_flush(loop_now) != 0:
+            return False
+        self._flushed_at = loop_now
+        return True
+
+
+class RouteStreams(_TableStreams[RouteTableBuilder]):
+    """The route table streams of all gateways."""
+
+    def __init__(self, view: StoreView, interval_s: float) -> None:
+        super().__init__(RouteTableBuilder(view), interval_s)
+        self.busy_gateways = BusyGateways()
+        self._view = view
+        self._groups = GatewayGroups()
+        self._pacer = SendPacer()
+        self._queues: dict[NodeId, dict[StreamSignal, deque[_SharedRoutes]]] = {}
+        self._full_table: _SharedRoutes | None = None
+
+    def _get_full_table(self) -> _SharedRoutes:
+        node_count = len(self._view.nodes)
+        if self._full_table is None or node_count > 2 * self._full_table.node_count:
+            self._full_table = _SharedRoutes(self.builder.build_full_table(), node_count)
+        return self._full_table
+
+    @property
+    def is_urgent(self) -> bool:
+        return self.builder.is_urgent
+
+    def record_load(self, node: NodeId, load: float, now: float) -> None:
+        """Record a gateway's load. If it has become busy, it gets every backend."""
+        self.busy_gateways.record_load(node, load, now)
+        for wake_up in self._queues.get(node, ()) if node in self.busy_gateways else ():
+            wake_up.notify()
+
+    async def watch(self, node: NodeId, request: WatchRoutes) -> AsyncGenerator[RouteTable, None]:
+        """Yield the parts of the route table and its changes for as long as this manager is the leader."""
+        if not self._queues and self.builder.is_stale:
+            self._publish_changes()  # A new leader's first table then has the mesh ports.
+        wake_up, group, has_subsets = self.wake_ups.add(), self._groups.join(), False
+        queue = self._queues.setdefault(node, {})[wake_up] = deque([self._get_full_table()])
+        accepts_subsets = request.accepts_subsets and request.in_parts and not request.serves_discovery
+        try:
+            while True:
+                had_subsets = has_subsets
+                has_subsets = accepts_subsets and len(self._view.nodes) > GROUPS and node not in self.busy_gateways
+                if had_subsets and not has_subsets:
+                    queue.clear()
+                    queue.append(self._get_full_table())
+                if not queue:
+                    await wake_up.wait()
+                    continue
+                parts, size = queue.popleft().get_parts(node, request, group if has_subsets else None)
+                if size:
+                    await asyncio.sleep(self._pacer.reserve(size, asyncio.get_running_loop().time()))
+                    wake_up.raise_if_failed()
+                for part in parts:
+                    yield part
+                del parts  # An idle stream would otherwise keep its last table in memory.
+        finally:
+            self.wake_ups.remove(wake_up)
+            self._groups.leave(group)
+            del self._queues[node][wake_up]
+            if not self._queues[node]:
+                del self._queues[node]
+
+    def flush(self, loop_now: float) -> None:
+        if self._start_flush(loop_now):
+            self._publish_changes()
+
+    def _publish_changes(self) -> None:
+        if (table := self.builder.refresh(self._view)) is None:
+            return
+        self._full_table = None
+        shared = _SharedRoutes(table, len(self._view.nodes))
+        for queue in (each for queues in self._queues.values() for each in queues.values()):
+            queue.append(shared)
+            if len(queue) > CHANGES_MAX:
+                queue.clear()
+                queue.append(self._get_full_table())
+        self.wake_ups.notify()
+
+
+class _OverlaySubscriber(Struct):
+    node: NodeId
+    networks: frozenset[NetworkId]
+    queue: deque[_SharedOverlays] = field(default_factory=deque)
+    sent_epoch: int = 0
+    """The table version that was last sent to the node."""
+    acked_epoch: int = -1
+    """The table version that the node last acknowledged."""
+
+    def send(self, shared: _SharedOverlays) -> None:
+        if shared.table.full:
+            self.queue.clear()
+        self.queue.append(shared)
+        self.sent_epoch = shared.table.epoch
+
+
+class OverlayStreams(_TableStreams[OverlayTableBuilder]):
+    """The overlay table streams of all nodes."""
+
+    def __init__(self, builder: OverlayTableBuilder, interval_s: float) -> None:
+        super().__init__(builder, interval_s)
+        self._watchers: dict[NodeId, dict[StreamSignal, _OverlaySubscriber]] = {}
+
+    async def watch(
+        self, view: StoreView, node: NodeId, request: WatchOverlays
+    ) -> AsyncGenerator[_SharedOverlays, None]:
+        """Yield a node's overlay table and its changes for as long as this manager is the leader."""
+        self.builder.set_tunnel_endpoint(view, node, request)
+        wake_up, watcher = self.wake_ups.add(), _OverlaySubscriber(node, self.builder.get_node_networks(node))
+        self._watchers.setdefault(node, {})[wake_up] = watcher
+        watcher.send(_SharedOverlays(self.builder.build_full_table(watcher.networks)))
+        try:
+            while True:
+                while watcher.queue:
+                    yield watcher.queue.popleft()
+                await wake_up.wait()
+        finally:
+            self.wake_ups.remove(wake_up)
+            del self._watchers[node][wake_up]
+            if not self._watchers[node]:
+                del self._watchers[node]
+
+    def flush(self, view: StoreView, loop_now: float) -> None:
+        """Send each node the changes that affect it. Nodes on the same networks share one message."""
+        if not self._start_flush(loop_now) or not self.builder.refresh(view):
+            return
+
+        @cache
+        def build(networks: frozenset[NetworkId], *, is_full: bool) -> _SharedOverlays | None:
+            table = (self.builder.build_full_table if is_full else self.builder.build_incremental_update)(networks)
+            return None if table is None else _SharedOverlays(table)
+
+        for node, watchers in self._watchers.items():
+            networks = self.builder.get_node_networks(node)
+            for wake_up, watcher in watchers.items():
+                is_full = networks != watcher.networks or len(watcher.queue) >= CHANGES_MAX
+                watcher.networks = networks
+                if (shared := build(networks, is_full=is_full)) is not None:
+                    watcher.send(shared)
+                    wake_up.notify()
+
+    def record_ack(self, node: NodeId, epoch: int) -> None:
+        """Record that a node has applied this version of the overlay table to its kernel."""
+        for watcher in self._watchers.get(node, {}).values():
+            watcher.acked_epoch = max(watcher.acked_epoch, epoch)
+
+    def acknowledged_epochs(self) -> Iterator[tuple[NodeId, int]]:
+        """Yield each node with the version of the overlay table that it is up to date with.
+
+        A node that has acknowledged everything sent to it counts as having the newest version, because later changes
+        didn't affect it.
+        """
+        for watcher in (each for watchers in self._watchers.values() for each in watchers.values()):
+            yield watcher.node, self.builder.epoch if watcher.acked_epoch >= watcher.sent_epoch else watcher.acked_epoch

@@ -1,0 +1,118 @@
+"""Tests the route tables that the gateways of a large cluster receive and apply."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack, aclosing
+from types import SimpleNamespace
+
+from swarmbus.dispatcher.core.sessions.backend_subsets import BACKENDS_PER_ROUTE, GROUPS
+from swarmbus.dispatcher.shell.routing import RoutingTablePublisher
+from swarmbus.gateway.core.load_balancing.route_table import RouteTableChange, RouteTableReplica
+from swarmbus.kit.bus.api import Caller
+from swarmbus.kit.messages.routes import AckRoutes, RouteTable, WatchRoutes
+from swarmbus.kit.model.objects import PortStatus
+from swarmbus.kit.model.specs import EndpointSpec, PortConfig
+from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.wire.chunking import join_stream_parts
+from swarmbus.kit.wire.codec import decode, encode
+from tests.support.convergence import Swarm
+from tests.support.replay import ManualClock
+from tests.support.running import run_async
+
+NODES, TASKS = GROUPS + 44, 100
+SUBSET = BACKENDS_PER_ROUTE // NODES
+
+
+class Gateway:
+    def __init__(self, routing, node, **fields):
+        self.context, self.table = SimpleNamespace(caller=Caller(node_id=node)), RouteTableReplica()
+        features = dict.fromkeys(("in_parts", "has_policies", "reports_traffic", "accepts_subsets"), True)
+        self.parts = routing.watch_routes(self.context, WatchRoutes(**{"mesh_port": 4244, **features, **fields}))
+        self._updates = join_stream_parts(decode(RouteTable, encode(part)) async for part in self.parts)
+
+    async def receive(self):
+        """Apply the next update, and return the backends."""
+        assert isinstance(self.table.apply(await asyncio.wait_for(anext(self._updates), 30)), RouteTableChange)
+        [route] = self.table.routes.values()
+        return route.backends
+
+
+class LargeCluster(AsyncExitStack):
+    def __init__(self):
+        super().__init__()
+        self.swarm, self.clock, self.released = Swarm(NODES), ManualClock(), []
+        self.swarm.create_service(endpoint=EndpointSpec(ports=(PortConfig(target_port=80, published_port=8080),)))
+        self.swarm.scale("web", TASKS)
+        self.swarm.settle()
+        for task in self.swarm.running():
+            self.swarm.end_task(task, TaskState.RUNNING, ports=(PortStatus(target_port=80, port=20000),))
+        self.swarm.settle()
+        self.swarm.responsive_nodes.clear()
+        self.tasks = self.swarm.running()
+        self.routing = RoutingTablePublisher(
+            self.swarm.state, self.clock, 0.0, wake=lambda: None, release=self.released.append
+        )
+        self.swarm.on_events.append(lambda events: [self.routing.on_store_event(each) for each in events])
+
+    async def connect(self, node, **fields):
+        gateway = Gateway(self.routing, node, **fields)
+        await self.enter_async_context(aclosing(gateway.parts))
+        return gateway
+
+    def flush(self):
+        self.clock.advance(0.5)
+        self.routing.flush(self.clock.wall(), self.clock.wall())
+
+
+def test_gateway_gets_a_subset_and_its_own_backends_until_it_is_busy():
+    async def scenario():
+        async with LargeCluster() as cluster:
+            for task in cluster.tasks[:6]:
+                gateway = await cluster.connect(task.node_id)
+                ids = [each.task_id for each in await gateway.receive()]
+                assert task.id in ids
+                assert SUBSET <= len(set(ids)) == len(ids) <= SUBSET + 1
+            assert cluster.routing.record_gateway_load(task.node_id, 5.0)
+            assert len(await gateway.receive()) == TASKS
+
+    run_async(scenario())
+
+
+def test_gateways_that_need_every_backend_get_them_in_their_first_table():
+    async def scenario():
+        async with LargeCluster() as cluster:
+            cases = ({"accepts_subsets": False}, {"serves_discovery": True}, {"was_busy": True})
+            for task, fields in zip(cluster.tasks, cases, strict=False):
+                assert len(await (await cluster.connect(task.node_id, **fields)).receive()) == TASKS
+
+    run_async(scenario())
+
+
+def test_tasks_are_reachable_before_their_own_gateways_have_reconnected():
+    async def scenario():
+        async with LargeCluster() as cluster:
+            gateway = await cluster.connect(cluster.tasks[0].node_id)
+            backends = await gateway.receive()
+            assert all(each.via.endswith(":4244") for each in backends)
+
+    run_async(scenario())
+
+
+def test_task_that_left_a_subset_stops_only_after_its_connections_have_finished():
+    async def scenario():
+        async with LargeCluster() as cluster:
+            gateway = await cluster.connect("n1")
+            used = next(each.task_id for each in await gateway.receive() if each.node_id != "n1")
+            cluster.swarm.scale("web", 0)
+            cluster.swarm.settle()
+            cluster.flush()
+            assert used not in [each.task_id for each in await gateway.receive()]
+            assert not cluster.released
+            for connections, count in ({used: 1}, TASKS - 1), ({}, TASKS):
+                ack = AckRoutes(epoch=gateway.table.epoch, connections=connections)
+                await cluster.routing.acknowledge_routes(gateway.context, ack)
+                cluster.flush()
+                assert len(cluster.released) == count
+
+    run_async(scenario())

@@ -1,0 +1,115 @@
+"""Tests the subsets of backends that the gateways of a large cluster receive."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+from msgspec.structs import replace
+
+from swarmbus.dispatcher.core.sessions.backend_subsets import (
+    BUSY_GATEWAYS_MAX,
+    GROUPS,
+    RATE_HALF_LIFE_S,
+    REPLACEMENT_INTERVAL_S,
+    SUBSET_MIN,
+    BackendSubsets,
+    BusyGateways,
+    GatewayGroups,
+)
+from swarmbus.dispatcher.core.sessions.pacing import TABLE_BYTES_PER_S, SendPacer, get_table_interval_s
+from swarmbus.kit.messages.routes import Backend, Route, RouteTable
+from swarmbus.kit.model.specs import HttpConfig, IngressConfig
+from swarmbus.kit.model.states import BalanceAlgorithm, DataPlane, Protocol
+
+
+def make_backends(count, prefix="t", **fields):
+    return tuple(
+        Backend(task_id=f"{prefix}{each}", node_id=f"n{each}", addr="10.0.0.1", port=20000, **fields)
+        for each in range(count)
+    )
+
+
+def make_subsets(backends, nodes=5000, **fields):
+    route = Route(service_id="s", published_port=80, backends=backends, **fields)
+    return BackendSubsets(RouteTable(epoch=1, full=True, routes=(route,)), nodes)
+
+
+def get_subset(subsets, group):
+    return subsets.build_group_table(group).routes[0].backends
+
+
+@pytest.mark.parametrize("nodes", [257, 300, 700, 1000, 5000])
+@pytest.mark.parametrize("tasks", [5, 37, 150, 1001, 10_000])
+def test_traffic_at_all_nodes_is_balanced(nodes, tasks):
+    subsets, groups, shares = make_subsets(make_backends(tasks), nodes), GatewayGroups(), Counter()
+    for group, members in Counter(groups.join() for _ in range(nodes)).items():
+        subset = get_subset(subsets, group)
+        assert len(set(subset)) == len(subset) <= max(SUBSET_MIN, 20_000 // nodes, tasks // 40)
+        shares.update({each.task_id: members / len(subset) for each in subset})
+    assert len(shares) == tasks
+    assert max(shares.values()) <= 1.35 * nodes / tasks
+
+
+def test_subset_has_each_version_and_only_usable_backends():
+    backends = (
+        *make_backends(100, "down", is_node_down=True),
+        *make_backends(100, "draining", draining=True),
+        *make_backends(100, "stable"),
+        *make_backends(1, "canary", is_canary=True),
+    )
+    subsets = make_subsets(backends)
+    for group in range(GROUPS):
+        kinds = Counter(each.task_id.rstrip("0123456789") for each in get_subset(subsets, group))
+        assert kinds == {"stable": SUBSET_MIN, "canary": 1}
+    own = [each.task_id for more in subsets.get_own_backends("n7") for each in more.backends]
+    assert own == ["down7", "draining7", "stable7"]
+
+
+def test_backends_on_nodes_that_are_down_are_the_last_resort():
+    assert len(get_subset(make_subsets(make_backends(100, is_node_down=True)), 0)) == SUBSET_MIN
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"ingress": IngressConfig(algorithm=BalanceAlgorithm.MAGLEV)},
+        {"ingress": IngressConfig(http=HttpConfig(sticky_cookie="id"))},
+        {"ingress": IngressConfig(weight_label="weight")},
+        {"ingress": replace(IngressConfig(), plane=next(each for each in DataPlane if each is not DataPlane.USERLAND))},
+        {"protocol": Protocol.UDP},
+    ],
+)
+def test_port_that_depends_on_all_backends_has_no_subsets(fields):
+    subsets = make_subsets(backends := make_backends(100), **fields)
+    assert (get_subset(subsets, 3), subsets.get_own_backends("n1")) == (backends, ())
+
+
+def test_group_that_a_gateway_left_is_filled_first():
+    groups = GatewayGroups()
+    joined = [groups.join() for _ in range(2 * GROUPS)]
+    groups.leave(joined[9])
+    assert groups.join() == joined[9]
+
+
+def test_much_busier_gateway_replaces_the_idlest_one_at_a_limited_rate():
+    busy = BusyGateways()
+    for number in range(BUSY_GATEWAYS_MAX):
+        busy.record_load(f"n{number}", 10 + number, 0)
+    busy.record_load("similar", 20, 0)
+    busy.record_load("edge1", 1000, 0)
+    busy.record_load("edge2", 1000, 1)
+    assert [node in busy for node in ("similar", "edge1", "edge2", "n0", "n1")] == [False, True, False, False, True]
+    busy.record_load("edge2", 1000, REPLACEMENT_INTERVAL_S)
+    busy.record_load("later", 1, 10 * RATE_HALF_LIFE_S)
+    assert [node in busy for node in ("edge1", "edge2", "later")] == [True, True, True]
+
+
+def test_only_urgent_changes_reach_a_large_cluster_quickly():
+    assert [get_table_interval_s(5000, is_urgent=each) for each in (True, False)] == [1.5, 12.5]
+    assert get_table_interval_s(20, is_urgent=False) == 0.05
+
+
+def test_tables_take_turns():
+    pacer = SendPacer()
+    assert [pacer.reserve(TABLE_BYTES_PER_S, now) for now in (0.0, 0.0, 1.5, 9.0)] == [0.0, 1.0, 0.5, 0.0]
