@@ -236,7 +236,7 @@ def count_workers(client: BlockingClient) -> Counter[NodeState]:
 async def _run_stubs(address: str, token: str, first: str, last: str, directory: str, has_overlay: str) -> None:
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
-    log.set_up("stubs", "warning")
+    log.set_up("stubs", "error")
     gate, context = asyncio.Semaphore(JOIN_CONCURRENCY), new_context()
 
     async def join(owner: TaskOwner, number: int) -> None:

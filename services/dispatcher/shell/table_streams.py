@@ -11,9 +11,14 @@ from typing import Generic, TypeVar
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.sessions.backend_subsets import GROUPS, BackendSubsets, BusyGateways, GatewayGroups
+from swarmbus.dispatcher.core.sessions.backend_subsets import BackendSubsets, BusyGateways, GatewayGroups
 from swarmbus.dispatcher.core.sessions.overlay_table import OverlayTableBuilder
-from swarmbus.dispatcher.core.sessions.pacing import SendPacer, get_table_interval_s
+from swarmbus.dispatcher.core.sessions.pacing import (
+    LARGE_CLUSTER_NODES,
+    SendPacer,
+    get_table_interval_s,
+    get_table_turn_s,
+)
 from swarmbus.dispatcher.core.sessions.routes import (
     BACKENDS_MAX,
     RouteTableBuilder,
@@ -44,7 +49,7 @@ class _SharedRoutes:
 
     @cached_property
     def _subsets(self) -> BackendSubsets:
-        return BackendSubsets(self.table, max(self.node_count, GROUPS))
+        return BackendSubsets(self.table, max(self.node_count, LARGE_CLUSTER_NODES))
 
     def get_parts(self, node: NodeId, request: WatchRoutes, group: int | None) -> tuple[tuple[RouteTable, ...], int]:
         """Return a gateway's messages and their size, which is 0 if they aren't paced.
@@ -61,7 +66,10 @@ class _SharedRoutes:
                 reports_traffic=request.reports_traffic,
             )
             parts = tuple(split_stream_message(split_large_routes(table))) if request.in_parts else (table,)
-            self._variants[key] = parts, sum(len(encode(each)) for each in parts) if self.node_count > GROUPS else 0
+            self._variants[key] = (
+                parts,
+                sum(len(encode(each)) for each in parts) if self.node_count > LARGE_CLUSTER_NODES else 0,
+            )
         parts, size = self._variants[key]
         if group is None or not (own := self._subsets.get_own_backends(node)):
             return parts, size
@@ -117,7 +125,8 @@ class RouteStreams(_TableStreams[RouteTableBuilder]):
         self.busy_gateways = BusyGateways()
         self._view = view
         self._groups = GatewayGroups()
-        self._pacer = SendPacer()
+        self._pacers = SendPacer(), SendPacer()
+        """The turns of gateways without and with subsets. A change therefore reaches the busy gateways first."""
         self._queues: dict[NodeId, dict[StreamSignal, deque[_SharedRoutes]]] = {}
         self._full_table: _SharedRoutes | None = None
 
@@ -147,7 +156,9 @@ class RouteStreams(_TableStreams[RouteTableBuilder]):
         try:
             while True:
                 had_subsets = has_subsets
-                has_subsets = accepts_subsets and len(self._view.nodes) > GROUPS and node not in self.busy_gateways
+                has_subsets = (
+                    accepts_subsets and len(self._view.nodes) > LARGE_CLUSTER_NODES and node not in self.busy_gateways
+                )
                 if had_subsets and not has_subsets:
                     queue.clear()
                     queue.append(self._get_full_table())
@@ -156,7 +167,8 @@ class RouteStreams(_TableStreams[RouteTableBuilder]):
                     continue
                 parts, size = queue.popleft().get_parts(node, request, group if has_subsets else None)
                 if size:
-                    await asyncio.sleep(self._pacer.reserve(size, asyncio.get_running_loop().time()))
+                    now = asyncio.get_running_loop().time()
+                    await asyncio.sleep(self._pacers[has_subsets].reserve(get_table_turn_s(size), now))
                     wake_up.raise_if_failed()
                 for part in parts:
                     yield part

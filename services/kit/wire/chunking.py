@@ -10,6 +10,7 @@ Invariant: joining the parts gives the original message, with its list entries i
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterable, Iterable, Iterator
+from functools import cache
 from itertools import chain
 from typing import Generic, TypeVar
 
@@ -98,8 +99,7 @@ def split_stream_message(message: PartT) -> Iterator[PartT]:
 
     Optional fields that aren't lists appear only in the last part.
     """
-    lists = _get_list_fields(message)
-    field_names = [each.name for each in msgspec.structs.fields(message) if each.required or each.name in lists]
+    field_names = {*_list_required_fields(type(message)), *_get_list_fields(message)}
     packer: MessageChunker[PartT] = MessageChunker()
     for part in packer.add(message):
         yield type(message)(more_follows=True, **{name: getattr(part, name) for name in field_names})
@@ -118,3 +118,8 @@ async def join_stream_parts(parts: AsyncIterable[PartT]) -> AsyncGenerator[PartT
 
 def _get_list_fields(message: Value) -> dict[str, tuple[object, ...]]:
     return {name: value for name in message.__struct_fields__ if isinstance(value := getattr(message, name), tuple)}
+
+
+@cache
+def _list_required_fields(kind: type[Value]) -> list[str]:
+    return [each.name for each in msgspec.structs.fields(kind) if each.required]

@@ -17,7 +17,12 @@ from swarmbus.dispatcher.core.sessions.backend_subsets import (
     BusyGateways,
     GatewayGroups,
 )
-from swarmbus.dispatcher.core.sessions.pacing import TABLE_BYTES_PER_S, SendPacer, get_table_interval_s
+from swarmbus.dispatcher.core.sessions.pacing import (
+    TABLE_BYTES_PER_S,
+    SendPacer,
+    get_table_interval_s,
+    get_table_turn_s,
+)
 from swarmbus.kit.messages.routes import Backend, Route, RouteTable
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig
 from swarmbus.kit.model.states import BalanceAlgorithm, DataPlane, Protocol
@@ -106,10 +111,15 @@ def test_much_busier_gateway_replaces_the_idlest_one_at_a_limited_rate():
 
 
 def test_only_urgent_changes_reach_a_large_cluster_quickly():
-    assert [get_table_interval_s(5000, is_urgent=each) for each in (True, False)] == [1.5, 12.5]
+    assert [get_table_interval_s(5000, is_urgent=each) for each in (True, False)] == [1.5, 23.72]
     assert get_table_interval_s(20, is_urgent=False) == 0.05
 
 
 def test_tables_take_turns():
     pacer = SendPacer()
-    assert [pacer.reserve(TABLE_BYTES_PER_S, now) for now in (0.0, 0.0, 1.5, 9.0)] == [0.0, 1.0, 0.5, 0.0]
+    assert [pacer.reserve(get_table_turn_s(TABLE_BYTES_PER_S), now) for now in (0.0, 0.0, 1.5, 9.0)] == [
+        0.0,
+        1.0,
+        0.5,
+        0.0,
+    ]

@@ -29,7 +29,7 @@ from swarmbus.kit.model.states import BalanceAlgorithm, DataPlane, Protocol
 
 _GROUP_BITS: Final = 8
 GROUPS: Final = 1 << _GROUP_BITS
-"""Also the number of nodes above which a cluster uses subsets."""
+"""At most ``LARGE_CLUSTER_NODES``, so that every group has a gateway."""
 SUBSET_MIN: Final = 4
 BACKENDS_PER_ROUTE: Final = 20_000
 """The number of backends of one route that all gateways together receive, unless a minimum requires more."""

@@ -10,15 +10,19 @@ from typing import Final
 from swarmbus.kit.model.cluster_specs import DispatcherConfig
 from swarmbus.kit.state.view import StoreView
 
+LARGE_CLUSTER_NODES: Final = 256
 HEARTBEATS_PER_S: Final = 100
+MESSAGES_PER_S: Final = 200
+"""The sustained rate at which a large cluster's nodes are sent assignments, and that at which they are sent routes.
+
+Each message is followed by a node's calls. At a higher rate, those would delay the heartbeats until nodes were down.
+"""
 TABLE_UPDATES_PER_S: Final = 400
 """The rate at which nodes are sent changes of a route or overlay table. Changes in between are combined."""
 URGENT_INTERVAL_MAX_S: Final = 1.5
 """ACME validation, a node's shutdown, and a task's start wait only a few seconds for the next table."""
 TABLE_BYTES_PER_S: Final = 40 << 20
 """The rate at which a large cluster is sent route tables. Heartbeats share their connection to the leader's gateway."""
-MESSAGE_BYTES_MIN: Final = 20 << 10
-"""A shorter message costs the leader as much as one of this size."""
 ACKS_PER_S: Final = 100
 """The rate at which a busy leader is assumed to deliver a table and receive its acknowledgments."""
 RECONNECTS_PER_S: Final = 40
@@ -32,8 +36,13 @@ def get_heartbeat_period_s(view: StoreView) -> float:
 
 def get_table_interval_s(readers: int, *, is_urgent: bool) -> float:
     """Return the minimum time between two changes of a table."""
-    interval_s = readers / TABLE_UPDATES_PER_S
-    return min(interval_s, URGENT_INTERVAL_MAX_S) if is_urgent else interval_s
+    interval_s = min(readers / TABLE_UPDATES_PER_S, URGENT_INTERVAL_MAX_S)
+    return interval_s if is_urgent else max(interval_s, (readers - LARGE_CLUSTER_NODES) / MESSAGES_PER_S)
+
+
+def get_table_turn_s(size: int) -> float:
+    """Return the time between sending a table of this many bytes to one node of a large cluster and to the next."""
+    return max(1 / TABLE_UPDATES_PER_S, size / TABLE_BYTES_PER_S)
 
 
 class SendPacer:
@@ -42,8 +51,8 @@ class SendPacer:
     def __init__(self) -> None:
         self._free_at = float("-inf")
 
-    def reserve(self, size: int, now: float) -> float:
-        """Return the seconds until a message of this many bytes may be sent."""
+    def reserve(self, turn_s: float, now: float) -> float:
+        """Reserve a turn of this length, and return the seconds until it starts."""
         start = max(now, self._free_at)
-        self._free_at = start + max(size, MESSAGE_BYTES_MIN) / TABLE_BYTES_PER_S
+        self._free_at = start + turn_s
         return start - now

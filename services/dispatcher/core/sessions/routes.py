@@ -20,9 +20,9 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.sessions.addresses import is_routable_address
-from swarmbus.dispatcher.core.sessions.backend_subsets import GROUPS
 from swarmbus.dispatcher.core.sessions.canary_traffic import CanaryTasks, find_canary_tasks
 from swarmbus.dispatcher.core.sessions.forwarded_ports import get_forwarded_port, overlay_namespace_address
+from swarmbus.dispatcher.core.sessions.pacing import LARGE_CLUSTER_NODES
 from swarmbus.dispatcher.core.sessions.route_policies import (
     find_version_port,
     find_version_spec,
@@ -318,7 +318,7 @@ class RouteTableBuilder:
         """
         if not 0 < port <= PORT_MAX:
             return
-        if not self._assumed_mesh_port and len(view.nodes) > GROUPS:
+        if not self._assumed_mesh_port and len(view.nodes) > LARGE_CLUSTER_NODES:
             self._assumed_mesh_port = port
             self._stale |= dict.fromkeys(self._of_service)
         if self._mesh_ports.get(node, self._assumed_mesh_port) != port:
