@@ -108,9 +108,8 @@ def main() -> None:
             )
         stack.callback(lambda: print("errors of stubs:", fleet.count_errors().most_common(5)))
         with measure(f"deployment of {flags.services * flags.replicas} tasks", leader), leader.client() as client:
-            ids = create_services(
-                client, flags.services, flags.replicas, has_ports=not flags.no_ports, has_overlay=flags.overlay
-            )
+            ports = [None if flags.no_ports else 0] * flags.services
+            ids = create_services(client, ports, flags.replicas, has_overlay=flags.overlay)
             poll(lambda: count_running(client, ids) == flags.services * flags.replicas)
             wait_for_routes(client, ids[0])
         with measure("idle", leader):

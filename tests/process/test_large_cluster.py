@@ -9,6 +9,7 @@ import pytest
 from swarmbus.kit.bus.call_types import Limits
 from swarmbus.kit.model.states import NodeState
 from tests.support.fleet import count_running, count_workers, create_services, running_fleet
+from tests.support.ports import free_port
 from tests.support.swarm import Swarm
 from tests.support.waiting import wait_until
 
@@ -26,7 +27,7 @@ def test_cluster_of_400_nodes_starts_and_drains_tasks(tmp_path: Path) -> None:
             running_fleet(manager, swarm.token("worker"), NODES, tmp_path, has_overlay=True) as fleet,
             manager.client() as client,
         ):
-            ids = create_services(client, 2, NODES // 2, has_ports=True, has_overlay=True)
+            ids = create_services(client, (free_port(), free_port()), NODES // 2, has_overlay=True)
             wait_until(lambda: count_running(client, ids) == NODES, "all tasks run", 120)
             client.services.scale(ids[0], 0)
             wait_until(lambda: count_running(client, ids) == NODES // 2, "the tasks of one service stop", 120)

@@ -14,7 +14,8 @@ import resource
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
@@ -51,10 +52,10 @@ from swarmbus.kit.model.states import NodeState, Role
 from swarmbus.kit.runtime import log
 from swarmbus.kit.runtime.tasks import TaskOwner
 from tests.support.fake_agents import JOIN_CONCURRENCY, FakeAgent
-from tests.support.ports import free_port
 from tests.support.swarm import ROOT, SwarmNode, clean_environment
 
 NODES_PER_PROCESS = 500
+CREATE_CONCURRENCY = 8
 
 
 class _TableHeader(msgspec.Struct):
@@ -207,10 +208,10 @@ def running_fleet(manager: SwarmNode, token: str, count: int, directory: Path, *
         yield fleet
 
 
-def create_services(client: BlockingClient, count: int, replicas: int, *, has_ports: bool, has_overlay: bool):
-    """Create services for stubs, each with its own port and network, and return their IDs."""
-    ids = []
-    for number in range(count):
+def create_services(client: BlockingClient, ports: Sequence[int | None], replicas: int, *, has_overlay: bool):
+    """Create a service for each published port (0: dynamic, None: no port), and return their IDs."""
+
+    def create(number: int, port: int | None) -> str:
         annotations, networks = Annotations(name=f"s{number}"), ()
         if has_overlay:
             network = client.networks.create(NetworkSpec(annotations=annotations, driver=DriverConfig(name=OVERLAY)))
@@ -219,10 +220,12 @@ def create_services(client: BlockingClient, count: int, replicas: int, *, has_po
             annotations=annotations,
             task=TaskSpec(driver="fake", networks=networks),
             mode=Replicated(replicas=replicas),
-            endpoint=EndpointSpec(ports=(PortConfig(target_port=80, published_port=free_port()),) if has_ports else ()),
+            endpoint=EndpointSpec(ports=() if port is None else (PortConfig(target_port=80, published_port=port),)),
         )
-        ids.append(client.services.create(spec).id)
-    return tuple(ids)
+        return client.services.create(spec).id
+
+    with ThreadPoolExecutor(CREATE_CONCURRENCY) as pool:
+        return tuple(pool.map(create, range(len(ports)), ports))
 
 
 def count_running(client: BlockingClient, ids: tuple[str, ...]) -> int:

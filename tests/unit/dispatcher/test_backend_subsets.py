@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.sessions.backend_subsets import (
+    BACKENDS_PER_ROUTE,
     BUSY_GATEWAYS_MAX,
     GROUPS,
     RATE_HALF_LIFE_S,
@@ -50,7 +51,7 @@ def test_traffic_at_all_nodes_is_balanced(nodes, tasks):
     subsets, groups, shares = make_subsets(make_backends(tasks), nodes), GatewayGroups(), Counter()
     for group, members in Counter(groups.join() for _ in range(nodes)).items():
         subset = get_subset(subsets, group)
-        assert len(set(subset)) == len(subset) <= max(SUBSET_MIN, 20_000 // nodes, tasks // 40)
+        assert len(set(subset)) == len(subset) <= max(SUBSET_MIN, BACKENDS_PER_ROUTE // nodes, tasks // 40)
         shares.update({each.task_id: members / len(subset) for each in subset})
     assert len(shares) == tasks
     assert max(shares.values()) <= 1.35 * nodes / tasks

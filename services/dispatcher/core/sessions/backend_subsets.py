@@ -31,7 +31,7 @@ _GROUP_BITS: Final = 8
 GROUPS: Final = 1 << _GROUP_BITS
 """At most ``LARGE_CLUSTER_NODES``, so that every group has a gateway."""
 SUBSET_MIN: Final = 4
-BACKENDS_PER_ROUTE: Final = 20_000
+BACKENDS_PER_ROUTE: Final = 8000
 """The number of backends of one route that all gateways together receive, unless a minimum requires more."""
 GROUPS_PER_BACKEND_MIN: Final = 6
 """Two backends' numbers of groups differ by at most one, so this limits the imbalance between them."""

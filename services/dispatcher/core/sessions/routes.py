@@ -183,8 +183,9 @@ class RouteTableBuilder:
         self.is_urgent = False
         """Whether an ACME server, a node that is stopping, or the client of a sleeping service waits for a change."""
         self._mesh_ports: dict[NodeId, int] = {}
+        self._mesh_port_counts = Counter[int]()
         self._assumed_mesh_port = 0
-        """The port of a large cluster's gateways that haven't connected yet. It is that of the first one that has.
+        """The port of a large cluster's gateways that haven't connected yet. It is the most common one of the others.
 
         After a leader change, gateways reconnect over many seconds. Until then, their tasks would be unreachable.
         """
@@ -318,7 +319,9 @@ class RouteTableBuilder:
         """
         if not 0 < port <= PORT_MAX:
             return
-        if not self._assumed_mesh_port and len(view.nodes) > LARGE_CLUSTER_NODES:
+        counts = self._mesh_port_counts
+        counts[port] += node not in self._mesh_ports
+        if counts[port] > counts[self._assumed_mesh_port] and len(view.nodes) > LARGE_CLUSTER_NODES:
             self._assumed_mesh_port = port
             self._stale |= dict.fromkeys(self._of_service)
         if self._mesh_ports.get(node, self._assumed_mesh_port) != port:
