@@ -23,7 +23,6 @@ from swarmbus.kit.model.status.node_status_messages import RESTART_GRACE_S_MAX
 from swarmbus.kit.runtime.log import Format, is_stderr_journald
 
 TICK_S = 0.06
-MESH_PORT = 4240
 VALUE_CHARACTERS_MAX = 80
 SECRETS = ("join_token", "unlock_key")
 """The names of secret settings, which are never passed to a child process or included in a message.

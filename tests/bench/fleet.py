@@ -25,6 +25,7 @@ from tests.support.ports import free_port
 from tests.support.swarm import Swarm, SwarmNode
 
 PHASE_TIMEOUT_S = 900
+REQUEST_TIMEOUT_S = 120
 IDLE_S = 50
 
 
@@ -41,6 +42,10 @@ def measure(name: str, leader: SwarmNode) -> Iterator[None]:
         f"{name}: {elapsed_s:.0f} s; CPU {total_s:.1f} s, {total_s / elapsed_s:.0%} ({parts}); {memory:.0f} MiB",
         flush=True,
     )
+
+
+def connect(manager: SwarmNode) -> BlockingClient:
+    return BlockingClient(manager.control_socket, timeout_s=REQUEST_TIMEOUT_S)
 
 
 def poll(is_done) -> None:
@@ -65,12 +70,12 @@ def wait_for_routes(client: BlockingClient, service_id: str) -> None:
 
 def measure_failover(swarm: Swarm, leader: SwarmNode, nodes: int, ids: tuple[str, ...]) -> SwarmNode:
     """Kill the leader, and return the next one."""
-    with leader.client() as client:
+    with connect(leader) as client:
         tasks = {task.id for task in client.tasks.list()}
     killed_at, down = time.time(), 0
     leader.kill()
     leader = swarm.leader()
-    with leader.client() as client:
+    with connect(leader) as client:
 
         def have_reconnected() -> bool:
             nonlocal down
@@ -101,13 +106,15 @@ def main() -> None:
         leader = swarm.start("m1", *options, "--listen-http", dashboard)
         print("leader:", *(f"{each.process} {each.pid}" for each in leader.status().processes if each.pid), flush=True)
         for number in range(1, flags.managers):
-            swarm.join(f"m{number + 1}", *options, role="manager")
+            manager = swarm.joining(f"m{number + 1}", *options, role="manager")
+            manager.remote_api = manager.remote_api.replace("127.0.0.1", f"127.0.0.{number + 1}")  # For its own ports.
+            manager.start()
         with measure(f"join of {flags.nodes} nodes", leader):
             fleet = stack.enter_context(
                 running_fleet(leader, swarm.token("worker"), flags.nodes, Path(directory), has_overlay=flags.overlay)
             )
         stack.callback(lambda: print("errors of stubs:", fleet.count_errors().most_common(5)))
-        with measure(f"deployment of {flags.services * flags.replicas} tasks", leader), leader.client() as client:
+        with measure(f"deployment of {flags.services * flags.replicas} tasks", leader), connect(leader) as client:
             ports = [None if flags.no_ports else 0] * flags.services
             ids = create_services(client, ports, flags.replicas, has_overlay=flags.overlay)
             poll(lambda: count_running(client, ids) == flags.services * flags.replicas)

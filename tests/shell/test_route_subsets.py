@@ -11,6 +11,7 @@ from swarmbus.dispatcher.shell.routing import RoutingTablePublisher
 from swarmbus.gateway.core.load_balancing.route_table import RouteTableChange, RouteTableReplica
 from swarmbus.kit.bus.api import Caller
 from swarmbus.kit.messages.routes import AckRoutes, RouteTable, WatchRoutes
+from swarmbus.kit.model.networking.route_costs import MESH_PORT
 from swarmbus.kit.model.objects import PortStatus
 from swarmbus.kit.model.specs import EndpointSpec, PortConfig
 from swarmbus.kit.model.states import TaskState
@@ -28,7 +29,7 @@ class Gateway:
     def __init__(self, routing, node, **fields):
         self.context, self.table = SimpleNamespace(caller=Caller(node_id=node)), RouteTableReplica()
         features = dict.fromkeys(("in_parts", "has_policies", "reports_traffic", "accepts_subsets"), True)
-        self.parts = routing.watch_routes(self.context, WatchRoutes(**{"mesh_port": 4244, **features, **fields}))
+        self.parts = routing.watch_routes(self.context, WatchRoutes(**{"mesh_port": MESH_PORT, **features, **fields}))
         self._updates = join_stream_parts(decode(RouteTable, encode(part)) async for part in self.parts)
 
     async def receive(self):
@@ -92,9 +93,12 @@ def test_gateways_that_need_every_backend_get_them_in_their_first_table():
 def test_tasks_are_reachable_before_their_own_gateways_have_reconnected():
     async def scenario():
         async with LargeCluster() as cluster:
-            gateway = await cluster.connect(cluster.tasks[0].node_id)
-            backends = await gateway.receive()
-            assert all(each.via.endswith(":4244") for each in backends)
+            gateway = await cluster.connect(node := cluster.tasks[0].node_id)
+            assert all(each.via.endswith(f":{MESH_PORT}") for each in await gateway.receive())
+            for number in (1, 2, 3):
+                await (await cluster.connect(f"n{number}", mesh_port=4244)).receive()
+            cluster.flush()
+            assert all(each.via.endswith(":4244") for each in await gateway.receive() if each.node_id != node)
 
     run_async(scenario())
 

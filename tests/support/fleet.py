@@ -35,6 +35,7 @@ from swarmbus.kit.messages import overlay, routes, session
 from swarmbus.kit.messages.service_load import ResponseCounts, ServiceTraffic, ServiceUsage, pack_rows
 from swarmbus.kit.model.ids import SessionId
 from swarmbus.kit.model.networking.network_rules import OVERLAY, OVERLAY_PLUGIN
+from swarmbus.kit.model.networking.route_costs import MESH_PORT
 from swarmbus.kit.model.objects import EngineDescription, NodeDescription
 from swarmbus.kit.model.specs import (
     Annotations,
@@ -121,7 +122,7 @@ class StubNode(FakeAgent):
 
     async def _run_gateway(self, connection: Connection, link: ManagerLink) -> None:
         features = dict.fromkeys(("in_parts", "has_policies", "reports_traffic", "accepts_subsets"), True)
-        request = routes.WatchRoutes(mesh_port=4244, was_busy=self._is_busy, **features)
+        request = routes.WatchRoutes(mesh_port=MESH_PORT, was_busy=self._is_busy, **features)
         acknowledge = lambda epoch: connection.call(routes.ACK, routes.AckRoutes(epoch=epoch))  # noqa: E731
         await _run_until_one_ends(
             _follow_table(connection, link, routes.WATCH.name, request, acknowledge), self._report_traffic(connection)

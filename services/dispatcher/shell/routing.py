@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing
 
+from swarmbus.dispatcher.core.planning.time_slicing import Slices
 from swarmbus.dispatcher.core.sessions.connection_draining import (
     ConnectionDraining,
     cancels_minimum_drain,
@@ -48,13 +49,17 @@ class RoutingTablePublisher:
         *,
         wake: Callable[[], None],
         release: Callable[[Task], None],
+        is_deferred: bool = False,
     ) -> None:
-        """Call ``wake`` to request a call to ``flush``, and ``release`` to send a task's withheld shutdown to its node."""
+        """Call ``wake`` to request a call to ``flush``, and ``release`` to send a task's withheld shutdown to its node.
+
+        With ``is_deferred``, ``load`` builds the first route table.
+        """
         self._state = state
         self._clock = clock
         self._wake = wake
         self._release = release
-        self._routes = RouteStreams(state, interval_s)
+        self._routes = RouteStreams(state, interval_s, is_deferred=is_deferred)
         self._overlays = OverlayStreams(OverlayTableBuilder(state), interval_s)
         self.outdated_gateways: set[NodeId] = set()
         """The nodes whose gateway, when it last connected, didn't support access controls and request rewriting."""
@@ -70,6 +75,10 @@ class RoutingTablePublisher:
 
     def _is_restarting(self, node_id: NodeId) -> bool:
         return (node := self._state.nodes.get(node_id)) is not None and expected_by(node) > 0
+
+    def load(self) -> Slices[None]:
+        yield from self._routes.builder.prepare(self._state)
+        self._routes.builder.refresh(self._state)
 
     # -- inputs
 
@@ -118,6 +127,10 @@ class RoutingTablePublisher:
                 draining.remove_task(old.id)
 
     # -- outputs
+
+    def prepare_flush(self, loop_now: float) -> Slices[None] | None:
+        """Return the work of the next ``flush`` if new routes are due. The state must not change during that work."""
+        return self._routes.builder.prepare(self._state) if self._routes.seconds_until_flush(loop_now) == 0 else None
 
     def flush(self, now: float, loop_now: float) -> None:
         """Publish the changes, and release the tasks that no longer receive traffic."""

@@ -120,8 +120,8 @@ class _TableStreams(Generic[BuilderT]):
 class RouteStreams(_TableStreams[RouteTableBuilder]):
     """The route table streams of all gateways."""
 
-    def __init__(self, view: StoreView, interval_s: float) -> None:
-        super().__init__(RouteTableBuilder(view), interval_s)
+    def __init__(self, view: StoreView, interval_s: float, *, is_deferred: bool) -> None:
+        super().__init__(RouteTableBuilder(view, is_deferred=is_deferred), interval_s)
         self.busy_gateways = BusyGateways()
         self._view = view
         self._groups = GatewayGroups()
@@ -148,8 +148,6 @@ class RouteStreams(_TableStreams[RouteTableBuilder]):
 
     async def watch(self, node: NodeId, request: WatchRoutes) -> AsyncGenerator[RouteTable, None]:
         """Yield the parts of the route table and its changes for as long as this manager is the leader."""
-        if not self._queues and self.builder.is_stale:
-            self._publish_changes()  # A new leader's first table then has the mesh ports.
         wake_up, group, has_subsets = self.wake_ups.add(), self._groups.join(), False
         queue = self._queues.setdefault(node, {})[wake_up] = deque([self._get_full_table()])
         accepts_subsets = request.accepts_subsets and request.in_parts and not request.serves_discovery
@@ -181,11 +179,7 @@ class RouteStreams(_TableStreams[RouteTableBuilder]):
                 del self._queues[node]
 
     def flush(self, loop_now: float) -> None:
-        if self._start_flush(loop_now):
-            self._publish_changes()
-
-    def _publish_changes(self) -> None:
-        if (table := self.builder.refresh(self._view)) is None:
+        if not self._start_flush(loop_now) or (table := self.builder.refresh(self._view)) is None:
             return
         self._full_table = None
         shared = _SharedRoutes(table, len(self._view.nodes))

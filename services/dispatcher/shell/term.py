@@ -119,6 +119,7 @@ class LeaderTerm:
             settings.routes_interval_s,
             wake=self.on_deadline_changed,
             release=self.agents.on_task_drained,
+            is_deferred=True,
         )
         self.planning.loop(AutoscaleLoop).gaps.outdated_gateways = self.routing.gateways_without_reports
         self.planning.loop(CanaryLoop).gateways_without_reports = self.routing.gateways_without_reports
@@ -148,6 +149,7 @@ class LeaderTerm:
     def _load(self) -> Slices[None]:
         yield from self.planning.load()
         yield from self.intake.recorder.load()
+        yield from self.routing.load()
         for batch in iter_batches(self.state.tasks.values()):
             yield
             for task in batch:
@@ -358,6 +360,9 @@ class LeaderTerm:
         loop = asyncio.get_running_loop()
         last_pass = 0.0
         while True:
+            if (routes := self.routing.prepare_flush(loop.time())) is not None:
+                async with self._state_lock:
+                    await run_cooperatively(routes)
             self._wake.clear()
             now = self.runtime.clock.wall()
             self._expire_agent_sessions(now)

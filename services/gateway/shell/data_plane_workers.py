@@ -126,6 +126,7 @@ ACCESS_LOG = "access.log"
 BIND_RETRY_S = 1.0
 BIND_RETRY_MAX_S = 30.0
 COUNTS_WAIT_S = 1.0
+OWNER_LOOKUPS_MAX = 8
 TAKEN = "another program listens there"
 OWN = "the port is reserved for the node itself"
 ASSIGNED = "the port is assigned to a task on this node: publish a port outside 20000-29999"
@@ -430,6 +431,8 @@ class DataPlaneWorkerPool:
         failures: dict[str, str] = {}
         for route in self._routes.values():
             failure = self._open_port_listeners(route)
+            if failure == TAKEN:
+                failure = self._describe_taken_port(route, len(failures))
             if failure:
                 failures[route.port_key] = failure
                 if self.closed_ports.get(route.port_key) != failure:
@@ -480,7 +483,7 @@ class DataPlaneWorkerPool:
                     except OSError as error:
                         if address.is_optional and error.errno in ADDRESS_UNAVAILABLE_ERRORS:
                             break
-                        return self._bind_failure_reason(route, error)
+                        return TAKEN if error.errno == errno.EADDRINUSE else error.strerror or str(error)
                 if name not in self._sent_listeners[number]:
                     self._sent_listeners[number].add(name)
                     link.send(messages.ListenCommand(name), self._listeners[name, number])
@@ -500,12 +503,13 @@ class DataPlaneWorkerPool:
                     raise
         return create_listening_socket(address.host, port, route.protocol)
 
-    def _bind_failure_reason(self, route: Route, error: OSError) -> str:
-        if error.errno != errno.EADDRINUSE:
-            return error.strerror or str(error)
+    def _describe_taken_port(self, route: Route, earlier_failures: int) -> str:
+        """Name the program that has a port. That scans all processes, so it is done once, for the first few ports."""
         known = self.closed_ports.get(route.port_key, "")
-        if known.startswith(TAKEN):  # Reuse the previous reason, because finding the owner scans all processes.
+        if known.startswith(TAKEN):
             return known
+        if earlier_failures >= OWNER_LOOKUPS_MAX:
+            return TAKEN
         holder = describe_port_owner(route.published_port, route.protocol.value)
         return f"{TAKEN}: {holder}" if holder else TAKEN
 

@@ -104,9 +104,14 @@ class LazyTaskCollection(ValuesView[Task]):
 
     def filter_by_template(self, predicate: Callable[[Task], bool]) -> LazyTaskCollection:
         """Return the tasks whose shared fields satisfy the predicate."""
-        return LazyTaskCollection(
-            [stored for stored in self._stored if predicate(stored if isinstance(stored, Task) else stored.form)]
-        )
+        found, checked, is_match = [], None, False
+        for stored in self._stored:
+            shared = stored if isinstance(stored, Task) else stored.form
+            if shared is not checked:
+                checked, is_match = shared, predicate(shared)
+            if is_match:
+                found.append(stored)
+        return LazyTaskCollection(found)
 
     def iter_chunks(self, size: int) -> Iterator[LazyTaskCollection]:
         """Yield the tasks in chunks of at most ``size``."""
@@ -123,11 +128,10 @@ class LazyTaskCollection(ValuesView[Task]):
 
 
 class LazyTaskMapping(Mapping[TaskId, Task]):
-    __slots__ = ("_ids", "_stored")
+    __slots__ = ("_stored",)
 
-    def __init__(self, stored: dict[TaskId, StoredTask], ids: Mapping[TaskId, object]) -> None:
+    def __init__(self, stored: Mapping[TaskId, StoredTask]) -> None:
         self._stored = stored
-        self._ids = ids
 
     def __getitem__(self, task_id: TaskId) -> Task:
         task = self.get(task_id)
@@ -137,33 +141,30 @@ class LazyTaskMapping(Mapping[TaskId, Task]):
 
     def get(self, task_id: TaskId, default: Task | None = None) -> Task | None:  # type: ignore[override]
         stored = self._stored.get(task_id)
-        if stored is None or (self._ids is not self._stored and task_id not in self._ids):
+        if stored is None:
             return default
         return stored if type(stored) is Task else stored.expand()  # type: ignore[union-attr]
 
     def values(self) -> LazyTaskCollection:
-        return LazyTaskCollection(
-            self._stored.values() if self._ids is self._stored else [self._stored[each] for each in self._ids]
-        )
+        return LazyTaskCollection(tuple(self._stored.values()))
 
     def __contains__(self, task_id: object) -> bool:
         """Return whether a task with this ID exists, without expanding it."""
-        return task_id in self._ids
+        return task_id in self._stored
 
     def __iter__(self) -> Iterator[TaskId]:
-        return iter(self._ids)
+        return iter(self._stored)
 
     def __len__(self) -> int:
-        return len(self._ids)
+        return len(self._stored)
 
 
 class TaskTable(LazyTaskMapping):
     __slots__ = ("_buffer", "_by_node", "_by_service", "_templates")
 
     def __init__(self) -> None:
-        stored: dict[TaskId, StoredTask] = {}
-        super().__init__(stored, stored)
-        self._by_service: defaultdict[ServiceId, dict[TaskId, None]] = defaultdict(dict)
+        self._stored: dict[TaskId, StoredTask] = {}
+        self._by_service: defaultdict[ServiceId, dict[TaskId, StoredTask]] = defaultdict(dict)
         self._by_node: defaultdict[NodeId, list[TaskId]] = defaultdict(list)
         """The task IDs of each node, in lists, which take a third of the memory of dicts.
 
@@ -176,11 +177,14 @@ class TaskTable(LazyTaskMapping):
         It saves memory, because the bytes objects that the encoder returns are overallocated.
         """
 
+    def values(self) -> LazyTaskCollection:
+        return LazyTaskCollection(self._stored.values())
+
     def get_service_tasks(self, service: ServiceId) -> LazyTaskMapping:
-        return LazyTaskMapping(self._stored, self._by_service.get(service, {}))
+        return LazyTaskMapping(self._by_service.get(service, {}))
 
     def get_node_tasks(self, node: NodeId) -> LazyTaskMapping:
-        return LazyTaskMapping(self._stored, dict.fromkeys(self._by_node.get(node, ())))
+        return LazyTaskMapping({each: self._stored[each] for each in self._by_node.get(node, ())})
 
     def snapshot_all(self) -> LazyTaskCollection:
         """Return a snapshot of all tasks, which a slow reader can iterate over while the table changes."""
@@ -206,11 +210,10 @@ class TaskTable(LazyTaskMapping):
             task_id, old_service, old_node = (
                 (new.id, None, None) if old is None else (old.id, old.service_id, old.node_id)
             )
-            stored[task_id] = new if new.status.state < _RUNNING else self._to_compact_task(task_id, new)
-            if old_service != service:
-                if old_service is not None:
-                    self._remove_from_service(old_service, task_id)
-                by_service[service][task_id] = None
+            if old_service is not None and old_service != service:
+                self._remove_from_service(old_service, task_id)
+            compact = new if new.status.state < _RUNNING else self._to_compact_task(task_id, new)
+            stored[task_id] = by_service[service][task_id] = compact
             if old_node != node:
                 if old_node is not None:
                     self._remove_from_node(old_node, task_id)
@@ -253,8 +256,13 @@ class TaskTable(LazyTaskMapping):
         )
 
     def _intern_shared_fields(self, task: Task) -> Task:
-        """Return a task without its unique fields. Tasks that are otherwise equal share one object."""
-        status = replace(task.status, timestamp=0.0, applied_at=0.0, ran_s=0.0, pid=0, ports=(), container_id="")
+        """Return a task without its unique fields. Tasks that are otherwise equal share one object.
+
+        Of each port on which the task listens, the result has only the target and the protocol.
+        """
+        listening = (each for each in task.status.ports if 0 < each.port < 1 << 16)
+        ports = tuple(PortStatus(target_port=each.target_port, protocol=each.protocol, port=0) for each in listening)
+        status = replace(task.status, timestamp=0.0, applied_at=0.0, ran_s=0.0, pid=0, ports=ports, container_id="")
         template = replace(
             task,
             id=TaskId(""),

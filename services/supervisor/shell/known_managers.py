@@ -13,9 +13,10 @@ import msgspec
 
 from swarmbus.kit.errors import DataLoss
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.networking.route_costs import MESH_PORT
 from swarmbus.kit.model.objects import ManagerPeer
 from swarmbus.kit.runtime.files import write_atomic
-from swarmbus.supervisor.config import MESH_PORT, NodeSettings
+from swarmbus.supervisor.config import NodeSettings
 
 
 class _StoredManagerPeer(msgspec.Struct, frozen=True, kw_only=True):

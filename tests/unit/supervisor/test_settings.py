@@ -13,9 +13,10 @@ from swarmbus.cli.supervisor import build_argument_parser, remove_flags
 from swarmbus.gateway.config import GatewaySettings
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.lifecycle.settings import load_settings
+from swarmbus.kit.model.networking.route_costs import MESH_PORT
 from swarmbus.kit.model.states import Availability
 from swarmbus.raft.config import RaftSettings
-from swarmbus.supervisor.config import MESH_PORT, NodeSettings
+from swarmbus.supervisor.config import NodeSettings
 from swarmbus.supervisor.settings_reader import load_node_settings, load_secret_files
 from swarmbus.supervisor.shell.children import child_environment
 from swarmbus.supervisor.shell.children_settings import children_settings

@@ -19,18 +19,19 @@ from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.workloads.canary import is_canary_task
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_code, is_task_up_to_date
+from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.view import StoreView
 
 COMMANDS_BYTES_MAX = 1 << 20
 """The maximum total size of a node's commands. A heartbeat whose reply is too large would end the node's session."""
 
 
-def choose_metric_commands(view: StoreView, node: NodeId) -> tuple[MetricCommand, ...]:
+def choose_metric_commands(view: StoreState, node: NodeId) -> tuple[MetricCommand, ...]:
     """Return a node's commands. Only the services that have a task on the node are checked."""
-    services, local_tasks = view.services, view.tasks_of_node(node).values()
+    services, local_tasks = view.services, view.tasks.get_node_tasks(node).values()
     candidates: dict[ServiceId, list[Task]] = {
         each: []
-        for each in dict.fromkeys(task.service_id for task in local_tasks)
+        for each in dict.fromkeys(service_id for _, service_id, _ in local_tasks.iter_task_summaries())
         if (service := services.get(each)) is not None and service.spec.metrics
     }
     for task in local_tasks if candidates else ():

@@ -19,6 +19,7 @@ from functools import cache, partial
 import msgspec
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.planning.time_slicing import Slices
 from swarmbus.dispatcher.core.sessions.addresses import is_routable_address
 from swarmbus.dispatcher.core.sessions.canary_traffic import CanaryTasks, find_canary_tasks
 from swarmbus.dispatcher.core.sessions.forwarded_ports import get_forwarded_port, overlay_namespace_address
@@ -51,7 +52,7 @@ from swarmbus.kit.model.networking.ingress import (
     is_tls,
 )
 from swarmbus.kit.model.networking.port_policies import get_task_options, is_restricted, list_required_options
-from swarmbus.kit.model.networking.route_costs import PROXY_LABELS, TASK_PORTS
+from swarmbus.kit.model.networking.route_costs import MESH_PORT, PROXY_LABELS, TASK_PORTS
 from swarmbus.kit.model.networking.served_ports import REDIRECT_PORT, derive_redirect_port
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig, PortConfig
 from swarmbus.kit.model.states import NodeState, Protocol, PublishMode, TaskState
@@ -163,7 +164,8 @@ TABLE_FULL_MESSAGE = (
 class RouteTableBuilder:
     """Maintains the cluster's routes, and publishes their changes as numbered versions (epochs) of the route table."""
 
-    def __init__(self, view: StoreView) -> None:
+    def __init__(self, view: StoreView, *, is_deferred: bool = False) -> None:
+        """Build the first table. With ``is_deferred``, the caller must do that with ``prepare`` and ``refresh``."""
         self._routes: dict[str, Route] = {}
         self._fronts: Mapping[str, Route] = {}
         """The port 80 routes for ACME challenges and HTTPS redirects.
@@ -179,12 +181,13 @@ class RouteTableBuilder:
         """The ports of services that don't fit in the table."""
         self._revoked: tuple[objects.RevokedCertificate, ...] = ()
         self._stale: dict[ServiceId, None] = dict.fromkeys(view.services)
+        self._prepared: dict[ServiceId, tuple[Route, ...]] = {}
         self._is_cluster_stale = True
         self.is_urgent = False
         """Whether an ACME server, a node that is stopping, or the client of a sleeping service waits for a change."""
         self._mesh_ports: dict[NodeId, int] = {}
         self._mesh_port_counts = Counter[int]()
-        self._assumed_mesh_port = 0
+        self._assumed_mesh_port = MESH_PORT if len(view.nodes) > LARGE_CLUSTER_NODES else 0
         """The port of a large cluster's gateways that haven't connected yet. It is the most common one of the others.
 
         After a leader change, gateways reconnect over many seconds. Until then, their tasks would be unreachable.
@@ -192,13 +195,16 @@ class RouteTableBuilder:
         self._discovery_nodes: set[NodeId] = set()
         self._ingress_config = _cluster_ingress_config(view)
         self.epoch = 0
-        self.refresh(view)
+        if not is_deferred:
+            self.refresh(view)
 
     @property
     def is_stale(self) -> bool:
-        return bool(self._stale) or self._is_cluster_stale
+        return bool(self._stale or self._prepared) or self._is_cluster_stale
 
     def on_store_event(self, view: StoreView, event: ObjectChangeEvent) -> None:
+        if self._prepared:
+            self._stale, self._prepared = dict.fromkeys(self._prepared) | self._stale, {}
         obj, old = event.object, event.old
         if isinstance(obj, objects.Task):
             if obj.service_id in self._of_service and _backend_changed(old, event.new):
@@ -220,12 +226,22 @@ class RouteTableBuilder:
                 self._ingress_config = _cluster_ingress_config(view)
                 self._stale |= dict.fromkeys(view.services)
 
+    def prepare(self, view: StoreView) -> Slices[None]:
+        """Do most of the work of the next ``refresh`` in time slices. A store event discards that work."""
+        find_nodes = cache(partial(_find_serving_nodes, view))  # Many ports can have the same constraints.
+        for service_id in list(self._stale):
+            self._stale.pop(service_id, None)
+            self._prepared[service_id] = tuple(self._build_service_routes(view, service_id, find_nodes))
+            yield
+
     def refresh(self, view: StoreView) -> RouteTable | None:
         """Return the changes since the last call as the next version of the table, or None if there are none."""
-        stale, self._stale, self.is_urgent = self._stale, {}, False
+        for _ in self.prepare(view):
+            pass
+        built, self._prepared, self.is_urgent = self._prepared, {}, False
         changed: dict[str, Route] = {}
         removed: dict[str, None] = {}
-        for service_id, found in self._build_routes_that_fit(view, stale).items():
+        for service_id, found in self._select_routes_that_fit(view, built).items():
             routes = {route.key: route for route in found}
             removed |= dict.fromkeys(key for key in self._of_service.get(service_id, ()) if key not in routes)
             changed |= {key: route for key, route in routes.items() if self._routes.get(key) != route}
@@ -261,21 +277,18 @@ class RouteTableBuilder:
             answers=new_challenges,
         )
 
-    def _build_routes_that_fit(self, view: StoreView, stale: Iterable[ServiceId]) -> dict[ServiceId, tuple[Route, ...]]:
-        """Return the routes of stale services, and of services that now fit. A service that doesn't fit has none."""
-        find_nodes = cache(partial(_find_serving_nodes, view))  # Many ports can have the same constraints.
-
-        def build(service_id: ServiceId) -> tuple[Route, ...]:
-            service = view.services.get(service_id)
-            return () if service is None else tuple(self._build_service_routes(view, service, find_nodes))
-
-        built = {service_id: build(service_id) for service_id in stale}
+    def _select_routes_that_fit(
+        self, view: StoreView, built: dict[ServiceId, tuple[Route, ...]]
+    ) -> dict[ServiceId, tuple[Route, ...]]:
+        """Return these routes, and those of services that now fit. A service that doesn't fit has none."""
         for service_id, routes in built.items():
             self._sizes.pop(service_id, None)
             if routes:
                 self._sizes[service_id] = sum(map(_route_config_size, routes))
         omitted = _select_omitted_services(view, self._sizes)
-        built |= {each: build(each) for each in sorted(omitted ^ self._omitted.keys()) if each not in built}
+        find_nodes = cache(partial(_find_serving_nodes, view))
+        for service_id in sorted((omitted ^ self._omitted.keys()) - built.keys()):
+            built[service_id] = tuple(self._build_service_routes(view, service_id, find_nodes))
         for service_id, routes in built.items():
             self._omitted.pop(service_id, None)
             if service_id in omitted:
@@ -321,8 +334,8 @@ class RouteTableBuilder:
             return
         counts = self._mesh_port_counts
         counts[port] += node not in self._mesh_ports
-        if counts[port] > counts[self._assumed_mesh_port] and len(view.nodes) > LARGE_CLUSTER_NODES:
-            self._assumed_mesh_port = port
+        if self._assumed_mesh_port and counts[port] > counts[self._assumed_mesh_port] + 1:
+            self._assumed_mesh_port, self.is_urgent = port, True
             self._stale |= dict.fromkeys(self._of_service)
         if self._mesh_ports.get(node, self._assumed_mesh_port) != port:
             self._mark_node_services_stale(view, node)
@@ -377,9 +390,10 @@ class RouteTableBuilder:
                     self._stale[service_id] = None
 
     def _build_service_routes(
-        self, view: StoreView, service: objects.Service, find_nodes: Callable[[tuple[str, ...]], tuple[NodeId, ...]]
+        self, view: StoreView, service_id: ServiceId, find_nodes: Callable[[tuple[str, ...]], tuple[NodeId, ...]]
     ) -> Iterable[Route]:
-        if service.endpoint is None:
+        service = view.services.get(service_id)
+        if service is None or service.endpoint is None:
             return
         ports = [get_served_port(service, port) for port in service.endpoint.ports if _is_ingress_port(port)]
         if not ports:

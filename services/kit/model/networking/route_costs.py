@@ -12,6 +12,8 @@ from swarmbus.kit.model.specs import HttpConfig, Replicated, ReplicatedJob, Serv
 from swarmbus.kit.model.states import PublishMode
 
 DYNAMIC_PORTS: Final = range(30000, 32768)
+MESH_PORT = 4240
+"""The default port on which a gateway accepts connections from other gateways."""
 TASK_PORTS: Final = range(20000, 30000)
 """The ports that agents assign to tasks on their hosts.
 

@@ -227,10 +227,18 @@ def _find_abandoned_tasks(context: IssueContext, service: Service) -> Iterator[T
 
 def _find_unrouted_tasks(context: IssueContext, service: Service) -> Iterator[_Problem]:
     """Yield the running tasks to which gateways can't send the clients of a published port."""
-    tasks = context.state.tasks.get_service_tasks(service.id).values() if service.spec.endpoint.ports else None
-    for task in () if tasks is None else tasks.filter_by_template(lambda each: not each.status.ports):
+    if not service.spec.endpoint.ports:
+        return
+    specs = context.state.get_spec_versions(service.id).values()
+    wanted = {(port.target_port, port.protocol) for spec in specs for port in spec.endpoint.ports}
+    tasks = context.state.tasks.get_service_tasks(service.id).values()
+    for task in tasks.filter_by_template(
+        lambda each: (
+            _is_running(each) and not wanted <= {(port.target_port, port.protocol) for port in each.status.ports}
+        )
+    ):
         template = context.state.spec(service.id, task.spec_version)
-        if _is_running(task) and template is not None and (port := find_unrouted_port(task, template.endpoint.ports)):
+        if template is not None and (port := find_unrouted_port(task, template.endpoint.ports)):
             text = f"{describe_task_location(context.view, task)} has no address for port {port.target_port}"
             remedy = "attach the service to a network that isn't internal, or don't publish the port"
             yield _Problem(task, "no address", text, remedy=remedy)
