@@ -61,6 +61,10 @@ def poll(is_done) -> None:
     raise TimeoutError("the phase did not finish")
 
 
+def is_leader(manager: SwarmNode) -> bool:
+    return manager.running and any("dispatcher started acting as leader" in line for line in manager.lines)
+
+
 def wait_for_routes(client: BlockingClient, service_id: str) -> None:
     """Stop one task. It stops only once every gateway has the current table."""
     running = count_running(client, (service_id,))
@@ -74,14 +78,16 @@ def measure_failover(swarm: Swarm, leader: SwarmNode, nodes: int, ids: tuple[str
         tasks = {task.id for task in client.tasks.list()}
     killed_at, down = time.time(), 0
     leader.kill()
-    leader = swarm.leader()
+    poll(lambda: any(map(is_leader, swarm.nodes.values())))
+    leader = next(filter(is_leader, swarm.nodes.values()))
     with connect(leader) as client:
 
         def have_reconnected() -> bool:
             nonlocal down
             workers = [node.status for node in client.nodes.list() if node.role is Role.WORKER]
             down = max(down, sum(each.state is NodeState.DOWN for each in workers))
-            return sum(each.state is NodeState.READY and each.since > killed_at for each in workers) >= nodes
+            has_changed = any(each.since > killed_at for each in workers)  # A new leader marks all nodes as unknown.
+            return has_changed and sum(each.state is NodeState.READY for each in workers) >= nodes
 
         with measure("failover, until all workers are ready and have routes", leader):
             poll(have_reconnected)
@@ -113,11 +119,11 @@ def main() -> None:
             fleet = stack.enter_context(
                 running_fleet(leader, swarm.token("worker"), flags.nodes, Path(directory), has_overlay=flags.overlay)
             )
-        stack.callback(lambda: print("errors of stubs:", fleet.count_errors().most_common(5)))
+        stack.callback(lambda: print("errors of stubs:", fleet.count_errors().most_common(10)))
         with measure(f"deployment of {flags.services * flags.replicas} tasks", leader), connect(leader) as client:
             ports = [None if flags.no_ports else 0] * flags.services
             ids = create_services(client, ports, flags.replicas, has_overlay=flags.overlay)
-            poll(lambda: count_running(client, ids) == flags.services * flags.replicas)
+            poll(lambda: all(count_running(client, each) == len(each) * flags.replicas for each in (ids[-5:], ids)))
             wait_for_routes(client, ids[0])
         with measure("idle", leader):
             threading.Event().wait(IDLE_S)

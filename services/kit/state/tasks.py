@@ -102,6 +102,11 @@ class LazyTaskCollection(ValuesView[Task]):
         for stored in self._stored:
             yield (stored if isinstance(stored, Task) else stored.form), stored.service_id, stored.node_id
 
+    def list_templates(self) -> Collection[Task]:
+        """Return the tasks' shared fields, usually only once for all tasks that have the same ones."""
+        templates = [stored if isinstance(stored, Task) else stored.form for stored in self._stored]
+        return dict(zip(map(id, templates), templates, strict=True)).values()
+
     def filter_by_template(self, predicate: Callable[[Task], bool]) -> LazyTaskCollection:
         """Return the tasks whose shared fields satisfy the predicate."""
         found, checked, is_match = [], None, False

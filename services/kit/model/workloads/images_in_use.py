@@ -31,6 +31,13 @@ def describe_running_images(tasks: Iterable[Task], specs: Iterable[SpecVersion])
     return ", ".join(f"{image} × {number}" for image, number in found.most_common()) if len(found) > 1 else ""
 
 
+def may_run_several_images(templates: Iterable[Task], specs: Iterable[SpecVersion]) -> bool:
+    """Check quickly, from only the shared fields of a service's tasks, whether their images can differ."""
+    running = (each.status for each in templates if each.status.state is TaskState.RUNNING)
+    reported = {"" if status.error else get_status_reason(status).subject for status in running}
+    return len(reported) > 1 or len({spec.task.container.image for spec in specs}) > 1
+
+
 def short_digest(digest: str) -> str:
     """Abbreviate a digest for display."""
     return digest.removeprefix("sha256:")[:SHORT_DIGEST]
