@@ -481,7 +481,9 @@ def test_newer_release_cancels_pending_removal(run: Any) -> None:
         deploying.cancel()
         await asyncio.wait([deploying])
         await blog.deploy(render(web="v2", db="v1"))
-        assert (await blog.outcomes())[1] is ReleaseState.SUPERSEDED
+        await blog.client.services.remove("blog_web")  # Ends the crash watch.
+        await eventually(lambda: decode_releases(blog.state.resources.values())[1].release.finished_at)
+        assert ((await blog.outcomes())[1], blog.images()) == (ReleaseState.SUPERSEDED, {"db": "v1"})
 
     run(test)
 

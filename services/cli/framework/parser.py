@@ -50,6 +50,10 @@ class CommandParser(CheckingParser):
     def read(self, arguments: Sequence[str]) -> argparse.Namespace:
         values: argparse.Namespace
         values, unknown = self.parse_known_args(self._join_dashed_flag_values(arguments))
+        # A list of positional arguments continues after a flag, where argparse ends it.
+        for action in self._get_positional_actions()[-1:]:
+            while unknown and action.nargs in {"*", "+"} and action.type is None and not unknown[0].startswith("-"):
+                setattr(values, action.dest, [*(getattr(values, action.dest) or ()), unknown.pop(0)])
         if unknown:
             self._reject_unknown(unknown[0])
         return values

@@ -7,7 +7,7 @@ its requests with that user's current permissions. A new leader continues a rele
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -101,6 +101,7 @@ class ReleaseRunner:
         self._log = Log("releases")
         self._changed = asyncio.Event()
         self._logs: dict[ResourceId, _EventLog] = {}
+        self._superseded: dict[ResourceId, set[str]] = defaultdict(set)
         requests.table.on_call(messages.START_RELEASE, self._start)
         requests.table.on_call(messages.FOLLOW_RELEASE, self._follow)
         requests.table.on_call(messages.GET_RELEASE, self._get)
@@ -177,16 +178,21 @@ class ReleaseRunner:
                             await self._changed.wait()
         finally:
             self._logs.clear()
+            self._superseded.clear()
 
     async def _reconcile(self, running: dict[ResourceId, asyncio.Task[None]], owner: TaskOwner) -> None:
         active = {each.id: each for each in self._state.resources.values() if is_active_release(each)}
         for release_id in sorted(running.keys() - active.keys()):
             running.pop(release_id).cancel()
+            self._superseded.pop(release_id, None)
             self._get_log(release_id).changed.notify_all()
             asyncio.get_running_loop().call_later(EVENTS_RETAINED_S, self._logs.pop, release_id, None)
         for record in decode_releases(each for each in active.values() if each.id not in running):
-            for old, status in rules.find_superseded(rules.list_records(self._state, record.release.stack)):
-                await self._save(old.release.id, status)
+            for old_id, names, end in rules.find_superseded(rules.list_records(self._state, record.release.stack)):
+                if end is None:
+                    self._superseded[old_id].update(names)
+                else:
+                    await self._save(old_id, end)
             resource = self._state.resources.get(record.release.id)
             if resource is not None and is_active_release(resource):
                 running[resource.id] = owner.spawn(resource.id, self._run(record))
@@ -207,7 +213,8 @@ class ReleaseRunner:
                 async with Client(
                     self._control_socket, bus=runtime.bus, clock=runtime.clock, ids=runtime.ids
                 ) as client:
-                    await Rollout(WorkflowContext(client, log, runtime.clock), plan, log, status, save).run()
+                    context = WorkflowContext(client, log, runtime.clock)
+                    await Rollout(context, plan, log, status, save, self._superseded[release.id]).run()
             except Exception as error:  # noqa: BLE001 - a bug in one release must not stop the leader again and again
                 if not isinstance(error, SwarmError):
                     self._log.crash("release crashed", error, stack=release.stack, number=release.number)

@@ -7,6 +7,7 @@ Invariants:
 - A service isn't changed until the jobs that its step waits for have succeeded.
 - A rollout succeeds only if, at its end, the services still have the specs that it gave them. So of two concurrent
   rollouts of different versions, at most one succeeds.
+- If another client changes or removes a service, the other services are still verified and rolled back.
 - A rollout can be stopped at any point, and another can continue from the last status that it saved.
 """
 
@@ -14,14 +15,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Container, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from itertools import product
 from typing import Any, Final
 
 from msgspec.structs import replace
 
-from swarmbus.kit.errors import Code, DeadlineExceeded, FailedPrecondition, SwarmError
+from swarmbus.kit.errors import Conflict, DeadlineExceeded, FailedPrecondition, NotFound, SwarmError
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Service
@@ -64,7 +65,10 @@ WATCH_RESTARTS_MAX: Final = 5
 
 
 class Rollout:
-    """One run of a release, until it finishes or awaits a promotion."""
+    """One run of a release, until it finishes or awaits a promotion.
+
+    ``superseded`` has the services for which a newer release has another result. It can grow during the run.
+    """
 
     def __init__(
         self,
@@ -73,6 +77,7 @@ class Rollout:
         observer: DeploymentObserver,
         status: ReleaseStatus,
         save: Callable[[ReleaseStatus], Awaitable[None]],
+        superseded: Container[str] = (),
     ) -> None:
         self._waiter = ServiceWaiter(context, plan, observer)
         self._context = context
@@ -81,7 +86,12 @@ class Rollout:
         self._steps = {step.name: step for step in plan.steps}
         self._status = self._saved = status
         self._save = save
+        self._superseded = superseded
+        self._changed = plan.changed
+        self._conflict: Conflict | None = None
+        """The first change by another client, which keeps the release from succeeding."""
         self._applied: dict[str, Service] = {}
+        """The services whose steps were applied, except those that another client has changed since."""
         self._converged: dict[str, Progress] = {}
         self._restarts = Counter[str]()
         self._started_at = context.clock.monotonic()
@@ -119,36 +129,71 @@ class Rollout:
             self._status = replace(self._status, already_failing=tuple(failing), had_canary=canaries)
             if failing or canaries:
                 await self._update()
-        is_complete = await self._apply_steps(existing)
+        self._load_applied(existing)
+        is_complete = False
+        try:
+            is_complete = await self._apply_steps(existing)
+        except Conflict as error:
+            self._conflict = self._conflict or error
         await self._update()
         if is_complete and verifies:
             self._waiter.observer.on_verifying()
-            if not await self._find_missed_crash():
-                await self._wait_for_all()
-                # A crash during the wait is hidden by the next task. So is one that a node reports after reconnecting.
-                await self._find_missed_crash(
-                    {name for name, each in self._steps.items() if each.verb is PlanAction.UPDATE}
-                )
-        if is_complete and not failures:
-            await self._verify(checks_tasks=verifies)
+        if is_complete or verifies:
+            await self._verify_remaining(verifies=verifies)
         for step in self._plan.removals:
-            if failures or self._waiter.awaiting_promotion:
-                reason = "did not succeed" if failures else "is not complete until the promotion"
+            if step.name in self._superseded:
+                self._conflict = self._conflict or concurrent_change_error(step.name)
+            if failures or self._conflict or self._waiter.awaiting_promotion:
+                reason = "did not succeed" if failures or self._conflict else "is not complete until the promotion"
                 self._note(f"{step.name} was not removed, because the deployment {reason}")
             else:
                 self._report_step(step)
                 await apply_service_step(self._context, step, None)
 
+    async def _verify_remaining(self, *, verifies: bool) -> None:
+        """Wait for the applied services and verify them. Start again if one is removed during a check."""
+        while self._should_verify():
+            count = len(self._applied)
+            try:
+                if verifies:
+                    await self._converge()
+                if self._should_verify():
+                    await self._verify(checks_tasks=verifies)
+            except NotFound:
+                await self._drop_replaced(self._applied)
+                if len(self._applied) == count:
+                    raise
+            else:
+                return
+
+    def _should_verify(self) -> bool:
+        """Return whether further checks can affect the outcome or the rollback of a service."""
+        failures = self._waiter.failures
+        remaining = [self._steps[name] for name in self._applied if name in self._changed and name not in failures]
+        if not failures:
+            return self._conflict is None or bool(remaining)
+        crashed = {name for name, error in failures.items() if isinstance(error, StartupFailed)} & self._changed
+        if self._plan.rolls_back and crashed.difference(self._status.already_failing or ()):
+            return False  # All services are rolled back.
+        return any(may_roll_back(self._plan, step) for step in remaining)
+
+    def _is_candidate(self, name: str) -> bool:
+        """Return whether a service has neither failed nor been changed by another client."""
+        return name in self._applied and name not in self._waiter.failures
+
     async def _conclude(self, stopped: Sequence[ReleaseError]) -> None:
         """Save the outcome, or the decision to roll back. ``stopped`` has the error that stopped it, if any."""
         failures, awaiting = self._waiter.failures, tuple(sorted(self._waiter.awaiting_promotion))
         errors = (*(encode_error(error, name) for name, error in failures.items()), *stopped)
+        # The run that follows a promotion detects the conflict again.
+        if self._conflict and (errors or not awaiting or self._status.applied < len(self._plan.steps)):
+            errors += (encode_error(self._conflict),)
         if not errors:
             state = ReleaseState.AWAITING_PROMOTION if awaiting else ReleaseState.SUCCEEDED
             await self._update(state=state, awaiting_promotion=awaiting, addresses=tuple(self._addresses))
             return
-        if any(each.code == Code.CONFLICT for each in stopped):
-            await self._update(state=ReleaseState.FAILED if failures else ReleaseState.SUPERSEDED, errors=errors)
+        if self._conflict and not failures:
+            await self._update(state=ReleaseState.SUPERSEDED, errors=errors)
             return
         # An error after the last step doesn't show that the new version is broken, so it causes no rollback.
         undone, is_rejected = None, bool(stopped) and self._status.applied < len(self._plan.steps)
@@ -166,21 +211,28 @@ class Rollout:
 
     # -- applying
 
+    def _load_applied(self, existing: Mapping[str, Service]) -> None:
+        """Find the services of the steps that an earlier run applied."""
+        for step in self._plan.steps[: self._status.applied]:
+            if step.spec is not None and step.name in existing:
+                self._applied[step.name] = replace(existing[step.name], spec=step.spec)
+            elif step.spec is not None:
+                self._conflict = concurrent_change_error(step.name, "removed")
+
     async def _apply_steps(self, existing: Mapping[str, Service]) -> bool:
         """Apply the remaining steps. Return False if a failure kept a service from being changed."""
         steps = self._plan.steps
-        for step in steps[: self._status.applied]:
-            if step.spec is not None:
-                if step.name not in existing:
-                    raise concurrent_change_error(step.name, "removed")
-                self._applied[step.name] = replace(existing[step.name], spec=step.spec)
         for index in range(self._status.applied, len(steps)):
             step = steps[index]
+            if self._conflict:
+                return False
             if step.verb is not PlanAction.LEAVE and (step.needs or step.after_backing):
                 left = [each.name for each in steps[index:] if each.verb is not PlanAction.LEAVE]
                 if not await self._wait_for_prerequisites(step, left):
                     self._report_stop(left)
                     return False
+            if step.name in self._superseded and step.verb is not PlanAction.LEAVE:
+                raise concurrent_change_error(step.name)
             self._context.output.on_interrupt = _format_interrupted_message(step, steps[index + 1 :])
             self._report_step(step)
             if (service := await apply_service_step(self._context, step, existing.get(step.name))) is not None:
@@ -205,7 +257,9 @@ class Rollout:
                 await self._wait(need.service, pending, until_started=need.condition is DependencyCondition.STARTED)
                 if self._waiter.failures:
                     return False
-                await self._check_not_replaced((need.service,))
+                await self._drop_replaced((need.service,))
+                if self._conflict:
+                    raise self._conflict
             if need.service in self._converged and self._converged[need.service].stage is Stage.AWAITING_PROMOTION:
                 error = FailedPrecondition(f"{step.name} needs the new version of {need.service}, which is a canary")
                 error.add_note(f"run `swarmctl service promote {need.service}`, and then deploy again")
@@ -231,13 +285,18 @@ class Rollout:
     async def _wait(self, name: str, pending: Sequence[str] = (), *, until_started: bool = False) -> None:
         step, service = self._steps[name], self._applied[name]
         waited_s = self._context.clock.monotonic() - self._started_at
-        progress = await self._waiter.wait(
-            service,
-            idle_s=get_remaining_idle_time(self._plan, step, waited_s),
-            rollback=_is_rollback_target(step, service),
-            pending=pending,
-            until_started=until_started,
-        )
+        try:
+            progress = await self._waiter.wait(
+                service,
+                idle_s=get_remaining_idle_time(self._plan, step, waited_s),
+                rollback=_is_rollback_target(step, service),
+                pending=pending,
+                until_started=until_started,
+            )
+        except NotFound:
+            if await self._drop_replaced((name,)):
+                raise
+            return
         if progress is not None:
             self._converged[name] = progress
 
@@ -246,15 +305,31 @@ class Rollout:
         while True:
             services = await self._fetch_services()
             if not all(
-                name in services and _needs_promotion(services[name]) for name in self._status.awaiting_promotion
+                name in services
+                and _needs_promotion(services[name])
+                and has_step_result(self._plan, self._steps[name], services[name].spec)
+                for name in self._status.awaiting_promotion
             ):
                 break
             await asyncio.sleep(PROMOTION_POLL_S)
         await self._update(state=ReleaseState.DEPLOYING, awaiting_promotion=(), watched_at=0.0)
 
+    async def _converge(self) -> None:
+        # A service that is being rolled back may have failed, which the wait for it reports.
+        rollbacks = UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED, UpdateState.ROLLBACK_COMPLETED
+        current = (each for each in (await self._fetch_services()).values() if not _has_state(each, *rollbacks))
+        await self._drop_replaced([each.name for each in current if not is_unscheduled_job(each.spec)])
+        await self._find_missed_crash()
+        if self._should_verify():
+            await self._wait_for_all()
+            # A crash during the wait is hidden by the next task. So is one that a node reports after reconnecting.
+            await self._find_missed_crash(
+                {name for name, each in self._steps.items() if each.verb is PlanAction.UPDATE}
+            )
+
     async def _wait_for_all(self) -> None:
         failures = self._waiter.failures
-        for name, service in self._applied.items():
+        for name, service in [each for each in self._applied.items() if each[0] not in failures]:
             missing = sorted({each.service for each in service.spec.depends_on} & failures.keys())
             if missing and any(
                 task.status.state is TaskState.NEW for task in await self._context.client.services.tasks(service.id)
@@ -267,16 +342,16 @@ class Rollout:
     # -- verifying
 
     async def _verify(self, *, checks_tasks: bool) -> None:
-        """Record a failure if a converged service doesn't work. Raises Conflict if its spec was replaced."""
-        context, failures = self._context, self._waiter.failures
+        """Record a failure if a converged service doesn't work."""
+        context = self._context
         context.output.on_interrupt = "interrupted: the services were deployed, but not verified"
         # Exclude one-time jobs from the check for a concurrent deployment, because changing a job after it has
         # completed doesn't undo its work.
         names = [name for name, each in self._applied.items() if not is_unscheduled_job(each.spec)] or self._applied
-        services = await self._check_not_replaced(names)
+        services = await self._drop_replaced(names)
         nodes = await context.client.nodes.list(stale=True)
         self._addresses = [address for each in services for address in list_published_addresses(each, nodes)]
-        if not checks_tasks:
+        if not checks_tasks or not self._should_verify():
             return
         await self._update(watched_at=self._status.watched_at or await fetch_cluster_time(context))
         # Check most services after the crash watch period, because they may not be listening yet.
@@ -284,23 +359,24 @@ class Rollout:
         await self._check_http(early)
         await self._watch_for_crash(services)
         await self._check_http([each.name for each in services if each.name not in early])
-        for service in () if failures else services:
+        for service in () if self._waiter.failures else await self._drop_replaced(names):
             error = await verification.find_unmet_wait(context, service, self._converged[service.name], self._plan)
             if error is not None:
                 self._waiter.record_failure(service, error)
-        await self._check_not_replaced(names)
+        await self._drop_replaced(names)
 
-    async def _check_not_replaced(self, names: Collection[str]) -> list[Service]:
-        """Return the current state of applied services. Raises Conflict if one no longer has the planned spec."""
-        current = await self._fetch_services()
-        for name in names:
-            if name not in current:
-                raise concurrent_change_error(name, "removed")
-            if self._was_canary_rolled_back(current[name]):
+    async def _drop_replaced(self, names: Collection[str]) -> list[Service]:
+        """Stop verifying the services that no longer have the planned spec. Return the others that haven't failed."""
+        current, candidates = await self._fetch_services(), sorted(filter(self._is_candidate, names))
+        for name in candidates:
+            is_removed = name not in current or current[name].id != self._applied[name].id
+            if not is_removed and self._was_canary_rolled_back(current[name]):
                 self._record_canary_failure(current[name])
-            elif not has_step_result(self._plan, self._steps[name], current[name].spec):
-                raise concurrent_change_error(name)
-        return [current[name] for name in sorted(names)]
+            elif is_removed or not has_step_result(self._plan, self._steps[name], current[name].spec):
+                self._conflict = self._conflict or concurrent_change_error(name, "removed" if is_removed else "changed")
+                self._waiter.awaiting_promotion.discard(name)
+                del self._applied[name]
+        return [current[name] for name in candidates if self._is_candidate(name)]
 
     def _was_canary_rolled_back(self, service: Service) -> bool:
         """Return whether a service was rolled back after the wait for it stopped at a manual canary step."""
@@ -315,20 +391,20 @@ class Rollout:
             error.add_note(f"  hint: run `swarmctl why {service.name}` for details")
             self._waiter.record_failure(service, error)
 
-    async def _find_missed_crash(self, updated: Collection[str] = ()) -> bool:
-        """Record a failure and return True if a task crashed that this run's crash watch won't see."""
+    async def _find_missed_crash(self, updated: Collection[str] = ()) -> None:
+        """Record a failure if a task crashed that this run's crash watch won't see."""
         others = [each for each in self._applied.values() if each.name not in self._waiter.failures]
         crash = await verification.find_missed_crash(
             self._context, others, self._plan, self._status.watched_at, updated
         )
-        if crash is None:
-            return False
-        self._waiter.record_failure(crash[0], await describe_crash(self._context, *crash))
-        return True
+        if crash is not None:
+            self._waiter.record_failure(crash[0], await describe_crash(self._context, *crash))
+            await self._find_missed_crash(updated)
 
     async def _watch_for_crash(self, services: Sequence[Service]) -> None:
         """Record a failure if a task crashes. If a service's tasks are replaced meanwhile, watch the new ones."""
-        while not self._waiter.failures:
+        while self._should_verify():
+            services = [each for each in services if self._is_candidate(each.name)]
             watched = {task: each for each in services for task in self._list_running_tasks(each.name)}
             if (found := await verification.watch_for_crash(self._context, watched, self._plan)) is None:
                 return
@@ -348,8 +424,7 @@ class Rollout:
             error = DeadlineExceeded(f"service {service.name!r} was not verified: its tasks keep being replaced")
             self._waiter.record_failure(service, error)
             return
-        await self._check_not_replaced((service.name,))
-        if not self._waiter.failures:
+        if await self._drop_replaced((service.name,)):
             await self._wait(service.name)
 
     async def _check_http(self, names: Collection[str]) -> None:
@@ -361,8 +436,8 @@ class Rollout:
             is_silent = not result.status and result.is_conclusive and verification.must_serve_http(address)
             if verification.is_error_response(result, address, self._applied[name], self._plan) or is_silent:
                 task = (await self._context.client.tasks.get(task_id)).task
-                if task.desired_state > TaskState.RUNNING:  # The task may have been replaced by another deployment.
-                    await self._check_not_replaced((name,))
+                if task.desired_state > TaskState.RUNNING and not await self._drop_replaced((name,)):
+                    continue  # Another deployment has replaced the task.
                 error = await (
                     describe_crash(self._context, self._applied[name], task)
                     if task.status.state is TaskState.FAILED
@@ -380,13 +455,14 @@ class Rollout:
 
     async def _send_request(self, address: PublishedAddress) -> tuple[TaskId, HttpResult] | None:
         """Send the HTTP check to a running task. Return None if there is none, or if the release has failed."""
-        service = self._applied[address.service]
-        while not self._waiter.failures and (tasks := self._list_running_tasks(service.name)):
+        name = address.service
+        while self._is_candidate(name) and self._should_verify() and (tasks := self._list_running_tasks(name)):
+            service = self._applied[name]
             if checked := await verification.check_http_of_any_task(self._context, service, tasks, address, self._plan):
                 return checked
             await self._wait_for_replacements(service)
-        if service.spec.autoscale is not None and not self._waiter.failures:
-            self._note(f"warning: {service.name} got no test request, because autoscaling stopped its tasks")
+        if self._is_candidate(name) and self._should_verify() and self._applied[name].spec.autoscale is not None:
+            self._note(f"warning: {name} got no test request, because autoscaling stopped its tasks")
         return None
 
     def _report_response(self, address: PublishedAddress, result: HttpResult) -> None:

@@ -74,8 +74,8 @@ async def select_undone(waiter: ServiceWaiter, status: ReleaseStatus, *, is_reje
     """Return the services to roll back, or None if a failed release stays. ``is_rejected`` is set if a write was."""
     plan, failures, note = waiter.plan, waiter.failures, waiter.context.output.print_to_stderr
     current = {each.name: each for each in await list_stack_services(waiter.context, plan.stack)}
-    applied = [step for step in plan.steps[: status.applied] if step.name in current]
-    changed = [step for step in applied if step.verb is not PlanAction.LEAVE or step.name in plan.rollback_targets]
+    names = plan.changed & current.keys()
+    changed = [step for step in plan.steps[: status.applied] if step.name in names]
     broken = [step.name for step in changed if _is_broken(plan, current[step.name], failures.get(step.name))]
     is_variables = plan.previous_variables is not None
     if not broken and not is_rejected:
@@ -154,7 +154,8 @@ async def undo_release(waiter: ServiceWaiter, status: ReleaseStatus) -> tuple[Re
     is_complete = True
     for service in await _undo_steps(waiter, status):
         if await waiter.wait(service, idle_s=plan.idle_s, rollback=True):
-            note(f"{service.name} runs its previous version again")
+            restored = "its previous version" if plan.previous_variables is None else "with its previous variables"
+            note(f"{service.name} runs {restored} again")
             old = next(step.old for step in plan.steps if step.name == service.name)
             if old is not None and old.task.container.image != service.spec.task.container.image:
                 note(f"warning: {service.name} also lost its earlier update, which was not complete; deploy it again")
@@ -199,7 +200,24 @@ async def _undo_steps(waiter: ServiceWaiter, status: ReleaseStatus) -> list[Serv
             if is_transient(error):
                 raise
             note(f"warning: {step.name} {'still has the new version' if step.spec else 'stays removed'}: {error}")
+            if step.spec is None and step.name not in current:
+                await _restore_replacements(
+                    waiter, step, [each for each in current.values() if each.name in status.undone]
+                )
     return restored
+
+
+async def _restore_replacements(waiter: ServiceWaiter, step: ReleaseStep, undone: Sequence[Service]) -> None:
+    """Create the services again that were removed to free the ports of a service that can't be created."""
+    context, added = waiter.context, {each.name for each in waiter.plan.steps if each.old is None}
+    for service in (each for each in undone if each.name in added and any(list_port_conflicts(step.old, each.spec))):
+        context.output.print_to_stderr(f"creating {service.name} again, because it replaces {step.name}")
+        try:
+            await context.client.services.create(service.spec)
+        except SwarmError as error:
+            if is_transient(error):
+                raise
+            context.output.print_to_stderr(f"warning: cannot create {service.name}: {error}")
 
 
 async def _restore_variables(context: Context, plan: ReleasePlan) -> None:

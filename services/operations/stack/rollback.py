@@ -48,11 +48,11 @@ async def roll_back_stack(deployment: Deployment, stack: str, to: str = "", *, i
     context = deployment.context
     context.output.on_interrupt = "interrupted: no service was changed"
     existing = await list_stack_services(context, stack)
-    if not existing:
-        raise NotFound(f"there is no stack {stack!r}")
     history: Sequence[records.Release] = ()
     with suppress(Unimplemented):
         history = await context.client.releases.list(stack)
+    if not existing and not (history and history[-1].state is records.ReleaseState.FAILED):
+        raise NotFound(f"there is no stack {stack!r}")
     found, latest = await _find_target(context, history, existing, to)
     if found is None:
         release = records.ReleasePlan(stack=stack, source="rollback")
@@ -121,7 +121,9 @@ async def _find_target(
 
 def _is_running(plan: records.ReleasePlan, existing: Sequence[Service]) -> bool:
     specs, services = plan.specs, (each for each in existing if not records.is_unscheduled_job(each.spec))
-    return all(each.name in specs and records.is_same_deployment(specs[each.name], each.spec) for each in services)
+    return bool(existing) and all(
+        each.name in specs and records.is_same_deployment(specs[each.name], each.spec) for each in services
+    )
 
 
 def _has_version(release: records.Release, version: str) -> bool:

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import hashlib
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import dropwhile
 from typing import Final
 
 import msgspec
@@ -44,6 +45,7 @@ from swarmbus.kit.model.releases.records import (
     decode_releases,
     encode_release,
     get_release_stack,
+    has_release_failed,
     is_active_release,
     is_same_deployment,
     pack_plan,
@@ -54,11 +56,15 @@ from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction import Op, build_remove_op, build_update_op, create
 
+ACTIVE_PER_STACK_MAX: Final = 10
+"""The limit for operators and, separately, for admins, so that operators can't block an admin."""
 ACTIVE_PER_OPERATOR_MAX: Final = 100
 BYTES_PER_OPERATOR_MAX: Final = 64 << 20
 """The size of an operator's records in all stacks. Beyond it, the operator's oldest records are removed."""
 EMPTY_STACK_S: Final = 30.0
 """How long the history of a stack without services outlasts its last change, so that a command can read the outcome."""
+FAILED_ROLLBACK_S: Final = 3600.0
+"""The same period if a rollback failed and left no service, so that a user can still restore a release."""
 APPLYING_S: Final = 10.0
 """How long a new release waits for an earlier one to apply its first steps."""
 REMOVED_MAX: Final = 100
@@ -99,6 +105,7 @@ def start_release(
     _check_plan_is_current(state, plan, earlier, now)
     if operator is not None:
         _check_may_supersede(state, plan, earlier)
+    _check_active_limit(plan, earlier, operator)
     release = Release(
         id=release_id,
         stack=plan.stack,
@@ -119,6 +126,7 @@ def start_release(
         author=operator or restored_author,
         config_ids=tuple(sorted({each.config_id for spec in specs for each in spec.task.container.configs})),
         fingerprint=hashlib.sha256(msgspec.msgpack.encode((plan.file, plan.specs), order="sorted")).digest(),
+        removes_early=any(step.spec is None for step in plan.steps),
         packed_plan=pack_plan(plan),
     )
     resource = encode_release(record)
@@ -170,6 +178,26 @@ def _check_may_supersede(state: StoreState, plan: ReleasePlan, earlier: Sequence
                 )
 
 
+def _check_active_limit(plan: ReleasePlan, earlier: Sequence[ReleaseRecord], operator: User | None) -> None:
+    active = [
+        each
+        for each in earlier
+        if each.release.state.is_active
+        and (each.author is not None and each.author.public_key == each.user_key) == (operator is not None)
+    ]
+    if len(active) < ACTIVE_PER_STACK_MAX or (operator is None and plan.is_rollback):
+        return
+    if not any(_is_replaced(old := each.unpack_plan(), _list_conflicts(old, plan)) for each in active):
+        raise ResourceExhausted(
+            f"stack {plan.stack} has {len(active)} releases in progress: try again when one has finished"
+        )
+
+
+def _is_replaced(plan: ReleasePlan, conflicts: Collection[str]) -> bool:
+    """Return whether newer releases leave a release nothing to verify or roll back."""
+    return bool(conflicts) and plan.changed.issubset(conflicts)
+
+
 def _list_conflicts(active: ReleasePlan, new: ReleasePlan) -> list[str]:
     """Return the names of the services for which two plans have different results."""
     wanted = {step.name: step.spec for step in new.all_steps}
@@ -203,12 +231,12 @@ def _check_restored_specs(state: StoreState, plan: ReleasePlan) -> User | None:
 def _select_expired(earlier: Sequence[ReleaseRecord]) -> list[ReleaseRecord]:
     """Return the records to remove for a new one: first those that a later one repeats, and then the oldest.
 
-    The last release that succeeded is always retained.
+    Active releases and the last release that succeeded are always retained.
     """
     good = [each for each in earlier if each.release.state is ReleaseState.SUCCEEDED and not each.release.is_partial]
     newest = {each.fingerprint: each for each in good}
-    candidates = [each for each in earlier if not good or each is not good[-1]]
-    candidates.sort(key=lambda each: (each.release.state.is_active, newest.get(each.fingerprint, each) is each))
+    candidates = [each for each in earlier if not each.release.state.is_active and each not in good[-1:]]
+    candidates.sort(key=lambda each: newest.get(each.fingerprint, each) is each)
     return candidates[: max(0, len(earlier) + 1 - RELEASES_MAX)]
 
 
@@ -220,6 +248,10 @@ def _select_over_share(state: StoreState, operator: User, new: Resource) -> Iter
     for record in sorted(own, key=lambda each: (not each.release.state.is_active, -each.release.started_at)):
         size += len(state.resources[record.release.id].spec.payload)
         if size > BYTES_PER_OPERATOR_MAX:
+            if record.release.state.is_active:
+                raise ResourceExhausted(
+                    f"the releases that {operator.name} has in progress are too large: try again later"
+                )
             yield record
 
 
@@ -270,15 +302,18 @@ def stop_restored_release(obj: Object, now: float) -> Object:
     return obj
 
 
-def find_superseded(records: Sequence[ReleaseRecord]) -> Iterator[tuple[ReleaseRecord, ReleaseStatus]]:
-    """Yield each of a stack's active releases that conflicts with the newest about a service, with its end."""
-    for record in (each for each in records[:-1] if each.release.state.is_active):
-        if _list_conflicts(record.unpack_plan(), records[-1].unpack_plan()):
-            number = records[-1].release.number
-            yield (
-                record,
-                _end_release(record, f"was superseded by release {number}, which was started by another client"),
-            )
+def find_superseded(records: Sequence[ReleaseRecord]) -> Iterator[tuple[ResourceId, set[str], ReleaseStatus | None]]:
+    """Yield each of a stack's active releases with the services for which a newer release has another result.
+
+    The status is the release's end, or None if it continues for its other services.
+    """
+    records = list(dropwhile(lambda each: not each.release.state.is_active, records))
+    plans = [each.unpack_plan() for each in records] if len(records) > 1 else []
+    for index, record in enumerate(records[:-1]):
+        if record.release.state.is_active:
+            names = {name for newer in plans[index + 1 :] for name in _list_conflicts(plans[index], newer)}
+            reason = f"was superseded by release {records[-1].release.number}, which was started by another client"
+            yield record.release.id, names, _end_release(record, reason) if _is_replaced(plans[index], names) else None
 
 
 def remove_unused_records(state: StoreState, now: float) -> tuple[tuple[Op, ...], bool]:
@@ -292,8 +327,15 @@ def remove_unused_records(state: StoreState, now: float) -> tuple[tuple[Op, ...]
         return () if extension is None else (build_remove_op(extension),), False
     stacks = {get_stack_name(each) for each in state.services.values()}
     unused = [own for stack, own in by_stack.items() if stack not in stacks and not any(map(is_active_release, own))]
-    due = [each for own in unused if all(now - one.meta.updated_at >= EMPTY_STACK_S for one in own) for each in own]
+    due = [each for own in unused if all(_is_expired(one, now) for one in own) for each in own]
     return tuple(map(build_remove_op, due[:REMOVED_MAX])), bool(unused)
+
+
+def _is_expired(resource: Resource, now: float) -> bool:
+    """Return whether a record of a stack without services can be removed."""
+    failed = decode_releases([resource] if has_release_failed(resource) else ())
+    is_needed = any(each.removes_early and each.release.state is ReleaseState.FAILED for each in failed)
+    return now - resource.meta.updated_at >= (FAILED_ROLLBACK_S if is_needed else EMPTY_STACK_S)
 
 
 def describe_release(state: StoreState, record: ReleaseRecord, operator: User | None) -> ReleaseReply:

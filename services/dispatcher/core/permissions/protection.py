@@ -13,7 +13,9 @@ from functools import cached_property
 
 from swarmbus.dispatcher.core.permissions.routes import RouteClaims
 from swarmbus.kit.model.cluster_specs import ClusterSpec
+from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service, get_stack_name
+from swarmbus.kit.model.releases.records import decode_releases, is_active_release
 from swarmbus.kit.model.security.claims import Claims, MountedVolumes
 from swarmbus.kit.model.security.system_secrets import find_system_secrets
 from swarmbus.kit.model.security.users import UserRole, decode_user
@@ -43,6 +45,10 @@ class Protection:
             for claims in map(Claims, (*current_and_rollback_specs(service), *self._list_old_task_specs(service))):
                 self._claims.append(claims)
                 self._protect_trusted_objects(service, claims)
+        self.restorable = [each for each in _list_removed_specs(view) if self.list_privileges(each)]
+        """The privileged specs that a rollback may create again. Their secrets and configs stay protected."""
+        for spec in self.restorable:
+            self._protect_trusted_objects(Service(id=ServiceId(""), spec=spec), Claims(spec))
 
     def _protect_trusted_objects(self, service: Service, claims: Claims) -> None:
         """Protect objects by name, so that an operator can't create one that doesn't exist yet."""
@@ -126,7 +132,17 @@ def may_use_newer_versions(view: StoreView, spec: ServiceSpec) -> bool:
     if not _list_operator_scopes(view):
         return True
     protection = Protection(view)
+    restorable = (each for each in protection.restorable if each.annotations.name == spec.annotations.name)
+    if any(Claims(spec).references == Claims(each).references for each in restorable):
+        return True
     return not (protection.list_privileges(spec) or protection.get_reason("service", spec.annotations.name))
+
+
+def _list_removed_specs(view: StoreView) -> list[ServiceSpec]:
+    """Return the specs of the services that the active releases of admins remove before their verification."""
+    records = decode_releases(filter(is_active_release, view.resources.values()))
+    plans = (each.unpack_plan() for each in records if each.removes_early and each.author is None)
+    return [step.old for plan in plans for step in plan.steps if step.spec is None and step.old is not None]
 
 
 def _list_operator_scopes(view: StoreView) -> list[tuple[str, ...]]:

@@ -124,6 +124,11 @@ class ReleasePlan(Value, frozen=True, kw_only=True):
         return (*self.steps, *self.removals)
 
     @property
+    def changed(self) -> set[str]:
+        """The names of the services that the steps change, apart from the removals that follow the verification."""
+        return {step.name for step in self.steps if step.verb is not PlanAction.LEAVE} | self.rollback_targets.keys()
+
+    @property
     def specs(self) -> dict[str, ServiceSpec]:
         return {step.name: step.spec for step in self.steps if step.spec is not None}
 
@@ -194,6 +199,8 @@ class ReleaseRecord(Value, frozen=True, kw_only=True):
     """The versions of configs that a rollback to or from this release needs."""
     fingerprint: bytes = b""
     """A digest of the services' specs and the stack file."""
+    removes_early: bool = False
+    """Whether a service is removed before the verification, so a rollback may create it again."""
     packed_plan: bytes
 
     def unpack_plan(self) -> ReleasePlan:
@@ -223,6 +230,11 @@ def is_active_release(resource: Resource) -> bool:
     """Return whether a resource is a release that is still running, without decoding it."""
     state = resource.spec.annotations.labels.get(RELEASE_STATE_LABEL)
     return resource.spec.kind == RELEASE_KIND and any(each == state and each.is_active for each in ReleaseState)
+
+
+def has_release_failed(resource: Resource) -> bool:
+    """Return whether a release failed or was rolled back, without decoding it."""
+    return resource.spec.annotations.labels.get(RELEASE_STATE_LABEL) in {ReleaseState.FAILED, ReleaseState.ROLLED_BACK}
 
 
 def decode_releases(resources: Iterable[Resource]) -> list[ReleaseRecord]:

@@ -12,19 +12,21 @@ from swarmbus.dispatcher.core.control.issues.context import IssueContext, build_
 from swarmbus.kit.messages.diagnosis import Finding
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import Service, get_stack_name
-from swarmbus.kit.model.releases.records import ReleaseState, decode_releases, is_unscheduled_job
+from swarmbus.kit.model.releases.records import ReleaseState, decode_releases, has_release_failed, is_unscheduled_job
 from swarmbus.kit.model.status.health_summary import WARN
 
 VISIBLE_S: Final = 3600.0
 
 
 def find_release_issues(context: IssueContext, service: Service) -> Iterator[Issue]:
-    """Yield an issue if the service made its stack's last release fail, and has not been changed since."""
+    """Yield an issue if the service made a release fail, and has not been changed or deployed since."""
     stack = get_stack_name(service)
-    newest = max(context.releases.get(stack, ()), key=lambda each: each.meta.created_at, default=None)
-    if newest is None or context.now - newest.meta.updated_at > VISIBLE_S:
-        return
-    for record in decode_releases([newest]):
+    recent = [each for each in context.releases.get(stack, ()) if context.now - each.meta.updated_at <= VISIBLE_S]
+    records = decode_releases(recent) if any(map(has_release_failed, recent)) else []
+    is_job, history = is_unscheduled_job(service.spec), (each.release for each in records)
+    deployments = (each for each in history if service.name in each.images or (is_job and each.restores))
+    deployed_at = max((each.started_at for each in deployments), default=0.0)
+    for record in (each for each in reversed(records) if each.release.finished_at >= deployed_at):
         release, is_undone = record.release, record.release.state is ReleaseState.ROLLED_BACK
         # A service that only waited has an issue of its own for as long as it still waits.
         failed = [each.service for each in record.status.errors if each.has_output]
@@ -39,6 +41,7 @@ def find_release_issues(context: IssueContext, service: Service) -> Iterator[Iss
         text = f"service {service.name} failed in {text}" if service.name in failed else f"an error occurred in {text}"
         issue = build_service_issue("update", service, WARN, finding, "release")
         yield replace(issue, text=text + (", which was rolled back" if is_undone else ""))
+        return
 
 
 def _get_change_time(context: IssueContext, service: Service) -> float:
