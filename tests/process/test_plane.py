@@ -10,6 +10,7 @@ import signal
 import socket
 import struct
 from collections import Counter
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -24,6 +25,7 @@ from swarmbus.gateway.plane.messages import (
     WorkerCounters,
     WorkerHello,
 )
+from swarmbus.gateway.shell.data_plane_workers import OWNER_LOOKUPS_MAX, TAKEN
 from swarmbus.gateway.shell.listeners import create_listening_socket
 from swarmbus.gateway.shell.shared_ports import find_shared_ports
 from swarmbus.kit.model.states import Protocol
@@ -409,6 +411,20 @@ def test_port_in_use_is_reported_and_opened_once_free(tmp_path: Path) -> None:
                 other_listener.close()
                 await eventually(lambda: not running.plane.closed_ports)
                 assert await request_once(port) == "a"
+
+    run_async(scenario())
+
+
+def test_owner_is_looked_up_for_only_a_few_of_many_ports_in_use(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        ports = [free_port() for _ in range(OWNER_LOOKUPS_MAX + 2)]
+        with ExitStack() as stack:
+            for port in ports:
+                stack.enter_context(socket.create_server((HOST, port)))
+            async with plane(tmp_path) as running, tasks("a") as (task,):
+                await running.show(*(route(port, task.backend()) for port in ports))
+                reasons = list(running.plane.closed_ports.values())
+                assert (len(reasons), reasons.count(TAKEN)) == (len(ports), 2)
 
     run_async(scenario())
 
