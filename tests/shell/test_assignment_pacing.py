@@ -6,7 +6,9 @@ import asyncio
 
 import pytest
 
-from swarmbus.dispatcher.core.sessions.pacing import LARGE_CLUSTER_NODES, SendPacer
+from swarmbus.dispatcher.core.sessions.pacing import LARGE_CLUSTER_NODES
+from swarmbus.dispatcher.shell.stream_signals import TurnQueue
+from tests.sim.loop import run_virtual
 from tests.support.convergence import a_service_spec
 from tests.support.dispatching import house
 from tests.support.running import run_async
@@ -15,9 +17,8 @@ from tests.support.waiting import eventually
 
 @pytest.mark.parametrize("nodes", [LARGE_CLUSTER_NODES, LARGE_CLUSTER_NODES + 1])
 def test_changes_share_one_message_while_a_node_of_a_large_cluster_waits(tmp_path, monkeypatch, nodes):
-    turn, sleep = asyncio.Event(), asyncio.sleep
-    monkeypatch.setattr(SendPacer, "reserve", lambda *_: turn)
-    monkeypatch.setattr(asyncio, "sleep", lambda delay: turn.wait() if delay is turn else sleep(delay))
+    turn = asyncio.Event()
+    monkeypatch.setattr(TurnQueue, "wait", lambda *_: turn.wait())
 
     async def scenario():
         async with house(tmp_path) as swarm:
@@ -34,3 +35,22 @@ def test_changes_share_one_message_while_a_node_of_a_large_cluster_waits(tmp_pat
             assert len(agent.assignments[1].tasks) >= (2 if turn.is_set() else 1)
 
     run_async(scenario())
+
+
+def test_node_cannot_hold_up_others_with_many_or_canceled_waits():
+    async def scenario(loop):
+        turns, started = TurnQueue(), loop.time()
+        await turns.wait("first", 1.0)
+        for _ in range(100):
+            canceled = asyncio.create_task(turns.wait("greedy", 10.0))
+            await asyncio.sleep(0)
+            canceled.cancel()
+        waits = [asyncio.create_task(turns.wait("greedy", 10.0)) for _ in range(100)]
+        await asyncio.sleep(0.1)
+        await turns.wait("other", 1.0)
+        assert loop.time() - started == pytest.approx(11.0, abs=0.1)
+        turns.close()
+        await asyncio.gather(*waits)
+        assert loop.time() - started < 12
+
+    run_virtual(scenario)

@@ -6,20 +6,25 @@ import asyncio
 from contextlib import AsyncExitStack, aclosing
 from types import SimpleNamespace
 
+from msgspec.structs import replace
+
 from swarmbus.dispatcher.core.sessions.backend_subsets import BACKENDS_PER_ROUTE, GROUPS
+from swarmbus.dispatcher.shell import table_streams
 from swarmbus.dispatcher.shell.routing import RoutingTablePublisher
+from swarmbus.dispatcher.shell.stream_signals import TurnQueue
 from swarmbus.gateway.core.load_balancing.route_table import RouteTableChange, RouteTableReplica
 from swarmbus.kit.bus.api import Caller
-from swarmbus.kit.messages.routes import AckRoutes, RouteTable, WatchRoutes
+from swarmbus.kit.messages.routes import AckRoutes, Backend, Route, RouteTable, WatchRoutes
 from swarmbus.kit.model.networking.route_costs import MESH_PORT
 from swarmbus.kit.model.objects import PortStatus
 from swarmbus.kit.model.specs import EndpointSpec, PortConfig
-from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.wire.chunking import join_stream_parts
+from swarmbus.kit.model.states import Protocol, TaskState
+from swarmbus.kit.wire.chunking import join_parts, join_stream_parts
 from swarmbus.kit.wire.codec import decode, encode
 from tests.support.convergence import Swarm
 from tests.support.replay import ManualClock
 from tests.support.running import run_async
+from tests.support.waiting import eventually
 
 NODES, TASKS = GROUPS + 44, 100
 SUBSET = BACKENDS_PER_ROUTE // NODES
@@ -30,11 +35,12 @@ class Gateway:
         self.context, self.table = SimpleNamespace(caller=Caller(node_id=node)), RouteTableReplica()
         features = dict.fromkeys(("in_parts", "has_policies", "reports_traffic", "accepts_subsets"), True)
         self.parts = routing.watch_routes(self.context, WatchRoutes(**{"mesh_port": MESH_PORT, **features, **fields}))
-        self._updates = join_stream_parts(decode(RouteTable, encode(part)) async for part in self.parts)
+        self.decoded = (decode(RouteTable, encode(part)) async for part in self.parts)
+        self.updates = join_stream_parts(self.decoded)
 
     async def receive(self):
         """Apply the next update, and return the backends."""
-        assert isinstance(self.table.apply(await asyncio.wait_for(anext(self._updates), 30)), RouteTableChange)
+        assert isinstance(self.table.apply(await asyncio.wait_for(anext(self.updates), 30)), RouteTableChange)
         [route] = self.table.routes.values()
         return route.backends
 
@@ -58,7 +64,8 @@ class LargeCluster(AsyncExitStack):
 
     async def connect(self, node, **fields):
         gateway = Gateway(self.routing, node, **fields)
-        await self.enter_async_context(aclosing(gateway.parts))
+        for stream in (gateway.parts, gateway.decoded, gateway.updates):
+            await self.enter_async_context(aclosing(stream))
         return gateway
 
     def flush(self):
@@ -120,3 +127,46 @@ def test_task_that_left_a_subset_stops_only_after_its_connections_have_finished(
                 assert len(cluster.released) == count
 
     run_async(scenario())
+
+
+def test_node_of_a_new_task_gets_its_route_first_and_the_next_change_waits_for_the_round(monkeypatch):
+    order = []
+
+    async def scenario():
+        async with LargeCluster() as cluster:
+            task = cluster.tasks[0]
+            idle, busy = (each.node_id for each in cluster.tasks[1:3])
+            cluster.swarm.end_task(task, TaskState.RUNNING, ports=())
+            cluster.swarm.settle()
+            cluster.flush()
+            gateways = [await cluster.connect(node, was_busy=node == busy) for node in (idle, busy, task.node_id)]
+            await asyncio.gather(*(each.receive() for each in gateways))
+            waiting = asyncio.gather(*(each.receive() for each in gateways))
+            await eventually(lambda: all(each._woken._waiters for each in cluster.routing._routes.wake_ups._all))
+            order.clear()
+            monkeypatch.setattr(table_streams._SharedRoutes, "get_turn_s", lambda *_, **__: 100.0)
+            monkeypatch.setattr(TurnQueue, "wait", lambda _self, node, _turn_s: asyncio.sleep(0, order.append(node)))
+            cluster.swarm.end_task(cluster.swarm.state.tasks[task.id], TaskState.RUNNING, ports=task.status.ports)
+            cluster.swarm.settle()
+            cluster.flush()
+            await waiting
+            assert order == [task.node_id, busy, idle]
+
+            cluster.swarm.scale("web", 0)
+            cluster.swarm.settle()
+            cluster.clock.advance(290)
+            cluster.flush()
+            assert cluster.routing._routes.builder.is_stale
+            assert not cluster.released
+
+    run_async(scenario())
+
+
+def test_own_backends_are_added_to_a_table_with_a_route_that_is_split():
+    backends = tuple(Backend(task_id=f"t{each}", node_id="n", addr="10.0.0.1", port=1) for each in range(2500))
+    whole = Route(service_id="a", published_port=1, protocol=Protocol.UDP, backends=backends)
+    table = RouteTable(epoch=1, full=True, routes=(whole, replace(whole, service_id="b", protocol=Protocol.TCP)))
+    request = WatchRoutes(in_parts=True, has_policies=True, reports_traffic=True)
+    parts = table_streams._SharedRoutes(table, NODES).get_parts("n", request, 0)
+    change = RouteTableReplica().apply(join_parts(decode(RouteTable, encode(each)) for each in parts))
+    assert [set(route.backends) for route in change.routes] == [set(backends)] * 2

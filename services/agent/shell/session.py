@@ -62,7 +62,7 @@ from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 
 CONNECT_TIMEOUT_S = 15.0
-"""Timeout for connecting to a manager. It exceeds ``ManagerLink``'s maximum backoff plus one connection attempt."""
+"""Timeout for connecting to a manager. It exceeds ``ManagerLink``'s backoff plus one attempt, in a small cluster."""
 REPORT_TIMEOUT_S = 10.0
 HEARTBEAT_TIMEOUT_S = 5.0
 VOLUME_REPORT_DELAY_S = 3.0

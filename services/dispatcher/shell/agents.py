@@ -15,12 +15,12 @@ from swarmbus.dispatcher.core.sessions.assignments import AssignmentsBuilder
 from swarmbus.dispatcher.core.sessions.leadership import DispatcherLeadership
 from swarmbus.dispatcher.core.sessions.metric_commands import choose_metric_commands
 from swarmbus.dispatcher.core.sessions.node_status import NodeUpdate
-from swarmbus.dispatcher.core.sessions.pacing import LARGE_CLUSTER_NODES, MESSAGES_PER_S, SendPacer
+from swarmbus.dispatcher.core.sessions.pacing import LARGE_CLUSTER_NODES, MESSAGES_PER_S
 from swarmbus.dispatcher.core.sessions.retained_images import list_retained_images
 from swarmbus.dispatcher.core.sessions.sessions import AgentSessions, invalid_session_error
 from swarmbus.dispatcher.core.volume_affinity import is_pinning_setting_changed
 from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
-from swarmbus.dispatcher.shell.stream_signals import StreamSignal, StreamSignalGroup
+from swarmbus.dispatcher.shell.stream_signals import StreamSignal, StreamSignalGroup, TurnQueue
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError
 from swarmbus.kit.messages.exec import ExecRequest
@@ -152,7 +152,7 @@ class AgentStreams:
         """The CPU and memory usage that each connected node last reported."""
         self._sessions: dict[NodeId, _SessionStream] = {}
         self._registered = ChangeNotifier()
-        self._pacer = SendPacer()
+        self.turns = TurnQueue()
         self._builders: dict[NodeId, dict[StreamSignal, AssignmentsBuilder]] = {}
 
     # -- calls and streams
@@ -252,7 +252,7 @@ class AgentStreams:
                 await wake_up.wait()
                 if builder.has_updates and len(self._state.nodes) > LARGE_CLUSTER_NODES:
                     # The changes until the node's turn share one message.
-                    await asyncio.sleep(self._pacer.reserve(1 / MESSAGES_PER_S, self._clock.monotonic()))
+                    await self.turns.wait(node, 1 / MESSAGES_PER_S)
                     wake_up.raise_if_failed()
         finally:
             self.wake_ups.remove(wake_up)

@@ -6,11 +6,15 @@ A signal can also deliver an error, for example when this manager loses leadersh
 from __future__ import annotations
 
 import asyncio
+from collections import deque
+from weakref import WeakValueDictionary
 
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import Details, ResourceExhausted, SwarmError
 
 BACKPRESSURE_TIMEOUT_S = 5.0
+CATCH_UP_S = 0.05
+"""Turns that a busy event loop has missed within this time are made up."""
 
 
 class StreamSignal:
@@ -79,3 +83,42 @@ class StreamSignalGroup:
     def fail(self, error: SwarmError) -> None:
         for wake_up in list(self._all):
             wake_up.fail(error)
+
+
+class TurnQueue:
+    """Lets streams send in the order of their arrival, at a limited rate.
+
+    A node has at most one place in the queue, and a canceled wait costs nothing, so no node can hold up the others.
+    """
+
+    def __init__(self) -> None:
+        self._waiting: deque[tuple[asyncio.Future[None], float]] = deque()
+        self._places: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._free_at = float("-inf")
+        self._is_closed = False
+
+    async def wait(self, node: str, turn_s: float) -> None:
+        """Wait for a turn of this length to start."""
+        async with self._places.setdefault(node, asyncio.Lock()):
+            turn = asyncio.get_running_loop().create_future()
+            self._waiting.append((turn, turn_s))
+            if len(self._waiting) == 1:
+                self._start_turns()
+            await turn
+
+    def close(self) -> None:
+        """End all waits, so that the streams can report their failure."""
+        self._is_closed = True
+        if self._waiting:
+            self._start_turns()
+
+    def _start_turns(self) -> None:
+        loop = asyncio.get_running_loop()
+        now = loop.time()
+        while self._waiting and (self._free_at <= now or self._is_closed):
+            turn, turn_s = self._waiting.popleft()
+            if not turn.done():
+                turn.set_result(None)
+                self._free_at = max(self._free_at, now - CATCH_UP_S) + turn_s
+        if self._waiting:
+            loop.call_at(self._free_at, self._start_turns)

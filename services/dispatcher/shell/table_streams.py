@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Iterator
 from functools import cache, cached_property
@@ -15,7 +14,6 @@ from swarmbus.dispatcher.core.sessions.backend_subsets import BackendSubsets, Bu
 from swarmbus.dispatcher.core.sessions.overlay_table import OverlayTableBuilder
 from swarmbus.dispatcher.core.sessions.pacing import (
     LARGE_CLUSTER_NODES,
-    SendPacer,
     get_table_interval_s,
     get_table_turn_s,
 )
@@ -25,7 +23,7 @@ from swarmbus.dispatcher.core.sessions.routes import (
     filter_table_for_node,
     split_large_routes,
 )
-from swarmbus.dispatcher.shell.stream_signals import StreamSignal, StreamSignalGroup
+from swarmbus.dispatcher.shell.stream_signals import StreamSignal, StreamSignalGroup, TurnQueue
 from swarmbus.kit.messages.overlay import OverlayTable, WatchOverlays
 from swarmbus.kit.messages.routes import RouteTable, WatchRoutes
 from swarmbus.kit.model.ids import NetworkId, NodeId
@@ -45,17 +43,22 @@ class _SharedRoutes:
         self.table = table
         self.node_count = node_count
         self._serving_nodes = tuple(map(frozenset, {route.nodes for route in table.routes if route.nodes is not None}))
-        self._variants: dict[object, tuple[tuple[RouteTable, ...], int]] = {}
+        self._variants: dict[object, tuple[RouteTable, ...]] = {}
+        self._turns: dict[bool, float] = {}
 
     @cached_property
     def _subsets(self) -> BackendSubsets:
         return BackendSubsets(self.table, max(self.node_count, LARGE_CLUSTER_NODES))
 
-    def get_parts(self, node: NodeId, request: WatchRoutes, group: int | None) -> tuple[tuple[RouteTable, ...], int]:
-        """Return a gateway's messages and their size, which is 0 if they aren't paced.
+    def get_turn_s(self, *, has_subsets: bool) -> float:
+        """Return how long one gateway's turn to receive this takes. The gateways of a small cluster take no turns."""
+        if has_subsets not in self._turns and self.node_count > LARGE_CLUSTER_NODES:
+            sample = self._subsets.build_group_table(0) if has_subsets else self.table
+            self._turns[has_subsets] = get_table_turn_s(len(encode(sample)))
+        return self._turns.get(has_subsets, 0.0)
 
-        Without a group, the messages have every backend.
-        """
+    def get_parts(self, node: NodeId, request: WatchRoutes, group: int | None) -> tuple[RouteTable, ...]:
+        """Return a gateway's messages. Without a group, they have every backend."""
         served = tuple(node in each for each in self._serving_nodes)
         key = group, served, request.in_parts, request.has_policies, request.reports_traffic or node
         if key not in self._variants:
@@ -65,19 +68,15 @@ class _SharedRoutes:
                 has_policies=request.has_policies,
                 reports_traffic=request.reports_traffic,
             )
-            parts = tuple(split_stream_message(split_large_routes(table))) if request.in_parts else (table,)
-            self._variants[key] = (
-                parts,
-                sum(len(encode(each)) for each in parts) if self.node_count > LARGE_CLUSTER_NODES else 0,
-            )
-        parts, size = self._variants[key]
+            parts = split_stream_message(split_large_routes(table)) if request.in_parts else (table,)
+            self._variants[key] = tuple(parts)
         if group is None or not (own := self._subsets.get_own_backends(node)):
-            return parts, size
-        *first, last = parts
+            return self._variants[key]
+        *first, last = self._variants[key]
         for at in range(BACKENDS_MAX, len(own), BACKENDS_MAX):
             more = own[at : at + BACKENDS_MAX]
             first.append(RouteTable(epoch=last.epoch, full=last.full, more_follows=True, more_backends=more))
-        return (*first, replace(last, more_backends=last.more_backends + own[:BACKENDS_MAX])), size
+        return *first, replace(last, more_backends=(*last.more_backends, *own[:BACKENDS_MAX]))
 
 
 class _SharedOverlays:
@@ -99,6 +98,8 @@ class _TableStreams(Generic[BuilderT]):
         self.wake_ups = StreamSignalGroup()
         self._interval_s = interval_s
         self._flushed_at = float("-inf")
+        self.delivered_at = float("-inf")
+        """When the last reader's turn to receive the last change will end. The next change waits until then."""
 
     @property
     def is_urgent(self) -> bool:
@@ -107,7 +108,8 @@ class _TableStreams(Generic[BuilderT]):
     def seconds_until_flush(self, loop_now: float) -> float | None:
         """Return the seconds until the next flush, or None if nothing has changed."""
         interval_s = max(self._interval_s, get_table_interval_s(len(self.wake_ups), is_urgent=self.is_urgent))
-        return max(0.0, self._flushed_at + interval_s - loop_now) if self.builder.is_stale else None
+        due_at = max(self._flushed_at + interval_s, self.delivered_at)
+        return max(0.0, due_at - loop_now) if self.builder.is_stale else None
 
     def _start_flush(self, loop_now: float) -> bool:
         """Start a flush and return True, if there are changes and the minimum interval has passed."""
@@ -117,24 +119,24 @@ class _TableStreams(Generic[BuilderT]):
         return True
 
 
+class _RouteSubscriber(Struct):
+    node: NodeId
+    wake_up: StreamSignal
+    queue: deque[_SharedRoutes]
+    has_subsets: bool = False
+
+
 class RouteStreams(_TableStreams[RouteTableBuilder]):
     """The route table streams of all gateways."""
 
     def __init__(self, view: StoreView, interval_s: float, *, is_deferred: bool) -> None:
         super().__init__(RouteTableBuilder(view, is_deferred=is_deferred), interval_s)
         self.busy_gateways = BusyGateways()
+        self.turns = TurnQueue()
         self._view = view
         self._groups = GatewayGroups()
-        self._pacers = SendPacer(), SendPacer()
-        """The turns of gateways without and with subsets. A change therefore reaches the busy gateways first."""
-        self._queues: dict[NodeId, dict[StreamSignal, deque[_SharedRoutes]]] = {}
+        self._watchers: dict[NodeId, dict[StreamSignal, _RouteSubscriber]] = {}
         self._full_table: _SharedRoutes | None = None
-
-    def _get_full_table(self) -> _SharedRoutes:
-        node_count = len(self._view.nodes)
-        if self._full_table is None or node_count > 2 * self._full_table.node_count:
-            self._full_table = _SharedRoutes(self.builder.build_full_table(), node_count)
-        return self._full_table
 
     @property
     def is_urgent(self) -> bool:
@@ -143,52 +145,63 @@ class RouteStreams(_TableStreams[RouteTableBuilder]):
     def record_load(self, node: NodeId, load: float, now: float) -> None:
         """Record a gateway's load. If it has become busy, it gets every backend."""
         self.busy_gateways.record_load(node, load, now)
-        for wake_up in self._queues.get(node, ()) if node in self.busy_gateways else ():
+        for wake_up in self._watchers.get(node, ()) if node in self.busy_gateways else ():
             wake_up.notify()
 
     async def watch(self, node: NodeId, request: WatchRoutes) -> AsyncGenerator[RouteTable, None]:
         """Yield the parts of the route table and its changes for as long as this manager is the leader."""
-        wake_up, group, has_subsets = self.wake_ups.add(), self._groups.join(), False
-        queue = self._queues.setdefault(node, {})[wake_up] = deque([self._get_full_table()])
+        wake_up, group, queue = self.wake_ups.add(), self._groups.join(), deque([self._get_full_table()])
+        watcher = self._watchers.setdefault(node, {})[wake_up] = _RouteSubscriber(node, wake_up, queue)
         accepts_subsets = request.accepts_subsets and request.in_parts and not request.serves_discovery
         try:
             while True:
-                had_subsets = has_subsets
-                has_subsets = (
-                    accepts_subsets and len(self._view.nodes) > LARGE_CLUSTER_NODES and node not in self.busy_gateways
-                )
-                if had_subsets and not has_subsets:
-                    queue.clear()
-                    queue.append(self._get_full_table())
+                is_large = len(self._view.nodes) > LARGE_CLUSTER_NODES
+                has_subsets = accepts_subsets and is_large and node not in self.busy_gateways
+                if watcher.has_subsets and not has_subsets:
+                    self._restart_queue(watcher)
+                watcher.has_subsets = has_subsets
                 if not queue:
                     await wake_up.wait()
                     continue
-                parts, size = queue.popleft().get_parts(node, request, group if has_subsets else None)
-                if size:
-                    now = asyncio.get_running_loop().time()
-                    await asyncio.sleep(self._pacers[has_subsets].reserve(get_table_turn_s(size), now))
+                if turn_s := sum(each.get_turn_s(has_subsets=has_subsets) for each in queue):
+                    await self.turns.wait(node, turn_s)
                     wake_up.raise_if_failed()
-                for part in parts:
-                    yield part
-                del parts  # An idle stream would otherwise keep its last table in memory.
+                while queue:
+                    for part in queue.popleft().get_parts(node, request, group if has_subsets else None):
+                        yield part
         finally:
             self.wake_ups.remove(wake_up)
             self._groups.leave(group)
-            del self._queues[node][wake_up]
-            if not self._queues[node]:
-                del self._queues[node]
+            del self._watchers[node][wake_up]
+            if not self._watchers[node]:
+                del self._watchers[node]
 
     def flush(self, loop_now: float) -> None:
         if not self._start_flush(loop_now) or (table := self.builder.refresh(self._view)) is None:
             return
         self._full_table = None
         shared = _SharedRoutes(table, len(self._view.nodes))
-        for queue in (each for queues in self._queues.values() for each in queues.values()):
-            queue.append(shared)
-            if len(queue) > CHANGES_MAX:
-                queue.clear()
-                queue.append(self._get_full_table())
-        self.wake_ups.notify()
+        watchers = [each for streams in self._watchers.values() for each in streams.values()]
+        # A gateway rejects connections that are relayed to a task that it doesn't know yet. Busy gateways come next.
+        watchers.sort(key=lambda each: (each.node not in self.builder.nodes_with_new_backends, each.has_subsets))
+        for watcher in watchers:
+            watcher.queue.append(shared)
+            if len(watcher.queue) > CHANGES_MAX:
+                self._restart_queue(watcher)
+            watcher.wake_up.notify()
+        turns = {each.node: shared.get_turn_s(has_subsets=each.has_subsets) for each in watchers}
+        if round_s := sum(turns.values()):
+            self.delivered_at = loop_now + round_s
+
+    def _restart_queue(self, watcher: _RouteSubscriber) -> None:
+        watcher.queue.clear()
+        watcher.queue.append(self._get_full_table())
+
+    def _get_full_table(self) -> _SharedRoutes:
+        node_count = len(self._view.nodes)
+        if self._full_table is None or node_count > 2 * self._full_table.node_count:
+            self._full_table = _SharedRoutes(self.builder.build_full_table(), node_count)
+        return self._full_table
 
 
 class _OverlaySubscriber(Struct):

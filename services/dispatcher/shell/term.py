@@ -180,6 +180,7 @@ class LeaderTerm:
     async def close(self, why: SwarmError) -> None:
         """Close every stream and discard all state. Idempotent."""
         self.agents.wake_ups.fail(why)
+        self.agents.turns.close()
         self.routing.fail_streams(why)
         self.logs.wake_ups.fail(why)
         self.history.wake_ups.fail(why)

@@ -6,6 +6,7 @@ The bus transports use this module.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Iterator
 
 from swarmbus.kit.bus.call_types import Caller, Limits
@@ -13,8 +14,8 @@ from swarmbus.kit.bus.server_connection import ServerConnection, is_anonymous
 from swarmbus.kit.errors import ResourceExhausted, SwarmError
 from swarmbus.kit.messages.method import USER, WORKER
 
-PINGS_PER_S = 200
-"""Workers ping less often if a listener has so many connections that they would exceed this rate."""
+WORKERS_PER_S = 100
+"""If a listener has many workers, the interval between their pings is one second for each this many."""
 
 
 class AcceptedConnections:
@@ -24,6 +25,8 @@ class AcceptedConnections:
         self._limits = limits
         self._live: dict[ServerConnection, None] = {}
         self._anonymous = 0
+        self._workers = Counter[str]()
+        """The number of connections of each worker."""
         self._finishing: dict[asyncio.Task[None], None] = {}
 
     def __len__(self) -> int:
@@ -46,10 +49,11 @@ class AcceptedConnections:
         self._anonymous += is_anonymous(connection.peer)
         connection.on_lost = lambda error: self._on_connection_lost(connection)
         if connection.peer.role == WORKER:
+            self._workers[connection.peer.node_id] += 1
             connection.choose_pause_s = self._choose_pause_s
 
     def _choose_pause_s(self) -> float:
-        return max(0.0, len(self._live) / PINGS_PER_S - self._limits.heartbeat_interval_s)
+        return max(0.0, len(self._workers) / WORKERS_PER_S - self._limits.heartbeat_interval_s)
 
     def cut(self, public_key: bytes, error: SwarmError) -> None:
         for connection in [connection for connection in self._live if connection.peer.public_key == public_key]:
@@ -80,6 +84,10 @@ class AcceptedConnections:
 
     def _on_connection_lost(self, connection: ServerConnection) -> None:
         del self._live[connection]
+        if self._workers[node := connection.peer.node_id]:
+            self._workers[node] -= connection.peer.role == WORKER
+            if not self._workers[node]:
+                del self._workers[node]
         self._anonymous -= is_anonymous(connection.peer)
         for task in connection.tasks():
             self._finishing[task] = None

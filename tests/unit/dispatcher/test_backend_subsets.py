@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from zlib import crc32
 
 import pytest
 from msgspec.structs import replace
@@ -19,10 +20,7 @@ from swarmbus.dispatcher.core.sessions.backend_subsets import (
     GatewayGroups,
 )
 from swarmbus.dispatcher.core.sessions.pacing import (
-    TABLE_BYTES_PER_S,
-    SendPacer,
     get_table_interval_s,
-    get_table_turn_s,
 )
 from swarmbus.kit.messages.routes import Backend, Route, RouteTable
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig
@@ -116,11 +114,14 @@ def test_only_urgent_changes_reach_a_large_cluster_quickly():
     assert get_table_interval_s(20, is_urgent=False) == 0.05
 
 
-def test_tables_take_turns():
-    pacer = SendPacer()
-    assert [pacer.reserve(get_table_turn_s(TABLE_BYTES_PER_S), now) for now in (0.0, 0.0, 1.5, 9.0)] == [
-        0.0,
-        1.0,
-        0.5,
-        0.0,
-    ]
+def test_few_nodes_that_serve_a_port_get_all_of_its_backends():
+    subsets = make_subsets(make_backends(100), nodes=5000)
+    [route] = subsets._table.routes
+    subsets = BackendSubsets(replace(subsets._table, routes=(replace(route, nodes=("edge",)),)), 5000)
+    assert [len(subsets.get_own_backends(node)) for node in ("edge", "n1")] == [100, 1]
+
+
+def test_subset_does_not_consist_of_consecutive_slots():
+    backends = tuple(replace(each, task_id=f"{crc32(each.task_id.encode())}") for each in make_backends(100))
+    newest = set(backends[-10:])
+    assert not any(set(get_subset(make_subsets(backends), group)) <= newest for group in range(GROUPS))

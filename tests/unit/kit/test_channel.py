@@ -7,7 +7,7 @@ import asyncio
 import msgpack
 import pytest
 
-from swarmbus.kit.bus.accepted_connections import PINGS_PER_S, AcceptedConnections
+from swarmbus.kit.bus.accepted_connections import WORKERS_PER_S, AcceptedConnections
 from swarmbus.kit.bus.api import Caller, Limits
 from swarmbus.kit.bus.channel import Channel
 from swarmbus.kit.bus.rpc import Table
@@ -139,10 +139,18 @@ def test_invalid_batch_closes_connection(data: bytes) -> None:
 def test_listener_with_many_workers_lengthens_only_the_wait_before_the_next_ping() -> None:
     async def check() -> None:
         accepted, limits, ends = AcceptedConnections(Limits()), Limits(), {}
-        for role in (*[WORKER] * (20 * PINGS_PER_S - 1), MANAGER):
+        workers = [*range(20 * WORKERS_PER_S), *[0] * 500]  # One worker's many connections count once.
+        for role, number in (*((WORKER, each) for each in workers), (MANAGER, -1)):
             pipe = Pipe()
             pipe.has_capacity = True
-            end = ServerConnection(pipe, Table(), peer=Caller(role=role), limits=limits, inside=False, on_broken=print)
+            end = ServerConnection(
+                pipe,
+                Table(),
+                peer=Caller(role=role, node_id=f"n{number}"),
+                limits=limits,
+                inside=False,
+                on_broken=print,
+            )
             accepted.add(end)
             ends[role] = end, pipe
         for end, _ in ends.values():

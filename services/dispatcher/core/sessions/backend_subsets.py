@@ -57,13 +57,18 @@ class BackendSubsets:
                 self._rings[key] = list(_iter_rings(route))
                 for backend in route.backends:
                     self._own[backend.node_id].append((key, backend))
+                for node in route.nodes if route.nodes and len(route.nodes) <= BUSY_GATEWAYS_MAX else ():
+                    self._own[node] += ((key, backend) for backend in route.backends)
 
     def build_group_table(self, group: int) -> RouteTable:
         """Return the table that a group's gateways share. Each of them also needs ``get_own_backends``."""
         return replace(self._table, routes=tuple(self._build_route(each, group) for each in self._table.routes))
 
     def get_own_backends(self, node: NodeId) -> tuple[MoreBackends, ...]:
-        """Return a node's own backends of the routes that have subsets. Its group's table can also have some of them."""
+        """Return a node's own backends, and all backends of the ports that only a few nodes serve, including this one.
+
+        Its group's table can also have some of them.
+        """
         return tuple(MoreBackends(key=key, backends=(backend,)) for key, backend in self._own.get(node, ()))
 
     def _build_route(self, route: Route, group: int) -> Route:
@@ -88,8 +93,10 @@ def _needs_every_backend(route: Route) -> bool:
 
 def _iter_rings(route: Route) -> Iterator[tuple[Backend, ...]]:
     """Yield the usable backends of each version. Those on nodes that are down are the last resort."""
+    # In the order of their slots, a subset would often have only tasks that have just started.
+    shuffled = sorted(route.backends, key=lambda each: each.task_id)
     for is_canary in (False, True):
-        ring = tuple(each for each in route.backends if each.is_canary is is_canary and not each.draining)
+        ring = tuple(each for each in shuffled if each.is_canary is is_canary and not each.draining)
         yield tuple(each for each in ring if not each.is_node_down) or ring
 
 

@@ -95,6 +95,8 @@ class ConnectionDraining:
         self._is_restarting = is_restarting
         self._gateways: dict[NodeId, _GatewayDrainState] = {}
         self._held: dict[TaskId, _DeferredShutdown] = {}
+        self.delivered_at = float("-inf")
+        """When a large cluster's gateways will have been sent the last table. Their time to acknowledge starts then."""
         self._discovery_deadline = 0.0
         """The time by which every gateway should have connected to this leader."""
 
@@ -149,7 +151,9 @@ class ConnectionDraining:
     def defer_task_shutdown(self, task: TaskId, now: float, drain_s: float = 0.0) -> None:
         """Withhold a task's shutdown from its agent until the gateways have acknowledged it. Idempotent."""
         if task not in self._held:
-            self._held[task] = _DeferredShutdown(until=now + self._ack_timeout_s, drain_s=drain_s)
+            self._held[task] = _DeferredShutdown(
+                until=max(now, self.delivered_at) + self._ack_timeout_s, drain_s=drain_s
+            )
 
     def shorten_drain(self, task: TaskId, drain_s: float) -> None:
         """Limit the time that a held task's connections have to finish."""
@@ -164,7 +168,7 @@ class ConnectionDraining:
         """Record that the route table version ``epoch`` marks all currently held tasks as draining, or omits them."""
         for held in self._held.values():
             if held.epoch is None:
-                held.epoch = epoch
+                held.epoch, held.until = epoch, max(held.until, self.delivered_at + self._ack_timeout_s)
 
     @property
     def holds_tasks(self) -> bool:

@@ -25,8 +25,8 @@ TABLE_BYTES_PER_S: Final = 40 << 20
 """The rate at which a large cluster is sent route tables. Heartbeats share their connection to the leader's gateway."""
 ACKS_PER_S: Final = 100
 """The rate at which a busy leader is assumed to deliver a table and receive its acknowledgments."""
-RECONNECTS_PER_S: Final = 40
-"""The rate at which nodes are assumed to reconnect to a new leader."""
+RECONNECTS_PER_S: Final = 30
+"""The rate at which nodes are assumed to notice a failed leader and reconnect, including their pauses between pings."""
 
 
 def get_heartbeat_period_s(view: StoreView) -> float:
@@ -43,16 +43,3 @@ def get_table_interval_s(readers: int, *, is_urgent: bool) -> float:
 def get_table_turn_s(size: int) -> float:
     """Return the time between sending a table of this many bytes to one node of a large cluster and to the next."""
     return max(1 / TABLE_UPDATES_PER_S, size / TABLE_BYTES_PER_S)
-
-
-class SendPacer:
-    """Gives messages their turns, in the order of their arrival."""
-
-    def __init__(self) -> None:
-        self._free_at = float("-inf")
-
-    def reserve(self, turn_s: float, now: float) -> float:
-        """Reserve a turn of this length, and return the seconds until it starts."""
-        start = max(now, self._free_at)
-        self._free_at = start + turn_s
-        return start - now

@@ -183,6 +183,8 @@ class RouteTableBuilder:
         self._stale: dict[ServiceId, None] = dict.fromkeys(view.services)
         self._prepared: dict[ServiceId, tuple[Route, ...]] = {}
         self._is_cluster_stale = True
+        self.nodes_with_new_backends: set[NodeId] = set()
+        """The nodes whose tasks the last change added to a route."""
         self.is_urgent = False
         """Whether an ACME server, a node that is stopping, or the client of a sleeping service waits for a change."""
         self._mesh_ports: dict[NodeId, int] = {}
@@ -261,6 +263,9 @@ class RouteTableBuilder:
             return None
         for key in removed_keys:
             self._routes.pop(key, None)
+        known = {each.task_id for key in changed if key in self._routes for each in self._routes[key].backends}
+        backends = (each for route in changed.values() for each in route.backends)
+        self.nodes_with_new_backends = {each.node_id for each in backends if each.task_id not in known}
         self._routes |= changed
         fronts = build_port_80_routes(self._routes.values()) if changed or removed_keys else self._fronts
         changed |= {key: front for key, front in fronts.items() if self._fronts.get(key) != front}
@@ -336,7 +341,7 @@ class RouteTableBuilder:
         counts[port] += node not in self._mesh_ports
         if self._assumed_mesh_port and counts[port] > counts[self._assumed_mesh_port] + 1:
             self._assumed_mesh_port, self.is_urgent = port, True
-            self._stale |= dict.fromkeys(self._of_service)
+            self._stale |= dict.fromkeys((*self._of_service, *self._prepared))
         if self._mesh_ports.get(node, self._assumed_mesh_port) != port:
             self._mark_node_services_stale(view, node)
         self._mesh_ports[node] = port
@@ -345,11 +350,11 @@ class RouteTableBuilder:
         """Record whether a node's gateway serves service discovery to external clients."""
         if is_served != (node in self._discovery_nodes):
             self._discovery_nodes ^= {node}
-            self._stale |= dict.fromkeys(self._of_service)
+            self._stale |= dict.fromkeys((*self._of_service, *self._prepared))
 
     def _mark_node_services_stale(self, view: StoreView, node: NodeId) -> None:
-        tasks = view.tasks_of_node(node).values()
-        self._stale |= dict.fromkeys(t.service_id for t in tasks if t.service_id in self._of_service)
+        services = (task.service_id for task in view.tasks_of_node(node).values())
+        self._stale |= dict.fromkeys(each for each in services if each in self._of_service or each in self._prepared)
 
     def routes_to(self, task: objects.Task) -> bool:
         """Return whether gateways can send connections to a task."""
