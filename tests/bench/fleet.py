@@ -7,17 +7,20 @@ host's cores with the managers, so compare CPU time instead of durations.
 from __future__ import annotations
 
 import argparse
+import sys
 import tempfile
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from swarmbus.client.blocking import BlockingClient
 from swarmbus.kit.errors import SwarmError
+from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.routes import REPORT_INTERVAL_S
-from swarmbus.kit.model.states import NodeState, Role
+from swarmbus.kit.model.states import NodeState, Role, TaskState
 from tests.bench.large_swarm import http_get, run_swarmctl
 from tests.bench.orchestration import cpu_s, memory_mb
 from tests.support.fleet import count_running, create_services, running_fleet
@@ -57,7 +60,7 @@ def poll(is_done) -> None:
                 return
         except SwarmError as error:
             print(f"  {error}", flush=True)
-        threading.Event().wait(5)
+        threading.Event().wait(10)
     raise TimeoutError("the phase did not finish")
 
 
@@ -67,9 +70,14 @@ def is_leader(manager: SwarmNode) -> bool:
 
 def wait_for_routes(client: BlockingClient, service_id: str) -> None:
     """Stop one task. It stops only once every gateway has the current table."""
-    running = count_running(client, (service_id,))
+
+    def count_started() -> int:
+        tasks = client.tasks.list(Filters(service_ids=(service_id,)))
+        return sum(task.status.state is TaskState.RUNNING for task in tasks)
+
+    running = count_started()
     client.services.scale(service_id, running - 1)
-    poll(lambda: count_running(client, (service_id,)) < running)
+    poll(lambda: count_started() < running)
 
 
 def measure_failover(swarm: Swarm, leader: SwarmNode, nodes: int, ids: tuple[str, ...]) -> SwarmNode:
@@ -87,6 +95,7 @@ def measure_failover(swarm: Swarm, leader: SwarmNode, nodes: int, ids: tuple[str
             workers = [node.status for node in client.nodes.list() if node.role is Role.WORKER]
             down = max(down, sum(each.state is NodeState.DOWN for each in workers))
             has_changed = any(each.since > killed_at for each in workers)  # A new leader marks all nodes as unknown.
+            print(f"  {Counter(each.state.name for each in workers)}", file=sys.stderr, flush=True)
             return has_changed and sum(each.state is NodeState.READY for each in workers) >= nodes
 
         with measure("failover, until all workers are ready and have routes", leader):

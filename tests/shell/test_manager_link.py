@@ -338,3 +338,25 @@ def test_workers_of_a_busy_manager_reconnect_in_turns_within_its_ping_pause(monk
         assert min(delays) < 20 < max(delays) <= 41
 
     run_scenario(scenario, count=1)
+
+
+def test_workers_spread_their_attempts_further_if_the_busy_manager_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(AcceptedConnections, "_choose_pause_s", lambda _: 40.0)
+
+    async def scenario(managers: Managers) -> None:
+        for number in range(3):
+            await managers.start(number)
+        delays = []
+        for _ in range(20):
+            await managers.call_until_success()
+            await asyncio.sleep(60)
+            old, managers.leader, managers.called = managers.leader, (managers.leader + 1) % 3, []
+            await managers.listeners[old].close()
+            lost_at = now()
+            await managers.call_until_success()
+            delays.append(now() - lost_at)
+            assert len(managers.called) <= 2
+            await managers.start(old)
+        assert 120 < max(delays) <= 201
+
+    run_scenario(scenario)

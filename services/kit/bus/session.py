@@ -89,8 +89,8 @@ BACK_OFF_MAX_S = 8.0
 FAILURES_AFTER_RESPONSE = 3
 """When a manager responds, the count of consecutive failures is capped at this value, to shorten the backoff."""
 DIAL_TIMEOUT_S = 5.0
-QUICK_FAILURE_S = 4.0
-"""An attempt that fails within this time was refused or redirected, which doesn't indicate an overloaded manager."""
+PAUSES_PER_FAILOVER = 4
+"""After a leader change, the nodes of a large cluster reconnect within this many of their pauses between pings."""
 
 _log = Log("managers")
 
@@ -111,11 +111,10 @@ class ManagerLink:
         """The managers that haven't responded since the last success. Cleared when no other manager is left to try."""
         self._failures = 0
         self._failed_at = 0.0
-        self._dialed_at = 0.0
         self._pause_s = 0.0
         """The longest ping pause since the last success. It grows with the number of nodes that may be reconnecting."""
         self._turn_at = 0.0
-        """The earliest time for the next attempt, which is random within ``_pause_s``."""
+        """The earliest time for the next attempt, which is random in a large cluster."""
         self._skipped_backoff = False
         """Whether the last attempt followed a redirect without a delay."""
         self._changed = asyncio.Event()
@@ -202,7 +201,6 @@ class ManagerLink:
 
     async def _try_connect(self) -> None:
         await self._wait_for_backoff()
-        self._dialed_at = asyncio.get_running_loop().time()
         leader, self._leader = self._leader, None
         peer = leader or self._select_manager()
         if peer is None:
@@ -252,9 +250,16 @@ class ManagerLink:
     def _count_failure(self) -> None:
         self._failures += 1
         self._failed_at = asyncio.get_running_loop().time()
-        self._pause_s = max(self._pause_s, 0.0 if self._connection is None else self._connection.pause_s)
-        if self._pause_s and self._failed_at - self._dialed_at > QUICK_FAILURE_S:
-            self._turn_at = self._failed_at + self._rng.uniform(0, self._pause_s)
+        own_pause_s = 0.0 if self._connection is None else self._connection.pause_s
+        if own_pause_s and not self._pause_s and self._leader is None:
+            # Only this connection may have failed, so try the same manager again before the node is marked as down.
+            self._leader, self._turn_at = self._peer, self._failed_at + self._rng.uniform(0, own_pause_s)
+        elif own_pause_s or (
+            self._pause_s and self._leader is None
+        ):  # A new connection's redirect is followed at once.
+            window_s = PAUSES_PER_FAILOVER * max(self._pause_s, own_pause_s)
+            self._turn_at = self._failed_at + self._rng.uniform(0, window_s)
+        self._pause_s = max(self._pause_s, own_pause_s)
 
     async def _wait_for_backoff(self) -> None:
         """Wait for the backoff delay since the last failure, or until the set of managers changes.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections import Counter
 from zlib import crc32
 
@@ -22,9 +23,11 @@ from swarmbus.dispatcher.core.sessions.backend_subsets import (
 from swarmbus.dispatcher.core.sessions.pacing import (
     get_table_interval_s,
 )
+from swarmbus.dispatcher.core.sessions.sessions import AgentSessions
 from swarmbus.kit.messages.routes import Backend, Route, RouteTable
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig
 from swarmbus.kit.model.states import BalanceAlgorithm, DataPlane, Protocol
+from tests.support.convergence import a_node
 
 
 def make_backends(count, prefix="t", **fields):
@@ -125,3 +128,12 @@ def test_subset_does_not_consist_of_consecutive_slots():
     backends = tuple(replace(each, task_id=f"{crc32(each.task_id.encode())}") for each in make_backends(100))
     newest = set(backends[-10:])
     assert not any(set(get_subset(make_subsets(backends), group)) <= newest for group in range(GROUPS))
+
+
+@pytest.mark.parametrize(("count", "down_at"), [(3, 30.0), (GROUPS + 1, 44.0)])
+def test_large_clusters_new_leader_waits_for_missing_nodes_while_others_reconnect(count, down_at):
+    sessions = AgentSessions(random.Random(1), period_s=5.0)
+    sessions.start_heartbeat_deadlines([a_node(f"n{each}") for each in range(count)], 0.0)
+    sessions.register("n0", "", "session", 29.0)
+    assert "n1" not in sessions.close_expired_sessions(29.9)
+    assert [at for at in (30.0, 43.0, 44.0) if "n1" in sessions.close_expired_sessions(at)] == [down_at]

@@ -25,7 +25,7 @@ TABLE_BYTES_PER_S: Final = 40 << 20
 """The rate at which a large cluster is sent route tables. Heartbeats share their connection to the leader's gateway."""
 ACKS_PER_S: Final = 100
 """The rate at which a busy leader is assumed to deliver a table and receive its acknowledgments."""
-RECONNECTS_PER_S: Final = 30
+RECONNECTS_PER_S: Final = 16
 """The rate at which nodes are assumed to notice a failed leader and reconnect, including their pauses between pings."""
 
 

@@ -8,6 +8,7 @@ Invariants:
 - A node has at most one valid session.
 - Only missed heartbeats mark a node as down. A broken stream or a paused leader never does.
 - A node that announced a restart isn't marked as down during the grace period that it requested.
+- A large cluster's new leader marks no missing node as down while other nodes are still reconnecting.
 - If two hosts use the same node identity, only one has a session.
 """
 
@@ -19,6 +20,7 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
+from swarmbus.dispatcher.core.sessions.pacing import LARGE_CLUSTER_NODES
 from swarmbus.kit.errors import Details, ErrorReason, FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from swarmbus.kit.model.cluster_specs import DispatcherConfig
 from swarmbus.kit.model.ids import NodeId, SessionId
@@ -78,6 +80,10 @@ class AgentSessions:
         self._agents: dict[NodeId, _AgentSessionState] = {}
         self._expiries: list[tuple[float, NodeId]] = []
         self._awake_at = float("inf")
+        self._awaited: set[NodeId] = set()
+        """The nodes that haven't registered with this leader yet."""
+        self._arrived_at = float("-inf")
+        """When one of those nodes last registered."""
 
     @property
     def sleep_max_s(self) -> float:
@@ -93,6 +99,7 @@ class AgentSessions:
             away_s = expected_by(node) - max(now, node.status.since)
             grace_s = max(self.period_s * GRACE_AFTER_LEADER_CHANGE, away_s)
             self._set_heartbeat_deadline(node.id, self._agents.setdefault(node.id, _AgentSessionState()), now, grace_s)
+        self._awaited.update(node.id for node in known)
         return [node.id for node in known]
 
     def register(self, node: NodeId, offered: SessionId, fresh: SessionId, now: float, run: str = "") -> SessionId:
@@ -113,6 +120,9 @@ class AgentSessions:
             agent.replaced_run_seen_at = now
             details = Details(reason=ErrorReason.DUPLICATE_IDENTITY)
             raise FailedPrecondition(f"{TWO_MACHINES}, and the other one is connected", details)
+        if node in self._awaited and len(self._agents) > LARGE_CLUSTER_NODES:
+            self._arrived_at = now
+        self._awaited.discard(node)
         if offered and offered == agent.session:
             self._set_heartbeat_deadline(node, agent, now, self.period_s * GRACE)
             return offered
@@ -160,6 +170,7 @@ class AgentSessions:
 
     def remove(self, node: NodeId) -> None:
         self._agents.pop(node, None)
+        self._awaited.discard(node)
 
     def next_heartbeat_deadline(self) -> float | None:
         """Return the next time at which a node's heartbeat may expire."""
@@ -194,6 +205,11 @@ class AgentSessions:
         while (at := self.next_heartbeat_deadline()) is not None and at <= now:
             _, node = heapq.heappop(self._expiries)
             agent = self._agents[node]
+            if node in self._awaited and (left_s := self._arrived_at + self.period_s * GRACE - now) > 0:
+                agent.queued_at = float("inf")
+                self._set_heartbeat_deadline(node, agent, now, max(left_s, 1.0))
+                continue
+            self._awaited.discard(node)
             agent.session = None
             agent.expires_at = agent.queued_at = float("inf")
             expired_nodes.append(node)

@@ -148,12 +148,11 @@ def _build_issue(service: Service, severity: str, text: str) -> Issue:
 def _list_unsettled_tasks(context: IssueContext, service: Service) -> Iterator[Task]:
     """Yield the tasks that should run, except those that run and didn't replace a failed task."""
     tasks = context.state.tasks.get_service_tasks(service.id).values()
-    stopped = tasks.filter_by_template(
-        lambda task: should_task_run(task) and task.status.state is not TaskState.RUNNING
+    unsettled = tasks.filter_by_template(
+        lambda task: should_task_run(task) and (task.status.state is not TaskState.RUNNING or task.attempt > 0)
     )
-    restarted = tasks.filter_by_template(
-        lambda task: should_task_run(task) and task.status.state is TaskState.RUNNING and task.attempt > 0
-    )
+    stopped = unsettled.filter_by_template(lambda task: task.status.state is not TaskState.RUNNING)
+    restarted = unsettled.filter_by_template(lambda task: task.status.state is TaskState.RUNNING)
     # A task keeps its attempt count after it has recovered, so the newest ones are the likeliest to fail again.
     newest = nlargest(INSPECTED_TASKS_MAX, restarted, key=lambda task: task.meta.created_at)
     return chain(islice(stopped, INSPECTED_TASKS_MAX), newest)
