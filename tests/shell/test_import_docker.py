@@ -12,7 +12,10 @@ from unittest.mock import AsyncMock
 import pytest
 
 from swarmbus.cli.framework import local_nodes
+from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.exit_codes import CommandExitCode
+from swarmbus.cli.subcommands import import_docker
+from swarmbus.cli.subcommands.import_plan import ImportStep
 from swarmbus.cli.swarmctl import main
 from swarmbus.kit.model.objects import LocalVolume
 from swarmbus.kit.model.security.users import User, UserRole
@@ -70,7 +73,6 @@ DOCKER_OBJECTS: dict[str, Any] = {
         JOB,
     ],
     "tasks": [],
-    "volumes": {"Volumes": None},
 }
 
 
@@ -198,6 +200,12 @@ def test_docker_swarm_socket_is_not_listed_as_cluster(tmp_path: Path) -> None:
     assert found == [str(tmp_path / "swarm/control.sock")]
 
 
+def serve_admin_only_service(monkeypatch: pytest.MonkeyPatch, **used: Any) -> None:
+    mounts = [{"Type": "bind", "Source": "/srv", "Target": "/srv"}]
+    monkeypatch.setitem(DOCKER_OBJECTS, "services", [service("web", Mounts=mounts, **used)])
+    monkeypatch.setitem(DOCKER_OBJECTS, "nodes", [])
+
+
 @pytest.mark.parametrize("mode", [(), ("--stack", "shop")], ids=["by name", "stack"])
 @pytest.mark.parametrize(
     ("kind", "data", "has_operator", "text"),
@@ -221,9 +229,9 @@ def test_admin_only_service_gets_no_existing_object_that_operator_could_have_wri
     text: str,
 ) -> None:
     name, key = "site" if kind == "config" else "password", kind.capitalize()
-    used = {f"{key}s": [reference(key, name)], "Mounts": [{"Type": "bind", "Source": "/srv", "Target": "/srv"}]}
-    for path, objects in ("services", [service("web", **used)]), ("nodes", []), ("containers/json", []):
-        monkeypatch.setitem(DOCKER_OBJECTS, path, objects)
+    serve_admin_only_service(monkeypatch, **{f"{key}s": [reference(key, name)]})
+    for path in ("containers/json", "volumes") if mode else ():
+        monkeypatch.setitem(DOCKER_OBJECTS, path, [])
     (tmp_path / "data").write_text(data)
     assert main([kind, "create", "--label", "com.docker.stack.namespace=shop", name, str(tmp_path / "data")]) == 0
     if has_operator:
@@ -239,3 +247,38 @@ def test_admin_only_service_gets_no_existing_object_that_operator_could_have_wri
         capsys.readouterr()
         assert main(["import", "docker", *mode, "--trust-existing"]) == 0
         assert "miss service web" not in capsys.readouterr().out
+
+
+@pytest.mark.usefixtures("served")
+@pytest.mark.parametrize("flags", [(), ("--trust-existing",)])
+def test_import_lists_every_object_that_operator_could_have_written(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: Text, flags: tuple[str, ...]
+) -> None:
+    used = {"Configs": [reference("Config", "site")], "Secrets": [reference("Secret", "password")]}
+    serve_admin_only_service(monkeypatch, **used)
+    (tmp_path / "data").write_text("other")
+    for kind, name in ("config", "site"), ("secret", "password"):
+        assert main([kind, "create", name, str(tmp_path / "data")]) == 0
+    operator = User(name="ci", role=UserRole.OPERATOR, public_key=b"c" * 32, ends_at=2e9)
+    monkeypatch.setattr("swarmbus.client.users.Users.list", AsyncMock(return_value=[operator]))
+    assert main(["import", "docker", *flags]) == 0
+    output = capsys.readouterr().out
+    assert "warning: it uses the existing config site, but it differs" in output
+    assert "warning: it uses the existing secret password, but operator ci" in output
+
+
+def test_import_removes_admin_only_service_when_config_is_rotated_just_before_its_creation(
+    served: ControlServer, monkeypatch: pytest.MonkeyPatch, capsys: Text
+) -> None:
+    apply_step = import_docker._apply_import_step
+
+    async def rotate_and_apply(context: Context, step: ImportStep, *arguments: Any) -> None:
+        if step.noun == "service":
+            await context.client.configs.rotate("site", b"planted")
+        await apply_step(context, step, *arguments)
+
+    serve_admin_only_service(monkeypatch, Configs=[reference("Config", "site")])
+    monkeypatch.setattr(import_docker, "_apply_import_step", rotate_and_apply)
+    assert main(["import", "docker", "--apply", "--detach"]) != 0
+    assert "config site was written by another client" in capsys.readouterr().err
+    assert not served.state.services

@@ -588,3 +588,40 @@ def test_migration_does_not_make_existing_standby_service_admin_only(both: Clust
     both.docker.services["shop_agent"]["Spec"]["TaskTemplate"]["ContainerSpec"]["Mounts"] = [BIND]
     assert not both.run(*APPLY)
     assert "run `swarmctl service rm shop_agent`" in both.output
+
+
+def test_verified_stack_keeps_running_when_last_docker_request_fails(
+    both: Clusters, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _act_before(monkeypatch, Cutover, "make_progress_callback", lambda: setattr(both.docker, "is_reachable", False))
+    assert both.run(*APPLY), both.output
+    assert "warning: the last check for other writers was skipped" in both.output
+    both.check_runs_in_swarmbus()
+
+
+def test_preview_warns_when_other_stack_writes_to_volume(both: Clusters) -> None:
+    assert both.run(*APPLY), both.output
+    spec = both.swarm.service("shop_db").spec
+    assert both.run(*ROLLBACK), both.output
+    assert both.run()
+    assert "cannot return" not in both.output
+    both.swarm.create_service(replace(spec, annotations=replace(spec.annotations, name="store_db", labels={})))
+    both.swarm.advance_time(5)
+    assert both.run(), both.output
+    assert "warning: service store_db writes to the same volume or host path; stop it first, or the" in both.output
+
+
+@pytest.mark.parametrize("is_early", [True, False], ids=["before", "during"])
+def test_repeated_migration_checks_writers_of_services_that_it_does_not_start(
+    both: Clusters, monkeypatch: pytest.MonkeyPatch, *, is_early: bool
+) -> None:
+    assert both.run(*APPLY), both.output
+    if is_early:
+        both.docker.add("other_db", VOLUME)
+    else:
+        _act_before(monkeypatch, Cutover, "make_progress_callback", lambda: both.docker.add("other_db", VOLUME))
+    assert not both.run(*APPLY)
+    assert "other_db stays in Docker Swarm, and writes to" in both.output
+    assert ("miss service shop_db" in both.output) is is_early
+    assert "left stopped" not in both.output
+    assert both.list_hosts("shop_db") == ["n2"]

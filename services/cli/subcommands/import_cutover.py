@@ -101,7 +101,7 @@ class Cutover(DeploymentObserver):
         )
         try:
             await Rollout(self._context, replace(self._plan, steps=steps), self, ReleaseStatus(), self._save).run()
-            await self._check_writers(olds, is_rollback=False)
+            await self._check_writers_after_start(olds)
         except SwarmError:
             # The return that follows stops only the services that Docker Swarm still has, and it can be rejected.
             self._context.output.on_interrupt = ""
@@ -118,6 +118,16 @@ class Cutover(DeploymentObserver):
     async def _check_writers(self, olds: Sequence[import_stack.OldService], *, is_rollback: bool) -> None:
         docker, cluster = await self._fetch_clusters()
         import_stack.check_sole_writers(docker, cluster, self._plan.stack, olds, is_rollback=is_rollback)
+
+    async def _check_writers_after_start(self, olds: Sequence[import_stack.OldService]) -> None:
+        """Raise an error only for another writer. Without Docker Swarm, a stopped stack couldn't return to it."""
+        try:
+            docker, cluster = await self._fetch_clusters()
+        except SwarmError as error:
+            self._note(f"warning: the last check for other writers was skipped: {error}")
+            self._note("  hint: run the command again to repeat that check")
+        else:
+            import_stack.check_sole_writers(docker, cluster, self._plan.stack, olds, is_rollback=False)
 
     async def roll_back(self, steps: Sequence[ImportStep]) -> None:
         """Stop the new services, restore the old ones, and wait until they run."""

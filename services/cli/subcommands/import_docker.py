@@ -84,7 +84,7 @@ async def _import_docker_swarm(context: Context, flags: argparse.Namespace) -> C
 
 
 async def _import_services(context: Context, flags: argparse.Namespace, source: DockerSwarm) -> CommandExitCode:
-    docker, cluster = await _fetch_both_clusters(context, source)
+    docker, cluster = await _fetch_both_clusters(context, source, with_volumes=False)
     unknown = set(flags.services) - {each["Spec"]["Name"] for each in docker.services}
     if unknown:
         raise NotFound(f"the Docker Swarm cluster has no service {', '.join(sorted(unknown))}")
@@ -107,8 +107,9 @@ async def _import_services(context: Context, flags: argparse.Namespace, source: 
     for step in to_do:
         try:
             if trusted and step.noun == "service":
-                import_trust.check_not_rotated(ids, await _fetch_existing_object_ids(context), trusted)
-            await _apply_import_step(context, step, ids, networks)
+                await _create_unless_rotated(context, step, ids, networks, trusted)
+            else:
+                await _apply_import_step(context, step, ids, networks)
         except SwarmError as error:
             context.output.print_to_stderr(f"{step.noun} {step.name} was skipped:")
             print_error_with_hints(context.output, error)
@@ -120,6 +121,23 @@ async def _import_services(context: Context, flags: argparse.Namespace, source: 
         outcome = outcome or CommandExitCode.FAILED
     started = await _wait_for_services(context, created, detach=flags.detach)
     return outcome or started
+
+
+async def _create_unless_rotated(
+    context: Context,
+    step: import_plan.ImportStep,
+    ids: dict[tuple[str, str], str],
+    networks: dict[str, str],
+    trusted: Collection[tuple[str, str]],
+) -> None:
+    """Create a service. An operator can rotate its secrets and configs until it exists, so check them afterward too."""
+    import_trust.check_not_rotated(ids, await _fetch_existing_object_ids(context), trusted)
+    await _apply_import_step(context, step, ids, networks)
+    try:
+        import_trust.check_not_rotated(ids, await _fetch_existing_object_ids(context), trusted)
+    except SwarmError:
+        await context.client.services.remove(step.name)
+        raise
 
 
 async def _migrate_stack(context: Context, flags: argparse.Namespace, source: DockerSwarm) -> CommandExitCode:
@@ -285,7 +303,7 @@ def _with_secret_values(
 
 
 async def _fetch_both_clusters(
-    context: Context, source: DockerSwarm
+    context: Context, source: DockerSwarm, *, with_volumes: bool = True
 ) -> tuple[import_plan.DockerSwarmState, import_stack.Cluster]:
     docker, view = source.read_state(), await _fetch_volume_placement_state(context)
     if docker.hosts.keys() & view.nodes.keys():
@@ -298,7 +316,7 @@ async def _fetch_both_clusters(
         services=services,
         tasks=found.tasks,
         specs=found.specs,
-        volume_options=source.read_volume_options(),
+        volume_options=source.read_volume_options() if with_volumes else {},
     )
 
 

@@ -167,6 +167,8 @@ def plan_migration(docker: DockerSwarmState, cluster: Cluster, stack: str) -> li
             steps[index] = _plan_start(step, old, docker, cluster, nodes, olds)
         elif step.verb == "leave" and not (step.name in own and (old.is_standby or old.record.replicas == 0)):
             steps[index] = replace(step, verb="miss", why=_DUPLICATE_REASON)
+        elif step.verb == "leave" and old.is_standby and (why := _describe_writer(old, docker, cluster, olds)):
+            steps[index] = replace(step, verb="miss", why=why)
     steps = [step for step in steps if (step.verb, step.noun) != ("miss", "node")]
     for host in sorted({*docker.hosts.values()} - {node.description.hostname for node in nodes}):
         why = "it has not joined this cluster, so it will not run the stack or serve its ports"
@@ -212,15 +214,13 @@ def _plan_start(
         why = "Docker Swarm could not return each replica to its volume's host; import this service by name first"
     elif down := {each.get("NodeID", "") for each in list_live_tasks(docker, old)} & _list_down_nodes(docker):
         why = f"it may still run on a node that is down; start that node, or run `docker node rm {min(down)}`"
-    why = (
-        _describe_other_writer(cluster, spec, migrated)
-        or _describe_docker_writer(old, docker, cluster, migrated)
-        or why
-    )
-    if why:
+    if why := _describe_writer(old, docker, cluster, migrated) or why:
         return replace(step, verb="miss", why=why)
     is_pinned = any(not is_volume_unpinned(cluster.view, spec, each) for each in volumes)
     added = [] if is_pinned else _restrict_to_hosts(service, hosts, eligible)
+    written = list_written(spec, cluster) & _list_volumes(old, cluster)
+    if shared := _describe_other_writer(cluster, spec, migrated, written):
+        added.append(f"{shared}, or the stack cannot return to Docker Swarm")
     return replace(step, verb="migrate", service=service, warnings=(*step.warnings, *added))
 
 
@@ -279,17 +279,28 @@ def _plan_restore(old: OldService, docker: DockerSwarmState, cluster: Cluster, s
 def check_sole_writers(
     docker: DockerSwarmState, cluster: Cluster, stack: str, olds: Collection[OldService], *, is_rollback: bool
 ) -> None:
-    """Raise FailedPrecondition if services that have stopped in one cluster would not be the only writers in the other."""
-    own = (each["Spec"] for each in docker.services if (each["Spec"].get("Labels") or {}).get(STACK_LABEL) == stack)
-    migrated = {each["Name"] for each in own} | {each.name for each in olds}
-    for old in olds:
+    """Raise FailedPrecondition if services that have stopped in one cluster would not be the only writers in the other.
+
+    A migration also checks the services that an earlier run has started, because that run may have been interrupted.
+    """
+    services = (each for each in docker.services if (each["Spec"].get("Labels") or {}).get(STACK_LABEL) == stack)
+    own = [parse_old_service(each, ()) for each in services]
+    migrated = {each.name for each in (*own, *olds)}
+    for old in (*olds, *(each for each in own if each.is_standby and not is_rollback)):
         if is_rollback:
             why = _describe_successor(old, cluster, ())
         else:
             why = _describe_docker_writer(old, docker, cluster, ())
             why = why or _describe_other_writer(cluster, old.convert(), migrated)
         if why:
-            raise FailedPrecondition(f"stack {stack} changed during the move, so {old.name} was left stopped: {why}")
+            outcome = "was left stopped" if old in olds else "is not the only writer"
+            raise FailedPrecondition(f"stack {stack} changed during the move, so {old.name} {outcome}: {why}")
+
+
+def _describe_writer(old: OldService, docker: DockerSwarmState, cluster: Cluster, ignored: Collection[str]) -> str:
+    """Name a service of either cluster that keeps an old service from being migrated, or return an empty string."""
+    why = _describe_other_writer(cluster, old.convert(), ignored)
+    return why or _describe_docker_writer(old, docker, cluster, ignored)
 
 
 def _describe_docker_writer(

@@ -36,18 +36,21 @@ async def reject_untrusted(
         for (kind, name), each in existing.items()
         if (kind, name.lower()) in admin_only.newly_trusted and (doubt := await _describe_doubt(context, each, docker))
     }
-    reasons = {}
+    reasons, warnings = {}, {}
     for name, spec in specs.items():
         keys = doubts.keys() & {(each.kind, each.name.lower()) for each in Claims(spec).references if each.is_trusted}
-        if keys and not trusts_existing and (access := admin_only.describe(spec)):
-            remedy = f"remove that {min(keys)[0]}, or add {TRUST_FLAG} if an admin created it"
-            reasons[name] = f"it {access} and would use the existing {doubts[min(keys)]}; {remedy}"
+        if keys and (access := admin_only.describe(spec)):
+            warnings[name] = [f"it uses the existing {doubts[key]}" for key in sorted(keys)]
+            if not trusts_existing:
+                remedy = f"remove them, or add {TRUST_FLAG} if an admin created all of them"
+                reasons[name] = f"it {access} and would use the existing objects below; {remedy}"
     for name in admin_only.find_promoted(specs.values(), {name: each.spec for name, each in cluster.services.items()}):
         reasons[name] = f"it would replace a service that operators can change; run `swarmctl service rm {name}`"
-    checked = [
-        replace(each, verb="miss", why=reasons[each.name]) if each.service and each.name in reasons else each
-        for each in steps
-    ]
+    checked = list(steps)
+    for index, step in enumerate(steps):
+        if step.service:
+            warned = replace(step, warnings=(*warnings.get(step.name, ()), *step.warnings))
+            checked[index] = replace(warned, verb="miss", why=reasons[step.name]) if step.name in reasons else warned
     return checked, admin_only.newly_trusted
 
 
