@@ -21,6 +21,7 @@ from swarmbus.kit.messages.exec import ForwardPort
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.networking.ingress import WILDCARD
 from swarmbus.kit.model.releases.addresses import PublishedAddress
+from swarmbus.kit.model.specs import ServiceSpec
 
 REDIRECTS_MAX: Final = 10
 HEAD_BYTES_MAX: Final = 64 << 10
@@ -68,6 +69,12 @@ class HttpResult(NamedTuple):
         if self.status:
             return f"GET {self.path} returned {self.status} {self.detail}".rstrip()
         return f"GET {self.path} {'got no response' if self.is_conclusive else 'was not checked'}: {self.detail}"
+
+
+def find_allowed_hosts(spec: ServiceSpec) -> dict[str, str]:
+    """Return the variables that list the hosts that an application allows, unless they are empty."""
+    variables = {name: value for name, _, value in (each.partition("=") for each in spec.task.container.env)}
+    return {name: value for name, value in variables.items() if name.endswith("ALLOWED_HOSTS") and value}
 
 
 async def send_http_request(

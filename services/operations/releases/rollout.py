@@ -124,9 +124,12 @@ class Rollout:
     async def _deploy(self, *, verifies: bool) -> None:
         failures, existing = self._waiter.failures, await self._fetch_services()
         if self._status.already_failing is None:
-            failing = [name async for name in self._find_already_failing(existing)] if verifies else ()
+            failing = {name: host async for name, host in self._find_already_failing(existing)} if verifies else {}
+            rejecting = tuple(name for name, host in failing.items() if host)
             canaries = tuple(name for name, each in existing.items() if get_canary_status(each) is not None)
-            self._status = replace(self._status, already_failing=tuple(failing), had_canary=canaries)
+            self._status = replace(
+                self._status, already_failing=tuple(failing), had_rejected_host=rejecting, had_canary=canaries
+            )
             if failing or canaries:
                 await self._update()
         self._load_applied(existing)
@@ -473,7 +476,8 @@ class Rollout:
         if result.status == 400 or result.rejected_host:
             self._note(f"  hint: if the application restricts host names (ALLOWED_HOSTS), allow {address.host}")
 
-    async def _find_already_failing(self, existing: Mapping[str, Service]) -> AsyncIterator[str]:
+    async def _find_already_failing(self, existing: Mapping[str, Service]) -> AsyncIterator[tuple[str, str]]:
+        """Yield each service that doesn't work before the release, with the host that it rejects, if any."""
         client, plan = self._context.client, self._plan
         for step in plan.steps:
             service = existing.get(step.name)
@@ -483,18 +487,18 @@ class Rollout:
                 async with aclosing(client.services.progress(service.id, ignore_canary=True)) as found:
                     progress = await anext(found)
                 if progress.done < progress.desired:
-                    yield service.name
+                    yield service.name, ""
                     continue
             if not (service.spec.endpoint.ports and plan.check_path and may_roll_back(plan, step)):
                 continue
             addresses = list_published_addresses(service, await client.nodes.list(stale=True))
             tasks = await client.tasks.list(Filters(service_ids=(service.id,)))
             running = [each for each in tasks if each.status.state is each.desired_state is TaskState.RUNNING]
-            for task, address in product(running[:1], verification.select_checked_addresses(addresses, ())):
+            for task, address in product(running[:1], verification.select_checked_addresses(addresses, plan.built)):
                 path = verification.get_check_path(address, plan)
                 result = await send_http_request(client, task.id, address, path, verification.GUESS_TIMEOUT_S)
                 if verification.is_error_response(result, address, service, plan):
-                    yield service.name
+                    yield service.name, result.rejected_host
 
 
 def _needs_promotion(service: Service) -> bool:

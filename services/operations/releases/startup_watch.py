@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import shlex
 from asyncio import TimerHandle
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -24,7 +25,7 @@ from swarmbus.kit.model.status.progress import Progress, Stage
 from swarmbus.kit.model.status.reasons import NO_REASON, ReasonCode, UpdateReason, describe_reason
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.operations.context import Context
-from swarmbus.operations.releases.http_check import HttpResult
+from swarmbus.operations.releases.http_check import HttpResult, find_allowed_hosts
 from swarmbus.operations.stack.versions import format_short_image
 
 PORT_HINT: Final = "the application must listen on the port in the PORT environment variable"
@@ -44,6 +45,10 @@ class StartupFailed(FailedPrecondition):
 
 class ResponseFailed(StartupFailed):
     """A task runs, but responds to HTTP with a server error or not at all."""
+
+
+class HostRejected(ResponseFailed):
+    """A task runs, but its application doesn't allow the host of its address."""
 
 
 class ServiceStartupMonitor:
@@ -158,15 +163,18 @@ async def describe_http_failure(context: Context, service: Service, task_id: str
     """Return the error for a task whose HTTP response shows that the application doesn't work."""
     if host := result.rejected_host:
         app = service.spec.annotations.labels.get(STACK_LABEL, "APP")
-        error = ResponseFailed(
+        error: ResponseFailed = HostRejected(
             f"{service.name}: failed: {result}, because the application doesn't allow the host {host}"
         )
         error.add_note(
             f'  hint: add "{host}" to its allowed hosts (in Django, ALLOWED_HOSTS in the settings), and deploy again'
         )
-        error.add_note(
-            f"  hint: if it reads them from the variable ALLOWED_HOSTS, run `swarmctl env set {app} ALLOWED_HOSTS={host}`"
-        )
+        for name, hosts in (find_allowed_hosts(service.spec) or {"ALLOWED_HOSTS": ""}).items():
+            command = f"run `swarmctl env set {app} {name}={shlex.quote(_append_host(hosts, host))}`"
+            # `env set` would store a template as literal text.
+            error.add_note(
+                f"  hint: if it reads them from the variable {name}, {'add it there' if '{{' in hosts else command}"
+            )
         error.add_note("  hint: if visitors use only another host name, use --check-path none")
         return error
     error = ResponseFailed(f"{service.name}: failed: {result}")
@@ -176,6 +184,14 @@ async def describe_http_failure(context: Context, service: Service, task_id: str
     error.add_note(f"  hint: run `swarmctl logs {task_id}` for the full output")
     error.add_note("  hint: if this result is expected, use --check-path PATH, or --check-path none")
     return error
+
+
+def _append_host(hosts: str, host: str) -> str:
+    """Add a host to a list that has commas or spaces between its items, or is in JSON or Python syntax."""
+    if found := re.fullmatch(r"""(\[.*(["']))\s*\]""", hosts):
+        return f"{found[1]},{found[2]}{host}{found[2]}]"
+    separator = " " if " " in hosts and "," not in hosts else ","
+    return f"{hosts}{separator}{host}" if hosts else host
 
 
 async def _fetch_log_lines(context: Context, task_id: str, count: int) -> list[str]:

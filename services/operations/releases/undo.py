@@ -32,7 +32,7 @@ from swarmbus.kit.model.workloads.service_size import is_same_except_size, with_
 from swarmbus.kit.model.workloads.spec_equivalence import with_secret_versions_of
 from swarmbus.operations.context import Context
 from swarmbus.operations.releases.service_waiter import ServiceWaiter, is_transient
-from swarmbus.operations.releases.startup_watch import ResponseFailed, StartupFailed
+from swarmbus.operations.releases.startup_watch import HostRejected, ResponseFailed, StartupFailed
 from swarmbus.operations.releases.steps import (
     has_step_result,
     list_stack_services,
@@ -80,10 +80,7 @@ async def select_undone(waiter: ServiceWaiter, status: ReleaseStatus, *, is_reje
     is_variables = plan.previous_variables is not None
     if not broken and not is_rejected:
         return None
-    if not is_rejected and all(
-        name in (status.already_failing or ()) and (is_variables or isinstance(failures[name], ResponseFailed))
-        for name in broken
-    ):
+    if not is_rejected and all(_failed_before(plan, status, name, failures[name]) for name in broken):
         if not is_variables:
             note("the previous version also responded with an error, so it was not restored")
         return None
@@ -102,6 +99,14 @@ async def select_undone(waiter: ServiceWaiter, status: ReleaseStatus, *, is_reje
         else:
             note(f"{step.name} is not rolled back, because {reason}; run `swarmctl service rollback {step.name}`")
     return tuple(undone) if undone or is_variables else None
+
+
+def _failed_before(plan: ReleasePlan, status: ReleaseStatus, name: str, error: SwarmError) -> bool:
+    """Return whether a service's previous version had a similar failure, so that a rollback wouldn't help."""
+    if name in status.had_rejected_host:
+        return isinstance(error, HostRejected)
+    is_similar = plan.previous_variables is not None or isinstance(error, ResponseFailed)
+    return is_similar and name in (status.already_failing or ())
 
 
 def _is_broken(plan: ReleasePlan, service: Service, error: SwarmError | None) -> bool:

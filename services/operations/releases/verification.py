@@ -13,6 +13,7 @@ from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, NotFound, 
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.diagnosis import Finding
 from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.networking.ingress import WILDCARD
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.releases.addresses import PublishedAddress, list_published_addresses
 from swarmbus.kit.model.releases.records import ReleasePlan
@@ -23,7 +24,7 @@ from swarmbus.kit.model.status.legacy_text import get_status_reason
 from swarmbus.kit.model.status.progress import Progress
 from swarmbus.kit.model.workloads.scaling import is_asleep
 from swarmbus.operations.context import Context, fetch_cluster_time
-from swarmbus.operations.releases.http_check import HttpResult, send_http_request
+from swarmbus.operations.releases.http_check import HttpResult, find_allowed_hosts, send_http_request
 
 WATCH_S: Final = 15.0
 """How long tasks must run before their release succeeds, unless the user sets another time."""
@@ -39,7 +40,6 @@ SERVER_ERRORS_MAX: Final = 3
 PORT_WAIT_S: Final = 5.0
 """How long a problem with a port or volume can last before it fails a deployment."""
 _HOST_NAME: Final = re.compile(r"[^:]*[a-z][^:]*")
-_DOMAIN_VARIABLE: Final = re.compile(r"\w*ALLOWED_HOSTS=(?:.*[, ])?\w[\w.-]*\.[a-z]{2,}")
 
 
 def get_watch_period(spec: ServiceSpec, plan: ReleasePlan) -> float:
@@ -167,12 +167,12 @@ def must_serve_http(address: PublishedAddress) -> bool:
 def is_error_response(result: HttpResult, address: PublishedAddress, service: Service, plan: ReleasePlan) -> bool:
     """Return whether a response fails a release.
 
-    An application must allow the host of its address. It may reject a node's address if it has a domain name, in a
-    port's options or in a variable, because then its visitors use that name.
+    An application must allow the host of its address. It may reject a node's address if a port's options or a variable
+    name the hosts that its visitors use. It may also reject the host that the check chose for a wildcard.
     """
-    if not (plan.is_app and result.rejected_host):
+    if not (plan.is_app and result.rejected_host) or WILDCARD in address.host:
         return result.is_server_error
-    has_variable = any(map(_DOMAIN_VARIABLE.match, service.spec.task.container.env))
+    has_variable = bool(find_allowed_hosts(service.spec))
     has_name = any(_HOST_NAME.fullmatch(each.host) for each in list_published_addresses(service, ()))
     return bool(_HOST_NAME.fullmatch(address.host)) or not (has_name or has_variable)
 

@@ -154,6 +154,8 @@ class ReleaseStatus(Value, frozen=True, kw_only=True):
     """The number of steps that have been applied."""
     already_failing: tuple[str, ...] | None = None
     """The services that didn't work before the release, which a rollback wouldn't fix. None until they are checked."""
+    had_rejected_host: tuple[str, ...] = ()
+    """The services in ``already_failing`` that only rejected the host of their address."""
     had_canary: tuple[str, ...] = ()
     """The services whose version before the release was a canary, which a rollback must not promote."""
     watched_at: float = 0.0

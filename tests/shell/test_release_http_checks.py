@@ -1,0 +1,89 @@
+"""Tests which HTTP responses fail an application's release, and which failures are rolled back."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from swarmbus.client.images import with_image
+from swarmbus.kit.model.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStatus, ReleaseStep
+from swarmbus.operations.context import CallbackReporter, Context
+from swarmbus.operations.releases import rollout, verification
+from swarmbus.operations.releases.http_check import HttpResult
+from swarmbus.operations.releases.service_waiter import DeploymentObserver
+from tests.shell.test_releases import Blog, render, run
+
+__all__ = ["run"]
+
+WORKS = HttpResult("/", 200)
+BROKEN = HttpResult("/", 500)
+REJECTED = HttpResult("/", 400, rejected_host="blog.test")
+NODE_PORT = {"target": 80, "published": 9300}
+NAMED_PORT = {**NODE_PORT, "x-ingress": {"host": "blog.test"}}
+
+
+@pytest.fixture
+def release(run: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """A function that updates an application whose two versions send these responses, and returns the outcome."""
+    saved: list[ReleaseStatus] = []
+
+    async def save(status: ReleaseStatus) -> None:
+        saved.append(status)
+
+    def update(old: HttpResult, new: HttpResult, port: dict[str, Any], **environment: str) -> ReleaseStatus:
+        async def test(blog: Blog) -> None:
+            async def respond(*_: object) -> HttpResult:
+                return old if blog.images() == {"web": "v1"} else new
+
+            content = render(web={"image": "v1", "ports": [port], "environment": environment})
+            await blog.deploy(content, check_path="none")
+            monkeypatch.setattr(rollout, "send_http_request", respond)
+            monkeypatch.setattr(verification, "check_http", respond)
+            service = await blog.client.services.get("blog_web")
+            spec = with_image(service.spec, "v2", ())
+            step = ReleaseStep(
+                verb=PlanAction.UPDATE, name=service.name, spec=spec, service_id=service.id, old=service.spec
+            )
+            plan = ReleasePlan(stack="blog", steps=(step,), built=(service.name,), is_app=True, rolls_back=True)
+            context = Context(blog.client, CallbackReporter(None))
+            await rollout.Rollout(context, plan, DeploymentObserver(), ReleaseStatus(), save).run()
+
+        run(test)
+        return saved[-1]
+
+    return update
+
+
+def test_application_on_unusual_port_is_not_rolled_back_to_failing_version(release: Any) -> None:
+    assert release(BROKEN, BROKEN, {**NODE_PORT, "target": 7777}).state is ReleaseState.FAILED
+
+
+@pytest.mark.parametrize(("new", "state"), [(REJECTED, ReleaseState.FAILED), (BROKEN, ReleaseState.ROLLED_BACK)])
+def test_host_rejection_of_previous_version_excuses_only_host_rejection(
+    release: Any, new: HttpResult, state: ReleaseState
+) -> None:
+    assert release(REJECTED, new, NAMED_PORT).state is state
+
+
+@pytest.mark.parametrize("hosts", [".example.org", "*.example.org", '["shop.example.org"]', "203.0.113.7", ""])
+def test_rejected_node_address_is_warning_when_variable_lists_hosts(release: Any, hosts: str) -> None:
+    port = {**NODE_PORT, "x-ingress": {"address": "127.0.0.1"}}
+    assert (release(WORKS, REJECTED, port, ALLOWED_HOSTS=hosts).state is ReleaseState.SUCCEEDED) is bool(hosts)
+
+
+def test_rejected_host_of_wildcard_is_warning(release: Any) -> None:
+    assert release(WORKS, REJECTED, {**NODE_PORT, "x-ingress": {"host": "*.blog.test"}}).state is ReleaseState.SUCCEEDED
+
+
+@pytest.mark.parametrize(
+    ("hosts", "expected"),
+    [
+        ("a.test", "a.test,blog.test"),
+        ("a.test b.test", "'a.test b.test blog.test'"),
+        ('["a"]', """'["a","blog.test"]'"""),
+    ],
+)
+def test_hint_for_rejected_host_keeps_allowed_hosts(release: Any, hosts: str, expected: str) -> None:
+    (error,) = release(WORKS, REJECTED, NAMED_PORT, DJANGO_ALLOWED_HOSTS=hosts).errors
+    assert f"`swarmctl env set blog DJANGO_ALLOWED_HOSTS={expected}`" in "".join(error.notes)
