@@ -11,6 +11,7 @@ from typing import Final
 
 _SCRIPT_BYTES_MAX: Final = 64 << 10
 _TOKEN: Final = re.compile(r"[\w./@+-]+")
+_PYTHON_MODULE: Final = re.compile(r"\s-m\s*([\w.]+)")
 _SCRIPT_RUNNER: Final = re.compile(r"\b(?:npm|yarn|pnpm|bun|run-[sp]|concurrently|turbo|node --run)\b")
 
 
@@ -30,7 +31,7 @@ def list_command_tokens(
         seen.add(line)
         found = set(map(posixpath.normpath, _TOKEN.findall(line)))
         pending += [each for name in found - tokens for each in _read_script_lines(directory, name)]
-        tokens |= found
+        tokens |= found | {f"{module.replace('.', '/')}.py" for module in _PYTHON_MODULE.findall(line)}
         if _SCRIPT_RUNNER.search(line):
             names = [each.removeprefix("npm:") for each in re.findall(r"[\w:.-]+", line)]
             called = {f"{hook}{name}" for name in names for hook in ("pre", "", "post")}
