@@ -354,6 +354,24 @@ def test_connection_stays_alive_during_slow_docker_command(tmp_path: Path, monke
     assert asyncio.run(main()) == "done"
 
 
+def test_docker_command_stops_when_its_caller_is_canceled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "docker").write_text(
+        "#!/bin/sh\necho > started; for i in $(seq 100); do sleep 0.1; done; echo > done\n"
+    )
+    (tmp_path / "docker").chmod(0o755)
+    os.mkfifo(tmp_path / "started")
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.chdir(tmp_path)
+
+    async def main() -> None:
+        building = asyncio.create_task(run_docker("build"))
+        await asyncio.to_thread((tmp_path / "started").read_text)
+        building.cancel()
+
+    asyncio.run(main())
+    assert not (tmp_path / "done").exists()
+
+
 def test_invalid_image_archive_is_rejected(tmp_path: Path) -> None:
     for wrong in (b"", b"nonsense" * 1000, archive({"manifest.json": contents("there is none")}).getvalue()):
         with pytest.raises(InvalidArgument, match="docker save"):

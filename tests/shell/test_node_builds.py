@@ -134,6 +134,20 @@ def test_python_app_gets_nodejs_runtime_only_when_its_start_command_uses_nodejs(
 
 
 @pytest.mark.usefixtures("mirror")
+def test_interrupted_deployment_stops_installation_of_package_manager(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (write_files(tmp_path / "tools", {"npm": "#!/bin/sh\nexit 1\n"}) / "npm").chmod(0o755)
+    monkeypatch.setattr("swarmbus.operations.images.node.language.link_executables", lambda *_: tmp_path / "tools")
+    request = create_build_request(
+        tmp_path, package(packageManager="pnpm@10.1.0", dependencies={"a": "1"}), "npm start"
+    )
+    request.canceled.set()
+    with pytest.raises(FailedPrecondition, match="was interrupted"):
+        prepare_node(request)
+
+
+@pytest.mark.usefixtures("mirror")
 def test_uploaded_node_modules_are_not_reinstalled(tmp_path: Path) -> None:
     files = package(scripts={"build": "a"}) | {"node_modules/a/index.js": ""}
     found = prepare_node(create_build_request(tmp_path, files, "npm start"))

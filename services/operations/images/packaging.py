@@ -32,9 +32,8 @@ _URL_PLACEHOLDERS: Final = (
     (("_DSN",), ""),
 )
 """Placeholders for the variables that frameworks parse when they load their settings, by the end of the name."""
-_REQUIRED_BY_SETTINGS: Final = re.compile(
-    r"(\w+_)?(KEY|SECRET|TOKEN|PASSWORD|DATABASE_URL|REDIS_URL)|DISABLE_COLLECTSTATIC"
-)
+_REQUIRED_BY_SETTINGS: Final = re.compile(r"(\w+_)?(KEY|SECRET|TOKEN|PASSWORD|DATABASE_URL|REDIS_URL)")
+_SWITCH: Final = re.compile(r"DISABLE_(COLLECTSTATIC|NODE|GO)=\w*")
 _WARNINGS_MAX: Final = 10
 _TEMPLATE: Final = re.compile(r"\{\{(?:(?!\}\}).)*\}\}", re.DOTALL)
 
@@ -108,12 +107,16 @@ def select_build_variables(
 def mask_variables(variables: Mapping[str, str], untrusted: Container[str]) -> dict[str, str]:
     """Remove untrusted values, because a variable such as BASH_ENV can run code on the deploying host.
 
-    Variables that settings commonly require remain defined, with the same placeholder as a secret.
+    Variables that settings commonly require remain defined, with the same placeholder as a secret. A switch that only
+    skips a part of the build keeps its value.
     """
+    masked = {
+        name for name, value in variables.items() if name in untrusted and not _SWITCH.fullmatch(f"{name}={value}")
+    }
     return {
-        name: _replace_templates(name, "{{secret}}") if name in untrusted else value
+        name: _replace_templates(name, "{{secret}}") if name in masked else value
         for name, value in variables.items()
-        if name not in untrusted or _REQUIRED_BY_SETTINGS.fullmatch(name)
+        if name not in masked or _REQUIRED_BY_SETTINGS.fullmatch(name)
     }
 
 

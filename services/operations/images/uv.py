@@ -4,20 +4,18 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
 import sys
 from collections.abc import Mapping
-from contextlib import suppress
 from itertools import takewhile
 from pathlib import Path
 from threading import Event
 from typing import Final
 
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.operations.images.cancelable_process import run_cancelable
 
 ERROR_CHARACTERS_MAX: Final = 2000
 TIMEOUT_S: Final = 3600.0
-_POLL_INTERVAL_S: Final = 0.2
 _ENVIRONMENT: Final = {"UV_PYTHON_INSTALL_BIN": "0", "SOURCE_DATE_EPOCH": "315532800"}
 """Environment variables for uv.
 
@@ -56,29 +54,10 @@ def run_uv(
     if environment.get("UV_OFFLINE", "0").lower() not in {"", "0", "false"}:
         args = tuple(arg for arg in args if not arg.startswith("--refresh"))
     subcommand = " ".join(takewhile(lambda arg: not arg.startswith("-"), args))
-    with subprocess.Popen(
-        (os.path.abspath(program), *args),
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        errors="replace",
-        env=environment,
-        cwd=cwd,
-    ) as process:
-        try:
-            stdout, stderr = _read_output(process, subcommand, canceled or Event())
-        finally:
-            process.kill()
-    if process.returncode:
-        failed = UvFailed(f"uv {subcommand}: {stderr.strip()[-ERROR_CHARACTERS_MAX:]}")
-        failed.stderr = stderr
+    command = (os.path.abspath(program), *args)
+    done = run_cancelable(command, f"uv {subcommand}", canceled or Event(), TIMEOUT_S, env=environment, cwd=cwd)
+    if done.returncode:
+        failed = UvFailed(f"uv {subcommand}: {done.stderr.strip()[-ERROR_CHARACTERS_MAX:]}")
+        failed.stderr = done.stderr
         raise failed
-    return stdout.strip()
-
-
-def _read_output(process: subprocess.Popen[str], subcommand: str, canceled: Event) -> tuple[str, str]:
-    for _ in range(round(TIMEOUT_S / _POLL_INTERVAL_S)):
-        if canceled.is_set():
-            raise FailedPrecondition("the deployment was interrupted")
-        with suppress(subprocess.TimeoutExpired):
-            return process.communicate(timeout=_POLL_INTERVAL_S)
-    raise FailedPrecondition(f"uv {subcommand} did not finish within {TIMEOUT_S / 60:.0f} minutes")
+    return done.stdout.strip()

@@ -202,6 +202,12 @@ def test_untrusted_variable_values_do_not_reach_build() -> None:
     assert mask_variables(variables, {"BASH_ENV", "SECRET_KEY"}) == {"SECRET_KEY": PLACEHOLDER, "THEME": "dark"}
 
 
+def test_untrusted_switch_keeps_its_value_only_when_it_is_alphanumeric() -> None:
+    switches = {"DISABLE_NODE": "1", "DISABLE_GO": "true", "DISABLE_COLLECTSTATIC": "0"}
+    assert mask_variables(switches, switches) == switches
+    assert not mask_variables({"DISABLE_NODE": "$(command)"}, switches)
+
+
 def test_cache_evicts_old_and_surplus_entries_unless_in_use(tmp_path: Path) -> None:
     clock = SystemClock()
     for name, age_s in {"recent": 60, "surplus": IN_USE_S + 60, "old": UNUSED_S + 60}.items():

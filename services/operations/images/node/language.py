@@ -7,7 +7,6 @@ import platform
 import posixpath
 import re
 import shlex
-import subprocess
 from collections.abc import Collection, Container, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -21,6 +20,7 @@ from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Unavailable
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.operations.images.build_cache import compute_cache_key, get_or_build_directory
 from swarmbus.operations.images.build_step import TIMEOUT_S, select_host_variables
+from swarmbus.operations.images.cancelable_process import run_cancelable
 from swarmbus.operations.images.node.distributions import (
     MIRROR_VARIABLE,
     NodeInstallation,
@@ -468,13 +468,12 @@ def _install_tool(request: BuildRequest, name: str, wanted: str, executables: Pa
             str(staging),
             wanted,
         )
-        try:
-            subprocess.run(command, cwd=staging, env=variables, capture_output=True, timeout=TIMEOUT_S, check=True)
-        except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
-            output = (error.stderr or b"").decode(errors="replace").strip()[-_ERROR_CHARACTERS_MAX:]
+        done = run_cancelable(command, f"npm install {wanted}", request.canceled, TIMEOUT_S, cwd=staging, env=variables)
+        if done.returncode:
+            output = done.stderr.strip()[-_ERROR_CHARACTERS_MAX:]
             failed = FailedPrecondition(f"cannot install {wanted}: {output or 'npm did not finish'}")
             failed.add_note(f"check packageManager and engines.{name} in {PACKAGE_JSON}")
-            raise failed from None
+            raise failed
         if name == "bun":
             (staging / "bin").mkdir(exist_ok=True)
             next(staging.glob("lib/node_modules/@oven/*/bin/bun")).replace(staging / "bin/bun")
