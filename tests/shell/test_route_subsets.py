@@ -24,7 +24,7 @@ from swarmbus.kit.wire.codec import decode, encode
 from tests.support.convergence import Swarm
 from tests.support.replay import ManualClock
 from tests.support.running import run_async
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, scaled
 
 NODES, TASKS = GROUPS + 44, 100
 SUBSET = BACKENDS_PER_ROUTE // NODES
@@ -40,7 +40,7 @@ class Gateway:
 
     async def receive(self):
         """Apply the next update, and return the backends."""
-        assert isinstance(self.table.apply(await asyncio.wait_for(anext(self.updates), 30)), RouteTableChange)
+        assert isinstance(self.table.apply(await asyncio.wait_for(anext(self.updates), scaled(30))), RouteTableChange)
         [route] = self.table.routes.values()
         return route.backends
 
