@@ -6,15 +6,29 @@ import asyncio
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.client.services import Services
 from swarmbus.dispatcher.core.control import releases
-from swarmbus.kit.errors import FailedPrecondition, PermissionDenied, ResourceExhausted, SwarmError
+from swarmbus.dispatcher.core.permissions.protection import Protection, _are_newer_secrets_trusted
+from swarmbus.kit.errors import (
+    AlreadyExists,
+    Conflict,
+    FailedPrecondition,
+    PermissionDenied,
+    ResourceExhausted,
+    SwarmError,
+    Unavailable,
+)
+from swarmbus.kit.messages.releases import StartReleaseRequest
 from swarmbus.kit.model.objects import Service
-from swarmbus.kit.model.releases.records import ReleaseState
+from swarmbus.kit.model.releases.records import ReleasePlan, ReleaseState, ReleaseStatus, decode_releases
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.releases import verification
+from swarmbus.operations.releases.rollout import Rollout
+from swarmbus.operations.releases.service_waiter import DeploymentObserver
 from tests.shell.test_release_outcomes import with_container
 from tests.shell.test_release_rollback_targets import fail_release, publish
 from tests.shell.test_releases import HOST_ACCESS, Blog, acting_as, render, run
@@ -131,6 +145,164 @@ def test_failed_rollback_of_rename_can_be_repeated(
         created.clear()
         await blog.roll_back()
         assert blog.images() == {"old": "v1"}
+
+    run(test)
+
+
+async def resume_last_release(blog: Blog, superseded: set[str], **changes: Any) -> ReleaseState:
+    """Run the last release again from a changed status, as a new leader would, and return its outcome."""
+    record, saved = decode_releases(blog.state.resources.values())[-1], list[ReleaseStatus]()
+
+    async def save(status: ReleaseStatus) -> None:
+        saved.append(status)
+
+    status = replace(record.status, **{"state": ReleaseState.DEPLOYING, **changes})
+    plan, context = replace(record.unpack_plan(), rolls_back=True), Context(blog.client, CallbackReporter(None))
+    await Rollout(context, plan, DeploymentObserver(), status, save, superseded).run()
+    return saved[-1].state
+
+
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+def test_superseded_service_causes_neither_success_nor_rollback(run: Any, is_rolled_back: bool) -> None:
+    async def test(blog: Blog) -> None:
+        for version in "v1", "v2":
+            await blog.deploy(render(web=version, side=version))
+        if is_rolled_back:
+            await blog.client.services.update("blog_side", lambda spec: with_container(spec, image="v3"))
+            await blog.client.services.wait("blog_side")
+            side = await blog.client.services.get("blog_side")
+            await blog.client.services.put_rollback(side.id, side.meta.version)
+        assert await resume_last_release(blog, {"blog_side"}) is ReleaseState.SUPERSEDED
+        assert blog.images() == {"web": "v2", "side": "v2"}
+
+    run(test)
+
+
+def test_failure_is_discarded_when_service_is_superseded_later(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    superseded, watched_names = set[str](), list[set[str]]()
+
+    async def test(blog: Blog) -> None:
+        async def watch(_: object, watched: Any, __: object) -> Any:
+            watched_names.append({each.name for each in watched.values()})
+            if superseded:
+                return None
+            superseded.add("blog_api")
+            return blog.state.find_service_by_name("blog_api"), blog.swarm.running("blog_api")[0]
+
+        for version in "v1", "v2":
+            await blog.deploy(render(web=version, api=version))
+        monkeypatch.setattr(verification, "watch_for_crash", watch)
+        assert await resume_last_release(blog, superseded) is ReleaseState.SUPERSEDED
+        assert (blog.images(), watched_names[-1]) == ({"web": "v2", "api": "v2"}, {"blog_web"})
+
+    run(test)
+
+
+def test_rollback_skips_superseded_service_and_later_version(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        for version in "v1", "v2":
+            await blog.deploy(render(web=version, side=version))
+        await blog.client.services.update("blog_web", lambda spec: with_container(spec, image="v3"))
+        await blog.client.services.wait("blog_web")
+        web = await blog.client.services.get("blog_web")
+        await blog.client.services.put_rollback(web.id, web.meta.version)
+        await blog.client.services.wait("blog_web", rollback=True)
+        undone = ("blog_web", "blog_side")
+        await resume_last_release(blog, {"blog_side"}, state=ReleaseState.ROLLING_BACK, undone=undone)
+        assert blog.images() == {"web": "v1", "side": "v2"}
+
+    run(test)
+
+
+def test_rename_keeps_service_when_replacement_is_superseded(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    original = Rollout.__init__
+
+    def supersede_new(rollout: Rollout, *args: Any) -> None:
+        original(rollout, *args[:5], {"blog_new"})
+
+    async def test(blog: Blog) -> None:
+        await blog.deploy(render(old=publish("v1")), check_path="none")
+        monkeypatch.setattr(Rollout, "__init__", supersede_new)
+        with pytest.raises(Conflict, match="blog_new"):
+            await blog.deploy(render(new=publish("v2")), prune=True)
+        assert blog.images() == {"old": "v1"}
+
+    run(test)
+
+
+def test_rename_fails_when_conflict_follows_removal(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def reject(*_: object) -> Service:
+        raise AlreadyExists("the name is taken")
+
+    async def test(blog: Blog) -> None:
+        await blog.deploy(render(old=publish("v1")), check_path="none")
+        monkeypatch.setattr(Services, "create", reject)
+        with pytest.raises(Conflict, match="blog_new"):
+            await blog.deploy(render(new=publish("v2")), prune=True)
+        assert (await blog.outcomes())[-1] is ReleaseState.FAILED
+
+    run(test)
+
+
+def test_renamed_privileged_service_stays_protected_during_release(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        old = publish("v1") | HOST_ACCESS | {"volumes": ["data:/data:ro"]}
+        await blog.deploy(render({"volumes": {"data": {}}}, old=old), check_path="none")
+        deploying = await blog.start_watched_release(render(new=publish("v2")), failure_action="rollback", prune=True)
+        protection = Protection(blog.state)
+        assert "host access" in protection.get_reason("service", "blog_old")
+        assert protection.volumes.may_include("blog_data")
+        await blog.crash("new")
+        with pytest.raises(SwarmError):
+            await deploying
+        assert blog.images() == {"old": "v1"}
+
+    run(test)
+
+
+def test_rollback_of_rename_does_not_trust_rotation_before_release(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        await blog.deploy(render({"secrets": {"key": {"content": "one"}}}, old={"image": "v1", "secrets": ["key"]}))
+        removed = blog.spec("old")
+        await blog.client.secrets.rotate("blog_key", b"two")
+        await blog.deploy(render(other="v1"))
+        records = decode_releases(blog.state.resources.values())
+        assert [_are_newer_secrets_trusted(blog.state, each, removed) for each in records] == [True, False]
+
+    run(test)
+
+
+def test_release_waits_for_changed_services_first(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    original, names = Services.wait, list[str]()
+
+    async def wait(services: Services, ref: str, **options: Any) -> Any:
+        names.append(ref)
+        return await original(services, ref, **options)
+
+    async def test(blog: Blog) -> None:
+        await blog.deploy(render(api="v1", web="v1"))
+        monkeypatch.setattr(Services, "wait", wait)
+        await blog.deploy(render(api="v1", web="v2"))
+        assert names[0] == "blog_web"
+
+    run(test)
+
+
+def test_admin_rollback_does_not_wait_for_release_of_operator(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test(blog: Blog) -> None:
+        with acting_as("ana"):
+            await blog.deploy(render(web="v1"))
+        (record,) = decode_releases(blog.state.resources.values())
+        applying = releases.with_status(record, ReleaseStatus(), 0.0)
+
+        def start(*, is_rollback: bool) -> None:
+            request = StartReleaseRequest(plan=ReleasePlan(stack="blog", is_rollback=is_rollback), request_id="new")
+            releases.start_release(blog.state, request, "new", None, "admin", record.release.started_at)
+
+        monkeypatch.setattr(releases, "list_records", lambda *_: [applying])
+        start(is_rollback=True)
+        with pytest.raises(Unavailable, match="is being applied"):
+            start(is_rollback=False)
 
     run(test)
 

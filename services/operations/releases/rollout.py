@@ -7,7 +7,8 @@ Invariants:
 - A service isn't changed until the jobs that its step waits for have succeeded.
 - A rollout succeeds only if, at its end, the services still have the specs that it gave them. So of two concurrent
   rollouts of different versions, at most one succeeds.
-- If another client changes or removes a service, the other services are still verified and rolled back.
+- A service that a newer release supersedes, or that another client changes or removes, leaves the rollout: its failures
+  don't count, and it isn't rolled back. The rollout can't succeed, but still verifies and rolls back the others.
 - A rollout can be stopped at any point, and another can continue from the last status that it saved.
 """
 
@@ -35,6 +36,7 @@ from swarmbus.kit.model.releases.records import (
     ReleaseStatus,
     ReleaseStep,
     concurrent_change_error,
+    is_same_deployment,
     is_unscheduled_job,
 )
 from swarmbus.kit.model.specs import Replicated
@@ -54,6 +56,7 @@ from swarmbus.operations.releases.startup_watch import (
 from swarmbus.operations.releases.steps import (
     PROGRESS_VERBS,
     apply_service_step,
+    has_rollback_state,
     has_step_result,
     list_stack_services,
     skip_canary,
@@ -111,7 +114,7 @@ class Rollout:
                 stopped.append(encode_error(error))
             await self._conclude(stopped)
         if self._status.state is ReleaseState.ROLLING_BACK:
-            state, warnings = await undo_release(self._waiter, self._status)
+            state, warnings = await undo_release(self._waiter, self._status, self._superseded)
             await self._update(state=state, warnings=warnings)
         self._context.output.on_interrupt = ""
 
@@ -143,9 +146,10 @@ class Rollout:
             self._waiter.observer.on_verifying()
         if is_complete or verifies:
             await self._verify_remaining(verifies=verifies)
-        for step in self._plan.removals:
+        for step in self._plan.all_steps:
             if step.name in self._superseded:
                 self._conflict = self._conflict or concurrent_change_error(step.name)
+        for step in self._plan.removals:
             if failures or self._conflict or self._waiter.awaiting_promotion:
                 reason = "did not succeed" if failures or self._conflict else "is not complete until the promotion"
                 self._note(f"{step.name} was not removed, because the deployment {reason}")
@@ -154,7 +158,7 @@ class Rollout:
                 await apply_service_step(self._context, step, None)
 
     async def _verify_remaining(self, *, verifies: bool) -> None:
-        """Wait for the applied services and verify them. Start again if one is removed during a check."""
+        """Wait for the applied services and verify them. Start again if one that has left cut the checks short."""
         while self._should_verify():
             count = len(self._applied)
             try:
@@ -167,7 +171,8 @@ class Rollout:
                 if len(self._applied) == count:
                     raise
             else:
-                return
+                if not await self._drop_replaced_failures():
+                    return
 
     def _should_verify(self) -> bool:
         """Return whether further checks can affect the outcome or the rollback of a service."""
@@ -196,12 +201,17 @@ class Rollout:
             await self._update(state=state, awaiting_promotion=awaiting, addresses=tuple(self._addresses))
             return
         if self._conflict and not failures:
-            await self._update(state=ReleaseState.SUPERSEDED, errors=errors)
+            # A service that was removed early may lack its replacement. A failure retains the history to restore it.
+            done = self._plan.steps[: self._status.applied]
+            has_lost_service = len(done) < len(self._plan.steps) and any(step.spec is None for step in done)
+            await self._update(
+                state=ReleaseState.FAILED if has_lost_service else ReleaseState.SUPERSEDED, errors=errors
+            )
             return
         # An error after the last step doesn't show that the new version is broken, so it causes no rollback.
         undone, is_rejected = None, bool(stopped) and self._status.applied < len(self._plan.steps)
         try:
-            undone = await select_undone(self._waiter, self._status, is_rejected=is_rejected)
+            undone = await select_undone(self._waiter, self._status, self._superseded, is_rejected=is_rejected)
         except SwarmError as error:  # The user may have lost access.
             if is_transient(error):
                 raise
@@ -236,6 +246,8 @@ class Rollout:
                     return False
             if step.name in self._superseded and step.verb is not PlanAction.LEAVE:
                 raise concurrent_change_error(step.name)
+            if step.spec is None and step.name in (existing := await self._fetch_services()):
+                self._check_can_apply(steps[index + 1 :], existing)
             self._context.output.on_interrupt = _format_interrupted_message(step, steps[index + 1 :])
             self._report_step(step)
             if (service := await apply_service_step(self._context, step, existing.get(step.name))) is not None:
@@ -245,6 +257,15 @@ class Rollout:
                     self._waiter.observer.on_service_applied(service.id)
             self._status = replace(self._status, applied=index + 1)
         return True
+
+    def _check_can_apply(self, steps: Iterable[ReleaseStep], existing: Mapping[str, Service]) -> None:
+        """Raise Conflict if a later step would, so that a service isn't removed without its replacement."""
+        for step in steps:
+            if step.name in self._superseded and step.verb is not PlanAction.LEAVE:
+                raise concurrent_change_error(step.name)
+            created = existing.get(step.name) if step.service_id is None else None
+            if created is not None and step.spec is not None and not is_same_deployment(step.spec, created.spec):
+                raise concurrent_change_error(step.name, "created")
 
     def _report_step(self, step: ReleaseStep) -> None:
         if not self._plan.is_app or (step.spec is None and not self._plan.quiet):
@@ -286,6 +307,9 @@ class Rollout:
     # -- waiting
 
     async def _wait(self, name: str, pending: Sequence[str] = (), *, until_started: bool = False) -> None:
+        if name in self._superseded:
+            self._drop(name)
+            return
         step, service = self._steps[name], self._applied[name]
         waited_s = self._context.clock.monotonic() - self._started_at
         try:
@@ -302,6 +326,7 @@ class Rollout:
             return
         if progress is not None:
             self._converged[name] = progress
+        await self._drop_replaced_failures()  # The wait follows a service's name, so it also sees later versions.
 
     async def _wait_for_promotion(self) -> None:
         """Wait until one of the canary releases has left its manual step."""
@@ -309,6 +334,7 @@ class Rollout:
             services = await self._fetch_services()
             if not all(
                 name in services
+                and name not in self._superseded
                 and _needs_promotion(services[name])
                 and has_step_result(self._plan, self._steps[name], services[name].spec)
                 for name in self._status.awaiting_promotion
@@ -319,9 +345,9 @@ class Rollout:
 
     async def _converge(self) -> None:
         # A service that is being rolled back may have failed, which the wait for it reports.
-        rollbacks = UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED, UpdateState.ROLLBACK_COMPLETED
-        current = (each for each in (await self._fetch_services()).values() if not _has_state(each, *rollbacks))
-        await self._drop_replaced([each.name for each in current if not is_unscheduled_job(each.spec)])
+        current = (each for each in (await self._fetch_services()).values() if not has_rollback_state(each))
+        names = {each.name for each in current if not is_unscheduled_job(each.spec)}
+        await self._drop_replaced(names | {name for name in self._applied if name in self._superseded})
         await self._find_missed_crash()
         if self._should_verify():
             await self._wait_for_all()
@@ -331,15 +357,18 @@ class Rollout:
             )
 
     async def _wait_for_all(self) -> None:
-        failures = self._waiter.failures
-        for name, service in [each for each in self._applied.items() if each[0] not in failures]:
+        """Wait for the changed services first. After a failure, wait only if that delays no rollback needlessly."""
+        plan, failures = self._plan, self._waiter.failures
+        can_roll_back = any(may_roll_back(plan, step) and is_restorable(plan, step) for step in plan.steps)
+        for name in sorted(filter(self._is_candidate, self._applied), key=lambda name: name not in self._changed):
+            service = self._applied[name]
             missing = sorted({each.service for each in service.spec.depends_on} & failures.keys())
             if missing and any(
                 task.status.state is TaskState.NEW for task in await self._context.client.services.tasks(service.id)
             ):
                 reason = f"waits for {', '.join(missing)}, and starts when its dependencies are ready"
                 self._waiter.record_failure(service, FailedPrecondition(f"{name}: {reason}"))
-            elif name not in self._converged:
+            elif name not in self._converged and (self._should_verify() or (failures and not can_roll_back)):
                 await self._wait(name)
 
     # -- verifying
@@ -372,14 +401,38 @@ class Rollout:
         """Stop verifying the services that no longer have the planned spec. Return the others that haven't failed."""
         current, candidates = await self._fetch_services(), sorted(filter(self._is_candidate, names))
         for name in candidates:
-            is_removed = name not in current or current[name].id != self._applied[name].id
-            if not is_removed and self._was_canary_rolled_back(current[name]):
+            if name not in current or current[name].id != self._applied[name].id:
+                self._drop(name, "removed")
+            elif name not in self._superseded and self._was_canary_rolled_back(current[name]):
                 self._record_canary_failure(current[name])
-            elif is_removed or not has_step_result(self._plan, self._steps[name], current[name].spec):
-                self._conflict = self._conflict or concurrent_change_error(name, "removed" if is_removed else "changed")
-                self._waiter.awaiting_promotion.discard(name)
-                del self._applied[name]
+            elif name in self._superseded or not has_step_result(self._plan, self._steps[name], current[name].spec):
+                self._drop(name)
         return [current[name] for name in candidates if self._is_candidate(name)]
+
+    async def _drop_replaced_failures(self) -> bool:
+        """Discard the failures of the services that another client has changed. Return whether there were any."""
+        failed = [name for name in self._waiter.failures if name in self._applied]
+        current = await self._fetch_services() if failed else {}
+        replaced = [name for name in failed if name in self._superseded or self._has_other_version(current.get(name))]
+        for name in replaced:
+            self._drop(name)
+        return bool(replaced)
+
+    def _has_other_version(self, service: Service | None) -> bool:
+        """Return whether a failed service has a spec that is neither its step's result nor that of its own rollback."""
+        if service is None or has_rollback_state(service):
+            return False
+        step = self._steps[service.name]
+        known = filter(None, (step.old, self._plan.rollback_targets.get(step.name)))
+        is_previous = any(is_same_deployment(spec, service.spec) for spec in known)
+        return not is_previous and not has_step_result(self._plan, step, service.spec)
+
+    def _drop(self, name: str, done: str = "changed") -> None:
+        """Leave a service to the client that has changed or removed it."""
+        self._conflict = self._conflict or concurrent_change_error(name, done)
+        self._waiter.awaiting_promotion.discard(name)
+        self._waiter.failures.pop(name, None)
+        del self._applied[name]
 
     def _was_canary_rolled_back(self, service: Service) -> bool:
         """Return whether a service was rolled back after the wait for it stopped at a manual canary step."""

@@ -88,6 +88,12 @@ async def replace_spec(context: Context, service: Service, old: ServiceSpec, new
     return await context.client.services.update(service.id, replace_if_unchanged)
 
 
+def has_rollback_state(service: Service) -> bool:
+    """Return whether a service's last change is a rollback, whether in progress, paused, or completed."""
+    states = UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED, UpdateState.ROLLBACK_COMPLETED
+    return service.update_status is not None and service.update_status.state in states
+
+
 def _was_rolled_back(service: Service) -> bool:
     update = service.update_status
     return (

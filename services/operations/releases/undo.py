@@ -1,11 +1,11 @@
 """Decides which services of a failed release to roll back, and rolls them back.
 
-Invariant: a service that another client has changed since the release is left as it is.
+Invariant: a service that a newer release supersedes, or that another client has changed since, is left as it is.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from functools import partial
 from itertools import takewhile
 
@@ -34,6 +34,7 @@ from swarmbus.operations.context import Context
 from swarmbus.operations.releases.service_waiter import ServiceWaiter, is_transient
 from swarmbus.operations.releases.startup_watch import HostRejected, ResponseFailed, StartupFailed
 from swarmbus.operations.releases.steps import (
+    has_rollback_state,
     has_step_result,
     list_stack_services,
     replace_spec,
@@ -70,12 +71,15 @@ def _writes_data(spec: ServiceSpec) -> bool:
     return any(not mount.read_only and mount.type is not MountType.TMPFS for mount in spec.task.container.mounts)
 
 
-async def select_undone(waiter: ServiceWaiter, status: ReleaseStatus, *, is_rejected: bool) -> tuple[str, ...] | None:
+async def select_undone(
+    waiter: ServiceWaiter, status: ReleaseStatus, superseded: Container[str], *, is_rejected: bool
+) -> tuple[str, ...] | None:
     """Return the services to roll back, or None if a failed release stays. ``is_rejected`` is set if a write was."""
     plan, failures, note = waiter.plan, waiter.failures, waiter.context.output.print_to_stderr
     current = {each.name: each for each in await list_stack_services(waiter.context, plan.stack)}
     names = plan.changed & current.keys()
-    changed = [step for step in plan.steps[: status.applied] if step.name in names]
+    applied = [step for step in plan.steps[: status.applied] if step.name not in superseded]
+    changed = [step for step in applied if step.name in names]
     broken = [step.name for step in changed if _is_broken(plan, current[step.name], failures.get(step.name))]
     is_variables = plan.previous_variables is not None
     if not broken and not is_rejected:
@@ -84,7 +88,7 @@ async def select_undone(waiter: ServiceWaiter, status: ReleaseStatus, *, is_reje
         if not is_variables:
             note("the previous version also responded with an error, so it was not restored")
         return None
-    removed = [step for step in plan.steps[: status.applied] if plan.rolls_back and _can_recreate(step)]
+    removed = [step for step in applied if plan.rolls_back and _can_recreate(step)]
     undone = [step.name for step in removed]
     for step in changed:
         if not (plan.rolls_back or (step.name in broken and may_roll_back(plan, step))):
@@ -151,13 +155,15 @@ def _is_removable_process(plan: ReleasePlan, step: ReleaseStep) -> bool:
     return has_previous and not has_removed and not is_unscheduled_job(step.spec)
 
 
-async def undo_release(waiter: ServiceWaiter, status: ReleaseStatus) -> tuple[ReleaseState, tuple[str, ...]]:
+async def undo_release(
+    waiter: ServiceWaiter, status: ReleaseStatus, superseded: Container[str]
+) -> tuple[ReleaseState, tuple[str, ...]]:
     """Roll back the selected services, wait for them, and return the release's final state and warnings."""
     context, plan, note = waiter.context, waiter.plan, waiter.context.output.print_to_stderr
     context.output.on_interrupt = "interrupted: some services may still run the version that failed"
     await _restore_variables(context, plan)
     is_complete = True
-    for service in await _undo_steps(waiter, status):
+    for service in await _undo_steps(waiter, status, superseded):
         if await waiter.wait(service, idle_s=plan.idle_s, rollback=True):
             restored = "its previous version" if plan.previous_variables is None else "with its previous variables"
             note(f"{service.name} runs {restored} again")
@@ -182,7 +188,7 @@ async def undo_release(waiter: ServiceWaiter, status: ReleaseStatus) -> tuple[Re
     return ReleaseState.ROLLED_BACK, warnings
 
 
-async def _undo_steps(waiter: ServiceWaiter, status: ReleaseStatus) -> list[Service]:
+async def _undo_steps(waiter: ServiceWaiter, status: ReleaseStatus, superseded: Container[str]) -> list[Service]:
     """Undo the selected steps, and return the services to wait for."""
     context, plan, note = waiter.context, waiter.plan, waiter.context.output.print_to_stderr
     current = {each.name: each for each in await list_stack_services(context, plan.stack)}
@@ -193,6 +199,8 @@ async def _undo_steps(waiter: ServiceWaiter, status: ReleaseStatus) -> list[Serv
     )
     # Create services last, because the others may hold their ports or their share of the quota.
     for step in sorted((each for each in plan.steps if each.name in status.undone), key=lambda each: each.spec is None):
+        if step.name in superseded:
+            continue
         try:
             if step.name in current:
                 undone = await _undo_unless_changed(waiter, step, current[step.name])
@@ -257,7 +265,7 @@ async def _undo_unless_changed(waiter: ServiceWaiter, step: ReleaseStep, service
         # The service's own rollback has kept a config that the deployment rotated.
         return [await replace_spec(waiter.context, service, service.spec, with_size_of(target, service.spec))]
     state, old = service.update_status and service.update_status.state, _get_previous_spec(waiter.plan, step)
-    if state in {UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED, UpdateState.ROLLBACK_COMPLETED}:
+    if has_rollback_state(service):
         return [] if state is UpdateState.ROLLBACK_COMPLETED else [service]
     # An interrupted run may have updated or created the service without waiting for it.
     is_restored = old is not None and not is_unscheduled_job(old) and is_same_deployment(old, service.spec)
@@ -284,13 +292,14 @@ async def _undo_step(waiter: ServiceWaiter, step: ReleaseStep, service: Service)
         if not is_same_except_size(replace(applied, task=service.spec.task), service.spec):
             raise concurrent_change_error(step.name)
         return [await replace_spec(context, service, service.spec, with_size_of(old, service.spec))]
-    # The rollback target is older than the release if the release only scaled the service. It is also older if the
-    # service had a canary, which only a change of variables keeps.
+    # The service's rollback target may be older than the release, or a later version that a user has undone. Prefer it
+    # only if it is the stable version of a canary release, unless the release changes only variables.
     keeps_more = plan.previous_variables is not None or step.name in plan.rollback_targets
+    is_stable = bool(old.update.canary or service.spec.update.canary) and not has_rollback_state(service)
     if (
         previous is None
         or is_same_except_size(old, service.spec)
-        or (keeps_more and not is_same_deployment(old, previous))
+        or ((keeps_more or not is_stable) and not is_same_deployment(old, previous))
     ):
         return [await replace_spec(context, service, service.spec, old)]
     return [await context.client.services.put_rollback(service.id, service.meta.version)]

@@ -102,7 +102,11 @@ def start_release(
         return RequestResult(obj=known)
     _validate_plan(plan, operator)
     earlier = list_records(state, plan.stack)
-    _check_plan_is_current(state, plan, earlier, now)
+    if operator is None and plan.is_rollback:  # Operators must not be able to delay an admin's rollback.
+        _check_steps_are_applied(plan, [each for each in earlier if not _is_run_by_operator(each)], now)
+    else:
+        _check_steps_are_applied(plan, earlier, now)
+    _check_plan_is_current(state, plan, earlier)
     if operator is not None:
         _check_may_supersede(state, plan, earlier)
     _check_active_limit(plan, earlier, operator)
@@ -154,12 +158,19 @@ def _validate_plan(plan: ReleasePlan, operator: User | None) -> None:
             raise InvalidArgument.at("plan.steps", f"has a service that doesn't belong to stack {plan.stack}", name)
 
 
-def _check_plan_is_current(state: StoreState, plan: ReleasePlan, earlier: Sequence[ReleaseRecord], now: float) -> None:
-    """Reject a plan that an active release has made stale. It would supersede that release, and then fail too."""
+def _is_run_by_operator(record: ReleaseRecord) -> bool:
+    return record.author is not None and record.author.public_key == record.user_key
+
+
+def _check_steps_are_applied(plan: ReleasePlan, earlier: Sequence[ReleaseRecord], now: float) -> None:
     active = [each for each in earlier if each.release.state.is_active]
     if any(not each.status.applied and now - each.release.started_at < APPLYING_S for each in active):
         raise Unavailable(f"another release of stack {plan.stack} is being applied", Details(retry_ms=200))
-    for step in plan.steps if active else ():
+
+
+def _check_plan_is_current(state: StoreState, plan: ReleasePlan, earlier: Sequence[ReleaseRecord]) -> None:
+    """Reject a plan that an active release has made stale. It would supersede that release, and then fail too."""
+    for step in plan.steps if any(each.release.state.is_active for each in earlier) else ():
         service = state.find_service_by_name(step.name)
         if service is None or step.spec is None or get_stack_name(service) != plan.stack:
             continue
@@ -180,10 +191,7 @@ def _check_may_supersede(state: StoreState, plan: ReleasePlan, earlier: Sequence
 
 def _check_active_limit(plan: ReleasePlan, earlier: Sequence[ReleaseRecord], operator: User | None) -> None:
     active = [
-        each
-        for each in earlier
-        if each.release.state.is_active
-        and (each.author is not None and each.author.public_key == each.user_key) == (operator is not None)
+        each for each in earlier if each.release.state.is_active and _is_run_by_operator(each) == (operator is not None)
     ]
     if len(active) < ACTIVE_PER_STACK_MAX or (operator is None and plan.is_rollback):
         return

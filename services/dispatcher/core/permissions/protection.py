@@ -8,14 +8,14 @@ Invariant: protection is computed from the whole store, so it is the same for ev
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import cached_property
 
 from swarmbus.dispatcher.core.permissions.routes import RouteClaims
 from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service, get_stack_name
-from swarmbus.kit.model.releases.records import decode_releases, is_active_release
+from swarmbus.kit.model.releases.records import ReleaseRecord, decode_releases, is_active_release
 from swarmbus.kit.model.security.claims import Claims, MountedVolumes
 from swarmbus.kit.model.security.system_secrets import find_system_secrets
 from swarmbus.kit.model.security.users import UserRole, decode_user
@@ -41,14 +41,15 @@ class Protection:
             if privilege := self.find_privilege(service):
                 self._reasons["service", service.name.lower()] = privilege
                 self.services.append(service)
+        self.restorable = [(record, spec) for record, spec in _find_removed_specs(view) if self.list_privileges(spec)]
+        """The privileged specs that a rollback may create again, which are protected like existing services."""
+        for _, spec in self.restorable:
+            self._reasons.setdefault(("service", spec.annotations.name.lower()), self.list_privileges(spec)[0])
+            self.services.append(Service(id=ServiceId(""), spec=spec))
         for service in self.services:  # The list grows as trusted services are found.
             for claims in map(Claims, (*current_and_rollback_specs(service), *self._list_old_task_specs(service))):
                 self._claims.append(claims)
                 self._protect_trusted_objects(service, claims)
-        self.restorable = [each for each in _list_removed_specs(view) if self.list_privileges(each)]
-        """The privileged specs that a rollback may create again. Their secrets and configs stay protected."""
-        for spec in self.restorable:
-            self._protect_trusted_objects(Service(id=ServiceId(""), spec=spec), Claims(spec))
 
     def _protect_trusted_objects(self, service: Service, claims: Claims) -> None:
         """Protect objects by name, so that an operator can't create one that doesn't exist yet."""
@@ -132,17 +133,29 @@ def may_use_newer_versions(view: StoreView, spec: ServiceSpec) -> bool:
     if not _list_operator_scopes(view):
         return True
     protection = Protection(view)
-    restorable = (each for each in protection.restorable if each.annotations.name == spec.annotations.name)
-    if any(Claims(spec).references == Claims(each).references for each in restorable):
-        return True
+    for record, removed in protection.restorable:
+        is_same = removed.annotations.name == spec.annotations.name
+        if is_same and Claims(spec).references == Claims(removed).references:
+            return _are_newer_secrets_trusted(view, record, removed)
     return not (protection.list_privileges(spec) or protection.get_reason("service", spec.annotations.name))
 
 
-def _list_removed_specs(view: StoreView) -> list[ServiceSpec]:
-    """Return the specs of the services that the active releases of admins remove before their verification."""
-    records = decode_releases(filter(is_active_release, view.resources.values()))
-    plans = (each.unpack_plan() for each in records if each.removes_early and each.author is None)
-    return [step.old for plan in plans for step in plan.steps if step.spec is None and step.old is not None]
+def _are_newer_secrets_trusted(view: StoreView, record: ReleaseRecord, removed: ServiceSpec) -> bool:
+    """Return whether each secret that a removed spec has an old version of was rotated by or during its release."""
+    used = {each.secret_name: each.secret_id for each in removed.task.container.secrets}
+    started_at, rotated = view.resources[record.release.id].meta.created_at, record.unpack_plan().rotated
+    return all(
+        each.id == used[each.name] or each.meta.created_at >= started_at or f"secret {each.name}" in rotated
+        for each in view.secrets.values()
+        if each.name in used and each.superseded_by is None
+    )
+
+
+def _find_removed_specs(view: StoreView) -> Iterator[tuple[ReleaseRecord, ServiceSpec]]:
+    """Yield the active releases of admins with the spec of each service that they remove before their verification."""
+    for record in decode_releases(filter(is_active_release, view.resources.values())):
+        steps = record.unpack_plan().steps if record.removes_early and record.author is None else ()
+        yield from ((record, step.old) for step in steps if step.spec is None and step.old is not None)
 
 
 def _list_operator_scopes(view: StoreView) -> list[tuple[str, ...]]:
