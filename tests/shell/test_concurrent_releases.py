@@ -24,7 +24,8 @@ from swarmbus.kit.errors import (
 from swarmbus.kit.messages.releases import StartReleaseRequest
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.releases.records import ReleasePlan, ReleaseState, ReleaseStatus, decode_releases
-from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.specs import Replicated, ServiceSpec
+from swarmbus.kit.model.states import TaskState
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.releases import verification
 from swarmbus.operations.releases.rollout import Rollout
@@ -32,9 +33,11 @@ from swarmbus.operations.releases.service_waiter import DeploymentObserver
 from tests.shell.test_release_outcomes import with_container
 from tests.shell.test_release_rollback_targets import fail_release, publish
 from tests.shell.test_releases import HOST_ACCESS, Blog, acting_as, render, run
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, scaled
 
 __all__ = ["run"]
+
+NEEDS_DB = {"depends_on": {"db": {"condition": "service_started"}}}
 
 
 @pytest.mark.parametrize("action", ["deploy", "deploy all", "update", "remove", "crash"])
@@ -284,6 +287,75 @@ def test_release_waits_for_changed_services_first(run: Any, monkeypatch: pytest.
         monkeypatch.setattr(Services, "wait", wait)
         await blog.deploy(render(api="v1", web="v2"))
         assert names[0] == "blog_web"
+
+    run(test)
+
+
+def test_release_waits_for_unchanged_dependency_before_changed_service(
+    run: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    original, names = Services.wait, list[str]()
+
+    async def wait(services: Services, ref: str, **options: Any) -> Any:
+        names.append(ref)
+        return await original(services, ref, **options)
+
+    async def test(blog: Blog) -> None:
+        await blog.deploy(render(api="v1", db="v1", web={"image": "v1", **NEEDS_DB}))
+        monkeypatch.setattr(Services, "wait", wait)
+        await blog.deploy(render(api="v1", db="v1", web={"image": "v2", **NEEDS_DB}))
+        assert names[:2] == ["blog_db", "blog_web"]
+
+    run(test)
+
+
+def test_release_ends_when_task_waits_for_dependency_that_has_left(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        await blog.deploy(render(db="v1", web={"image": "v1", **NEEDS_DB}))
+        await blog.client.services.remove("blog_db")
+        web = await blog.client.services.update("blog_web", lambda spec: replace(spec, mode=Replicated(replicas=2)))
+        await eventually(
+            lambda: any(each.status.state is TaskState.NEW for each in blog.state.tasks_of_service(web.id).values())
+        )
+        async with asyncio.timeout(scaled(20)):
+            assert await resume_last_release(blog, set()) is ReleaseState.FAILED
+
+    run(test)
+
+
+def test_wait_ends_when_service_is_superseded(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    original, superseded = Services.wait, set[str]()
+
+    async def wait(services: Services, ref: str, **options: Any) -> Any:
+        progress = await original(services, ref, **options)
+        if ref == "blog_api":
+            superseded.add(ref)
+            options["on_progress"](progress)
+            await asyncio.Event().wait()
+        return progress
+
+    async def test(blog: Blog) -> None:
+        await blog.deploy(render(api="v1", web="v1"))
+        monkeypatch.setattr(Services, "wait", wait)
+        async with asyncio.timeout(scaled(20)):
+            assert await resume_last_release(blog, superseded) is ReleaseState.SUPERSEDED
+
+    run(test)
+
+
+def test_failure_is_discarded_when_service_is_removed(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    original = Services.wait
+
+    async def wait(services: Services, ref: str, **options: Any) -> Any:
+        if ref == "blog_api":
+            await services.remove(ref)
+            raise FailedPrecondition("the service was removed")
+        return await original(services, ref, **options)
+
+    async def test(blog: Blog) -> None:
+        await blog.deploy(render(api="v1", web="v1"))
+        monkeypatch.setattr(Services, "wait", wait)
+        assert await resume_last_release(blog, set()) is ReleaseState.SUPERSEDED
 
     run(test)
 

@@ -319,6 +319,7 @@ class Rollout:
                 rollback=_is_rollback_target(step, service),
                 pending=pending,
                 until_started=until_started,
+                superseded=self._superseded,
             )
         except NotFound:
             if await self._drop_replaced((name,)):
@@ -326,6 +327,8 @@ class Rollout:
             return
         if progress is not None:
             self._converged[name] = progress
+        if name in self._superseded:
+            self._drop(name)
         await self._drop_replaced_failures()  # The wait follows a service's name, so it also sees later versions.
 
     async def _wait_for_promotion(self) -> None:
@@ -360,9 +363,15 @@ class Rollout:
         """Wait for the changed services first. After a failure, wait only if that delays no rollback needlessly."""
         plan, failures = self._plan, self._waiter.failures
         can_roll_back = any(may_roll_back(plan, step) and is_restorable(plan, step) for step in plan.steps)
-        for name in sorted(filter(self._is_candidate, self._applied), key=lambda name: name not in self._changed):
+        # Their dependencies come first too, because nothing ends the wait for a task whose dependency doesn't run.
+        first = set(self._changed)
+        for name, spec in reversed(plan.specs.items()):
+            if name in first:
+                first.update(each.service for each in spec.depends_on)
+        for name in sorted(filter(self._is_candidate, self._applied), key=lambda name: name not in first):
             service = self._applied[name]
-            missing = sorted({each.service for each in service.spec.depends_on} & failures.keys())
+            needed = {each.service for each in service.spec.depends_on} & self._steps.keys()
+            missing = sorted(each for each in needed if not self._is_candidate(each))
             if missing and any(
                 task.status.state is TaskState.NEW for task in await self._context.client.services.tasks(service.id)
             ):
@@ -410,17 +419,21 @@ class Rollout:
         return [current[name] for name in candidates if self._is_candidate(name)]
 
     async def _drop_replaced_failures(self) -> bool:
-        """Discard the failures of the services that another client has changed. Return whether there were any."""
+        """Discard the failures of the services that have left the rollout. Return whether there were any."""
         failed = [name for name in self._waiter.failures if name in self._applied]
         current = await self._fetch_services() if failed else {}
-        replaced = [name for name in failed if name in self._superseded or self._has_other_version(current.get(name))]
+        replaced = [
+            name
+            for name in failed
+            if name in self._superseded or name not in current or self._has_other_version(current[name])
+        ]
         for name in replaced:
-            self._drop(name)
+            self._drop(name, "changed" if name in current else "removed")
         return bool(replaced)
 
-    def _has_other_version(self, service: Service | None) -> bool:
+    def _has_other_version(self, service: Service) -> bool:
         """Return whether a failed service has a spec that is neither its step's result nor that of its own rollback."""
-        if service is None or has_rollback_state(service):
+        if has_rollback_state(service):
             return False
         step = self._steps[service.name]
         known = filter(None, (step.old, self._plan.rollback_targets.get(step.name)))

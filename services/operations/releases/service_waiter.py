@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import TextIO
 
 from swarmbus.client.convergence import ATTEMPTS_MAX
@@ -74,8 +74,8 @@ def is_transient(error: errors.SwarmError) -> bool:
     )
 
 
-class _TasksStarted(Exception):
-    """All tasks of the service have started, although they may not be healthy yet."""
+class _WaitStopped(Exception):
+    """Ends a wait before the service has converged or failed."""
 
 
 class ServiceWaiter:
@@ -103,11 +103,12 @@ class ServiceWaiter:
         rollback: bool = False,
         pending: Sequence[str] = (),
         until_started: bool = False,
+        superseded: Container[str] = (),
     ) -> Progress | None:
         """Wait until a service converges and return its progress, or record its failure.
 
         With ``rollback``, a completed rollback is success. With ``until_started``, the wait ends without a result as
-        soon as the tasks have started.
+        soon as the tasks have started. It also ends without a result if the service joins ``superseded``.
         """
         name, converged, mode = service.name, None, service.spec.mode
         if isinstance(mode, ReplicatedJob | GlobalJob) and mode.schedule is not None and not pending:
@@ -132,8 +133,8 @@ class ServiceWaiter:
 
         def handle_progress(progress: Progress) -> None:
             watch.show(progress)
-            if until_started and not progress.ended and _have_tasks_started(progress):
-                raise _TasksStarted
+            if name in superseded or (until_started and not progress.ended and _have_tasks_started(progress)):
+                raise _WaitStopped
 
         try:
             converged = await self.context.client.services.wait(
@@ -143,7 +144,7 @@ class ServiceWaiter:
                 idle_s=idle_s,
                 on_progress=handle_progress,
             )
-        except _TasksStarted:
+        except _WaitStopped:
             pass
         except (errors.FailedPrecondition, errors.DeadlineExceeded) as error:
             if is_transient(error):
