@@ -41,7 +41,7 @@ class Managers:
         self.listeners: dict[int, MemoryListener] = {}
         self.buses = {number: self._bus(f"m{number}", MANAGER) for number in range(count)}
         self.worker = self._bus("w", WORKER)
-        self.link = ManagerLink(self.worker, self.peers(), rng=random.Random(SEED))
+        self.link = ManagerLink(self.worker, self.peers(), rng=random.Random(SEED), takes_turns=True)
 
     def _bus(self, name: str, role: str) -> MemoryBus:
         return MemoryBus(self.network, Caller(node_id=name, role=role, cluster_id=CLUSTER), host=name)
@@ -340,7 +340,10 @@ def test_workers_of_a_busy_manager_reconnect_in_turns_within_its_ping_pause(monk
     run_scenario(scenario, count=1)
 
 
-def test_workers_spread_their_attempts_further_if_the_busy_manager_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_workers_spread_their_attempts_further_after_a_leader_change(
+    monkeypatch: pytest.MonkeyPatch, is_restarted: bool
+) -> None:
     monkeypatch.setattr(AcceptedConnections, "_choose_pause_s", lambda _: 40.0)
 
     async def scenario(managers: Managers) -> None:
@@ -352,11 +355,14 @@ def test_workers_spread_their_attempts_further_if_the_busy_manager_is_gone(monke
             await asyncio.sleep(60)
             old, managers.leader, managers.called = managers.leader, (managers.leader + 1) % 3, []
             await managers.listeners[old].close()
+            if is_restarted:
+                await managers.start(old)
             lost_at = now()
             await managers.call_until_success()
             delays.append(now() - lost_at)
             assert len(managers.called) <= 2
-            await managers.start(old)
+            if not is_restarted:
+                await managers.start(old)
         assert 120 < max(delays) <= 201
 
     run_scenario(scenario)

@@ -82,6 +82,8 @@ def test_rejected_host_of_wildcard_is_warning(release: Any) -> None:
         ("a.test", "a.test,blog.test"),
         ("a.test b.test", "'a.test b.test blog.test'"),
         ('["a"]', """'["a","blog.test"]'"""),
+        ('["a",]', """'["a","blog.test"]'"""),
+        ("[]", """'["blog.test"]'"""),
     ],
 )
 def test_hint_for_rejected_host_keeps_allowed_hosts(release: Any, hosts: str, expected: str) -> None:

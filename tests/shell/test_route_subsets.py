@@ -170,3 +170,18 @@ def test_own_backends_are_added_to_a_table_with_a_route_that_is_split():
     parts = table_streams._SharedRoutes(table, NODES).get_parts("n", request, 0)
     change = RouteTableReplica().apply(join_parts(decode(RouteTable, encode(each)) for each in parts))
     assert [set(route.backends) for route in change.routes] == [set(backends)] * 2
+
+
+def test_many_streams_of_one_node_do_not_delay_route_updates():
+    async def scenario():
+        async with LargeCluster() as cluster:
+            cluster.flush()
+            streams = cluster.routing._routes
+            for _ in range(1000):
+                streams.wake_ups.add()
+            cluster.swarm.scale("web", 0)
+            cluster.swarm.settle()
+            streams._flushed_at = 0.0
+            assert streams.seconds_until_flush(0.1) == 0
+
+    run_async(scenario())

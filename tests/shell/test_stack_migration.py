@@ -23,7 +23,7 @@ from swarmbus.cli.subcommands.import_docker import COMMANDS
 from swarmbus.cli.subcommands.import_stack import RECORD_LABEL
 from swarmbus.client.client import Client
 from swarmbus.dispatcher.core.control.services import update_service
-from swarmbus.kit.errors import SwarmError
+from swarmbus.kit.errors import Conflict, SwarmError
 from swarmbus.kit.messages import control
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Task
@@ -594,8 +594,8 @@ def test_verified_stack_keeps_running_when_last_docker_request_fails(
     both: Clusters, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _act_before(monkeypatch, Cutover, "make_progress_callback", lambda: setattr(both.docker, "is_reachable", False))
-    assert both.run(*APPLY), both.output
-    assert "warning: the last check for other writers was skipped" in both.output
+    assert not both.run(*APPLY), both.output
+    assert "runs in swarmbus, but the last check for other writers failed" in both.output
     both.check_runs_in_swarmbus()
 
 
@@ -625,3 +625,21 @@ def test_repeated_migration_checks_writers_of_services_that_it_does_not_start(
     assert ("miss service shop_db" in both.output) is is_early
     assert "left stopped" not in both.output
     assert both.list_hosts("shop_db") == ["n2"]
+
+
+def test_rotation_during_preparation_leaves_no_service_that_a_rerun_would_trust(
+    both: Clusters, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    checks = iter((None, Conflict("config site was written by another client")))
+
+    def check(*_: object) -> None:
+        if error := next(checks):
+            raise error
+
+    async def trust_config(_context: object, steps: list[object], *_: object, **__: object) -> object:
+        return steps, {("config", "site")}
+
+    monkeypatch.setattr("swarmbus.cli.subcommands.import_trust.check_not_rotated", check)
+    monkeypatch.setattr("swarmbus.cli.subcommands.import_trust.reject_untrusted", trust_config)
+    assert not both.run(*APPLY)
+    assert not both.swarm.state.services

@@ -73,7 +73,10 @@ class StubNode(FakeAgent):
         roles = (self._run_agent, self._run_gateway, *([self._run_overlay] if self.has_overlay else []))
         rng = random.Random(self.name)
         await asyncio.gather(
-            *(self._reconnect(ManagerLink(self._bus, self._managers, rng=rng), each) for each in roles)
+            *(
+                self._reconnect(ManagerLink(self._bus, self._managers, rng=rng, takes_turns=True), each)
+                for each in roles
+            )
         )
 
     async def _reconnect(self, link: ManagerLink, role: Callable[[Connection, ManagerLink], Awaitable[None]]) -> None:

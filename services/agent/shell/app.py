@@ -76,7 +76,7 @@ class AgentApp(DeferredReadinessMixin):
         self._owner = TaskOwner("agent")
         outbox = TaskStatusOutbox()
         self._generic = parse_generic_resources(settings.generic_resources)
-        self._link = ManagerLink(runtime.bus, runtime.node.facts.managers, rng=runtime.rng)
+        self._link = ManagerLink(runtime.bus, runtime.node.facts.managers, rng=runtime.rng, takes_turns=True)
         self._credentials = Credentials()
         advertised = self._get_advertise_address()
         self._local = own_address(advertised) if advertised else ""

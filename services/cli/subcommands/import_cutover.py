@@ -54,6 +54,8 @@ class Cutover(DeploymentObserver):
         self._docker = docker
         self._plan = plan
         self._note = context.output.print_to_stderr
+        self.skipped_check = ""
+        """The error that prevented a migration's last check for other writers."""
         self._stopped_at = 0.0
         self._running_at: dict[str, float] = {}
 
@@ -124,8 +126,7 @@ class Cutover(DeploymentObserver):
         try:
             docker, cluster = await self._fetch_clusters()
         except SwarmError as error:
-            self._note(f"warning: the last check for other writers was skipped: {error}")
-            self._note("  hint: run the command again to repeat that check")
+            self.skipped_check = str(error)
         else:
             import_stack.check_sole_writers(docker, cluster, self._plan.stack, olds, is_rollback=False)
 

@@ -9,6 +9,7 @@ import argparse
 import os
 import re
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from functools import partial
 
 from msgspec.structs import replace
@@ -208,6 +209,10 @@ async def _cut_over(
     except SwarmError as error:
         print_error_with_hints(output, error)
         output.print_to_stderr("no service was stopped")
+        # The next run would trust the objects that an existing admin-only service uses.
+        for name in specs.keys() - cluster.services.keys() if trusted and specs else ():
+            with suppress(NotFound):
+                await context.client.services.remove(name)
         return exit_code_for_error(error)
     try:
         await cutover.migrate(specs, prepared)
@@ -221,6 +226,12 @@ async def _cut_over(
             _check_plan(undone)
             output.print_to_stderr(f"the migration failed, so stack {stack} returns to Docker Swarm")
             await _roll_back(context, cutover, docker, undone, stack)
+        return CommandExitCode.FAILED
+    if cutover.skipped_check:
+        problem = (
+            f"stack {stack} runs in swarmbus, but the last check for other writers failed: {cutover.skipped_check}"
+        )
+        output.print_error(problem, ["run the command again to repeat that check"])
         return CommandExitCode.FAILED
     output.print_line(f"stack {stack} runs in swarmbus; to return it to Docker Swarm, add --rollback")
     return CommandExitCode.OK

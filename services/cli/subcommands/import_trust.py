@@ -66,8 +66,13 @@ async def _describe_doubt(context: Context, found: Secret | Config | Service, do
 
 def check_not_rotated(planned: Ids, current: Ids, newly_trusted: Collection[tuple[str, str]]) -> None:
     """Raise Conflict if a secret or config that the import makes admin-only isn't the version that it checked."""
-    for (kind, name), found in current.items():
-        if kind != "service" and (kind, name.lower()) in newly_trusted and planned.get((kind, name)) != found:
-            conflict = Conflict(f"{kind} {name} was written by another client before it became admin-only")
-            conflict.add_note(f"restore its data with `swarmctl {kind} rotate {name} FILE`")
-            raise conflict
+    rotated = [
+        (kind, name)
+        for (kind, name), found in current.items()
+        if kind != "service" and (kind, name.lower()) in newly_trusted and planned.get((kind, name)) != found
+    ]
+    if rotated:
+        conflict = Conflict(f"{' '.join(rotated[0])} was written by another client before it became admin-only")
+        for kind, name in rotated:
+            conflict.add_note(f"restore the data of {kind} {name} with `swarmctl {kind} rotate {name} FILE`")
+        raise conflict

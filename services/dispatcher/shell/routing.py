@@ -135,7 +135,7 @@ class RoutingTablePublisher:
     def flush(self, now: float, loop_now: float) -> None:
         """Publish the changes, and release the tasks that no longer receive traffic."""
         self._routes.flush(loop_now)
-        self._gateways.delivered_at = now + self._routes.delivered_at - loop_now
+        self._gateways.delivered_at = now + self._routes.delivered_at - loop_now + self._routes.turns.backlog_s
         self._overlays.flush(self._state, loop_now)
         if not self._routes.builder.is_stale:
             self._gateways.on_route_table_published(self._routes.builder.epoch)

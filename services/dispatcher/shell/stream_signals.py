@@ -96,6 +96,8 @@ class TurnQueue:
         self._places: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._free_at = float("-inf")
         self._is_closed = False
+        self.backlog_s = 0.0
+        """The total length of the turns that haven't started."""
 
     async def wait(self, node: str, turn_s: float) -> None:
         """Wait for a turn of this length to start."""
@@ -104,7 +106,11 @@ class TurnQueue:
             self._waiting.append((turn, turn_s))
             if len(self._waiting) == 1:
                 self._start_turns()
-            await turn
+            self.backlog_s += turn_s
+            try:
+                await turn
+            finally:
+                self.backlog_s -= turn_s
 
     def close(self) -> None:
         """End all waits, so that the streams can report their failure."""

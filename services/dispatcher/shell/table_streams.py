@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Iterator, Mapping
 from functools import cache, cached_property
 from typing import Generic, TypeVar
 
@@ -93,6 +93,8 @@ class _SharedOverlays:
 class _TableStreams(Generic[BuilderT]):
     """The streams that send one table, either routes or overlays, to its readers."""
 
+    _watchers: Mapping[NodeId, object]
+
     def __init__(self, builder: BuilderT, interval_s: float) -> None:
         self.builder: BuilderT = builder
         self.wake_ups = StreamSignalGroup()
@@ -107,7 +109,7 @@ class _TableStreams(Generic[BuilderT]):
 
     def seconds_until_flush(self, loop_now: float) -> float | None:
         """Return the seconds until the next flush, or None if nothing has changed."""
-        interval_s = max(self._interval_s, get_table_interval_s(len(self.wake_ups), is_urgent=self.is_urgent))
+        interval_s = max(self._interval_s, get_table_interval_s(len(self._watchers), is_urgent=self.is_urgent))
         due_at = max(self._flushed_at + interval_s, self.delivered_at)
         return max(0.0, due_at - loop_now) if self.builder.is_stale else None
 

@@ -31,7 +31,7 @@ from swarmbus.dispatcher.core.planning.rejected_writes import blame_largest_writ
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.sessions.leadership import DispatcherLeadership
 from swarmbus.dispatcher.core.sessions.node_status import LEADER_CHANGED, NodeStatusLoop, NodeUpdate
-from swarmbus.dispatcher.core.sessions.pacing import get_heartbeat_period_s
+from swarmbus.dispatcher.core.sessions.pacing import get_heartbeat_period_s, get_reconnection_delay_s
 from swarmbus.dispatcher.core.sessions.sessions import HEARTBEAT_FAILURE, AgentSessions
 from swarmbus.dispatcher.core.sessions.task_status import TaskStatusLoop
 from swarmbus.dispatcher.core.sessions.volume_pins import list_changed_pins, list_pins_for_node
@@ -199,6 +199,7 @@ class LeaderTerm:
         now = self.runtime.clock.wall()
         self.planning.on_events_applied(batch.events, now)
         self.sessions.period_s = get_heartbeat_period_s(self.state)
+        self.sessions.reconnection_delay_s = get_reconnection_delay_s(self.state)
         for event in batch.events:
             if event.table is Table.TASK:
                 self._notify_write_waiters(self._task_waiters, self.statuses.on_task_stored(event))

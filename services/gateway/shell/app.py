@@ -66,7 +66,7 @@ class GatewayApp:
         self._discovery: DiscoveryServer | None = None
         self._plane = (make_plane or self._create_data_plane)(self._ingress.on_route_table_applied)
         self._ingress.set_data_plane(self._plane)
-        self._link = ManagerLink(runtime.bus, runtime.node.facts.managers, rng=runtime.rng)
+        self._link = ManagerLink(runtime.bus, runtime.node.facts.managers, rng=runtime.rng, takes_turns=True)
         self._role: Role | None = None
         self._manager: ManagerListeners | None = None
         self._local: list[Listener] = []

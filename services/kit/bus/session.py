@@ -96,7 +96,11 @@ _log = Log("managers")
 
 
 class ManagerLink:
-    def __init__(self, bus: Bus, managers: Iterable[ManagerPeer], *, rng: random.Random) -> None:
+    def __init__(
+        self, bus: Bus, managers: Iterable[ManagerPeer], *, rng: random.Random, takes_turns: bool = False
+    ) -> None:
+        """``takes_turns`` spreads a large cluster's reconnections. It isn't for a link that a user's request waits for."""
+        self._takes_turns = takes_turns
         self.problem: SwarmError | None = None
         """The most recent error, or None after a success."""
         self._bus = bus
@@ -113,6 +117,7 @@ class ManagerLink:
         self._failed_at = 0.0
         self._pause_s = 0.0
         """The longest ping pause since the last success. It grows with the number of nodes that may be reconnecting."""
+        self._is_second_chance = False
         self._turn_at = 0.0
         """The earliest time for the next attempt, which is random in a large cluster."""
         self._skipped_backoff = False
@@ -250,16 +255,18 @@ class ManagerLink:
     def _count_failure(self) -> None:
         self._failures += 1
         self._failed_at = asyncio.get_running_loop().time()
-        own_pause_s = 0.0 if self._connection is None else self._connection.pause_s
-        if own_pause_s and not self._pause_s and self._leader is None:
-            # Only this connection may have failed, so try the same manager again before the node is marked as down.
-            self._leader, self._turn_at = self._peer, self._failed_at + self._rng.uniform(0, own_pause_s)
-        elif own_pause_s or (
-            self._pause_s and self._leader is None
-        ):  # A new connection's redirect is followed at once.
-            window_s = PAUSES_PER_FAILOVER * max(self._pause_s, own_pause_s)
-            self._turn_at = self._failed_at + self._rng.uniform(0, window_s)
+        if self._takes_turns:
+            self._choose_turn(0.0 if self._connection is None else self._connection.pause_s)
+
+    def _choose_turn(self, own_pause_s: float) -> None:
+        """Choose the time of the next attempt. Only a redirect from a newly chosen manager is followed at once."""
+        is_redirect, was_second_chance = self._leader is not None, self._is_second_chance
+        self._is_second_chance = bool(own_pause_s) and not self._pause_s and not is_redirect
         self._pause_s = max(self._pause_s, own_pause_s)
+        if self._is_second_chance:  # Only this connection may have failed, so try the same manager again, and sooner.
+            self._leader, self._turn_at = self._peer, self._failed_at + self._rng.uniform(0, own_pause_s)
+        elif self._pause_s and (own_pause_s or was_second_chance or not is_redirect):
+            self._turn_at = self._failed_at + self._rng.uniform(0, PAUSES_PER_FAILOVER * self._pause_s)
 
     async def _wait_for_backoff(self) -> None:
         """Wait for the backoff delay since the last failure, or until the set of managers changes.

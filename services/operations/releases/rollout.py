@@ -540,7 +540,8 @@ class Rollout:
             self._note(f"warning: {address.service} requires HTTPS, so browsers can't open it on this port")
             self._note("  hint: publish it on port 443 with `x-ingress: {host: NAME, tls: auto}` in a stack file")
         if result.status == 400 or result.rejected_host:
-            self._note(f"  hint: if the application restricts host names (ALLOWED_HOSTS), allow {address.host}")
+            host = address.host.removeprefix("*")  # Django writes a wildcard as a leading dot.
+            self._note(f"  hint: if the application restricts host names (ALLOWED_HOSTS), allow {host}")
 
     async def _find_already_failing(self, existing: Mapping[str, Service]) -> AsyncIterator[tuple[str, str]]:
         """Yield each service that doesn't work before the release, with the host that it rejects, if any."""

@@ -188,7 +188,9 @@ async def describe_http_failure(context: Context, service: Service, task_id: str
 
 def _append_host(hosts: str, host: str) -> str:
     """Add a host to a list that has commas or spaces between its items, or is in JSON or Python syntax."""
-    if found := re.fullmatch(r"""(\[.*(["']))\s*\]""", hosts):
+    if re.fullmatch(r"\[\s*\]", hosts):
+        return f'["{host}"]'
+    if found := re.fullmatch(r"""(\[.*(["']))[\s,]*\]""", hosts):
         return f"{found[1]},{found[2]}{host}{found[2]}]"
     separator = " " if " " in hosts and "," not in hosts else ","
     return f"{hosts}{separator}{host}" if hosts else host

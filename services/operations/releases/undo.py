@@ -107,7 +107,7 @@ async def select_undone(
 
 def _failed_before(plan: ReleasePlan, status: ReleaseStatus, name: str, error: SwarmError) -> bool:
     """Return whether a service's previous version had a similar failure, so that a rollback wouldn't help."""
-    if name in status.had_rejected_host:
+    if name in status.had_rejected_host and plan.previous_variables is None:
         return isinstance(error, HostRejected)
     is_similar = plan.previous_variables is not None or isinstance(error, ResponseFailed)
     return is_similar and name in (status.already_failing or ())

@@ -65,7 +65,7 @@ class OverlayApp:
         self._dns_server = NameServer(self._known.find_task_by_address, runtime.rng)
         self._standby: socket.socket | None = None
         """The connection to the standby DNS server, which serves until this process has a table."""
-        self._link = ManagerLink(runtime.bus, facts.managers, rng=runtime.rng)
+        self._link = ManagerLink(runtime.bus, facts.managers, rng=runtime.rng, takes_turns=True)
         self._owner = TaskOwner("overlay")
         self._stale = asyncio.Event()
         self._reconciled = asyncio.Condition()

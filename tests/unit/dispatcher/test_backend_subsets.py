@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
+from types import SimpleNamespace
 from zlib import crc32
 
 import pytest
@@ -21,9 +22,12 @@ from swarmbus.dispatcher.core.sessions.backend_subsets import (
     GatewayGroups,
 )
 from swarmbus.dispatcher.core.sessions.pacing import (
+    get_reconnection_delay_s,
     get_table_interval_s,
 )
 from swarmbus.dispatcher.core.sessions.sessions import AgentSessions
+from swarmbus.kit.bus.channel import PAUSE_MAX_S
+from swarmbus.kit.bus.session import PAUSES_PER_FAILOVER
 from swarmbus.kit.messages.routes import Backend, Route, RouteTable
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig
 from swarmbus.kit.model.states import BalanceAlgorithm, DataPlane, Protocol
@@ -137,3 +141,12 @@ def test_large_clusters_new_leader_waits_for_missing_nodes_while_others_reconnec
     sessions.register("n0", "", "session", 29.0)
     assert "n1" not in sessions.close_expired_sessions(29.9)
     assert [at for at in (30.0, 43.0, 44.0) if "n1" in sessions.close_expired_sessions(at)] == [down_at]
+
+
+def test_deadline_of_a_large_clusters_node_covers_its_longest_wait_to_reconnect():
+    delays = [get_reconnection_delay_s(SimpleNamespace(nodes=range(count))) for count in (500, 5000)]
+    assert delays == [0, PAUSES_PER_FAILOVER * PAUSE_MAX_S]
+    sessions = AgentSessions(random.Random(1), period_s=50.0)
+    sessions.reconnection_delay_s = delays[1]
+    sessions.record_heartbeat("n", sessions.register("n", "", "session", 0.0), 0.0)
+    assert [sessions.close_expired_sessions(at) for at in (310.0, 350.0)] == [[], ["n"]]

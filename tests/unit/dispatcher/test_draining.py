@@ -203,3 +203,15 @@ def test_large_cluster_has_more_time_to_reconnect_and_acknowledge() -> None:
     draining.defer_task_shutdown(OTHER, 100.0)
     draining.on_gateway_disconnected(nodes[0], 100.0)
     assert draining.next_release_time() == 110.0
+
+
+def test_gateway_of_node_that_was_down_counts_again_when_it_acknowledges() -> None:
+    draining = ConnectionDraining()
+    draining.on_gateway_connected(ONE)
+    draining.remove_gateway(ONE)
+    draining.record_route_table_ack(ONE, AckRoutes(epoch=1))
+    draining.defer_task_shutdown(TASK, 10.0)
+    draining.on_route_table_published(2)
+    assert not draining.release_drained_tasks(10.0)
+    draining.record_route_table_ack(ONE, AckRoutes(epoch=2))
+    assert draining.release_drained_tasks(10.0) == (TASK,)

@@ -94,6 +94,8 @@ class ConnectionDraining:
     def __init__(self, is_restarting: Callable[[NodeId], bool] = lambda _node: False) -> None:
         self._is_restarting = is_restarting
         self._gateways: dict[NodeId, _GatewayDrainState] = {}
+        self._silent_streams: dict[NodeId, int] = {}
+        """The number of open streams of each node that is down."""
         self._held: dict[TaskId, _DeferredShutdown] = {}
         self.delivered_at = float("-inf")
         """When a large cluster's gateways will have been sent the last table. Their time to acknowledge starts then."""
@@ -117,13 +119,15 @@ class ConnectionDraining:
 
         Which route table it uses is unknown until it acknowledges one from this leader.
         """
-        gateway = self._gateways.setdefault(node, _GatewayDrainState())
+        gateway = self._gateways.setdefault(node, _GatewayDrainState(streams=self._silent_streams.pop(node, 0)))
         gateway.streams += 1
         gateway.epoch = NO_EPOCH
         gateway.expires_at = None
 
     def on_gateway_disconnected(self, node: NodeId, now: float) -> None:
         """Record that a gateway's stream closed."""
+        if (streams := self._silent_streams.pop(node, 0)) > 1:
+            self._silent_streams[node] = streams - 1
         gateway = self._gateways.get(node)
         if gateway is not None:
             gateway.streams -= 1
@@ -131,11 +135,14 @@ class ConnectionDraining:
                 gateway.streams, gateway.expires_at = 0, now + self._ack_timeout_s
 
     def remove_gateway(self, node: NodeId) -> None:
-        """Remove the gateway of a node that is down or was removed, because it handles no traffic."""
-        self._gateways.pop(node, None)
+        """Stop waiting for the gateway of a node that is down or was removed, until it acknowledges a table again."""
+        if (gateway := self._gateways.pop(node, None)) is not None and gateway.streams:
+            self._silent_streams[node] = gateway.streams
 
     def record_route_table_ack(self, node: NodeId, ack: AckRoutes) -> None:
         """Record that a gateway applied a table, and the connection counts of its draining tasks."""
+        if streams := self._silent_streams.pop(node, 0):
+            self._gateways[node] = _GatewayDrainState(streams=streams)
         gateway = self._gateways.get(node)
         if gateway is not None:
             gateway.epoch, gateway.is_restarting = max(gateway.epoch, ack.epoch), False

@@ -34,6 +34,11 @@ def get_heartbeat_period_s(view: StoreView) -> float:
     return max(configured.heartbeat_period_s, len(view.nodes) / HEARTBEATS_PER_S)
 
 
+def get_reconnection_delay_s(view: StoreView) -> float:
+    """Return the longest time that a worker waits for its turn after a failed reconnection (``kit/bus/session.py``)."""
+    return 4 * max(0.0, len(view.nodes) / HEARTBEATS_PER_S - DispatcherConfig().heartbeat_period_s)
+
+
 def get_table_interval_s(readers: int, *, is_urgent: bool) -> float:
     """Return the minimum time between two changes of a table."""
     interval_s = min(readers / TABLE_UPDATES_PER_S, URGENT_INTERVAL_MAX_S)

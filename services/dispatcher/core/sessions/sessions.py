@@ -76,6 +76,8 @@ class AgentSessions:
     def __init__(self, rng: random.Random, period_s: float = DispatcherConfig().heartbeat_period_s) -> None:
         self.period_s = period_s
         """The heartbeat period. It can be changed at any time, and applies from the next heartbeat."""
+        self.reconnection_delay_s = 0.0
+        """The time that a large cluster adds to the deadline after each heartbeat."""
         self._rng = rng
         self._agents: dict[NodeId, _AgentSessionState] = {}
         self._expiries: list[tuple[float, NodeId]] = []
@@ -138,7 +140,7 @@ class AgentSessions:
         """Record a heartbeat and return the time within which the next one is expected."""
         self.check_session(node, session)
         period_s = self.period_s * self._rng.uniform(1 - JITTER, 1 + JITTER)
-        self._set_heartbeat_deadline(node, self._agents[node], now, period_s * GRACE)
+        self._set_heartbeat_deadline(node, self._agents[node], now, period_s * GRACE + self.reconnection_delay_s)
         return period_s
 
     def close_session(self, node: NodeId, session: SessionId, back_within_s: float, now: float) -> float:
