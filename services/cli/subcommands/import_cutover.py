@@ -54,6 +54,8 @@ class Cutover(DeploymentObserver):
         self._docker = docker
         self._plan = plan
         self._note = context.output.print_to_stderr
+        self.created: list[str] = []
+        """The IDs of the standby services that ``prepare`` created."""
         self.skipped_check = ""
         """The error that prevented a migration's last check for other writers."""
         self._stopped_at = 0.0
@@ -77,6 +79,7 @@ class Cutover(DeploymentObserver):
         for name, spec in specs.items():
             if (found := existing.get(name)) is None:
                 prepared[name] = await services.create(import_stack.to_standby(spec, 0))
+                self.created.append(prepared[name].id)
             else:
                 standby = import_stack.to_standby(spec, found.spec.task.force_update + 1)
                 prepared[name] = await services.put(found.id, found.meta.version, standby)

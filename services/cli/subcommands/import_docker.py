@@ -210,9 +210,9 @@ async def _cut_over(
         print_error_with_hints(output, error)
         output.print_to_stderr("no service was stopped")
         # The next run would trust the objects that an existing admin-only service uses.
-        for name in specs.keys() - cluster.services.keys() if trusted and specs else ():
+        for service_id in cutover.created if trusted else ():
             with suppress(NotFound):
-                await context.client.services.remove(name)
+                await context.client.services.remove(service_id)
         return exit_code_for_error(error)
     try:
         await cutover.migrate(specs, prepared)

@@ -50,10 +50,9 @@ from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.ids import IdSource
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.notifier import ChangeNotifier
-from swarmbus.kit.state.state import ObjectChangeEvent
+from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction import Action
-from swarmbus.kit.state.view import StoreView
 
 NodeRequest = LogRequest | ExecRequest | ImageQuestion | HeldVolume | VolumePin
 """A one-time request to a node. A ``HeldVolume`` is a request to remove that volume."""
@@ -129,7 +128,7 @@ class AgentStreamCallbacks(Protocol):
 class AgentStreams:
     def __init__(
         self,
-        state: StoreView,
+        state: StoreState,
         clock: Clock,
         ids: IdSource,
         reads: ReadBarrier,

@@ -196,10 +196,10 @@ def test_large_cluster_has_more_time_to_reconnect_and_acknowledge() -> None:
     draining, nodes = ConnectionDraining(), [NodeId(f"n{number}") for number in range(1000)]
     draining.expect_gateways(nodes, 0.0)
     draining.defer_task_shutdown(TASK, 0.0)
-    assert draining.next_release_time() == 20.0
+    assert draining.next_release_time() == 62.5
     for node in nodes:
         draining.on_gateway_connected(node)
-    assert draining.release_drained_tasks(20.0) == (TASK,)
+    assert draining.release_drained_tasks(62.5) == (TASK,)
     draining.defer_task_shutdown(OTHER, 100.0)
     draining.on_gateway_disconnected(nodes[0], 100.0)
     assert draining.next_release_time() == 110.0

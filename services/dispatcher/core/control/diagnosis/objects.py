@@ -57,7 +57,7 @@ from swarmbus.kit.model.status.legacy_text import get_update_reason
 from swarmbus.kit.model.status.node_status_messages import format_node_state
 from swarmbus.kit.model.workloads.canary import can_abort_update, is_waiting_for_promotion
 from swarmbus.kit.model.workloads.constraints import parse_constraints
-from swarmbus.kit.model.workloads.images_in_use import describe_running_images, may_run_several_images
+from swarmbus.kit.model.workloads.images_in_use import describe_running_images
 from swarmbus.kit.model.workloads.system_tasks import Backup, classify_system_task
 
 _UPDATE_IN_PROGRESS = frozenset({UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED})
@@ -256,10 +256,8 @@ def diagnose_mixed_images(view: PlannerView, service: Service, name: str) -> Ite
     """Yield a finding if tasks run different images while no update is in progress."""
     if service.update_status is not None and service.update_status.state in _UPDATE_IN_PROGRESS:
         return
-    specs, stored = view.get_spec_versions(service.id).values(), view.state.tasks.get_service_tasks(service.id).values()
-    if may_run_several_images(stored.list_templates(), specs) and (
-        images := describe_running_images(_get_service_tasks(view, service), specs)
-    ):
+    images = describe_running_images(_get_service_tasks(view, service), view.get_spec_versions(service.id).values())
+    if images:
         yield Finding(
             about=name,
             state="runs different images",

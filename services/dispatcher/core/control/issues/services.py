@@ -47,6 +47,7 @@ from swarmbus.kit.model.states import NodeState, UpdateState
 from swarmbus.kit.model.status.health_summary import BAD, WARN, format_update_message, runs_once
 from swarmbus.kit.model.workloads.canary import can_abort_update, is_update_held
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
+from swarmbus.kit.model.workloads.images_in_use import may_run_several_images
 from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 from swarmbus.kit.model.workloads.scaling import get_desired_replicas
 from swarmbus.kit.model.workloads.system_tasks import Backup, BackupStore, classify_system_task
@@ -105,7 +106,9 @@ def _find_update_issues(context: IssueContext, service: Service) -> Iterator[Iss
             yield replace(issue, text=f"{about}: {format_update_message(update)}", caused_by=cause.key if cause else "")
     for finding in find_canary_stall(context.view, service, context.canaries, context.now):
         yield build_service_issue("update", service, WARN, finding, "canary-reports")
-    if update is None or update.state not in _PAUSED:
+    templates = context.state.tasks.get_service_tasks(service.id).values().list_templates()
+    may_differ = may_run_several_images(templates, context.state.get_spec_versions(service.id).values())
+    if may_differ and (update is None or update.state not in _PAUSED):
         for finding in diagnose_mixed_images(context.view, service, about):
             yield build_service_issue("update", service, WARN, finding, "images")
 
