@@ -366,3 +366,19 @@ def test_workers_spread_their_attempts_further_after_a_leader_change(
         assert 120 < max(delays) <= 201
 
     run_scenario(scenario)
+
+
+def test_manager_that_is_down_does_not_cost_a_worker_another_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(AcceptedConnections, "_choose_pause_s", lambda _: 40.0)
+
+    async def scenario(managers: Managers) -> None:
+        for _ in range(20):
+            await managers.start(managers.leader)
+            lost_at = now()
+            await managers.call_until_success()
+            assert now() - lost_at < 220
+            await asyncio.sleep(60)
+            await managers.listeners[managers.leader].close()
+            managers.leader = (managers.leader + 1) % 3
+
+    run_scenario(scenario)

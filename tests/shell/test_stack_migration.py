@@ -627,10 +627,11 @@ def test_repeated_migration_checks_writers_of_services_that_it_does_not_start(
     assert both.list_hosts("shop_db") == ["n2"]
 
 
-def test_rotation_during_preparation_leaves_no_service_that_a_rerun_would_trust(
-    both: Clusters, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("passed_checks", [1, 2])
+def test_rotation_during_migration_leaves_stack_in_docker_swarm(
+    both: Clusters, monkeypatch: pytest.MonkeyPatch, passed_checks: int
 ) -> None:
-    checks = iter((None, Conflict("config site was written by another client")))
+    checks = iter((*[None] * passed_checks, Conflict("config site was written by another client")))
 
     def check(*_: object) -> None:
         if error := next(checks):
@@ -642,4 +643,7 @@ def test_rotation_during_preparation_leaves_no_service_that_a_rerun_would_trust(
     monkeypatch.setattr("swarmbus.cli.subcommands.import_trust.check_not_rotated", check)
     monkeypatch.setattr("swarmbus.cli.subcommands.import_trust.reject_untrusted", trust_config)
     assert not both.run(*APPLY)
-    assert not both.swarm.state.services
+    if passed_checks == 1:
+        assert not both.swarm.state.services, "a rerun would trust the objects of a standby service"
+    else:
+        both.check_runs_in_docker()

@@ -54,8 +54,8 @@ class Cutover(DeploymentObserver):
         self._docker = docker
         self._plan = plan
         self._note = context.output.print_to_stderr
-        self.created: list[str] = []
-        """The IDs of the standby services that ``prepare`` created."""
+        self._prepared: list[tuple[Service, ServiceSpec | None]] = []
+        """The services that ``prepare`` wrote, each with the spec that it had before, if it existed."""
         self.skipped_check = ""
         """The error that prevented a migration's last check for other writers."""
         self._stopped_at = 0.0
@@ -79,14 +79,26 @@ class Cutover(DeploymentObserver):
         for name, spec in specs.items():
             if (found := existing.get(name)) is None:
                 prepared[name] = await services.create(import_stack.to_standby(spec, 0))
-                self.created.append(prepared[name].id)
             else:
                 standby = import_stack.to_standby(spec, found.spec.task.force_update + 1)
                 prepared[name] = await services.put(found.id, found.meta.version, standby)
+            self._prepared.append((prepared[name], None if found is None else found.spec))
         planned = tuple(PlannedService(name=name, spec=spec) for name, spec in specs.items())
         with suppress(Unimplemented):  # With an earlier leader, a rejected start causes a rollback instead.
             await services.check_deployment(CheckDeploymentRequest(stack=self._plan.stack, services=planned))
         return prepared
+
+    async def undo_preparation(self) -> None:
+        """Remove or restore the standby services. A later run would trust the objects that they refer to."""
+        services = self._context.client.services
+        for service, before in self._prepared:
+            try:
+                if before is None:
+                    await services.remove(service.id)
+                else:
+                    await services.put(service.id, (await services.get(service.id)).meta.version, before)
+            except SwarmError as error:
+                self._note(f"warning: run `swarmctl service rm {service.name}` before you try again: {error}")
 
     async def migrate(self, specs: Mapping[str, ServiceSpec], services: Mapping[str, Service]) -> None:
         """Stop the old services, give the prepared ones their ``specs``, and verify all ``services``."""

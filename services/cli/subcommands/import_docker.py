@@ -9,7 +9,6 @@ import argparse
 import os
 import re
 from collections.abc import Collection, Sequence
-from contextlib import suppress
 from functools import partial
 
 from msgspec.structs import replace
@@ -209,13 +208,13 @@ async def _cut_over(
     except SwarmError as error:
         print_error_with_hints(output, error)
         output.print_to_stderr("no service was stopped")
-        # The next run would trust the objects that an existing admin-only service uses.
-        for service_id in cutover.created if trusted else ():
-            with suppress(NotFound):
-                await context.client.services.remove(service_id)
+        if trusted:
+            await cutover.undo_preparation()
         return exit_code_for_error(error)
     try:
         await cutover.migrate(specs, prepared)
+        if trusted:  # A standby service has no ports, so it didn't protect their secrets.
+            import_trust.check_not_rotated(ids, await _fetch_existing_object_ids(context), trusted)
     except SwarmError as error:
         print_error_with_hints(output, error)
         # A stack that an earlier run started may have been in use for a long time, so leave that decision to the user.

@@ -226,6 +226,7 @@ class RoutingTablePublisher:
 
     async def acknowledge_routes(self, context: Context, ack: AckRoutes) -> Empty:
         """Record that a gateway has applied a table."""
+        self._gateways.restore_gateway(NodeId(context.caller.node_id))
         self._gateways.record_route_table_ack(NodeId(context.caller.node_id), ack)
         self._wake()
         return Empty()
@@ -251,6 +252,7 @@ class RoutingTablePublisher:
 
     async def acknowledge_overlays(self, context: Context, ack: AckOverlays) -> Empty:
         """Record that a node has applied an overlay table to its kernel."""
+        self._overlay_nodes.restore_gateway(NodeId(context.caller.node_id))
         self._overlays.record_ack(NodeId(context.caller.node_id), ack.epoch)
         self._wake()
         return Empty()

@@ -259,13 +259,14 @@ class ManagerLink:
             self._choose_turn(0.0 if self._connection is None else self._connection.pause_s)
 
     def _choose_turn(self, own_pause_s: float) -> None:
-        """Choose the time of the next attempt. Only a redirect from a newly chosen manager is followed at once."""
+        """Choose the time of the next attempt. A turn includes a redirect, and the managers that can't be reached."""
+        is_unreachable = self._connection is None and len(self._unresponsive) + 1 < len(self.managers)
         is_redirect, was_second_chance = self._leader is not None, self._is_second_chance
         self._is_second_chance = bool(own_pause_s) and not self._pause_s and not is_redirect
         self._pause_s = max(self._pause_s, own_pause_s)
         if self._is_second_chance:  # Only this connection may have failed, so try the same manager again, and sooner.
             self._leader, self._turn_at = self._peer, self._failed_at + self._rng.uniform(0, own_pause_s)
-        elif self._pause_s and (own_pause_s or was_second_chance or not is_redirect):
+        elif self._pause_s and (own_pause_s or was_second_chance or not (is_redirect or is_unreachable)):
             self._turn_at = self._failed_at + self._rng.uniform(0, PAUSES_PER_FAILOVER * self._pause_s)
 
     async def _wait_for_backoff(self) -> None:

@@ -149,4 +149,5 @@ def test_deadline_of_a_large_clusters_node_covers_its_longest_wait_to_reconnect(
     sessions = AgentSessions(random.Random(1), period_s=50.0)
     sessions.reconnection_delay_s = delays[1]
     sessions.record_heartbeat("n", sessions.register("n", "", "session", 0.0), 0.0)
-    assert [sessions.close_expired_sessions(at) for at in (310.0, 350.0)] == [[], ["n"]]
+    sessions.register("only registered", "", "session", 0.0)
+    assert [len(sessions.close_expired_sessions(at)) for at in (310.0, 350.0)] == [0, 2]

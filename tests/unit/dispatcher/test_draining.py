@@ -209,6 +209,7 @@ def test_gateway_of_node_that_was_down_counts_again_when_it_acknowledges() -> No
     draining = ConnectionDraining()
     draining.on_gateway_connected(ONE)
     draining.remove_gateway(ONE)
+    draining.restore_gateway(ONE)
     draining.record_route_table_ack(ONE, AckRoutes(epoch=1))
     draining.defer_task_shutdown(TASK, 10.0)
     draining.on_route_table_published(2)

@@ -139,10 +139,13 @@ class ConnectionDraining:
         if (gateway := self._gateways.pop(node, None)) is not None and gateway.streams:
             self._silent_streams[node] = gateway.streams
 
-    def record_route_table_ack(self, node: NodeId, ack: AckRoutes) -> None:
-        """Record that a gateway applied a table, and the connection counts of its draining tasks."""
+    def restore_gateway(self, node: NodeId) -> None:
+        """Wait again for the gateway of a node that was down, if its stream has stayed open."""
         if streams := self._silent_streams.pop(node, 0):
             self._gateways[node] = _GatewayDrainState(streams=streams)
+
+    def record_route_table_ack(self, node: NodeId, ack: AckRoutes) -> None:
+        """Record that a gateway applied a table, and the connection counts of its draining tasks."""
         gateway = self._gateways.get(node)
         if gateway is not None:
             gateway.epoch, gateway.is_restarting = max(gateway.epoch, ack.epoch), False

@@ -350,7 +350,8 @@ class RouteTableBuilder:
         """Record whether a node's gateway serves service discovery to external clients."""
         if is_served != (node in self._discovery_nodes):
             self._discovery_nodes ^= {node}
-            self._stale |= dict.fromkeys((*self._of_service, *self._prepared))
+            if self._discovery_nodes <= {node}:  # Only the first and the last of these gateways change the routes.
+                self._stale |= dict.fromkeys((*self._of_service, *self._prepared))
 
     def _mark_node_services_stale(self, view: StoreView, node: NodeId) -> None:
         services = (task.service_id for task in view.tasks_of_node(node).values())

@@ -77,7 +77,7 @@ class AgentSessions:
         self.period_s = period_s
         """The heartbeat period. It can be changed at any time, and applies from the next heartbeat."""
         self.reconnection_delay_s = 0.0
-        """The time that a large cluster adds to the deadline after each heartbeat."""
+        """The time that a large cluster adds to the deadline after each registration and heartbeat."""
         self._rng = rng
         self._agents: dict[NodeId, _AgentSessionState] = {}
         self._expiries: list[tuple[float, NodeId]] = []
@@ -126,14 +126,14 @@ class AgentSessions:
             self._arrived_at = now
         self._awaited.discard(node)
         if offered and offered == agent.session:
-            self._set_heartbeat_deadline(node, agent, now, self.period_s * GRACE)
+            self._set_heartbeat_deadline(node, agent, now, self.period_s * GRACE + self.reconnection_delay_s)
             return offered
         self._check_registration_rate(agent, now)
         if run != agent.run:
             earlier = (each for each in (*agent.earlier_runs, agent.run) if each not in {"", run})
             agent.run, agent.earlier_runs = run, tuple(earlier)[-RUNS_MAX:]
         agent.session = fresh
-        self._set_heartbeat_deadline(node, agent, now, self.period_s * GRACE)
+        self._set_heartbeat_deadline(node, agent, now, self.period_s * GRACE + self.reconnection_delay_s)
         return fresh
 
     def record_heartbeat(self, node: NodeId, session: SessionId, now: float) -> float:
