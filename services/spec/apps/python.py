@@ -38,6 +38,7 @@ _BOT_MODULES: Final = frozenset(
 )
 _STARTS_BOT: Final = re.compile(r"\.(?:run|\w*polling|run_until_disconnected)\(")
 _IMPORT: Final = re.compile(r"(?m)^(?:import|from) (\w+)")
+_IMPORT_LINE: Final = re.compile(r"(?m)^[ \t]*(?:import|from) (.*)")
 _READS_PORT: Final = re.compile(r"""["']PORT["']""")
 _APP_NAMES: Final = ("app", "application")
 _MENTIONS_APP: Final = re.compile("|".join(("app", *_FRAMEWORKS)))
@@ -303,15 +304,15 @@ def find_unstarted_bot(directory: Path, tokens: Collection[str]) -> str:
     """Return the command for a bot that the commands with these tokens don't start, or an empty string."""
     files = [each for each in find_source_files(directory, ".py") if len(each.parts) == 1 or each.stem == "bot"]
     texts = {each: read_optional_text(directory / each) for each in files}
+    imported = {each: set(re.findall(r"\w+", " ".join(_IMPORT_LINE.findall(text)))) for each, text in texts.items()}
     for file, text in texts.items():
         is_bot = file.stem == "bot" or not _BOT_MODULES.isdisjoint(_IMPORT.findall(text))
         if not is_bot or any(f"/{file}".endswith(f"/{each}") for each in tokens):
             continue
         # The `run` method of a web application starts only its development server.
         starts_bot = _STARTS_BOT.search(text.replace("app.run(", ""))
-        mentions = re.compile(rf"(?m)^\s*(?:import|from) .*\b{re.escape(file.stem)}\b")
         is_imported = any(each.rpartition(".")[2] == file.stem for each in tokens) or any(
-            mentions.search(other) for each, other in texts.items() if each != file
+            file.stem in names for each, names in imported.items() if each != file
         )
         # An import runs a module, except for its `__main__` block.
         if (starts_bot and "__main__" in text) if is_imported else (starts_bot or str(file) == "bot.py"):

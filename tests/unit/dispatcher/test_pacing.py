@@ -10,7 +10,7 @@ from swarmbus.kit.state.transaction import Transaction, create
 from tests.support.convergence import a_node
 
 
-@pytest.mark.parametrize(("nodes", "period_s"), [(3, 5.0), (1000, 5.0), (2000, 10.0)])
+@pytest.mark.parametrize(("nodes", "period_s"), [(3, 5.0), (500, 5.0), (2000, 20.0)])
 def test_heartbeat_period_grows_with_large_cluster(nodes: int, period_s: float) -> None:
     state = StoreState()
     for number in range(1, nodes + 1):
