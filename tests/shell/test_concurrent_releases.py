@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from swarmbus import DeployFailed
 from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.client.services import Services
 from swarmbus.dispatcher.core.control import releases
@@ -26,13 +27,16 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.releases.records import ReleasePlan, ReleaseState, ReleaseStatus, decode_releases
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.states import TaskState
+from swarmbus.operations.apps.environment import change_variables
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.releases import verification
 from swarmbus.operations.releases.rollout import Rollout
 from swarmbus.operations.releases.service_waiter import DeploymentObserver
+from swarmbus.operations.stack.deployment import Deployment
+from swarmbus.operations.stack.options import DeployOptions
 from tests.shell.test_release_outcomes import with_container
 from tests.shell.test_release_rollback_targets import fail_release, publish
-from tests.shell.test_releases import HOST_ACCESS, Blog, acting_as, render, run
+from tests.shell.test_releases import HOST_ACCESS, LONG_S, QUICK, Blog, acting_as, render, run
 from tests.support.waiting import eventually, scaled
 
 __all__ = ["run"]
@@ -56,7 +60,7 @@ def test_change_of_one_service_does_not_end_rollback_of_another(run: Any, action
             await blog.crash("side")
         await eventually(lambda: deploying.done() or blog.count_watches() > 1)
         await blog.crash("web")
-        with pytest.raises(SwarmError):
+        with pytest.raises(DeployFailed):
             await deploying
         assert (await blog.outcomes())[1] is ReleaseState.ROLLED_BACK
         assert (blog.images()["web"], blog.images().get("side")) == (
@@ -64,6 +68,71 @@ def test_change_of_one_service_does_not_end_rollback_of_another(run: Any, action
             {"remove": None, "crash": "v1"}.get(action, "v3"),
         )
         assert any("in release 2" in each.text for each in (await blog.client.why("blog_web")).issues)
+
+    run(test)
+
+
+@pytest.mark.parametrize(
+    ("options", "is_protected", "image"),
+    [({}, False, "v2"), ({"stable_s": 0}, False, "v1"), ({"check_path": "none"}, False, "v1"), ({}, True, "v1")],
+)
+def test_rollback_keeps_service_that_newer_release_verified(
+    run: Any, monkeypatch: pytest.MonkeyPatch, options: dict[str, Any], is_protected: bool, image: str
+) -> None:
+    class ProtectedWeb(Protection):
+        def get_reason(self, *_: Any) -> str:
+            return "has host access" if is_protected else ""
+
+    async def test(blog: Blog) -> None:
+        await blog.deploy(render(web="v1", side="v1"))
+        deploying = await blog.start_watched_release(render(web="v2", side="v2"), failure_action="rollback")
+        with acting_as("ana"):
+            await blog.deploy(render(web="v2"), **options)
+        monkeypatch.setattr(releases, "Protection", ProtectedWeb)
+        await blog.crash("side")
+        with pytest.raises(DeployFailed):
+            await deploying
+        assert blog.images() == {"web": image, "side": "v1"}
+
+    run(test)
+
+
+def test_release_does_not_succeed_after_scaling_to_zero(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        deploying = await blog.start_watched_release(render(web="v1"))
+        await blog.client.services.scale("blog_web", 0)
+        with pytest.raises(Conflict, match="scaled to zero"):
+            await deploying
+        assert await blog.outcomes() == [ReleaseState.SUPERSEDED]
+
+    run(test)
+
+
+@pytest.mark.parametrize("action", ["deploy", "set same", "set other"])
+def test_superseded_env_set_is_repeated_only_for_other_variables(run: Any, action: str) -> None:
+    labeled = {**QUICK, "labels": {"swarmbus.program": "here"}}
+
+    async def test(blog: Blog) -> None:
+        def create_deployment(watch_s: float) -> Deployment:
+            context = Context(blog.client, CallbackReporter(None))
+            return Deployment(context, DeployOptions(watch_s=watch_s), DeploymentObserver())
+
+        await blog.deploy(render(web={"image": "v1", "deploy": labeled}))
+        first = create_deployment(LONG_S)
+        setting = asyncio.create_task(change_variables(first, "blog", {"A": "1"}))
+        await eventually(lambda: first.status.watched_at)
+        first.options = DeployOptions(watch_s=0)
+        if action == "deploy":
+            await blog.deploy(render(web={"image": "v2", "deploy": labeled}))
+        else:
+            await change_variables(create_deployment(0), "blog", {"A" if action == "set same" else "B": "2"})
+        if action == "set other":
+            await setting
+            assert first.is_complete
+        else:
+            with pytest.raises(Conflict, match="superseded" if action == "deploy" else "replaced the change to A"):
+                await setting
+            assert (await blog.outcomes())[1:] == [ReleaseState.SUPERSEDED, ReleaseState.SUCCEEDED]
 
     run(test)
 

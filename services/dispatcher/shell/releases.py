@@ -200,6 +200,7 @@ class ReleaseRunner:
     async def _run(self, record: ReleaseRecord) -> None:
         release, status, runtime = record.release, record.status, self._requests.runtime
         plan, log = record.unpack_plan(), self._get_log(release.id)
+        find_verified = partial(rules.find_verified, self._state, record)
         IN_NAME_OF.set(record.user_key)
 
         async def save(new: ReleaseStatus) -> None:
@@ -214,7 +215,7 @@ class ReleaseRunner:
                     self._control_socket, bus=runtime.bus, clock=runtime.clock, ids=runtime.ids
                 ) as client:
                     context = WorkflowContext(client, log, runtime.clock)
-                    await Rollout(context, plan, log, status, save, self._superseded[release.id]).run()
+                    await Rollout(context, plan, log, status, save, self._superseded[release.id], find_verified).run()
             except Exception as error:  # noqa: BLE001 - a bug in one release must not stop the leader again and again
                 if not isinstance(error, SwarmError):
                     self._log.crash("release crashed", error, stack=release.stack, number=release.number)

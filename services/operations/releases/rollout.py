@@ -71,6 +71,7 @@ class Rollout:
     """One run of a release, until it finishes or awaits a promotion.
 
     ``superseded`` has the services for which a newer release has another result. It can grow during the run.
+    ``find_verified`` returns the services whose version a newer release has verified.
     """
 
     def __init__(
@@ -81,6 +82,7 @@ class Rollout:
         status: ReleaseStatus,
         save: Callable[[ReleaseStatus], Awaitable[None]],
         superseded: Container[str] = (),
+        find_verified: Callable[[], Container[str]] = tuple,
     ) -> None:
         self._waiter = ServiceWaiter(context, plan, observer)
         self._context = context
@@ -90,6 +92,7 @@ class Rollout:
         self._status = self._saved = status
         self._save = save
         self._superseded = superseded
+        self._find_verified = find_verified
         self._changed = plan.changed
         self._conflict: Conflict | None = None
         """The first change by another client, which keeps the release from succeeding."""
@@ -211,7 +214,9 @@ class Rollout:
         # An error after the last step doesn't show that the new version is broken, so it causes no rollback.
         undone, is_rejected = None, bool(stopped) and self._status.applied < len(self._plan.steps)
         try:
-            undone = await select_undone(self._waiter, self._status, self._superseded, is_rejected=is_rejected)
+            undone = await select_undone(
+                self._waiter, self._status, self._superseded, self._find_verified(), is_rejected=is_rejected
+            )
         except SwarmError as error:  # The user may have lost access.
             if is_transient(error):
                 raise
@@ -416,6 +421,8 @@ class Rollout:
                 self._record_canary_failure(current[name])
             elif name in self._superseded or not has_step_result(self._plan, self._steps[name], current[name].spec):
                 self._drop(name)
+            elif _was_scaled_to_zero(self._steps[name], current[name]):
+                self._drop(name, "scaled to zero")
         return [current[name] for name in candidates if self._is_candidate(name)]
 
     async def _drop_replaced_failures(self) -> bool:
@@ -571,6 +578,11 @@ class Rollout:
 def _needs_promotion(service: Service) -> bool:
     is_empty = service.spec.mode == Replicated(replicas=0)
     return get_canary_status(service) is not None and (is_empty or is_waiting_for_promotion(service))
+
+
+def _was_scaled_to_zero(step: ReleaseStep, service: Service) -> bool:
+    """Return whether a service can't be verified, because it has none of the replicas that its step specifies."""
+    return step.spec is not None and step.spec.mode != service.spec.mode == Replicated(replicas=0)
 
 
 def _has_state(service: Service, *states: UpdateState) -> bool:

@@ -72,7 +72,12 @@ def _writes_data(spec: ServiceSpec) -> bool:
 
 
 async def select_undone(
-    waiter: ServiceWaiter, status: ReleaseStatus, superseded: Container[str], *, is_rejected: bool
+    waiter: ServiceWaiter,
+    status: ReleaseStatus,
+    superseded: Container[str],
+    verified: Container[str],
+    *,
+    is_rejected: bool,
 ) -> tuple[str, ...] | None:
     """Return the services to roll back, or None if a failed release stays. ``is_rejected`` is set if a write was."""
     plan, failures, note = waiter.plan, waiter.failures, waiter.context.output.print_to_stderr
@@ -93,7 +98,9 @@ async def select_undone(
     for step in changed:
         if not (plan.rolls_back or (step.name in broken and may_roll_back(plan, step))):
             continue
-        if not is_restorable(plan, step):
+        if step.name in verified and step.name not in failures and not is_variables:
+            note(f"{step.name} is not rolled back, because a newer release has verified its version")
+        elif not is_restorable(plan, step):
             has_taken_port = step.old is None and any(list_port_conflicts(each.old, step.spec) for each in removed)
             undone += [step.name] if has_taken_port or _is_removable_process(plan, step) else []
         elif not has_step_result(plan, step, current[step.name].spec) or not (

@@ -51,6 +51,7 @@ from swarmbus.kit.model.releases.records import (
     pack_plan,
 )
 from swarmbus.kit.model.security.users import User, UserRole
+from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import Table
@@ -322,6 +323,24 @@ def find_superseded(records: Sequence[ReleaseRecord]) -> Iterator[tuple[Resource
             names = {name for newer in plans[index + 1 :] for name in _list_conflicts(plans[index], newer)}
             reason = f"was superseded by release {records[-1].release.number}, which was started by another client"
             yield record.release.id, names, _end_release(record, reason) if _is_replaced(plans[index], names) else None
+
+
+def find_verified(state: StoreState, record: ReleaseRecord) -> set[str]:
+    """Return the services of a release whose version a newer release has verified.
+
+    An operator's release doesn't count for a protected service, because the operator could prevent its rollback.
+    """
+    plan, protection, verified = record.unpack_plan(), Protection(state), set[str]()
+    for newer in list_records(state, plan.stack):
+        if newer.release.number <= record.release.number or newer.release.state is not ReleaseState.SUCCEEDED:
+            continue
+        other = newer.unpack_plan()
+        if other.watch_s == 0 or (plan.check_path and not other.check_path):
+            continue
+        running = {name for name, spec in other.specs.items() if spec.mode != Replicated(replicas=0)}
+        same = running.intersection(plan.specs).difference(_list_conflicts(plan, other))
+        verified.update(name for name in same if newer.author is None or not protection.get_reason("service", name))
+    return verified
 
 
 def remove_unused_records(state: StoreState, now: float) -> tuple[tuple[Op, ...], bool]:
