@@ -74,7 +74,13 @@ def test_change_of_one_service_does_not_end_rollback_of_another(run: Any, action
 
 @pytest.mark.parametrize(
     ("options", "is_protected", "image"),
-    [({}, False, "v2"), ({"stable_s": 0}, False, "v1"), ({"check_path": "none"}, False, "v1"), ({}, True, "v1")],
+    [
+        ({}, False, "v2"),
+        ({"stable_s": 0}, False, "v1"),
+        ({"check_path": "none"}, False, "v1"),
+        ({"check_path": "/other"}, False, "v1"),
+        ({}, True, "v1"),
+    ],
 )
 def test_rollback_keeps_service_that_newer_release_verified(
     run: Any, monkeypatch: pytest.MonkeyPatch, options: dict[str, Any], is_protected: bool, image: str

@@ -335,7 +335,7 @@ def find_verified(state: StoreState, record: ReleaseRecord) -> set[str]:
         if newer.release.number <= record.release.number or newer.release.state is not ReleaseState.SUCCEEDED:
             continue
         other = newer.unpack_plan()
-        if other.watch_s == 0 or (plan.check_path and not other.check_path):
+        if other.watch_s == 0 or (plan.check_path and other.check_path != plan.check_path):
             continue
         running = {name for name, spec in other.specs.items() if spec.mode != Replicated(replicas=0)}
         same = running.intersection(plan.specs).difference(_list_conflicts(plan, other))
