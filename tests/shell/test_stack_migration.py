@@ -31,6 +31,7 @@ from swarmbus.kit.model.specs import Mount, Placement
 from swarmbus.kit.model.states import MountType, TaskState
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.workloads.constraints import STANDBY
+from swarmbus.kit.state.transaction import build_update_op
 from tests.support.convergence import Swarm
 from tests.support.memory_bus import MemoryBus, MemoryNetwork
 from tests.support.running import run_async
@@ -647,3 +648,66 @@ def test_rotation_during_migration_leaves_stack_in_docker_swarm(
         assert not both.swarm.state.services, "a rerun would trust the objects of a standby service"
     else:
         both.check_runs_in_docker()
+
+
+SLOT_PATH = {**BIND, "Source": "/srv/{{.Task.Slot}}"}
+
+
+@pytest.mark.parametrize(
+    ("mount", "fields"),
+    [
+        ({**VOLUME, "Source": "v-{{.Node.ID}}"}, {}),
+        ({**VOLUME, "Source": "v-{{.Service.ID}}"}, {}),
+        ({**VOLUME, "Source": "v-{{.Task.Name}}"}, {}),
+        ({**VOLUME, "Source": "v-{{.Task.Slot}}"}, {"Mode": {"Global": {}}}),
+        ({**BIND, "Source": "/srv/{{ .Node.Platform.Architecture }}"}, {}),
+        ({**BIND, "Source": "/srv/{{.Service.Labels.tier}}"}, {}),
+        ({**VOLUME, "Source": "v", "VolumeOptions": {"DriverConfig": {"Options": {"device": "/{{.Task.ID}}"}}}}, {}),
+    ],
+)
+def test_migration_rejects_template_that_can_select_other_data(both: Clusters, mount: Json, fields: Json) -> None:
+    both.docker.add("shop_files", mount, **fields)
+    assert not both.run()
+    assert "can select other data" in both.output
+
+
+def test_hostname_template_keeps_service_on_its_host(both: Clusters) -> None:
+    both.docker.add("shop_files", {**VOLUME, "Source": "{{.Service.Name}}-{{.Node.Hostname}}"})
+    assert both.run(*APPLY), both.output
+    assert "node.hostname==n2" in both.swarm.service("shop_files").spec.task.placement.constraints
+    assert both.run(*ROLLBACK), both.output
+    assert both.docker.list_hosts("shop_files") == ["n2"]
+
+
+@pytest.mark.parametrize("mount", [SLOT_PATH, {**VOLUME, "Source": "v{{.Task.Slot}}"}])
+def test_migration_rejects_slot_template_when_slots_have_gap(both: Clusters, mount: Json) -> None:
+    both.docker.add("shop_files", mount)
+    both.docker.tasks[-1]["Slot"] = 2
+    add_copies(both.swarm, "n2", key=replace(DATA, name="v2"))
+    assert not both.run()
+    assert "would start slot 1 (slots in use: 2)" in both.output
+
+
+def test_migration_rejects_slot_template_in_paths_on_several_hosts(both: Clusters) -> None:
+    both.docker.add("shop_files", SLOT_PATH, hosts=("n1", "n2"))
+    assert not both.run()
+    assert "another replica's host" in both.output
+
+
+def test_rollback_of_slot_template_requires_same_slots(both: Clusters) -> None:
+    both.docker.add("shop_files", SLOT_PATH, hosts=("n2", "n2"))
+    assert both.run(*APPLY), both.output
+    assert both.run("--rollback"), both.output
+    spec = both.swarm.service("shop_files").spec
+    both.swarm.update_service("shop_files", replace(spec, mode=replace(spec.mode, replicas=1)))
+    assert not both.run(*ROLLBACK)
+    assert "swarmctl service scale shop_files=2" in both.output
+
+
+def test_rollback_rejects_slot_template_when_slots_have_gap(both: Clusters) -> None:
+    both.docker.add("shop_files", SLOT_PATH)
+    assert both.run(*APPLY), both.output
+    [task] = both.swarm.state.tasks_of_service(both.swarm.service("shop_files").id).values()
+    assert both.swarm.write(build_update_op(replace(task, slot=2))).conflict is None
+    assert not both.run("--rollback")
+    assert "would start slot 1 (slots in use: 2)" in both.output

@@ -16,6 +16,7 @@ from typing import Any
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from swarmbus.cli.subcommands import import_templates
 from swarmbus.dispatcher.core.tasks import is_global
 from swarmbus.dispatcher.core.volume_affinity import get_volume_pin_setting, is_volume_unpinned, max_concurrent_tasks
 from swarmbus.kit.errors import SwarmError
@@ -254,7 +255,13 @@ def _check_service_volumes(
     spec = service_spec(step.service, existing, networks)
     service_id = next(each["ID"] for each in docker.services if each["Spec"]["Name"] == step.name)
     tasks = [each for each in docker.tasks if each.get("ServiceID") == service_id]
-    checks = dict.fromkeys(check_volumes(view, spec, tasks, docker.hosts, docker.stopped_slots.get(service_id)))
+    stopped = docker.stopped_slots.get(service_id)
+    checks = dict.fromkeys(
+        (
+            *_check_templates(spec, tasks, docker.hosts, stopped),
+            *check_volumes(view, spec, tasks, docker.hosts, stopped),
+        )
+    )
     if rejection := next((each.text for each in checks if each.rejects), ""):
         return ImportStep(verb="miss", noun="service", name=step.name, why=rejection)
     warnings = (*(each.text for each in checks), *find_differences([spec], ()))
@@ -297,6 +304,19 @@ def _is_active(task: Json) -> bool:
     return task["DesiredState"] in {"ready", "running"} or task["Status"]["State"] == "running"
 
 
+def _check_templates(
+    spec: ServiceSpec, tasks: Collection[Json], hosts: dict[str, str], stopped_slots: list[tuple[int, str]] | None
+) -> Iterator[VolumeCheck]:
+    """Check the templates in a service's mounts. A problem rejects a stack's migration, but not an import by name."""
+    slots = list_placed_slots(tasks) if stopped_slots is None else stopped_slots
+    gap = import_templates.describe_slot_gap(spec, [slot for slot, _ in slots])
+    if text := import_templates.describe_differing_template(spec) or gap:
+        yield VolumeCheck(text=text, rejects=stopped_slots is not None)
+    if stopped_slots is None and slots and not is_global(spec) and import_templates.list_host_fields(spec):
+        placed = ", ".join(f"slot {slot} on {hosts.get(node, node)}" for slot, node in slots)
+        yield VolumeCheck(text=f"its data depends on the host ({placed}); check that each replica runs there")
+
+
 def check_volumes(
     view: StoreView,
     spec: ServiceSpec,
@@ -312,6 +332,8 @@ def check_volumes(
     for slot, node_id in slots:
         host = hosts.get(node_id) or node_id
         for mounted in list_slot_volume_mounts(spec, "", slot):
+            if import_templates.find_differing_fields(spec, mounted.mount):
+                continue  # The name that Docker Swarm used is unknown.
             is_writing = is_active and not mounted.mount.read_only
             if not is_volume_unpinned(view, spec, mounted):
                 yield from _check_pinned_volume(view, spec, mounted, host, is_writing=is_writing)

@@ -21,7 +21,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmbus.cli.subcommands import import_plan
+from swarmbus.cli.subcommands import import_plan, import_templates
 from swarmbus.cli.subcommands.import_plan import DockerSwarmState, Ids, ImportStep
 from swarmbus.dispatcher.core.tasks import is_global
 from swarmbus.dispatcher.core.volume_affinity import is_volume_unpinned
@@ -30,7 +30,8 @@ from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.objects import Node, Service, SpecVersion, Task, get_stack_name
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.stacks import MIGRATED_LABEL_PREFIX, STACK_LABEL
-from swarmbus.kit.model.states import Availability, MountType, NodeState
+from swarmbus.kit.model.states import Availability, MountType, NodeState, TaskState
+from swarmbus.kit.model.storage.local_volumes import SLOT
 from swarmbus.kit.model.storage.mounted_data import DataLocation, locate_data
 from swarmbus.kit.model.workloads.constraints import (
     STANDBY,
@@ -212,6 +213,8 @@ def _plan_start(
         why = f"{wanted} must be an active node of this cluster that has Docker and satisfies the service's constraints"
     elif len(hosts) > 1 and not is_global(spec) and any(each.is_slots_own for each in volumes):
         why = "Docker Swarm could not return each replica to its volume's host; import this service by name first"
+    elif len(hosts) > 1 and SLOT in import_templates.list_host_fields(spec):
+        why = "each replica has its own data, and could start on another replica's host; use one service per replica"
     elif down := {each.get("NodeID", "") for each in list_live_tasks(docker, old)} & _list_down_nodes(docker):
         why = f"it may still run on a node that is down; start that node, or run `docker node rm {min(down)}`"
     if why := _describe_writer(old, docker, cluster, migrated) or why:
@@ -259,8 +262,8 @@ def _plan_restore(old: OldService, docker: DockerSwarmState, cluster: Cluster, s
         why = f"its image has changed, and the old one may not be able to read the data; run `{command}`"
     elif {*map(str, list_written(current))} != {*map(str, list_written(spec))}:
         why = "its mounts have changed; give it the same ones with `docker service update --detach`"
-    elif rival := _describe_successor(old, cluster, stopped):
-        why = rival
+    elif problem := _describe_other_data(spec, new, cluster) or _describe_successor(old, cluster, stopped):
+        why = problem
     elif list_written(spec) and used & {
         names[each.id] for each in view.nodes.values() if each.status.state is NodeState.DOWN
     }:
@@ -274,6 +277,29 @@ def _plan_restore(old: OldService, docker: DockerSwarmState, cluster: Cluster, s
         added = _restrict_to_hosts(step.service, hosts, {*docker.hosts.values()})
         return replace(step, warnings=(*added, f"{shared}, unless they can share it") if shared else tuple(added))
     return replace(step, verb="miss", why=why)
+
+
+def _describe_other_data(spec: ServiceSpec, new: Service | None, cluster: Cluster) -> str:
+    """Explain why an old service's templates would not select the data of ``new``, or return an empty string."""
+    if new is None:
+        return ""
+    templates = [import_templates.list_templates(*each.task.container.mounts) for each in (spec, new.spec)]
+    if templates[0] != templates[1]:
+        return "the templates in its mounts have changed; give it the same ones with `docker service update --detach`"
+    if why := import_templates.describe_differing_template(spec) or import_templates.describe_differing_template(
+        new.spec
+    ):
+        return why
+    count, wanted = map(import_templates.count_slots_with_data, (new.spec, spec))
+    if not count:
+        return ""
+    if count != wanted:
+        command = f"swarmctl service scale {new.name}={wanted}"
+        return f"each replica has its own data, and its replica count in Docker Swarm is {wanted}; run `{command}`"
+    tasks = (each for each in cluster.tasks if each.service_id == new.id)
+    slots = {each.slot for each in tasks if each.desired_state <= TaskState.RUNNING}
+    # A slot that failed without a restart must not prevent the return.
+    return import_templates.describe_slot_gap(spec, slots) if max(slots, default=0) > count else ""
 
 
 def check_sole_writers(
@@ -390,8 +416,9 @@ def _locate(source: str, options: Mapping[str, str] | None, cluster: Cluster | N
 def _list_recorded_hosts(old: OldService, docker: DockerSwarmState) -> set[str]:
     """Return the hosts that have a service's data, which is in local volumes or in host paths that it writes to."""
     spec = old.convert()
+    is_host_specific = import_templates.list_host_fields(spec)
     has_data = [*list_slot_volume_mounts(spec, "", 1)] or any(each.path for each in list_written(spec))
-    return {docker.hosts.get(node, node) for _, node in old.record.slots if has_data}
+    return {docker.hosts.get(node, node) for _, node in old.record.slots if has_data or is_host_specific}
 
 
 def _list_down_nodes(docker: DockerSwarmState) -> set[str]:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.cli.subcommands.import_plan import check_volumes
+from swarmbus.cli.subcommands.import_plan import DockerSwarmState, check_volumes, plan_import
 from swarmbus.kit.model.specs import UpdateConfig
 from swarmbus.kit.model.states import UpdateOrder
+from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from tests.support.convergence import Swarm
 from tests.unit.dispatcher.test_local_volumes import add_copies, pin
 from tests.unit.dispatcher.test_volume_pinning import with_volume
@@ -42,3 +43,20 @@ def test_pin_on_another_node_is_explained(host, rejects, text):
     pin(swarm, "n1")
     [check] = check_volumes(swarm.state, with_volume(), [a_task(host)], {})
     assert (check.rejects, text in check.text) == (rejects, True)
+
+
+@pytest.mark.parametrize(
+    ("field", "text"),
+    [(".Service.ID", "can select other data"), (".Task.Slot", "slots in use: 2"), (".Node.Hostname", "slot 2 on n2")],
+)
+def test_import_by_name_only_warns_about_template(field, text):
+    swarm = Swarm(2)
+    add_copies(swarm, "n2", key=VolumeKey(engine="docker", name="v2"))
+    mount = {"Type": "volume", "Source": "v{{" + field + "}}", "Target": "/data"}
+    template = {"ContainerSpec": {"Image": "app:1", "Mounts": [mount]}}
+    spec = {"Name": "db", "TaskTemplate": template, "Mode": {"Replicated": {"Replicas": 1}}}
+    services, tasks = [{"ID": "s", "Spec": spec}], [{**a_task("n2"), "ServiceID": "s", "Slot": 2}]
+    docker = DockerSwarmState(nodes=[], networks=[], configs=[], secrets=[], services=services, tasks=tasks)
+    [step] = plan_import(docker, {}, swarm.state, ["db"])
+    assert step.verb == "create"
+    assert text in "".join(step.warnings)
