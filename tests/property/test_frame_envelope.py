@@ -37,7 +37,7 @@ RECORDED = {
     "950201c40370656dcd1388ce00400000": frames.Welcome(1, b"pem", 5000, 4 << 20),
     "93030ea3627965": frames.Goaway(Code.UNAVAILABLE, "bye"),
     "9104": frames.Ping(),
-    "9105": frames.Pong(),
+    "920500": frames.Pong(),
     "9406a3612e62c400c40178": frames.CastFrame("a.b", b"", b"x"),
     "9207c4029190": frames.Batch(b"\x91\x90"),
     "971001a3612e62cd03e800c4016dc40178": frames.Request(1, "a.b", 1000, 0, b"m", b"x"),
@@ -51,7 +51,7 @@ RECORDED = {
     "93150764": frames.Credit(7, 100),
     "9216cf001fffffffffffff": frames.Cancel((1 << 53) - 1),
 }
-"""Frames as version 0.1.0 encodes them, and the kinds that were added later."""
+"""Frames as version 0.1.0 encodes them, and the kinds and trailing fields that were added later."""
 
 
 def assert_decoded_like_reference(data: bytes) -> None:
@@ -72,6 +72,10 @@ def test_every_frame_kind_matches_recorded_bytes() -> None:
     for recorded, frame in RECORDED.items():
         assert encode_frame(frame).hex() == recorded
         assert decode_frame(bytes.fromhex(recorded)) == frame
+
+
+def test_pong_of_earlier_version_requests_no_pause() -> None:
+    assert decode_frame(bytes.fromhex("9105")) == frames.Pong(pause_ms=0)
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
