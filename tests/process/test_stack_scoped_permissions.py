@@ -616,7 +616,9 @@ def fetch(cluster: StackCluster, method: str, path: str, body: object, token: st
     headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
     connection.request(method, path, None if body is None else json.dumps(body), headers)
     reply = connection.getresponse()
-    response = reply.fp.readline() if path == "/ui/pictures" and reply.status == 200 else reply.read()
+    # These streams never end. A short name, such as a node's, can be a prefix of the ID of the user's own service.
+    is_endless = reply.getheader("Content-Type", "").startswith("text/event-stream")
+    response = reply.fp.readline() if is_endless else reply.read()
     connection.close()
     return reply.status, f"{reply.reason} {dict(reply.getheaders())} {response.decode(errors='replace')}"
 
