@@ -19,7 +19,7 @@ from functools import cache, partial
 import msgspec
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.planning.time_slicing import Slices
+from swarmbus.dispatcher.core.planning.time_slicing import Slices, run_to_completion
 from swarmbus.dispatcher.core.sessions.addresses import is_routable_address
 from swarmbus.dispatcher.core.sessions.canary_traffic import CanaryTasks, find_canary_tasks
 from swarmbus.dispatcher.core.sessions.forwarded_ports import get_forwarded_port, overlay_namespace_address
@@ -238,8 +238,7 @@ class RouteTableBuilder:
 
     def refresh(self, view: StoreView) -> RouteTable | None:
         """Return the changes since the last call as the next version of the table, or None if there are none."""
-        for _ in self.prepare(view):
-            pass
+        run_to_completion(self.prepare(view))
         built, self._prepared, self.is_urgent = self._prepared, {}, False
         changed: dict[str, Route] = {}
         removed: dict[str, None] = {}
