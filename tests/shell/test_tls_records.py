@@ -53,16 +53,16 @@ def test_frames_are_read_intact_when_split_or_joined_across_records(pair: Pair) 
         # Payloads of small numbers look like length prefixes.
         payloads = [bytes(chance.choices(range(3), k=chance.randint(1, 6))) for _ in range(4)]
         wire = b"".join(LEAVING * chance.randint(0, 1) + frame(payload) for payload in payloads) + END
-        received, has_ended = b"", False
+        received, is_at_eof = b"", False
         while wire:
             wire = wire[writer.write(wire[: chance.randint(1, 9)]) :]
             with suppress(BlockingIOError):
-                while not has_ended and framed.has_unread_data():
+                while not is_at_eof and framed.has_unread_data():
                     size = chance.choice((1, 3, 1 << 14))
                     data = framed.recv(size)
                     assert len(data) <= size
-                    received, has_ended = received + data, not data
-        assert (received, has_ended) == (b"".join(payloads), True)
+                    received, is_at_eof = received + data, not data
+        assert (received, is_at_eof) == (b"".join(payloads), True)
         framed.reset_for_reuse(bytearray(1))
     assert framed.is_leaving
 

@@ -185,7 +185,7 @@ class Fleet:
         """Gateways report traffic while this file exists."""
 
     def count_errors(self) -> Counter[str]:
-        """Count the errors that ended a stub's session or stream."""
+        """Count the errors that closed a stub's session or stream."""
         return Counter(line[:120] for line in self.log.read_text().splitlines())
 
 

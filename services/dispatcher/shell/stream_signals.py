@@ -88,12 +88,12 @@ class StreamSignalGroup:
 class TurnQueue:
     """Lets streams send in the order of their arrival, at a limited rate.
 
-    A node has at most one place in the queue, and a canceled wait costs nothing, so no node can hold up the others.
+    A node has at most one entry in the queue, and a canceled wait costs nothing, so no node can hold up the others.
     """
 
     def __init__(self) -> None:
         self._waiting: deque[tuple[asyncio.Future[None], float]] = deque()
-        self._places: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._node_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._free_at = float("-inf")
         self._is_closed = False
         self.backlog_s = 0.0
@@ -101,7 +101,7 @@ class TurnQueue:
 
     async def wait(self, node: str, turn_s: float) -> None:
         """Wait for a turn of this length to start."""
-        async with self._places.setdefault(node, asyncio.Lock()):
+        async with self._node_locks.setdefault(node, asyncio.Lock()):
             turn = asyncio.get_running_loop().create_future()
             self._waiting.append((turn, turn_s))
             if len(self._waiting) == 1:

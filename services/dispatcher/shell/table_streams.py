@@ -51,7 +51,7 @@ class _SharedRoutes:
         return BackendSubsets(self.table, max(self.node_count, LARGE_CLUSTER_NODES))
 
     def get_turn_s(self, *, has_subsets: bool) -> float:
-        """Return how long one gateway's turn to receive this takes. The gateways of a small cluster take no turns."""
+        """Return the length of one gateway's turn to receive this. The gateways of a small cluster take no turns."""
         if has_subsets not in self._turns and self.node_count > LARGE_CLUSTER_NODES:
             sample = self._subsets.build_group_table(0) if has_subsets else self.table
             self._turns[has_subsets] = get_table_turn_s(len(encode(sample)))

@@ -12,8 +12,8 @@ from swarmbus.kit.model.networking.ip_addresses import unmap_address
 
 def is_routable_address(address: str) -> bool:
     """Return whether an address refers to the same host from everywhere."""
-    if not address or "%" in address:
-        return False  # An IPv6 zone ID is meaningful only on the local host.
+    if not address or "%" in address:  # An IPv6 zone ID is meaningful only on the local host.
+        return False
     try:
         parsed = ip_address(unmap_address(address))
     except ValueError:
