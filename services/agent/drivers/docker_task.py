@@ -18,7 +18,6 @@ from swarmbus.agent.core.firewall_rules import TaskEndpoint
 from swarmbus.agent.core.ports import PortNeed
 from swarmbus.agent.core.task_bundle import Payload, PayloadKind
 from swarmbus.agent.drivers import api
-from swarmbus.agent.drivers.docker import DockerEngineClient
 from swarmbus.agent.drivers.docker_devices import add_gpu_hint_to_error, allocated_devices
 from swarmbus.agent.drivers.docker_exec import DockerAttachSession, DockerExecSession
 from swarmbus.agent.drivers.docker_images import ImagePuller
@@ -60,6 +59,9 @@ from swarmbus.kit.model.status.legacy_text import format_reason
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 from swarmbus.kit.runtime.host.resolver import read_search_domains
+
+if TYPE_CHECKING:
+    from swarmbus.agent.drivers.docker import DockerEngineClient
 
 # Parses the container log stream of Docker Engine.
 # Each frame has a stream number and one message, which starts with a timestamp.
@@ -158,9 +160,6 @@ async def create_with_log_limit(engine: DockerEngineClient, name: str, config: d
         await engine.remove(container_id)
     return await engine.create(name, {**config, "HostConfig": {**config["HostConfig"], "LogConfig": _LIMITED_LOG}})
 
-
-if TYPE_CHECKING:
-    from swarmbus.agent.drivers.docker import DockerEngineClient
 
 ENGINE_RETRY_S = 30.0
 """An unresponsive engine is queried again after this long, or as soon as it reconnects."""
