@@ -144,14 +144,14 @@ PLANTED = (
     _raft(
         "core/reads.py",
         "a read is served without confirmation from a quorum",
-        "            elif self._is_confirmed_by_quorum(round_, members) and leading.commit_term == leading.term:",
+        "            elif self._is_quorum(round_.confirmed_by, members) and leading.commit_term == leading.term:",
         "            elif leading.commit_term == leading.term:",
     ),
     _raft(
         "core/reads.py",
         "a read is served before an entry from the leader's term is committed",
-        "            elif self._is_confirmed_by_quorum(round_, members) and leading.commit_term == leading.term:",
-        "            elif self._is_confirmed_by_quorum(round_, members):",
+        "            elif self._is_quorum(round_.confirmed_by, members) and leading.commit_term == leading.term:",
+        "            elif self._is_quorum(round_.confirmed_by, members):",
     ),
     _raft(
         "core/reads.py",

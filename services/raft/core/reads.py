@@ -10,6 +10,9 @@ are true:
 
 A ping can be lost, because a member drops it if the member was just added or hasn't reached this term. Pings are
 therefore repeated until the round succeeds or fails. A response to a later ping also counts for all earlier rounds.
+
+A quorum is enough, so a busy leader pings only the members that confirmed the last round. It pings all members once per
+retry interval. That replaces a member that has failed or become slow.
 """
 
 from __future__ import annotations
@@ -47,6 +50,8 @@ class ReadIndex:
         self._timeout_s = timeout_s
         self._retry_s = retry_s
         self._pinged_at = 0.0
+        self._all_pinged_at = 0.0
+        self._fastest: set[NodeId] = set()
         self._waiting: list[ReadCallback] = []
         self._rounds: dict[int, _ReadIndexRound] = {}
         self._number = 0
@@ -77,6 +82,12 @@ class ReadIndex:
         self._pinged_at = now
         return self._number
 
+    def choose_ping_recipients(self, members: frozenset[NodeId], now: float) -> list[NodeId]:
+        if now - self._all_pinged_at < self._retry_s and self._is_quorum(self._fastest, members):
+            return sorted(self._fastest & members)
+        self._all_pinged_at = now
+        return sorted(members - {self._me})
+
     def record_ping_response(self, member: NodeId, term: int, number: int) -> None:
         """Record a member's response to a ping, for all rounds that had started when the ping was sent."""
         for round_ in self._rounds.values():
@@ -89,12 +100,13 @@ class ReadIndex:
             if leading.term != round_.term or now - round_.started_at > self._timeout_s:
                 del self._rounds[round_.number]
                 _run_read_callbacks(round_.callbacks, None)
-            elif self._is_confirmed_by_quorum(round_, members) and leading.commit_term == leading.term:
+            elif self._is_quorum(round_.confirmed_by, members) and leading.commit_term == leading.term:
                 del self._rounds[round_.number]
+                self._fastest = round_.confirmed_by
                 _run_read_callbacks(round_.callbacks, leading.commit_index)
 
-    def _is_confirmed_by_quorum(self, round_: _ReadIndexRound, members: frozenset[NodeId]) -> bool:
-        return len((round_.confirmed_by | {self._me}) & members) >= quorum_size(len(members))
+    def _is_quorum(self, peers: set[NodeId], members: frozenset[NodeId]) -> bool:
+        return len((peers | {self._me}) & members) >= quorum_size(len(members))
 
 
 def _run_read_callbacks(callbacks: list[ReadCallback], index: int | None) -> None:

@@ -80,7 +80,7 @@ class LinearizableReadHandler:
         member = self._member
         number = self._index.start_round(self._leader_state, now)
         if number is not None:
-            for peer in member.other_member_ids:
+            for peer in self._index.choose_ping_recipients(member.member_ids, now):
                 member.send_now(peer, messages.ReadPing(member.term, number))
         self._index.complete_finished_rounds(self._leader_state, member.member_ids, now)
 

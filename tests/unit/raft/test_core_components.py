@@ -319,3 +319,28 @@ def test_snapshot_with_missing_chunk_is_incomplete(missing: int) -> None:
     except CorruptSnapshotError:
         return
     assert not assembly.whole
+
+
+def test_busy_leader_pings_only_the_last_quorum_until_the_retry_interval_passes() -> None:
+    a, b, c = sorted(ABC)
+    reads, results = ReadIndex(a, timeout_s=2, retry_s=0.1), []
+    leading = LeaderState(term=1, commit_index=7, commit_term=1)
+
+    def ping(now: float, members: frozenset[NodeId] = ABC) -> tuple[int, list[NodeId]]:
+        return reads.start_round(leading, now), reads.choose_ping_recipients(members, now)
+
+    def respond(member: NodeId, number: int, now: float) -> None:
+        reads.record_ping_response(member, 1, number)
+        reads.complete_finished_rounds(leading, ABC, now)
+
+    reads.enqueue_read(results.append)
+    assert ping(10) == (1, [b, c])
+    respond(c, 1, 10)
+    reads.enqueue_read(results.append)
+    assert ping(10.01) == (2, [c])
+    assert ping(10.12) == (2, [b, c]), "c has failed, so the retry must include b"
+    respond(b, 2, 10.12)
+    assert results == [7, 7]
+    assert reads.choose_ping_recipients(ABC, 10.13) == [b]
+    assert reads.choose_ping_recipients(ABC - {b}, 10.13) == [c]
+    assert reads.choose_ping_recipients(ABC | {NodeId("d")}, 10.13) == [b, c, "d"]
