@@ -74,3 +74,26 @@ def test_rolling_node_restart_loses_no_request_or_task(swarm: Swarm) -> None:
             wait_for_responses(load)
     assert load.failures == []
     assert running_pids(first) == before
+
+
+def test_only_task_stays_reachable_while_its_node_restarts_and_the_leader_changes(swarm: Swarm) -> None:
+    """The new leader has never heard from the stopped node's gateway, so it doesn't know that gateway's port."""
+    leader, port = swarm.leader(), free_port()
+    survivor = next(node for node in swarm.nodes.values() if node is not leader)
+    create = ("service", "create", "--name", "web", "--publish", f"{port}:80", "--driver", "process")
+    place = ("--constraint", f"node.hostname=={leader.name}")
+    leader.swarmctl(*create, *place, "--", sys.executable, str(TASK), "{{.Task.Port}}", "v1")
+    with HttpLoad(ADDRESSES, port) as load:
+        wait_for_responses(load)
+        leader.stop()
+        other_port = free_port()
+        command = ("--", sys.executable, str(TASK), "{{.Task.Port}}", "v1")
+        survivor.swarmctl(
+            "service", "create", "--name", "other", "--publish", f"{other_port}:80", *create[-2:], *command
+        )
+        with HttpLoad(ADDRESSES[1:] if leader.name == "n1" else ADDRESSES[:1], other_port) as new_routes:
+            wait_for_responses(new_routes)
+        wait_for_responses(load, 500)
+        leader.start()
+        wait_for_responses(load)
+    assert load.failures == []

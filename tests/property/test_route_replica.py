@@ -83,3 +83,19 @@ def test_gateway_copy_of_route_table_keeps_revoked_keys_until_update_replaces_th
     assert replica.revoked == {b"new"}
     replica.apply(RouteTable(epoch=1, full=True))
     assert replica.revoked == frozenset()
+
+
+def test_gateway_keeps_the_last_mesh_address_that_a_new_leader_does_not_know() -> None:
+    replica = RouteTableReplica()
+
+    def apply(via: str, node: str = "n") -> str:
+        backend = Backend(task_id=TaskId("t"), node_id=NodeId(node), addr="10.0.0.1", port=80, is_private=True, via=via)
+        route = Route(service_id=ServiceId("s"), published_port=80, backends=(backend,))
+        return replica.apply(RouteTable(epoch=1, full=True, routes=(route,))).routes[0].backends[0].via
+
+    assert [apply(via) for via in ("", "10.0.0.1:1", "", "10.0.0.1:2", "")] == [
+        "",
+        *2 * ["10.0.0.1:1"],
+        *2 * ["10.0.0.1:2"],
+    ]
+    assert apply("", "other") == ""

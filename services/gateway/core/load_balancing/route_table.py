@@ -7,6 +7,8 @@ Invariants:
 
 - The copy equals the dispatcher's table at the same epoch, except that it omits tasks with an invalid address or port.
   Nodes report these values, so they can be invalid. In a large cluster, a route can have a subset of its backends.
+- If the table lacks the mesh address of a node, the copy has the last known one. A new leader learns the address only
+  when that node's gateway connects, but a node that is restarting still serves its tasks.
 - An incremental update that doesn't have the next epoch is ignored, and the caller receives a ``MissedRouteUpdate``.
 """
 
@@ -50,6 +52,7 @@ class RouteTableReplica:
         """The sequence number of the last applied update, or None until the first full table arrives."""
         self.routes: dict[str, Route] = {}
         self.revoked: frozenset[bytes] = frozenset()
+        self._mesh_addresses: dict[NodeId, str] = {}
 
     def apply(self, update: RouteTable) -> RouteTableChange | MissedRouteUpdate:
         if update.full:
@@ -60,7 +63,7 @@ class RouteTableReplica:
         elif update.revoked:
             self.revoked = frozenset(update.revoked)
         removed = tuple(key for key in update.removed if self.routes.pop(key, None) is not None)
-        routes = tuple(map(_without_invalid_backends, _with_all_tasks(update)))
+        routes = tuple(self._with_mesh_addresses(_without_invalid_backends(each)) for each in _with_all_tasks(update))
         self.routes.update((route.key, route) for route in routes)
         self.epoch = update.epoch
         return RouteTableChange(
@@ -71,6 +74,17 @@ class RouteTableReplica:
             removed_nodes=update.removed_nodes,
             static_responses=update.answers or {} if update.full else update.answers,
         )
+
+    def _with_mesh_addresses(self, route: Route) -> Route:
+        known = self._mesh_addresses
+        known.update((each.node_id, each.via) for each in route.backends if each.via)
+        if all(each.via or not each.is_private for each in route.backends):
+            return route
+        backends = (
+            msgspec.structs.replace(each, via=known.get(each.node_id, "")) if each.is_private else each
+            for each in route.backends
+        )
+        return msgspec.structs.replace(route, backends=tuple(backends))
 
 
 def _with_all_tasks(update: RouteTable) -> tuple[Route, ...]:
