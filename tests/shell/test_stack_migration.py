@@ -46,7 +46,7 @@ VOLUME = {"Type": "volume", "Source": "data", "Target": "/data"}
 BIND = {"Type": "bind", "Source": "/srv/files", "Target": "/files"}
 PORT = {"Protocol": "tcp", "TargetPort": 80, "PublishedPort": 8080, "PublishMode": "ingress"}
 APPLY = ("--apply", "--stable=0s", "--check-path=none")
-ROLLBACK = ("--rollback", "--apply")
+ROLLBACK = ("--rollback", "--apply", "--stable=0s")
 
 
 class Manager(ScriptedEngine):
@@ -63,6 +63,9 @@ class Manager(ScriptedEngine):
         self.containers: list[Json] = []
         self.lists: dict[str, object] = {}
         self.is_reachable = True
+        self.crashes: dict[str, int] = {}
+        """For each service, the number of task listings after which its tasks still get replaced."""
+        self._ids = (f"task{number}" for number in itertools.count())
 
     def add(self, name: str, *mounts: Json, hosts: tuple[str, ...] = ("n2",), **fields: Any) -> Json:
         spec = {
@@ -85,7 +88,9 @@ class Manager(ScriptedEngine):
             status = {"State": "running", "ContainerStatus": {"ContainerID": "c"}}
             task = {"ServiceID": spec["Name"], "NodeID": f"id-{host}", "CreatedAt": "", "Spec": spec["TaskTemplate"]}
             slot_field = {} if "Global" in spec["Mode"] else {"Slot": slot}
-            self.tasks.append({**task, **slot_field, "DesiredState": "running", "Status": status})
+            self.tasks.append(
+                {**task, **slot_field, "ID": next(self._ids), "DesiredState": "running", "Status": status}
+            )
 
     def respond(self, method: str, path: str, body: bytes) -> tuple[int, object]:
         match path.partition("?")[0].strip("/").split("/"):
@@ -106,9 +111,15 @@ class Manager(ScriptedEngine):
                 return 200, {}
             case ["tasks"]:
                 listed, self.tasks = self.tasks, [each for each in self.tasks if each["DesiredState"] == "running"]
-                return 200, listed
+                return 200, [*listed, *self._crash_tasks()]
             case _:
                 return 200, []
+
+    def _crash_tasks(self) -> Iterator[Json]:
+        for task in (each for each in self.tasks if self.crashes.get(each["ServiceID"])):
+            self.crashes[task["ServiceID"]] -= 1
+            yield {**task, "DesiredState": "shutdown", "Status": {"State": "failed", "Err": "non-zero exit (3)"}}
+            task["ID"] = next(self._ids)
 
     def _update(self, service: Json, spec: Json) -> None:
         service["Spec"], constraints = spec, spec["TaskTemplate"]["Placement"]["Constraints"]
@@ -364,6 +375,65 @@ def test_anonymous_volume_is_ignored_once_named_volume_replaces_it(both: Cluster
     both.check_runs_in_swarmbus()
 
 
+def _finish_task(both: Clusters) -> None:
+    both.docker.add("shop_seed")
+    both.docker.tasks[-1]["Status"]["State"] = "complete"
+
+
+def _pause_update(both: Clusters) -> None:
+    service = both.docker.services["shop_web"]
+    service["UpdateStatus"] = {"State": "paused"}
+    service["Spec"]["TaskTemplate"] = {"ContainerSpec": {"Image": "broken"}}
+
+
+def test_migration_accepts_paused_update_when_tasks_have_current_version(both: Clusters) -> None:
+    both.docker.services["shop_web"]["UpdateStatus"] = {"State": "paused"}
+    assert both.run(), both.output
+
+
+def test_rollback_fails_while_restored_service_crashes(both: Clusters, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert both.run(*APPLY), both.output
+    both.docker.crashes["shop_db"] = -1
+    monkeypatch.setattr("swarmbus.cli.subcommands.import_cutover.WAIT_S", 2.0)
+    for _ in "restores the services", "finds them restored":
+        assert not both.run(*ROLLBACK, "--stable=100ms")
+        assert "in Docker Swarm: non-zero exit (3)" in both.output
+        assert "the tasks of shop_db did not keep running" in both.output
+    monkeypatch.undo()
+    assert both.run(*APPLY), both.output
+
+
+def test_rollback_succeeds_when_crashes_stop(both: Clusters) -> None:
+    assert both.run(*APPLY), both.output
+    both.docker.crashes["shop_db"] = 3
+    assert both.run(*ROLLBACK, "--stable=100ms"), both.output
+    assert not both.docker.crashes["shop_db"]
+
+
+def test_rollback_does_not_wait_for_finished_service(both: Clusters) -> None:
+    _finish_task(both)
+    assert both.run(*ROLLBACK), both.output
+
+
+@pytest.mark.parametrize(
+    ("fields", "slot", "is_changed"),
+    [
+        ({"Env": ["DATA=/files/{{.Node.ID}}"]}, 1, True),
+        ({"Mounts": [{**BIND, "Target": "/{{.Service.ID}}"}]}, 1, True),
+        ({"Hostname": "rabbit{{.Task.Slot}}"}, 2, True),
+        ({"Hostname": "rabbit{{.Task.Slot}}"}, 1, False),
+        ({"Env": ["NODE={{.Node.ID}}"], "Mounts": []}, 1, False),
+    ],
+)
+def test_preview_warns_when_identity_of_service_with_data_changes(
+    both: Clusters, fields: Json, slot: int, *, is_changed: bool
+) -> None:
+    both.docker.add("shop_files", BIND)["TaskTemplate"]["ContainerSpec"] |= fields
+    both.docker.tasks[-1]["Slot"] = slot
+    assert both.run(), both.output
+    assert ("gets another value" in both.output) == is_changed
+
+
 def _add_slot_volumes(both: Clusters) -> None:
     both.docker.add("shop_shards", {**VOLUME, "Source": "shard{{.Task.Slot}}"}, hosts=("n1", "n2"))
     for number in (1, 2):
@@ -380,6 +450,8 @@ def _add_slot_volumes(both: Clusters) -> None:
         (lambda both: add_copies(both.swarm, "n1", key=DATA), "another node has a copy too"),
         (lambda both: both.docker.nodes[0].update(ID="n1"), "is a socket of this cluster"),
         (_add_slot_volumes, "could not return each replica"),
+        (_finish_task, "has exited with code 0, and would run again"),
+        (_pause_update, "its update is unfinished"),
         (_add_image_volume, "deletes the anonymous volumes at /var/lib/db"),
         (lambda both: both.docker.add("shop_far", {**VOLUME, "Source": ""}), "deletes the anonymous volumes at /data"),
     ],
@@ -534,7 +606,7 @@ def _act_before(monkeypatch: pytest.MonkeyPatch, owner: type, method: str, act: 
     monkeypatch.setattr(owner, method, call)
 
 
-@pytest.mark.parametrize("method", ["_wait_until_stopped", "_list_unstarted"])
+@pytest.mark.parametrize("method", ["_wait_until_stopped", "_wait_until_stable"])
 def test_rollback_leaves_docker_swarm_stopped_when_writer_is_deployed_meanwhile(
     both: Clusters, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
@@ -543,7 +615,7 @@ def test_rollback_leaves_docker_swarm_stopped_when_writer_is_deployed_meanwhile(
     _act_before(monkeypatch, Cutover, method, lambda: _add_writer(both, Mount(source="/srv/files", target="/d")))
     assert not both.run(*ROLLBACK)
     assert "shop_files was left stopped: service shop_new writes" in both.output
-    assert ("starting shop_files" in both.output) is (method == "_list_unstarted")
+    assert ("starting shop_files" in both.output) is (method == "_wait_until_stable")
     assert not both.docker.tasks
     both.swarm.remove_service("shop_new")
     both.swarm.advance_time(5)

@@ -16,6 +16,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.formatting.progress import create_progress_display
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.subcommands import import_stack
@@ -33,6 +34,7 @@ from swarmbus.kit.model.workloads.constraints import is_on_standby
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.operations.releases.rollout import Rollout
 from swarmbus.operations.releases.service_waiter import DeploymentObserver, decode_error
+from swarmbus.operations.releases.verification import WATCH_S
 from swarmbus.spec.json import Json
 
 POLL_S: Final = 0.25
@@ -146,7 +148,7 @@ class Cutover(DeploymentObserver):
             import_stack.check_sole_writers(docker, cluster, self._plan.stack, olds, is_rollback=False)
 
     async def roll_back(self, steps: Sequence[ImportStep]) -> None:
-        """Stop the new services, restore the old ones, and wait until they run."""
+        """Stop the new services, restore the old ones, and wait until all of the stack's services keep running."""
         specs = {step.name: step.service for step in steps if step.verb == "restore"}
         started_at, olds = self._context.clock.wall(), self._stop_in_docker(specs, is_rollback=True)
         with_data = [each for each in olds if import_stack.list_written(each.convert())]
@@ -156,8 +158,7 @@ class Cutover(DeploymentObserver):
             self._note(f"starting {old.name} in Docker Swarm")
             self._update_in_docker(old, specs[old.name])
 
-        async def list_unstarted() -> Collection[str]:
-            pending = self._list_unstarted(olds)
+        async def fetch_checked_state() -> DockerSwarmState:
             docker, cluster = await self._fetch_clusters()
             try:
                 import_stack.check_sole_writers(docker, cluster, self._plan.stack, with_data, is_rollback=True)
@@ -170,11 +171,45 @@ class Cutover(DeploymentObserver):
                     self._docker.update_service(service, import_stack.to_docker_standby(old))
                 await self._wait_until_stopped(olds, {})
                 raise
-            return pending
+            return docker
 
-        await self._wait(list_unstarted, "start in Docker Swarm", WAIT_S)
+        # An interrupted run may have restored the other services without verifying them.
+        docker = self._docker.read_state()
+        others = (each for each in import_stack.list_old_services(docker, self._plan.stack) if each.name not in specs)
+        watched = [*olds, *(each for each in others if not import_stack.has_finished(docker, each))]
+        running_at = await self._wait_until_stable(watched, fetch_checked_state)
         if olds:
-            self._report_downtime(self._stopped_at or started_at, self._context.clock.wall())
+            self._report_downtime(self._stopped_at or started_at, running_at)
+
+    async def _wait_until_stable(
+        self, olds: Sequence[import_stack.OldService], fetch: Callable[[], Awaitable[DockerSwarmState]]
+    ) -> float:
+        """Wait until the same tasks have run for the watch period, and return the wall time when all of them ran.
+
+        A crash only restarts the period, because services often crash until their database is ready.
+        """
+        clock, watch_s = self._context.clock, WATCH_S if self._plan.watch_s is None else self._plan.watch_s
+        names, reported = {each.id: each.name for each in olds}, set[str]()
+        running: dict[str, tuple[set[str], float]] = {}
+
+        async def list_unstable() -> Collection[str]:
+            docker = await fetch()
+            for task in (each for each in docker.tasks if each["ServiceID"] in names and each["ID"] not in reported):
+                if error := task["Status"].get("Err"):
+                    reported.add(task["ID"])
+                    name = names[task["ServiceID"]]
+                    self._note(replace_control_chars(f"{name}: task {task['ID']} in Docker Swarm: {error}"))
+            for old in olds:
+                if (ids := import_stack.find_running_tasks(docker, old)) is None:
+                    running.pop(old.name, None)
+                elif old.name not in running or running[old.name][0] != ids:
+                    running[old.name] = ids, clock.monotonic()
+            stable = {name for name, (_, since) in running.items() if clock.monotonic() - since >= watch_s}
+            return {*names.values()} - stable
+
+        self._note(f"waiting until the tasks in Docker Swarm have run for {watch_s:g} s")
+        await self._wait(list_unstable, "keep running in Docker Swarm", WAIT_S + watch_s)
+        return clock.wall() - min((clock.monotonic() - since for _, since in running.values()), default=0.0)
 
     def _report_downtime(self, start: float, end: float) -> None:
         span = "from this command's first stop until all tasks ran again; clients may take longer to reconnect"
@@ -239,14 +274,6 @@ class Cutover(DeploymentObserver):
                 is_placeable = task.node_id or task.desired_state <= TaskState.RUNNING
                 if may_run and is_placeable and (name in with_data or task.node_id not in down):
                     found.add(name)
-        return found
-
-    def _list_unstarted(self, olds: Sequence[import_stack.OldService]) -> Collection[str]:
-        tasks, found = [each for each in self._docker.get("/tasks") if each["DesiredState"] == "running"], []
-        for old in olds:
-            states = [each["Status"]["State"] for each in tasks if each["ServiceID"] == old.id]
-            wanted = max(len(states), len(old.record.slots[:1])) if old.record.replicas is None else old.record.replicas
-            found += [old.name] if states.count("running") < wanted else []
         return found
 
     async def _wait(self, list_pending: Callable[[], Awaitable[Collection[str]]], goal: str, timeout_s: float) -> None:

@@ -62,7 +62,7 @@ def _add_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--stable",
         metavar="DURATION",
-        help="how long tasks must keep running before a migration succeeds (default 15s)",
+        help="how long tasks must keep running before the command succeeds (default 15s)",
     )
     parser.add_argument(
         "--check-path", metavar="PATH", help="path to request from a migrated web service, or none (default /)"

@@ -371,7 +371,7 @@ def _check_pinned_volume(
     elif not nodes:
         yield VolumeCheck(text=f"{where}, which has not joined this cluster", rejects=True)
     elif not nodes & copies:
-        text = f"{where}, but that node does not report it; check that the node uses the same Docker engine"
+        text = f"{where}, but that node does not report it yet; wait a minute, or check that it uses the same Docker engine"
         yield VolumeCheck(text=text, rejects=True)
     elif not (copies if pinned is None else {pinned.node_id}) <= nodes:
         command = f"run `swarmctl volume pin docker/{volume} {get_node_name(view, min(nodes & copies))}`"

@@ -142,6 +142,33 @@ def list_live_tasks(docker: DockerSwarmState, old: OldService) -> list[Json]:
     return [each for each in docker.tasks if each["ServiceID"] == old.id and _is_live(each, down)]
 
 
+def find_running_tasks(docker: DockerSwarmState, old: OldService) -> set[str] | None:
+    """Return the IDs of a service's running tasks, or None if some of its tasks don't run."""
+    tasks = [each for each in docker.tasks if each["ServiceID"] == old.id and each["DesiredState"] != "remove"]
+    active = [each for each in tasks if each["DesiredState"] in {"ready", "running"}]
+    wanted = max(len(active), len(old.record.slots[:1])) if old.record.replicas is None else old.record.replicas
+    running = {each["ID"] for each in active if each["Status"]["State"] == "running"}
+    return running if len(running) >= wanted else None
+
+
+def has_finished(docker: DockerSwarmState, old: OldService) -> bool:
+    """Return whether a service lacks running tasks and has a task that exited with code 0, as a setup script does."""
+    states = (each["Status"]["State"] for each in docker.tasks if each["ServiceID"] == old.id)
+    return not old.is_standby and "complete" in states and find_running_tasks(docker, old) is None
+
+
+def _describe_unrepeatable_start(docker: DockerSwarmState, old: OldService) -> str:
+    """Explain why starting a service's spec wouldn't reproduce its current tasks, or return an empty string."""
+    if has_finished(docker, old):
+        return "a task has exited with code 0, and would run again; scale the service to 0, or remove it"
+    update = next(each.get("UpdateStatus") or {} for each in docker.services if each["ID"] == old.id)
+    if not old.is_standby and update.get("State") in {"updating", "paused", "rollback_started", "rollback_paused"}:
+        for task, key in product(list_live_tasks(docker, old), ("ContainerSpec", "Resources")):
+            if task["Spec"].get(key) != old.spec["TaskTemplate"].get(key):
+                return "its update is unfinished, and stopped tasks would lose their version; complete or roll back the update"
+    return ""
+
+
 def plan_migration(docker: DockerSwarmState, cluster: Cluster, stack: str) -> list[ImportStep]:
     """Return the steps that migrate a stack. The migration must not start if one of them is a miss."""
     olds = {each.name: each for each in list_old_services(docker, stack)}
@@ -217,13 +244,15 @@ def _plan_start(
         why = "each replica has its own data, and could start on another replica's host; use one service per replica"
     elif down := {each.get("NodeID", "") for each in list_live_tasks(docker, old)} & _list_down_nodes(docker):
         why = f"it may still run on a node that is down; start that node, or run `docker node rm {min(down)}`"
-    if why := _describe_writer(old, docker, cluster, migrated) or why:
+    if why := _describe_writer(old, docker, cluster, migrated) or why or _describe_unrepeatable_start(docker, old):
         return replace(step, verb="miss", why=why)
     is_pinned = any(not is_volume_unpinned(cluster.view, spec, each) for each in volumes)
     added = [] if is_pinned else _restrict_to_hosts(service, hosts, eligible)
     written = list_written(spec, cluster) & _list_volumes(old, cluster)
     if shared := _describe_other_writer(cluster, spec, migrated, written):
         added.append(f"{shared}, or the stack cannot return to Docker Swarm")
+    if field := list_written(spec) and import_templates.find_identity_field(spec, old.record.slots):
+        added.append(f"{{{{{field}}}}} gets another value; if the application finds its data by it, use a fixed value")
     return replace(step, verb="migrate", service=service, warnings=(*step.warnings, *added))
 
 

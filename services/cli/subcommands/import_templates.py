@@ -7,7 +7,7 @@ task can have used an earlier value of a service label, because a label update d
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import Final
 
 from swarmbus.kit.model.specs import Mount, Replicated, ServiceSpec
@@ -26,7 +26,19 @@ def list_templates(*mounts: Mount) -> set[str]:
 
 
 def _list_fields(*mounts: Mount) -> set[str]:
-    return {" ".join(action.split()) for text in list_templates(*mounts) for action in _ACTION.findall(text)}
+    return _parse_fields(list_templates(*mounts))
+
+
+def _parse_fields(texts: Iterable[str]) -> set[str]:
+    return {" ".join(action.split()) for text in texts for action in _ACTION.findall(text)}
+
+
+def find_identity_field(spec: ServiceSpec, slots: Collection[tuple[int, str]]) -> str:
+    """Return a field that survives restarts but not a migration, and by which an application may select its data."""
+    container = spec.task.container
+    texts = (container.hostname, *container.env, *(each.target for each in container.mounts))
+    has_same_slots = {slot for slot, _ in slots} == {*range(1, len(slots) + 1)}
+    return min(_parse_fields(texts) & {".Node.ID", ".Service.ID", *(() if has_same_slots else (SLOT,))}, default="")
 
 
 def find_differing_fields(spec: ServiceSpec, *mounts: Mount) -> set[str]:
