@@ -115,12 +115,15 @@ wsgiref.simple_server.make_server("", int(os.environ["PORT"]), app).serve_foreve
     assert "secure_web requires HTTPS" in deploy(node, write_files(tmp_path / "secure", {"main.py": server}))
 
 
-def test_deploy_fails_until_application_allows_host_of_its_address(node: SwarmNode, tmp_path: Path) -> None:
-    server = RESTRICTED.format(hosts=["127.0.0.1"], status=200, page="custom page")
-    directory = write_files(tmp_path / "literal", {"main.py": server})
+@pytest.mark.parametrize(("allowed", "page"), [("127.0.0.1", "custom page"), ("shop.test", "<html>custom page")])
+def test_deploy_fails_until_application_allows_host_of_its_address(
+    node: SwarmNode, tmp_path: Path, allowed: str, page: str
+) -> None:
+    server = RESTRICTED.format(hosts=[allowed], status=200, page=page)
+    directory = write_files(tmp_path / f"literal-{allowed[0]}", {"main.py": server})
     deploy(node, directory, code=1)
     (host,) = re.findall(r'hint: add "(.*)" to its allowed hosts', deploy(node, directory, code=1))
-    write_files(directory, {"main.py": server.replace("127.0.0.1", host)})
+    write_files(directory, {"main.py": server.replace(allowed, host)})
     assert fetch_start_page(node, deploy(node, directory)) == "hello"
 
 
@@ -137,6 +140,11 @@ def test_variable_that_host_error_suggests_serves_page(node: SwarmNode, tmp_path
 def test_api_is_deployed_when_its_start_page_is_client_error(node: SwarmNode, tmp_path: Path, status: int) -> None:
     server = RESTRICTED.format(hosts=["*"], status=status, page=BAD_REQUEST)
     assert f"GET / returned {status}" in deploy(node, write_files(tmp_path / f"api{status}", {"main.py": server}))
+
+
+def test_api_is_deployed_when_every_path_returns_default_error_page(node: SwarmNode, tmp_path: Path) -> None:
+    server = RESTRICTED.format(hosts=[], status=400, page=r"<title>400 Bad Request</title>\n<h1>Bad Request</h1>")
+    assert "GET / returned 400" in deploy(node, write_files(tmp_path / "keyed", {"main.py": server}))
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])

@@ -34,6 +34,10 @@ _HOST_ERROR_PAGE: Final = re.compile(
     rb"Invalid HTTP_HOST header|<h1>Bad Request \(400\)</h1>|Invalid host header|Host \S+ is not trusted|Blocked host"
 )
 """Matches the pages of Django (with and without DEBUG), Starlette, Flask, and Rails for a host that isn't allowed."""
+_CUSTOM_ERROR_PAGE: Final = re.compile(
+    rb"(?is)HTTP/1\.\d 400(?!.*<title>(?:Error(?: response)?</title>|400 Bad Request</title>\n<h1>)).*<(?:html|h1)\b"
+)
+"""Matches an HTML page with status 400, except those that Express, http.server, and Flask generate for any cause."""
 _MISSING_PATH: Final = "/swarmctl-host-check"
 _HOST_CHECK_TIMEOUT_S: Final = 5.0
 
@@ -93,7 +97,7 @@ async def _is_host_rejected(client: Client, task_id: TaskId, address: PublishedA
         async with asyncio.timeout(_HOST_CHECK_TIMEOUT_S):
             # Django has one page for every bad request. Only a rejected host gets it for a path without a view.
             page = await _fetch_response(client, task_id, address, _MISSING_PATH, until=_HOST_ERROR_PAGE)
-            if _HOST_ERROR_PAGE.search(page):
+            if _HOST_ERROR_PAGE.search(page) or _CUSTOM_ERROR_PAGE.match(page):
                 return True
     for host in ("localhost", "127.0.0.1"):
         other = await _follow_redirects(
