@@ -93,6 +93,9 @@ def detect_app_definition(directory: Path, no_docker: str) -> AppDefinition:
     found = [] if processes else list_start_commands(directory)
     if not any(each.is_certain for each in found) and (other := find_other_language(directory)):
         raise _build_other_language_error(directory, *other, no_docker if has_dockerfile else "")
+    if not found and not (directory / GO_MOD).exists() and any(directory.glob("*.go")):
+        hint = f"run `go mod init {default_stack_name(directory) or 'app'} && go mod tidy`"
+        raise InvalidArgument.at(GO_MOD, "is required to build a Go application", hint=hint)
     if has_dockerfile and not found:
         hint = (
             f"install Docker on this computer and on the nodes, or create a {PROCFILE} with the line `{WEB}: COMMAND`"

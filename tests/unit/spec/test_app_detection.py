@@ -259,6 +259,13 @@ def test_python_framework_without_dependency_file_is_rejected(tmp_path: Path, ot
     assert caught.value.problems[0].hint.endswith(hint)
 
 
+@pytest.mark.parametrize("other", ["README.md", "Dockerfile"])
+def test_go_application_without_module_is_rejected_with_command_that_creates_one(tmp_path: Path, other: str) -> None:
+    with pytest.raises(InvalidArgument, match="is required to build a Go application") as caught:
+        detect_app_definition(write_files(tmp_path / "shop", {"main.go": MAIN, other: ""}), NO_DOCKER)
+    assert "`go mod init shop && go mod tidy`" in caught.value.problems[0].hint
+
+
 def test_misspelled_procfile_name_causes_error_instead_of_automatic_detection(tmp_path: Path) -> None:
     with pytest.raises(InvalidArgument, match="must be named Procfile"):
         read_app_definition(write_files(tmp_path, {"app.py": FLASK, "procfile": "web: other"}))
