@@ -80,6 +80,22 @@ CASES = {
         PAGE | {"Gemfile": "", "serve": f"#!/usr/bin/env python3\n{SCRIPT}"},
         [Step(2, "(a `build:` and a `web:` line)", r"printf 'build: cp serve built\nweb: ./built' > Procfile")],
     ),
+    "missing-table": (
+        PAGE
+        | {
+            "Procfile": "web: python3 main.py",
+            "main.py": f"import sqlite3\nsqlite3.connect('db').execute('select * from notes')\n{SCRIPT}",
+            "tables.py": "import sqlite3\nsqlite3.connect('db').execute('create table notes (text)')",
+        },
+        [
+            Step(1, r"`(web: SETUP_COMMAND && START_COMMAND)`", WRITE_PROCFILE),
+            Step(0, "", "sed -i 's/SETUP_COMMAND/python3 tables.py/; s/START_COMMAND/python3 main.py/' Procfile"),
+        ],
+    ),
+    "required-env-file": (
+        PAGE | {"Procfile": "web: source ./.env && python3 main.py", "main.py": SCRIPT, ".env": "NAME=value"},
+        [Step(1, "start the application without that file", "sed -i 's/source.*&&//' Procfile")],
+    ),
     "outside-symlink": (
         {"Procfile": "web: swarmctl static ."},
         [

@@ -37,6 +37,18 @@ UNRESPONSIVE_S: Final = 8.0
 """If an application doesn't respond within this time, it may be listening on the wrong port."""
 FAILURES_MAX: Final = 3
 _COLORS: Final = re.compile(r"\x1b\[[0-9;]*m")
+_LOG_HINTS: Final = {
+    r"(?i)^(?=.*(?<!\w)\.env(?![\w.-])).*(?:not found|no such file|not exist|failed to find|error loading)": (
+        ".env is never uploaded; start the application without that file, and set its variables with "
+        "`swarmctl env set APP --env-file .env`"
+    ),
+    r"no such table: ": (
+        "each task has its own SQLite database; create its tables in a Procfile line such as "
+        "`web: SETUP_COMMAND && START_COMMAND`, and store it on a volume"
+    ),
+    r'relation "\S+" does not exist': "run the migrations in a Procfile line such as `release: MIGRATE_COMMAND`",
+}
+"""Hints for errors in a task's output that the application doesn't have on its developer's computer."""
 
 
 class StartupFailed(FailedPrecondition):
@@ -203,6 +215,9 @@ async def _fetch_log_lines(context: Context, task_id: str, count: int) -> list[s
 def _add_log_lines(error: StartupFailed, lines: Sequence[str]) -> None:
     for line in lines:
         error.add_note(f"    {line}")
+    for pattern, hint in _LOG_HINTS.items():
+        if any(re.search(pattern, line) for line in lines):
+            error.add_note(f"  hint: {hint}")
 
 
 async def _describe_task_exit(context: Context, name: str, task: Task, lines: Sequence[str]) -> str:
