@@ -5,6 +5,7 @@ The setup has two fresh servers, an ACME server, a phone, and a CI system, each 
 
 from __future__ import annotations
 
+import re
 import shutil
 import threading
 from collections.abc import Iterator, Sequence
@@ -78,9 +79,11 @@ def test_shared_cluster_guide_commands_work(tmp_path: Path) -> None:
 def _follow_guide(directory: Path, local_address: str, acme_server: Pebble, servers: Sequence[SshMachine]) -> None:
     """Follow the guide with a test ACME server and a simulated phone, and then remove the services."""
     with receive_notifications(local_address) as (address, received):
-        replaced = {AUTHORITY: acme_server.directory, "https://ntfy.sh/site-": f"{address}/site-"}
+        replaced = {AUTHORITY: acme_server.directory, "https://ntfy.sh/": f"{address}/"}
         follow(GUIDE, directory, replaced, XDG_CONFIG_HOME=str(directory))
-        assert [path for path, _ in received] == ["/site-5hq8zk2vw7"]
+        ((path, _),) = received
+        assert re.fullmatch(r"/site-[0-9a-f]{32}", path)
+        assert path[1:] not in GUIDE.read_text(), "each reader needs their own topic"
     shell = Shell(directory, {"XDG_CONFIG_HOME": str(directory)})
     code, output = shell.run("swarmctl stack rm site")
     shell.close()
