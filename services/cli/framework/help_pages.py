@@ -79,7 +79,7 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
     "swarmctl node upgrade": (
         "swarmctl node upgrade --dry-run",
         "swarmctl node upgrade",
-        "swarmctl node upgrade --user root --package swarmbus_0.2.0_amd64.deb n4 n5",
+        "swarmctl node upgrade --user root --package swarmbus_0.3.0_amd64.deb n4 n5",
     ),
     "swarmctl node inspect": (
         "swarmctl node inspect n1",
