@@ -646,9 +646,10 @@ def test_rollback_continues_when_service_is_removed_meanwhile(both: Clusters, mo
     both.check_runs_in_docker()
 
 
-def test_preview_lists_container_that_was_shut_down_before_its_start(both: Clusters) -> None:
+@pytest.mark.parametrize("service", ["shop_agent", "shop_db"])
+def test_preview_lists_container_that_was_shut_down_before_its_start(both: Clusters, service: str) -> None:
     status = {"State": "shutdown", "ContainerStatus": {"ContainerID": "old"}}
-    both.docker.tasks.append({**both.docker.tasks[0], "Status": status})
+    both.docker.tasks.append({**both.docker.tasks[0], "ServiceID": service, "Status": status})
     labels = both.original["shop_agent"]["Labels"]
     both.docker.containers.append({"Id": "old", "State": "created", "Labels": labels, "Mounts": [BIND]})
     assert not both.run()

@@ -291,11 +291,7 @@ def _list_abandoned_containers(
     docker: import_plan.DockerSwarmState, containers: Sequence[Json], stack: str
 ) -> list[import_plan.ImportStep]:
     """Return a miss for each container whose task was shut down before its start. Its node would wait for it."""
-    # Docker Swarm removes the containers of a replicated service on standby.
-    unreplicated = {each["ID"] for each in docker.services if "Replicated" not in each["Spec"]["Mode"]}
-    tasks = (
-        each for each in docker.tasks if each["ServiceID"] in unreplicated and each["Status"]["State"] == "shutdown"
-    )
+    tasks = (each for each in docker.tasks if each["Status"]["State"] == "shutdown")
     ended = {each["Status"].get("ContainerStatus", {}).get("ContainerID") for each in tasks}
     own = (each for each in containers if (each["Labels"] or {}).get(STACK_LABEL) == stack and each["Mounts"])
     why = "it never started, and new tasks on its data would wait for it; run `docker rm {}`"
