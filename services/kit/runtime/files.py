@@ -10,7 +10,6 @@ import sys
 from collections.abc import Iterable, Iterator
 from io import BufferedIOBase
 from pathlib import Path
-from types import TracebackType
 from typing import IO, Final, Self
 
 from swarmbus.kit import portable
@@ -116,6 +115,14 @@ def write_atomic(path: Path, data: bytes, *, mode: int = 0o600) -> None:
     REAL_DISK.write_atomic(path, data, mode=mode)
 
 
+def read_text_or_empty(path: Path) -> str:
+    """Return a file's text, or an empty string if the file can't be read."""
+    try:
+        return path.read_text(errors="replace")
+    except OSError:
+        return ""
+
+
 def read_chunks(file: IO[bytes] | BufferedIOBase, limit: int = sys.maxsize) -> Iterator[bytes]:
     """Yield the next ``limit`` bytes of a file in chunks, or fewer if the file ends."""
     while chunk := file.read(min(READ_BYTES, limit)):
@@ -206,7 +213,5 @@ class FileLock:
         self.acquire()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.release()

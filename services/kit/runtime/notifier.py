@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 
 class ChangeNotifier:
@@ -24,9 +25,12 @@ class ChangeNotifier:
         try:
             await announced
         finally:
-            if announced.cancelled():
-                self._remove_waiter(announced)
+            if announced.cancelled() and announced in self._waiting:
+                self._waiting.remove(announced)
 
-    def _remove_waiter(self, announced: asyncio.Future[None]) -> None:
-        if announced in self._waiting:
-            self._waiting.remove(announced)
+
+async def wait_at_most(timeout_s: float | None, event: asyncio.Event | ChangeNotifier) -> None:
+    """Wait for an event, but return when the timeout expires. None means no timeout."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()

@@ -78,7 +78,7 @@ class VolumeDriver:
 
     async def info(self) -> DriverInfo:
         """Query the driver's capabilities. Raises the same errors as ``step``."""
-        return self._decode_response(await self._run_executable("info", b"{}"), DriverInfo)
+        return await self._run_step("info", b"{}", DriverInfo)
 
     async def run_operation(self, name: str, request: VolumeDriverRequest) -> VolumeDriverResponse:
         """Run one step. Raises FailedPrecondition with the driver's last error line, DeadlineExceeded, or NotFound."""
@@ -88,12 +88,10 @@ class VolumeDriver:
             "access_mode": msgspec.structs.asdict(request.access_mode),
         }
         payload = msgspec.json.encode(msgspec.to_builtins(request) | always)
-        return self._decode_response(await self._run_executable(name, payload), VolumeDriverResponse)
+        return await self._run_step(name, payload, VolumeDriverResponse)
 
-    async def _run_executable(self, step: str, payload: bytes) -> bytes:
-        return await driver_executable.run_driver_step(self._program, step, payload, self._step_s)
-
-    def _decode_response(self, output: bytes, kind: type[ResponseT]) -> ResponseT:
+    async def _run_step(self, step: str, payload: bytes, kind: type[ResponseT]) -> ResponseT:
+        output = await driver_executable.run_driver_step(self._program, step, payload, self._step_s)
         try:
             return msgspec.json.decode(output.strip() or b"{}", type=kind)
         except msgspec.MsgspecError as error:

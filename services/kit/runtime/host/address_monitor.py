@@ -9,6 +9,9 @@ import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from ipaddress import IPv4Address
+from pathlib import Path
+
+from swarmbus.kit.runtime.files import read_text_or_empty
 
 ADDRESSES, ROUTES = 0x10 | 0x100, 0x40 | 0x400
 """Netlink multicast groups, each for both IPv4 and IPv6."""
@@ -19,11 +22,7 @@ _CONTAINER_DEVICES = ("sb", "br-", "docker")
 
 def read_routes() -> tuple[str, ...]:
     """Return the destinations in the main IPv4 routing table, except default routes and container networks."""
-    try:
-        with open("/proc/net/route", encoding="ascii", errors="replace") as table:
-            rows = [line.split() for line in table][1:]
-    except OSError:
-        return ()
+    rows = [line.split() for line in read_text_or_empty(Path("/proc/net/route")).splitlines()[1:]]
     return tuple(
         f"{IPv4Address(int(destination, 16).to_bytes(4, sys.byteorder))}/{length}"
         for device, destination, *_, mask, _, _, _ in rows

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.runtime.files import make_directory, write_atomic
+from swarmbus.kit.runtime.files import make_directory, read_text_or_empty, write_atomic
 
 VOLUME_RECORDS: Final = "volumes.json"
 FORMER_IDS: Final = "former-node-ids"
@@ -19,10 +19,7 @@ FORMER_IDS_MAX: Final = 16
 
 
 def read_former_node_ids(worker_dir: Path) -> tuple[NodeId, ...]:
-    try:
-        return tuple(map(NodeId, (worker_dir / FORMER_IDS).read_text(errors="replace").split()[:FORMER_IDS_MAX]))
-    except OSError:
-        return ()
+    return tuple(map(NodeId, read_text_or_empty(worker_dir / FORMER_IDS).split()[:FORMER_IDS_MAX]))
 
 
 def record_former_node_id(worker_dir: Path, node_id: NodeId) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
+from swarmbus.kit.runtime.files import read_text_or_empty
 from swarmbus.kit.runtime.host.processes import find_pids_with_open_files
 
 _TABLES = {"tcp": ("0A", "tcp", "tcp6"), "udp": ("07", "udp", "udp6")}
@@ -25,8 +26,8 @@ def describe_port_owner(port: int, protocol: str = "tcp") -> str:
 def _get_process_name(process: Path) -> str:
     """Return a process's name. For ``python -m``, which the nodes of other clusters use, return the module name."""
     name, arguments = (
-        _read_text_or_empty(process / "comm").strip(),
-        _read_text_or_empty(process / "cmdline").replace("\0", " ").split(),
+        read_text_or_empty(process / "comm").strip(),
+        read_text_or_empty(process / "cmdline").replace("\0", " ").split(),
     )
     name = (
         arguments[arguments.index("-m") + 1]
@@ -41,14 +42,7 @@ def list_listening_sockets(protocol: str) -> Iterator[tuple[int, str]]:
     """Yield each listening port, with its socket as it appears in ``/proc/PID/fd``."""
     waiting, *tables = _TABLES[protocol]
     for table in tables:
-        for line in _read_text_or_empty(Path("/proc/thread-self/net", table)).splitlines()[1:]:
+        for line in read_text_or_empty(Path("/proc/thread-self/net", table)).splitlines()[1:]:
             fields = line.split()
             if fields[3] == waiting:
                 yield int(fields[1].rpartition(":")[2], 16), f"socket:[{fields[9]}]"
-
-
-def _read_text_or_empty(path: Path) -> str:
-    try:
-        return path.read_text(errors="replace")
-    except OSError:
-        return ""

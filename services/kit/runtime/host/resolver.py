@@ -8,6 +8,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
+from swarmbus.kit.runtime.files import read_text_or_empty
+
 RESOLV_CONF: Final = Path("/etc/resolv.conf")
 NO_DOMAIN: Final = "."
 """As a search domain, this means no search domain."""
@@ -15,10 +17,7 @@ NO_DOMAIN: Final = "."
 
 def read_search_domains(path: Path = RESOLV_CONF) -> tuple[str, ...]:
     """Return the host's DNS search domains. The last ``search`` or ``domain`` line wins."""
-    try:
-        lines = [line.split() for line in path.read_text(errors="replace").splitlines()]
-    except OSError:
-        return ()
+    lines = [line.split() for line in read_text_or_empty(path).splitlines()]
     return next((tuple(fields[1:]) for fields in reversed(lines) if fields[:1] in (["search"], ["domain"])), ())
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
+from collections.abc import Mapping, Sequence
+from subprocess import DEVNULL, PIPE, CompletedProcess
 
 from swarmbus.kit.runtime.host.process_capabilities import find_missing_capabilities
 
@@ -37,21 +39,31 @@ async def run(program: str, *arguments: str, input_text: str = "", namespace: st
     if namespace:
         command = [find_command_path("nsenter") or "nsenter", f"--net={namespace}", *command]
     try:
-        process = await asyncio.create_subprocess_exec(
-            *command, stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
-        )
-    except OSError as error:
-        raise SystemCommandFailed(f"cannot run {program}: {error.strerror}") from None
-    try:
-        async with asyncio.timeout(TIMEOUT_S):
-            stdout, stderr = await process.communicate(input_text.encode())
+        done = await run_program(command, TIMEOUT_S, stdin=input_text.encode())
     except TimeoutError:
         raise SystemCommandFailed(f"{program} timed out") from None
+    except OSError as error:
+        raise SystemCommandFailed(f"cannot run {program}: {error.strerror}") from None
+    if done.returncode != 0:
+        why = done.stderr.strip().splitlines()
+        raise SystemCommandFailed(f"{program}: {why[0]}" if why else f"{program} failed")
+    return done.stdout
+
+
+async def run_program(
+    command: Sequence[str], timeout_s: float, *, stdin: bytes | int = DEVNULL, env: Mapping[str, str] | None = None
+) -> CompletedProcess[str]:
+    """Run a program until it exits. A timeout or a cancellation kills it. Raises TimeoutError or OSError.
+
+    ``stdin`` is the program's input, or a descriptor to read it from.
+    """
+    source, data = (PIPE, stdin) if isinstance(stdin, bytes) else (stdin, None)
+    process = await asyncio.create_subprocess_exec(*command, stdin=source, stdout=PIPE, stderr=PIPE, env=env)
+    try:
+        async with asyncio.timeout(timeout_s):
+            stdout, stderr = await process.communicate(data)
     finally:
         if process.returncode is None:
             process.kill()
-            await process.wait()
-    if process.returncode != 0:
-        why = stderr.decode(errors="replace").strip().splitlines()
-        raise SystemCommandFailed(f"{program}: {why[0]}" if why else f"{program} failed")
-    return stdout.decode()
+        code = await process.wait()
+    return CompletedProcess(command, code, stdout.decode(errors="replace"), stderr.decode(errors="replace"))

@@ -14,6 +14,7 @@ import os
 import socket
 import sys
 import threading
+import traceback
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -71,7 +72,7 @@ def _dump_stacks(loop: asyncio.AbstractEventLoop) -> Iterator[str]:
     yield f"{len(threads)} threads"
     for number, top in threads:
         yield f"thread {names.get(number, number)}"
-        yield from _format_frames(reversed(list(_walk_call_stack(top))))
+        yield from _format_frames(reversed(list(traceback.walk_stack(top))))
 
 
 def _walk_await_chain(coroutine: Any) -> Iterator[tuple[FrameType, int]]:
@@ -87,12 +88,6 @@ def _walk_await_chain(coroutine: Any) -> Iterator[tuple[FrameType, int]]:
             (found for name in ("cr_await", "gi_yieldfrom", "ag_await") if (found := getattr(coroutine, name, None))),
             None,
         )
-
-
-def _walk_call_stack(frame: FrameType | None) -> Iterator[tuple[FrameType, int]]:
-    while frame is not None:
-        yield frame, frame.f_lineno
-        frame = frame.f_back
 
 
 def _format_frames(frames: Iterator[tuple[FrameType, int]]) -> Iterator[str]:
