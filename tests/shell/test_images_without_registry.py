@@ -218,10 +218,10 @@ def test_store_evicts_least_recently_used_blob(tmp_path: Path) -> None:
     os.utime(tmp_path / old, (1, 1))
     disk = os.statvfs(tmp_path)
     store.share = 4.5 / (disk.f_bavail * disk.f_frsize)
-    store.evict_to_free_space(1)
+    store.reserve_space(store.directory / "new", 1)
     assert (store.find_blob_path(old), store.find_blob_path(new)) == (None, tmp_path / new)
     with pytest.raises(ResourceExhausted, match="no room"):
-        store.evict_to_free_space(1 << 60)
+        store.reserve_space(store.directory / "new", 1 << 60)
     assert store.find_blob_path(new), "a blob that can never fit must not cause evictions"
 
 

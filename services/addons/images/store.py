@@ -125,14 +125,9 @@ class BlobStore:
         return digest
 
     def reserve_space(self, temp_file: Path, size: int, *, since: float = _NOW) -> None:
-        """Free disk space for a blob of this size that is about to be written to ``temp_file``. Raises StoreFull."""
-        self.evict_to_free_space(size, since=since)
+        """Evict blobs until ``size`` more bytes fit in ``temp_file``, except those used at or after ``since``.
 
-    def evict_to_free_space(self, size: int, *, since: float = _NOW) -> None:
-        """Evict blobs until ``size`` more bytes fit, except those used at or after ``since``.
-
-        Raises ResourceExhausted if there isn't enough space. The Docker driver parses the start of that error's
-        message.
+        Raises StoreFull if there isn't enough space. The Docker driver parses the start of that error's message.
         """
         self.remove_stale_temp_files()
         entries = self.list_file_sizes()

@@ -138,7 +138,6 @@ _MARKER_TIME: Final = "2000-01-01 00:00:00"
 """Marker snapshots get this old timestamp so that ``restic restore latest`` doesn't select them."""
 _INCOMPLETE_CODE: Final = 3
 _READ_ALL: Final = "--read-data"
-_TIME: Final = re.compile(r"(\.\d{1,6})\d*")
 _SKIPPED_SNAPSHOT: Final = re.compile(r"could not load snapshot|Ignoring ")
 
 
@@ -154,7 +153,7 @@ class Snapshot(Struct, frozen=True):
 
     @property
     def created_at(self) -> float:
-        return datetime.fromisoformat(_TIME.sub(r"\1", self.time)).timestamp()
+        return datetime.fromisoformat(self.time).timestamp()
 
 
 class _SnapshotListing(Struct, frozen=True):

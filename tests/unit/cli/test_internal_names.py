@@ -87,6 +87,6 @@ def test_image_store_never_deletes_files_that_are_not_its_own_blobs(tmp_path: Pa
     os.utime(photo, (1, 1))
     disk = os.statvfs(tmp_path)
     store.share = 2.5 / (disk.f_bavail * disk.f_frsize)
-    store.evict_to_free_space(1)
+    store.reserve_space(store.directory / "new", 1)
     assert store.find_blob_path(layer) is None
     assert photo.exists()
