@@ -9,7 +9,7 @@ from __future__ import annotations
 import msgspec
 
 from swarmbus.ca.core.issuance import node_of_key
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Problem
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.model.cluster_specs import CaConfig, ClusterSpec
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Cluster, Node
@@ -37,9 +37,10 @@ def role_of_token(cluster: Cluster, token: str) -> Role:
         return Role.MANAGER
     if is_worker_token:
         return Role.WORKER
-    raise _join_token_error(
+    raise InvalidArgument.at(
+        "token",
         "a valid join token is necessary to join this cluster",
-        "it may have been rotated: `swarmctl cluster inspect` shows the current ones",
+        hint="it may have been rotated: `swarmctl cluster inspect` shows the current ones",
     )
 
 
@@ -60,11 +61,11 @@ def consume_join_token_use(cluster: Cluster, role: Role, now: float) -> Cluster 
     join_tokens = cluster.root_ca.join_tokens
     limits = join_tokens.manager_limits if role is Role.MANAGER else join_tokens.worker_limits
     if limits.expires_at and now >= limits.expires_at:
-        raise _join_token_error("this join token has expired", _NEW_TOKEN)
+        raise InvalidArgument.at("token", "this join token has expired", hint=_NEW_TOKEN)
     if limits.uses_left is None:
         return None
     if limits.uses_left <= 0:
-        raise _join_token_error("this join token has reached its usage limit", _NEW_TOKEN)
+        raise InvalidArgument.at("token", "this join token has reached its usage limit", hint=_NEW_TOKEN)
     fewer = _replace(limits, uses_left=limits.uses_left - 1)
     tokens_left = _replace(join_tokens, **{f"{role.value}_limits": fewer})
     return _replace(cluster, root_ca=_replace(cluster.root_ca, join_tokens=tokens_left))
@@ -126,7 +127,3 @@ def certificate_validity_s(spec: ClusterSpec, max_s: float) -> float:
 def tls_validity_s(spec: ClusterSpec, max_s: float) -> float:
     """Return the lifetime of a gateway's mesh TLS certificate: one day, or the node certificate's lifetime if shorter."""
     return min(TLS_VALIDITY_S, certificate_validity_s(spec, max_s))
-
-
-def _join_token_error(reason: str, hint: str) -> InvalidArgument:
-    return InvalidArgument.of((Problem(path="token", reason=reason, hint=hint),))

@@ -17,7 +17,7 @@ import msgspec
 from msgspec import Struct
 
 from swarmbus.ca.core.issuance import RootCaMaterial
-from swarmbus.kit.model.objects import Cluster, JoinTokens, Node, RootCa, RootRotation
+from swarmbus.kit.model.objects import Cluster, Node, RootCa, RootRotation
 from swarmbus.kit.model.security.tokens import build_join_token, compute_root_ca_digest
 from swarmbus.kit.model.states import IssuanceState
 from swarmbus.kit.state.transaction import Op, build_update_op
@@ -154,12 +154,10 @@ def plan_rotation_completion(cluster: Cluster, worker_entropy: bytes, manager_en
     rotation = cluster.root_ca.rotation
     assert rotation is not None, "there is a rotation to end"
     digest = compute_root_ca_digest(rotation.ca_cert)
-    old_tokens = cluster.root_ca.join_tokens
-    tokens = JoinTokens(
+    tokens = _replace(
+        cluster.root_ca.join_tokens,
         worker=build_join_token(digest, worker_entropy),
         manager=build_join_token(digest, manager_entropy),
-        worker_limits=old_tokens.worker_limits,
-        manager_limits=old_tokens.manager_limits,
     )
     fresh = RootCa(
         ca_cert=rotation.ca_cert,

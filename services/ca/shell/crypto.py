@@ -21,7 +21,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from msgspec import Struct
 
 from swarmbus.ca.core.issuance import RootCaMaterial, SignedNodeCertificate
-from swarmbus.kit.errors import DataLoss, FailedPrecondition, InvalidArgument, Problem, Unavailable
+from swarmbus.kit.errors import DataLoss, FailedPrecondition, InvalidArgument, Unavailable
 from swarmbus.kit.messages.method import MANAGER, WORKER
 from swarmbus.kit.model.ids import ClusterId, NodeId
 from swarmbus.kit.model.security.certificates import encode_private_key_pem, encode_public_key_der
@@ -259,8 +259,7 @@ def _load_tls_key(der: bytes) -> ec.EllipticCurvePublicKey:
     except (ValueError, UnsupportedAlgorithm):
         key = None
     if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, ec.SECP256R1):
-        problem = Problem(path="public_key", reason="is not an ECDSA P-256 key", value=f"{len(der)} bytes")
-        raise InvalidArgument.of((problem,))
+        raise InvalidArgument.at("public_key", "is not an ECDSA P-256 key", f"{len(der)} bytes")
     return key
 
 

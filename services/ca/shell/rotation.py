@@ -6,8 +6,6 @@ one stopped, and a transaction that conflicts is planned again.
 
 from __future__ import annotations
 
-import asyncio
-
 from swarmbus.ca.config import CaSettings
 from swarmbus.ca.core.issuance import RootCaMaterial
 from swarmbus.ca.core.rotation import (
@@ -36,6 +34,7 @@ from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.model.objects import Cluster
 from swarmbus.kit.model.security.tokens import SECRET_BYTES
 from swarmbus.kit.runtime.log import Log
+from swarmbus.kit.runtime.notifier import wait_at_most
 from swarmbus.kit.state.transaction import Op
 from swarmbus.kit.state.view import StoreView
 
@@ -81,11 +80,7 @@ class RootCaRotator:
                     last_error = str(error)
                     self._log.warning("root CA rotation is blocked", cause=last_error)
                 wait_s = TICK_S
-            try:
-                async with asyncio.timeout(wait_s):
-                    await changed.wait()
-            except TimeoutError:
-                continue
+            await wait_at_most(wait_s, changed)
 
     async def _advance_rotation(self, view: StoreView, cluster: Cluster) -> bool:
         """Advance the rotation by one step, and return whether one is in progress."""

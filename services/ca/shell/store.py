@@ -14,6 +14,7 @@ from swarmbus.kit.errors import Details, Unavailable
 from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages.store import Member, RaftStatus
 from swarmbus.kit.runtime.log import Log
+from swarmbus.kit.runtime.notifier import wait_at_most
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction import CONCURRENT_WRITE_CONFLICTS, Op
@@ -93,11 +94,7 @@ class CaStore:
 
     async def wait_for_raft_status_change(self, *, timeout_s: float) -> None:
         self._status_changed.clear()
-        try:
-            async with asyncio.timeout(timeout_s):
-                await self._status_changed.wait()
-        except TimeoutError:
-            return
+        await wait_at_most(timeout_s, self._status_changed)
 
     async def close(self) -> None:
         """Close the replica and the client. Idempotent."""
