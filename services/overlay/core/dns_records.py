@@ -39,6 +39,7 @@ from swarmbus.kit.messages.overlay import OverlayNetwork, OverlayService, Overla
 from swarmbus.kit.model.ids import NetworkId, TaskId
 from swarmbus.kit.model.networking.engine_names import to_engine_network_name
 from swarmbus.kit.model.networking.ip_addresses import unmap_address
+from swarmbus.overlay.core.kernel_state import list_task_addresses
 
 SERVICE_TTL_S = 5
 TASK_TTL_S = 1
@@ -128,17 +129,7 @@ class ClusterDnsRecords:
 
     def _add_service(self, service: OverlayService, tasks: Mapping[TaskId, OverlayTask]) -> None:
         names = self._services[service.network_id]
-        task_addresses = ResolvedAddresses(
-            tuple(
-                address
-                for task_id in service.tasks
-                if task_id in tasks
-                for attachment in tasks[task_id].networks
-                if attachment.network_id == service.network_id
-                for address in attachment.addresses
-            ),
-            TASK_TTL_S,
-        )
+        task_addresses = ResolvedAddresses(list_task_addresses(service, tasks), TASK_TTL_S)
         virtual = ResolvedAddresses(service.addresses, SERVICE_TTL_S) if service.addresses else task_addresses
         _add_dns_names(names, service.stack, service.names, virtual)
         _add_dns_names(names, service.stack, [TASKS + name for name in service.names], task_addresses)

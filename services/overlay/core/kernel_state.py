@@ -16,6 +16,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import TypeVar
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from swarmbus.kit.messages.overlay import OverlayNetwork, OverlayNode, OverlayService, OverlayTask
 from swarmbus.kit.model.ids import NetworkId, NodeId, TaskId
@@ -122,23 +123,8 @@ class KernelStateDiff(Struct, frozen=True, kw_only=True):
     """
 
     def __bool__(self) -> bool:
-        return any(
-            (
-                self.new_networks,
-                self.opens,
-                self.ends,
-                self.allowed,
-                self.routes,
-                self.balanced,
-                self.unbalanced,
-                self.gone_routes,
-                self.gone_ends,
-                self.gone_networks,
-                self.closes,
-                self.ports is not None,
-                self.forwarded_ports is not None,
-            )
-        )
+        """Return whether there is anything to apply to the kernel. Resetting flows doesn't count."""
+        return replace(self, redirected=()) != KernelStateDiff()
 
 
 def diff_kernel_states(held: KernelState, wanted: KernelState) -> KernelStateDiff:
@@ -278,6 +264,12 @@ def _find_unregistered_peers(
     return found
 
 
+def list_task_addresses(service: OverlayService, tasks: Mapping[TaskId, OverlayTask]) -> tuple[str, ...]:
+    """Return the addresses of a service's tasks on the service's network."""
+    attachments = (each for task_id in service.tasks if task_id in tasks for each in tasks[task_id].networks)
+    return tuple(address for each in attachments if each.network_id == service.network_id for address in each.addresses)
+
+
 def _iter_virtual_ip_backends(
     services: Iterable[OverlayService],
     tasks: Mapping[TaskId, OverlayTask],
@@ -287,15 +279,7 @@ def _iter_virtual_ip_backends(
     for service in services:
         if service.network_id not in networks:
             continue
-        backends = [
-            address
-            for task_id in service.tasks
-            if task_id in tasks
-            for attachment in tasks[task_id].networks
-            if attachment.network_id == service.network_id
-            for address in attachment.addresses
-            if address in routes
-        ]
+        backends = [address for address in list_task_addresses(service, tasks) if address in routes]
         for virtual in service.addresses:
             yield virtual, tuple(sorted(address for address in backends if (":" in address) == (":" in virtual)))
 

@@ -5,7 +5,6 @@ namespace.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
 import shutil
 from collections.abc import Iterator
@@ -14,6 +13,7 @@ from pathlib import Path
 
 from swarmbus.kit.messages.overlay import JoinNetworks, SubnetPlan
 from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.runtime.files import read_text_or_empty
 from swarmbus.kit.runtime.host.resolver import read_search_domains, render_resolv_conf
 from swarmbus.kit.runtime.host.system_commands import run
 from swarmbus.overlay.core.kernel_state import task_device_name
@@ -139,6 +139,4 @@ def _write_resolv_conf(directory: Path, server: str, overlay_netns: str) -> None
 
 
 def _is_owned_by_overlay(directory: Path, overlay_netns: str) -> bool:
-    with contextlib.suppress(OSError):
-        return (directory / _RESOLVER).read_text(errors="replace").startswith(f"{_OWNER_PREFIX}{overlay_netns}\n")
-    return False
+    return read_text_or_empty(directory / _RESOLVER).startswith(f"{_OWNER_PREFIX}{overlay_netns}\n")
