@@ -45,7 +45,7 @@ from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.log import set_log_sink
 from tests.bench.taskd import cpu_s, pss_bytes
 from tests.support import convergence, docker_engine, rootfs
-from tests.support.agents import ScriptedDispatcher, make_spec, make_task, one_world, task_id
+from tests.support.agents import ScriptedDispatcher, describe_tasks, make_spec, make_task, one_world, task_id
 from tests.support.stop_all import stop_all
 from tests.support.swarm import ROOT, SWARMCTL, Swarm, SwarmNode, clean_environment
 from tests.support.task_usage import build_entry
@@ -77,7 +77,7 @@ async def agent_of(state_dir: Path, driver: str, docker_socket: str) -> AsyncIte
         yield world.dispatcher
         everything = tuple(task_id(number) for number in range(1, 1001))
         world.dispatcher.assign(removed=everything)
-        await eventually(lambda: not agent.tasks.describe_tasks(), DEADLINE_S)
+        await eventually(lambda: not describe_tasks(agent), DEADLINE_S)
     stop_all(state_dir / "worker", state_dir / "run" / "taskd.sock")
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from swarmbus.kit.model.specs import ContainerSpec
 from swarmbus.kit.model.states import TaskState
-from tests.support.agents import make_spec, make_task, one_world, task_id
+from tests.support.agents import describe_tasks, make_spec, make_task, one_world, task_id
 from tests.support.running import run_async
 from tests.support.small_disk import SmallDisk, is_possible
 from tests.support.stop_all import stop_all
@@ -57,7 +57,7 @@ def test_full_agent_disk_delays_task_status_reports_but_loses_none(disk: SmallDi
             await dispatcher.saw(task_id(3), TaskState.RUNNING)
             await eventually(lambda: not (directory / "worker" / "tasks" / task_id(2)).exists())
         async with world.agent(drivers=("process",)) as app:
-            await eventually(lambda: [each["task"] for each in app.tasks.describe_tasks()] == [task_id(1), task_id(3)])
-            assert [each["state"] for each in app.tasks.describe_tasks()] == ["SHUTDOWN", "RUNNING"]
+            await eventually(lambda: [each["task"] for each in describe_tasks(app)] == [task_id(1), task_id(3)])
+            assert [each["state"] for each in describe_tasks(app)] == ["SHUTDOWN", "RUNNING"]
 
     run_async(scenario(), timeout_s=50.0)

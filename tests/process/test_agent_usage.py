@@ -22,7 +22,7 @@ from swarmbus.kit.model.specs import ContainerSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.runtime.clock import SystemClock
-from tests.support.agents import make_spec, make_task, one_agent, task_id
+from tests.support.agents import describe_tasks, make_spec, make_task, one_agent, task_id
 from tests.support.process_tasks import ProcessDriverHarness, bundle_of, logged, run, shell
 from tests.support.running import run_async
 from tests.support.stop_all import stop_all
@@ -161,7 +161,7 @@ def test_heartbeat_reports_length_of_redis_queue(tmp_path: Path) -> None:
             assert "instead of one number" in str(values["wrong"])
             assert str(values["down"]).startswith("exit code 1: Could not connect")
             dispatcher.assign(removed=(ONE,))
-            await eventually(lambda: not agent.tasks.describe_tasks())
+            await eventually(lambda: not describe_tasks(agent))
 
     (tmp_path / "run").mkdir(mode=0o700)
     try:

@@ -53,7 +53,15 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.states import LogStream, MountType, PublishMode, TaskState
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.ids import SystemIds
-from tests.support.agents import ScriptedDispatcher, last_description, make_spec, make_task, one_agent, task_id
+from tests.support.agents import (
+    ScriptedDispatcher,
+    describe_tasks,
+    last_description,
+    make_spec,
+    make_task,
+    one_agent,
+    task_id,
+)
 from tests.support.docker_engine import IMAGE, DockerEngine, docker_engine, missing
 from tests.support.docker_node import Node, lines_of, node_on, prepare_and_start
 from tests.support.registry import credentials, one_registry
@@ -681,7 +689,7 @@ async def check_docker_task_waits_for_engine(app: AgentApp, dispatcher: Scripted
     dispatcher.assign(make_task(), specs=(make_spec(task=task),))
     await dispatcher.saw(task_id(1), TaskState.PREPARING)
     await eventually(lambda: "no Docker engine" in dispatcher.status(task_id(1)).error)
-    assert app.tasks.describe_tasks()[0]["state"] == "PREPARING"
+    assert describe_tasks(app)[0]["state"] == "PREPARING"
 
 
 def test_gpu_request_is_rejected_when_engine_has_no_gpu_driver(engine: DockerEngine, tmp_path: Path) -> None:

@@ -325,7 +325,7 @@ def test_container_stops_when_runtime_dies(tmp_path: Path, image: Path) -> None:
             task = await node.task("trap '' TERM; while :; do sleep 0.1; done")
             await task.prepare()
             await task.start()
-            state = msgspec.json.decode((await task.runtime.run_command("state", task._id)).output)
+            state = msgspec.json.decode((await task.runtime.run_command("state", task._id)).stdout)
             os.kill((await task.inspect()).pid, signal.SIGKILL)
             assert (await task.wait()).signal == signal.SIGKILL
             assert not is_alive(state["pid"])

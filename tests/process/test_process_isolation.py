@@ -47,7 +47,7 @@ def script(text: str, **fields: object) -> ContainerSpec:
 
 def without_sandboxes(shop: ProcessDriverHarness) -> None:
     """Simulate a node without bubblewrap."""
-    shop.driver._loaded = msgspec.structs.replace(shop.driver._state, no_sandbox="a test says so")
+    shop.driver._state = msgspec.structs.replace(shop.driver._state, no_sandbox="a test says so")
 
 
 async def run_task(shop: ProcessDriverHarness, name: str, container: ContainerSpec) -> list[str]:

@@ -48,7 +48,7 @@ def run_with_sandbox_mode(
 ) -> None:
     async def wrapped(shop: ProcessDriverHarness) -> None:
         if not is_sandboxed:
-            shop.driver._loaded = msgspec.structs.replace(shop.driver._state, no_sandbox="a test says so")
+            shop.driver._state = msgspec.structs.replace(shop.driver._state, no_sandbox="a test says so")
         await work(shop)
 
     run(wrapped)

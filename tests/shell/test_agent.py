@@ -32,7 +32,16 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.states import Role, TaskState
 from swarmbus.kit.runtime.clock import SystemClock
-from tests.support.agents import NODE, last_description, make_spec, make_task, one_agent, one_world, task_id
+from tests.support.agents import (
+    NODE,
+    describe_tasks,
+    last_description,
+    make_spec,
+    make_task,
+    one_agent,
+    one_world,
+    task_id,
+)
 from tests.support.running import run_async
 from tests.support.waiting import eventually
 
@@ -128,7 +137,7 @@ def test_task_is_stopped_and_removed_on_request(tmp_path: Path) -> None:
             dispatcher.assign(make_task(desired=TaskState.SHUTDOWN))
             assert (await dispatcher.saw(ONE, TaskState.SHUTDOWN)).exit_code == 128 + 15
             dispatcher.assign(removed=(ONE,))
-            await eventually(lambda: not app.tasks.describe_tasks())
+            await eventually(lambda: not describe_tasks(app))
             assert not list((tmp_path / "worker" / "fake").iterdir())
 
     run_async(scenario())
@@ -139,7 +148,7 @@ def test_task_stays_in_ready_state_until_desired_state_is_running(tmp_path: Path
         async with one_agent(tmp_path) as (app, dispatcher):
             dispatcher.assign(make_task(desired=TaskState.READY), specs=(make_spec(),))
             await dispatcher.saw(ONE, TaskState.READY)
-            assert app.tasks.describe_tasks()[0]["state"] == "READY"
+            assert describe_tasks(app)[0]["state"] == "READY"
             dispatcher.assign(make_task(desired=TaskState.RUNNING))
             await dispatcher.saw(ONE, TaskState.RUNNING)
 
@@ -186,7 +195,7 @@ def test_task_is_reported_running_only_after_first_successful_health_check(tmp_p
                 make_task(1), make_task(2, version=2), specs=(make_spec(ready_after="60"), make_spec(version=2))
             )
             await dispatcher.saw(task_id(2), TaskState.RUNNING)
-            await eventually(lambda: app.tasks.describe_tasks()[0]["verb"] == "ready")
+            await eventually(lambda: describe_tasks(app)[0]["verb"] == "ready")
             assert TaskState.RUNNING not in {status.state for status in dispatcher.history[ONE]}
 
     run_async(scenario())
@@ -315,8 +324,8 @@ def test_restarted_agent_adopts_tasks_without_restarting_them(tmp_path: Path) ->
             await world.shut()
             world.dispatcher.history.clear()
             async with world.agent() as app:
-                assert [task["state"] for task in app.tasks.describe_tasks()] == ["RUNNING", "RUNNING"]
-                await eventually(lambda: all(task["verb"] == "wait" for task in app.tasks.describe_tasks()))
+                assert [task["state"] for task in describe_tasks(app)] == ["RUNNING", "RUNNING"]
+                await eventually(lambda: all(task["verb"] == "wait" for task in describe_tasks(app)))
                 await world.open()
                 await world.dispatcher.saw(task_id(1), TaskState.RUNNING)
                 assert world.dispatcher.state(task_id(2)) is TaskState.RUNNING
@@ -344,7 +353,7 @@ def test_tasks_unassigned_during_agent_downtime_are_removed(tmp_path: Path) -> N
                 await world.dispatcher.saw(ONE, TaskState.RUNNING)
             world.dispatcher.assign(removed=(ONE,))
             async with world.agent() as app:
-                await eventually(lambda: world.node.ready.is_set() and not app.tasks.describe_tasks())
+                await eventually(lambda: world.node.ready.is_set() and not describe_tasks(app))
                 assert not list((tmp_path / "worker" / "fake").iterdir())
 
     run_async(scenario())
@@ -366,7 +375,7 @@ def test_agent_recovers_tasks_from_driver_when_database_is_lost(tmp_path: Path, 
             async with world.agent() as app:
                 records = tmp_path / "worker" / "fake"
                 await eventually(lambda: [path.name for path in records.iterdir()] == [task_id(1)])
-                await eventually(lambda: [task["verb"] for task in app.tasks.describe_tasks()] == ["wait"])
+                await eventually(lambda: [task["verb"] for task in describe_tasks(app)] == ["wait"])
                 world.dispatcher.assign(make_task(1, desired=TaskState.SHUTDOWN))
                 await world.dispatcher.saw(task_id(1), TaskState.SHUTDOWN)
             assert (tmp_path / "worker" / "tasks.db.damaged").exists()
@@ -445,7 +454,7 @@ def test_statuses_are_resent_until_acknowledged(tmp_path: Path) -> None:
             await world.dispatcher.saw(ONE, TaskState.RUNNING)
             world.dispatcher.status_error = Unavailable("not now")
             await eventually(lambda: len(world.dispatcher.registrations) >= 2)
-            assert app.tasks.describe_tasks()[0]["state"] == "COMPLETE"
+            assert describe_tasks(app)[0]["state"] == "COMPLETE"
             assert world.dispatcher.state(ONE) is TaskState.RUNNING
             world.dispatcher.status_error = None
             await world.dispatcher.saw(ONE, TaskState.COMPLETE)
@@ -628,7 +637,7 @@ def test_following_logs_works_for_task_prepared_before_agent_restart(tmp_path: P
                 await eventually(lambda: len(dispatcher.registrations) == 2)
                 dispatcher.request_logs(request(1, 1, follow=True))
                 await eventually(lambda: any("read " in task.get_name() for task in asyncio.all_tasks()))
-                assert app.tasks.describe_tasks()[0]["state"] == "READY"
+                assert describe_tasks(app)[0]["state"] == "READY"
                 dispatcher.assign(make_task())
                 await eventually(lambda: len(dispatcher.lines) == 3)
 
@@ -661,7 +670,7 @@ def test_out_of_sequence_assignment_message_is_not_applied(tmp_path: Path) -> No
             await dispatcher.saw(ONE, TaskState.RUNNING)
             dispatcher.send(Assignments(full=False, applies_to=77, results_in=78, removed_tasks=(ONE,)))
             await eventually(lambda: dispatcher.assignment_streams == 2)
-            assert [task["verb"] for task in app.tasks.describe_tasks()] == ["wait"]
+            assert [task["verb"] for task in describe_tasks(app)] == ["wait"]
 
     run_async(scenario())
 

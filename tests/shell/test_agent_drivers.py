@@ -20,6 +20,7 @@ from tests.support.agents import (
     CLUSTER,
     NODE,
     World,
+    describe_tasks,
     last_description,
     make_spec,
     make_task,
@@ -251,7 +252,7 @@ def test_broken_driver_is_disabled_until_reloaded(tmp_path: Path, site: Path) ->
                 await eventually(lambda: drivers_of(world) == ("fake",))
                 driver.reload.set()
                 await eventually(lambda: drivers_of(world) == ("clumsy", "fake"))
-                await eventually(lambda: agent.tasks.describe_tasks()[0]["verb"] == "wait")
+                await eventually(lambda: describe_tasks(agent)[0]["verb"] == "wait")
                 dispatcher.assign(make_task(desired=TaskState.SHUTDOWN))
                 await dispatcher.saw(task_id(1), TaskState.SHUTDOWN)
                 names = {task.get_name() for task in asyncio.all_tasks()}

@@ -20,7 +20,7 @@ from swarmbus.kit.model.states import MountType, TaskState
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
 from tests.sim.loop import VirtualClock, VirtualLoop, run_virtual
-from tests.support.agents import ScriptedDispatcher, World, make_spec, make_task, one_world, task_id
+from tests.support.agents import ScriptedDispatcher, World, describe_tasks, make_spec, make_task, one_world, task_id
 from tests.support.file_trees import scratch_directory, unprivileged
 from tests.support.waiting import eventually
 
@@ -61,7 +61,7 @@ def test_volumes_are_reported_before_task_statuses(tmp_path: Path) -> None:
         dispatcher.assign(make_task(), specs=(SPEC,))
         dispatcher.hold_volumes.clear()
         async with world.agent() as app:
-            await eventually(lambda: app.tasks.describe_tasks() and app.tasks.describe_tasks()[0]["state"] == "RUNNING")
+            await eventually(lambda: describe_tasks(app) and describe_tasks(app)[0]["state"] == "RUNNING")
             await asyncio.sleep(1)
             assert not dispatcher.batches
             dispatcher.hold_volumes.set()

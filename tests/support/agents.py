@@ -523,3 +523,20 @@ async def one_agent(state_dir: Path, **settings: Any) -> AsyncIterator[tuple[Age
 def last_description(dispatcher: ScriptedDispatcher) -> NodeDescription:
     """Return the node's most recent description."""
     return dispatcher.registrations[-1].description
+
+
+def describe_tasks(app: AgentApp) -> list[dict[str, str | int]]:
+    """Return the state of each task's state machine as plain data, ordered by task ID."""
+    machines = (entry.machine for _, entry in sorted(app.tasks.entries.items()))
+    return [
+        {
+            "task": each.task_id,
+            "desired": each._desired.name,
+            "state": each.status.state.name,
+            "verb": each._operation or "",
+            "attempts": each._attempts,
+            "error": each.status.error,
+            "unassigned": each._unassigned,
+        }
+        for each in machines
+    ]

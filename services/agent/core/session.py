@@ -162,7 +162,8 @@ class SessionStateMachine:
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
         self.stage = Stage.IDLE
-        self._session_id = SessionId("")
+        self.session_id = SessionId("")
+        """The ID of the latest session, or empty before the first one."""
         self._back_off_s = 0.0
         self._retried_immediately = False
         self._rejections = 0
@@ -173,11 +174,6 @@ class SessionStateMachine:
         self._register_deadline: float | None = None
         self._heartbeat_at: float | None = None
         self._assign_at: float | None = None
-
-    @property
-    def session_id(self) -> SessionId:
-        """The ID of the latest session, or empty before the first one."""
-        return self._session_id
 
     def deadline(self) -> float | None:
         times = (self._open_at, self._register_deadline, self._heartbeat_at, self._assign_at)
@@ -212,13 +208,13 @@ class SessionStateMachine:
     def _open_session(self) -> list[Action]:
         self.stage = Stage.SEARCHING
         self._open_at = None
-        return [OpenSession(self._session_id)]
+        return [OpenSession(self.session_id)]
 
     def _on_registered(self, now: float, session_id: SessionId) -> list[Action]:
         if self.stage is not Stage.REGISTERING:
             return []
         self.stage = Stage.REGISTERED
-        self._session_id = session_id
+        self.session_id = session_id
         self._register_deadline = None
         self._registered_at = now
         self._retried_immediately = False
@@ -235,7 +231,7 @@ class SessionStateMachine:
             return []
         self._gaps += 1
         if self._gaps == 1:
-            return [OpenAssignmentsStream(self._session_id)]
+            return [OpenAssignmentsStream(self.session_id)]
         self._assign_at = now + back_off_s(self._gaps + 1, first_s=BACK_OFF_FIRST_S, max_s=BACK_OFF_MAX_S)
         return []
 
@@ -253,7 +249,7 @@ class SessionStateMachine:
         self._open_at = now + delay_s
         self._register_deadline = self._heartbeat_at = self._assign_at = None
         if event.session_unknown:
-            self._session_id = SessionId("")
+            self.session_id = SessionId("")
         if self._rejections >= REJECTIONS_MAX:
             return [CloseSession(event.reason), StopReconnecting(event.reason)]
         return [CloseSession(event.reason)]
@@ -266,8 +262,8 @@ class SessionStateMachine:
         actions: list[Action] = []
         if self._heartbeat_at is not None and now >= self._heartbeat_at:
             self._heartbeat_at = None
-            actions.append(SendHeartbeat(self._session_id))
+            actions.append(SendHeartbeat(self.session_id))
         if self._assign_at is not None and now >= self._assign_at:
             self._assign_at = None
-            actions.append(OpenAssignmentsStream(self._session_id))
+            actions.append(OpenAssignmentsStream(self.session_id))
         return actions

@@ -292,17 +292,6 @@ class TaskStateMachine:
             case _:
                 assert_never(event)
 
-    def describe(self) -> dict[str, str | int]:
-        return {
-            "task": self.task_id,
-            "desired": self._desired.name,
-            "state": self.status.state.name,
-            "verb": self._operation or "",
-            "attempts": self._attempts,
-            "error": self.status.error,
-            "unassigned": self._unassigned,
-        }
-
     # -- external events --
 
     def _retry_operation_if_due(self, now: EventTime, event: RetryTimerExpired | RetryNow) -> list[Action]:

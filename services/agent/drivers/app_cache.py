@@ -418,7 +418,7 @@ class AppCache:
                     partial_dir,
                     symlinks=True,
                     dirs_exist_ok=True,
-                    copy_function=_create_hard_link,
+                    copy_function=partial(os.link, follow_symlinks=False),
                 )
             check_unpacked_directory(partial_dir, limits, source.display_name)
             (self._trees / tree).with_suffix(".json").write_text(json.dumps(list(map(source.get_cache_key, layers))))
@@ -621,10 +621,6 @@ def _is_worth_linking(top: Path, path: Path) -> bool:
         return False
     with path.open("rb") as file:
         return file.read(len(_SQLITE)) != _SQLITE
-
-
-def _create_hard_link(source: str, target: str) -> None:
-    os.link(source, target, follow_symlinks=False)
 
 
 def _remove_directory(path: Path) -> None:

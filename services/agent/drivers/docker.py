@@ -82,18 +82,15 @@ class AsyncStreamAdapter:
             return
 
     def _read_stream_in_thread(self) -> None:
-        try:
+        # Treat a stream that failed or was closed during a read as ended, because the consumer checks the engine's
+        # state itself.
+        with suppress(requests.RequestException, DockerException, OSError, ValueError, AttributeError):
             for item in self._stream:
                 self._free_slots.acquire()
                 if self._closed:
                     return
                 self._enqueue_threadsafe(item)
-        except (requests.RequestException, DockerException, OSError, ValueError, AttributeError):
-            # The stream failed or was closed during a read. Treat both as a normal end of the stream, because the
-            # consumer checks the engine's state itself.
-            self._enqueue_threadsafe(None)
-        else:
-            self._enqueue_threadsafe(None)
+        self._enqueue_threadsafe(None)
 
     def _enqueue_threadsafe(self, item: object) -> None:
         try:
@@ -238,23 +235,18 @@ class DockerEngineClient:
 
     async def inspect(self, name: str) -> docker_state.InspectedContainer | None:
         try:
-            found = await self._call_in_thread_pool(lambda client: client.inspect_container(name))
+            return await self._fetch(docker_state.InspectedContainer, lambda client: client.inspect_container(name))
         except NotFound:
             return None
-        return msgspec.convert(found, docker_state.InspectedContainer)
 
     async def find_task_containers(self) -> tuple[docker_state.ContainerSummary, ...]:
         """Return this node's task containers, identified by their labels."""
-        return await self._list_containers_by_label(TASK_LABEL)
+        return await self.list_containers(f"{NODE_LABEL}={self._node_id}", TASK_LABEL)
 
     async def find_standalone_containers(self) -> tuple[docker_state.ContainerSummary, ...]:
         """Return the standalone containers that users of this node attached to cluster networks."""
-        return tuple(
-            each for each in await self._list_containers_by_label(STANDALONE_LABEL) if standalone_task_id(each.labels)
-        )
-
-    async def _list_containers_by_label(self, label: str) -> tuple[docker_state.ContainerSummary, ...]:
-        return await self.list_containers(f"{NODE_LABEL}={self._node_id}", label)
+        found = await self.list_containers(f"{NODE_LABEL}={self._node_id}", STANDALONE_LABEL)
+        return tuple(each for each in found if standalone_task_id(each.labels))
 
     async def list_containers(self, *labels: str) -> tuple[docker_state.ContainerSummary, ...]:
         """Return the containers in any state that have all of these labels."""
@@ -361,9 +353,7 @@ class DockerEngineClient:
 
     async def find_volume(self, name: str) -> docker_state.LocalVolume | None:
         try:
-            return msgspec.convert(
-                await self._call_in_thread_pool(lambda client: client.inspect_volume(name)), docker_state.LocalVolume
-            )
+            return await self._fetch(docker_state.LocalVolume, lambda client: client.inspect_volume(name))
         except NotFound:
             return None
 
@@ -374,9 +364,7 @@ class DockerEngineClient:
 
     async def make_volume(self, name: str) -> docker_state.LocalVolume:
         """Create a volume, or return the existing one."""
-        return msgspec.convert(
-            await self._call_in_thread_pool(lambda client: client.create_volume(name)), docker_state.LocalVolume
-        )
+        return await self._fetch(docker_state.LocalVolume, lambda client: client.create_volume(name))
 
     async def remove_volume(self, name: str) -> None:
         """Remove a volume, after removing the exited task containers that still reference it.
@@ -395,9 +383,7 @@ class DockerEngineClient:
     async def find_image(self, image: str) -> docker_state.LocalImage | None:
         """Return the engine's local copy of an image, or None if it has none."""
         try:
-            return msgspec.convert(
-                await self._call_in_thread_pool(lambda client: client.inspect_image(image)), docker_state.LocalImage
-            )
+            return await self._fetch(docker_state.LocalImage, lambda client: client.inspect_image(image))
         except NotFound:
             return None
 
@@ -505,9 +491,7 @@ class DockerEngineClient:
         return await DockerAttachStream.open(self._socket, path, {"Detach": False, "Tty": terminal}, terminal=terminal)
 
     async def inspect_exec(self, exec_id: str) -> docker_state.ExecState:
-        return msgspec.convert(
-            await self._call_in_thread_pool(lambda client: client.exec_inspect(exec_id)), docker_state.ExecState
-        )
+        return await self._fetch(docker_state.ExecState, lambda client: client.exec_inspect(exec_id))
 
     async def resize_exec(self, exec_id: str, rows: int, columns: int) -> None:
         await self._call_in_thread_pool(lambda client: client.exec_resize(exec_id, height=rows, width=columns))
@@ -548,7 +532,7 @@ class DockerEngineClient:
 
     async def _refresh_info(self) -> None:
         """Fetch the engine's system information and subnets, and notify waiters if they changed."""
-        info = msgspec.convert(await self._call_in_thread_pool(lambda client: client.info()), docker_state.EngineInfo)
+        info = await self._fetch(docker_state.EngineInfo, lambda client: client.info())
         subnets = self.subnets
         with suppress(EngineError, NotFound):  # Tasks can run even if the engine denies this request.
             subnets = frozenset(list_foreign_subnets(await self._call_in_thread_pool(lambda client: client.networks())))
@@ -582,6 +566,9 @@ class DockerEngineClient:
         for each in names:
             for event in self._watched.get(each, ()):
                 event.set()
+
+    async def _fetch(self, kind: type[ResultT], request: Callable[[docker.APIClient], object]) -> ResultT:
+        return msgspec.convert(await self._call_in_thread_pool(request), kind)
 
     async def _call_in_thread_pool(self, work: Callable[[docker.APIClient], ResultT]) -> ResultT:
         return await await_completion(

@@ -101,18 +101,16 @@ async def _describe_container(
     )
 
 
-if TYPE_CHECKING:
-    from swarmbus.agent.drivers.docker import DockerEngineClient
-
 ENGINE_CHECK_INTERVAL_S = 10.0
 
 
 class DockerDriver:
     name: ClassVar[str] = "docker"
     api: ClassVar[int] = API_VERSION
+    _context: DriverContext
+    """Set by ``load``."""
 
     def __init__(self) -> None:
-        self._context: DriverContext | None = None
         self._engine: DockerEngineClient | None = None
         self._images: ImagePuller | None = None
         self._changed = ChangeNotifier()
@@ -155,7 +153,6 @@ class DockerDriver:
 
     async def controller(self, bundle: TaskBundle, handle: Handle | None = None) -> Controller:
         """Return a task's controller. The container is looked up by name."""
-        assert self._context is not None, "the driver must be loaded first"
         engine = self._require_engine()
         if is_standalone(bundle.spec.task):
             return StandaloneContainerController(engine, bundle, self._context)
@@ -203,7 +200,6 @@ class DockerDriver:
         return self._engine is not None and self._engine.run > 0
 
     async def list_foreign_mounts(self) -> EngineMounts:
-        assert self._context is not None, "the driver must be loaded first"
         return await list_foreign_mounts(self._require_engine(), self._context)
 
     async def make_volume(self, name: str) -> str:
@@ -217,7 +213,6 @@ class DockerDriver:
 
     async def resolve_image(self, image: str, registry_auth: str) -> RegistryImage:
         """Return the image that a name currently resolves to in its registry. Raises SwarmError with the reason."""
-        assert self._context is not None, "the driver must be loaded first"
         engine = self._require_engine()
         local_image = await engine.find_image(image)
         if local_image is not None and is_local_only(image, local_image):
@@ -232,17 +227,12 @@ class DockerDriver:
             raise
 
     def _get_file_store(self) -> TaskFileStore:
-        assert self._context is not None, "the driver must be loaded first"
         return TaskFileStore.of(self._context.state_dir)
 
     def _require_engine(self) -> DockerEngineClient:
         if self._engine is None:
-            raise Temporary(f"there is no Docker engine at {self._get_socket_path()}")
+            raise Temporary(f"there is no Docker engine at {self._context.docker_socket}")
         return self._engine
-
-    def _get_socket_path(self) -> str:
-        assert self._context is not None, "the driver must be loaded first"
-        return self._context.docker_socket
 
     async def _watch_engine(self, context: DriverContext) -> None:
         """Wait until the engine's socket exists, and then monitor the engine.
@@ -264,10 +254,10 @@ class DockerDriver:
         progress.
         """
         engine = self._engine
-        if engine is None and _path_exists(self._get_socket_path()):
+        if engine is None and _path_exists(self._context.docker_socket):
             return None
         if engine is None:
-            return Fingerprint(healthy=False, reason=f"there is no Docker engine at {self._get_socket_path()}")
+            return Fingerprint(healthy=False, reason=f"there is no Docker engine at {self._context.docker_socket}")
         info = engine.info
         if info is None:
             return Fingerprint(healthy=False, reason=engine.problem) if engine.problem else None

@@ -8,11 +8,13 @@ import os
 import signal
 from collections.abc import AsyncGenerator
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
-from swarmbus.agent.drivers.api import DriverError, Exit, TaskGone
+from swarmbus.agent.drivers.api import Controller, DriverError, TaskGone
 from swarmbus.kit.errors import AlreadyExists, NotFound
 from swarmbus.kit.model.states import LogStream
+from swarmbus.kit.runtime.files import read_text_or_empty
+from swarmbus.kit.runtime.notifier import wait_at_most
 
 if TYPE_CHECKING:
     from swarmbus.agent.drivers.docker import DockerEngineClient
@@ -22,11 +24,6 @@ CHECK_INTERVAL_S = 1.0
 """How often to poll the state of an exec command, in case the engine's exit event is missed."""
 START_TIMEOUT_S, START_CHECK_INTERVAL_S = 10.0, 0.05
 """How long closing a session waits for its command to start, so that it can kill the command."""
-
-
-class _WaitableTask(Protocol):
-    async def wait(self) -> Exit:
-        """Wait for the task to exit."""
 
 
 class _BaseExecSession:
@@ -75,9 +72,7 @@ class DockerExecSession(_BaseExecSession):
                     return None
                 if not state.running and state.exit_code is not None:
                     return state.exit_code
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(CHECK_INTERVAL_S):
-                        await changed.wait()
+                await wait_at_most(CHECK_INTERVAL_S, changed)
 
     async def close(self) -> None:
         """Disconnect, and kill the command if it is still running.
@@ -100,17 +95,14 @@ class DockerExecSession(_BaseExecSession):
 
     def _is_in_container(self, pid: int) -> bool:
         """Verify that the PID belongs to the container, because the engine may run in another PID namespace."""
-        try:
-            return self._container_id in Path(f"/proc/{pid}/cgroup").read_text(encoding="ascii")
-        except OSError:
-            return False
+        return self._container_id in read_text_or_empty(Path(f"/proc/{pid}/cgroup"))
 
 
 class DockerAttachSession(_BaseExecSession):
     """A session with a container's main process."""
 
     def __init__(
-        self, engine: DockerEngineClient, task: _WaitableTask, container_id: str, attached: DockerAttachStream
+        self, engine: DockerEngineClient, task: Controller, container_id: str, attached: DockerAttachStream
     ) -> None:
         super().__init__(engine, container_id, attached)
         self._task = task

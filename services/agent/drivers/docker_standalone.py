@@ -9,7 +9,6 @@ disconnected. When the task is removed, the container is disconnected, because i
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -22,6 +21,7 @@ from swarmbus.kit.errors import NotFound
 from swarmbus.kit.model.networking.engine_names import to_engine_network_name
 from swarmbus.kit.runtime.files import make_directory, write_atomic
 from swarmbus.kit.runtime.host.resolver import read_search_domains, standalone_resolver_path
+from swarmbus.kit.runtime.notifier import wait_at_most
 
 if TYPE_CHECKING:
     from swarmbus.agent.drivers.docker import DockerEngineClient
@@ -78,7 +78,7 @@ class StandaloneContainerController:
                     return Handle(self._bundle.id.encode())
                 if container is None and self._clock.monotonic() >= until:
                     raise Failed("the standalone container was never created")
-                await _wait_for_change(changed)
+                await wait_at_most(CHECK_INTERVAL_S, changed)
 
     async def inspect(self) -> Observed:
         """Return the container's ID and address.
@@ -100,7 +100,7 @@ class StandaloneContainerController:
                 with suppress(Temporary):
                     if not self._connected_networks(await self._engine.find_standalone_container(self._bundle.id)):
                         return Exit(code=0)
-                await _wait_for_change(changed)
+                await wait_at_most(CHECK_INTERVAL_S, changed)
 
     async def shutdown(self, grace_s: float) -> None:
         """Disconnect the container from its networks. It keeps running."""
@@ -125,9 +125,3 @@ class StandaloneContainerController:
     def _connected_networks(self, container: InspectedContainer | None) -> list[str]:
         """Return the task's networks that the container is connected to, whether or not it is running."""
         return [] if container is None else sorted(self._networks & (container.network.networks or {}).keys())
-
-
-async def _wait_for_change(changed: asyncio.Event) -> None:
-    with suppress(TimeoutError):
-        async with asyncio.timeout(CHECK_INTERVAL_S):
-            await changed.wait()

@@ -59,6 +59,7 @@ from swarmbus.kit.model.status.legacy_text import format_reason
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 from swarmbus.kit.runtime.host.resolver import read_search_domains
+from swarmbus.kit.runtime.notifier import wait_at_most
 
 if TYPE_CHECKING:
     from swarmbus.agent.drivers.docker import DockerEngineClient
@@ -187,7 +188,7 @@ class DockerController:
         self._credentials = context.credentials
         self._files = files
         self._name = bundle.name
-        self._on_progress: Callable[[str], None] = _ignore_progress
+        self._on_progress: Callable[[str], None] = lambda _: None
         self._images = images
         check = bundle.container.health_check
         self._uses_engine_check = check is None or not check.test
@@ -384,9 +385,7 @@ class DockerController:
                     if watched is not None and await self._engine.is_stopped() and not _has_process(watched):
                         self._files.remove(self._bundle.id)
                         return build_node_exit(ReasonCode.ENGINE_STOPPED)
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(max(ENGINE_RETRY_S, error.retry_after_s)):
-                            await changed.wait()
+                    await wait_at_most(max(ENGINE_RETRY_S, error.retry_after_s), changed)
                     continue
                 if end is not None:
                     # Delete the container's secret files, which it doesn't need after it exits. Its log is kept until
@@ -620,7 +619,3 @@ def find_container_cgroups(container_id: str, pid: int) -> api.UsageSource | Non
 def build_prepare_error(message: str) -> api.Rejected:
     """Return the error for a container that the engine failed to prepare."""
     return (api.NoSpace if _DISK_FULL.search(message) else api.Rejected)(message)
-
-
-def _ignore_progress(_: str) -> None:
-    """Discard a progress message."""

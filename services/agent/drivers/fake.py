@@ -47,7 +47,7 @@ from swarmbus.agent.drivers.api import (
     Temporary,
 )
 from swarmbus.agent.drivers.local_volumes import make_volumes
-from swarmbus.agent.drivers.options import OptionValue, read_options
+from swarmbus.agent.drivers.options import read_options
 from swarmbus.kit.deprecation import add_old_module_names
 from swarmbus.kit.messages.logs import LogOptions
 from swarmbus.kit.messages.routes import FAKE_CONTAINER_PREFIX
@@ -58,6 +58,7 @@ from swarmbus.kit.model.storage.local_volumes import is_volume_name
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.files import make_directory
+from swarmbus.kit.runtime.notifier import wait_at_most
 
 SIGTERM = 15
 SIGKILL = 9
@@ -371,7 +372,8 @@ class FakeController:
         return self._records.current(self._bundle.id)
 
     def _get_scripted_behavior(self) -> _FakeTaskBehavior:
-        return _parse_scripted_behavior(self._bundle.spec.task.driver_options)
+        values = read_options(FakeDriver.name, OPTIONS, self._bundle.spec.task.driver_options)
+        return msgspec.convert(values, _FakeTaskBehavior)
 
 
 class FakeConversation:
@@ -461,12 +463,7 @@ class _FakeTaskStore:
                 waits.append(deadline - self.clock.monotonic())
             if waits and min(waits) <= 0:
                 return
-            event = self._ends.setdefault(task_id, asyncio.Event())
-            try:
-                async with asyncio.timeout(min(waits, default=None)):
-                    await event.wait()
-            except TimeoutError:
-                continue
+            await wait_at_most(min(waits, default=None), self._ends.setdefault(task_id, asyncio.Event()))
 
     def close(self) -> None:
         for event in self._ends.values():
@@ -479,11 +476,6 @@ class _FakeTaskStore:
 
 def _build_task_handle(task_id: TaskId) -> Handle:
     return Handle(task_id.encode())
-
-
-def _parse_scripted_behavior(given: dict[str, str]) -> _FakeTaskBehavior:
-    values: dict[str, OptionValue] = read_options(FakeDriver.name, OPTIONS, given)
-    return msgspec.convert(values, _FakeTaskBehavior)
 
 
 add_old_module_names(__name__, Conversation="ExecSession", is_name="is_volume_name")

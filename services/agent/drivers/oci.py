@@ -27,10 +27,10 @@ import zlib
 from collections.abc import AsyncGenerator, Iterator
 from dataclasses import replace
 from pathlib import Path
+from subprocess import CompletedProcess
 from typing import ClassVar, Final
 
 import msgspec
-from msgspec import Struct
 
 from swarmbus.agent.core.driver_results import exit_from_code
 from swarmbus.agent.drivers import api, oci_spec
@@ -44,13 +44,14 @@ from swarmbus.agent.drivers.task_files import files_by_index, get_container_path
 from swarmbus.agent.drivers.task_logs import LogReader
 from swarmbus.agent.drivers.task_ports import ChosenPort, port_numbers_by_name
 from swarmbus.agent.drivers.taskd_client import wait_until_readable
-from swarmbus.agent.taskd.cgroups import CgroupUsageFiles
+from swarmbus.agent.taskd.cgroups import CgroupUsageFiles, read_counter
 from swarmbus.agent.taskd.records import TaskSpec
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.specs import Mount
 from swarmbus.kit.model.states import LogStream, MountType
-from swarmbus.kit.runtime.files import make_directory, write_atomic
+from swarmbus.kit.runtime.files import make_directory, read_text_or_empty, write_atomic
 from swarmbus.kit.runtime.host.process_capabilities import MOUNTS, find_missing_capabilities
+from swarmbus.kit.runtime.host.system_commands import run_program
 from swarmbus.kit.runtime.tasks import TaskOwner
 
 # Locates and runs an OCI runtime (runc or crun), and reads its containers' cgroups.
@@ -58,22 +59,13 @@ from swarmbus.kit.runtime.tasks import TaskOwner
 _LIBC = ctypes.CDLL(None, use_errno=True)
 _MNT_DETACH: Final = 2
 PROGRAMS: Final = ("runc", "crun")
-SYSTEM_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 CALL_TIMEOUT_S: Final = 30.0
 CALLS_MAX: Final = 4
 CGROUP_ROOT: Final = Path("/sys/fs/cgroup")
 
 
 def find_runtime() -> str | None:
-    return next((path for name in PROGRAMS if (path := shutil.which(name, path=SYSTEM_PATH)) is not None), None)
-
-
-class CommandResult(Struct, frozen=True, kw_only=True):
-    """The result of a runtime command."""
-
-    code: int
-    output: str
-    stderr: str
+    return next((path for name in PROGRAMS if (path := shutil.which(name, path=DEFAULT_PATH)) is not None), None)
 
 
 class OciRuntime:
@@ -94,55 +86,39 @@ class OciRuntime:
 
     async def version(self) -> str:
         result = await self.run_command("--version")
-        if result.code != 0:
-            raise api.Failed(result.stderr)
-        found = re.search(r"version (\S+)", result.output)
+        if result.returncode != 0:
+            raise api.Failed(result.stderr.strip())
+        found = re.search(r"version (\S+)", result.stdout)
         return f"{Path(self.program).name} {found[1] if found else 'unknown'}"
 
     async def kill(self, task_id: str, number: int) -> bool:
         """Send a signal to a container's main process. Return False if there is no such process."""
-        return (await self.run_command("kill", task_id, str(int(number)))).code == 0
+        return (await self.run_command("kill", task_id, str(int(number)))).returncode == 0
 
     async def delete(self, task_id: str) -> None:
         """Delete a container, killing it if necessary. Succeeds if it doesn't exist. Raises Temporary."""
         result = await self.run_command("delete", "--force", task_id)
-        if result.code != 0 and "does not exist" not in result.stderr:
-            raise api.Temporary(result.stderr)
+        if result.returncode != 0 and "does not exist" not in result.stderr:
+            raise api.Temporary(result.stderr.strip())
         for base in _list_cgroup_roots():
             # Try to remove the parent cgroup. This fails harmlessly while other containers are still in it.
             with contextlib.suppress(OSError):
                 (base / self._cgroup.lstrip("/")).rmdir()
 
-    async def run_command(self, *arguments: str) -> CommandResult:
-        async with self._calls:
-            process = await asyncio.create_subprocess_exec(
-                *self.command(*arguments),
-                stdin=asyncio.subprocess.DEVNULL,
-                stdout=asyncio.subprocess.PIPE,
-                stderr=asyncio.subprocess.PIPE,
-                env={"PATH": SYSTEM_PATH},
-            )
-            try:
-                async with asyncio.timeout(CALL_TIMEOUT_S):
-                    output, stderr = await process.communicate()
-            except TimeoutError:
-                raise api.Temporary(f"{self.program} {arguments[0]} timed out") from None
-            finally:
-                if process.returncode is None:
-                    process.kill()
-                    await process.wait()
-        return CommandResult(
-            code=process.returncode or 0,
-            output=output.decode(errors="replace"),
-            stderr=stderr.decode(errors="replace").strip(),
-        )
+    async def run_command(self, *arguments: str) -> CompletedProcess[str]:
+        try:
+            async with self._calls:
+                return await run_program(self.command(*arguments), CALL_TIMEOUT_S, env={"PATH": DEFAULT_PATH})
+        except TimeoutError:
+            raise api.Temporary(f"{self.program} {arguments[0]} timed out") from None
 
     def ran_out_of_memory(self, task_id: str) -> bool:
         """Return whether the OOM killer killed a process in the container. Must be called before ``delete``."""
         for group in _find_cgroup_directories(self.get_cgroup_path(task_id)):
             for name in ("memory.oom_control", "memory.events"):
-                if int(_read_key_value_file(group / name).get("oom_kill", "0")):
-                    return True
+                with contextlib.suppress(OSError):  # Each hierarchy has at most one of the files.
+                    if read_counter(f"{group}/{name}", b"oom_kill"):
+                        return True
         return False
 
     def list_cgroups(self, task_id: str) -> tuple[str, ...]:
@@ -151,7 +127,7 @@ class OciRuntime:
     def stats(self, task_id: str) -> api.Stats:
         groups = self.list_cgroups(task_id)
         files = CgroupUsageFiles.find(groups)
-        pids = max((int(_read_text_or_empty(Path(group, "pids.current")) or 0) for group in groups), default=0)
+        pids = max((int(read_text_or_empty(Path(group, "pids.current")) or 0) for group in groups), default=0)
         try:
             return api.Stats(
                 cpu_s=files.read_cpu_seconds() or 0.0, memory_bytes=files.read_memory_bytes() or 0, pids=pids
@@ -172,17 +148,6 @@ def _find_cgroup_directories(cgroup: str) -> Iterator[Path]:
         path = base / cgroup.lstrip("/")
         if path.is_dir():
             yield path
-
-
-def _read_text_or_empty(path: Path) -> str:
-    try:
-        return path.read_text(encoding="ascii").strip()
-    except OSError:
-        return ""
-
-
-def _read_key_value_file(path: Path) -> dict[str, str]:
-    return dict(line.split(" ", 1) for line in _read_text_or_empty(path).splitlines() if " " in line)
 
 
 def mount_overlay(target: Path, options: str) -> None:
@@ -212,9 +177,7 @@ _EXECS: Final = itertools.count(1)
 class OciDriver(ProcessDriver):
     name: ClassVar[str] = oci_spec.DRIVER
 
-    def __init__(self) -> None:
-        super().__init__()
-        self._runtime: OciRuntime | None = None
+    _runtime: OciRuntime | None = None
 
     async def load(self, context: api.DriverContext) -> None:
         """Initialize the driver and locate the runtime."""

@@ -32,6 +32,7 @@ from swarmbus.agent.taskd.records import User
 from swarmbus.kit.model.specs import ContainerSpec, Mount, Ulimit
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.workloads.driver_fields import find_unsupported_fields
+from swarmbus.kit.runtime.files import read_text_or_empty
 
 Json = dict[str, object]
 DRIVER: Final = "oci"
@@ -186,11 +187,7 @@ def _resolve_group_id(root: Path, name: str, path: str) -> int:
 
 
 def _find_passwd_or_group_entry(file: Path, name: str) -> list[str] | None:
-    try:
-        lines = file.read_text(errors="replace").splitlines()
-    except OSError:
-        return None
-    entries = (line.split(":") for line in lines)
+    entries = (line.split(":") for line in read_text_or_empty(file).splitlines())
     return next((e for e in entries if len(e) > 3 and (e[0] == name or (name.isdecimal() and e[2] == name))), None)
 
 

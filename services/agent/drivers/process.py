@@ -54,9 +54,8 @@ OCI: Final = "oci"
 class ProcessDriver:
     name: ClassVar[str] = "process"
     api: ClassVar[int] = API_VERSION
-
-    def __init__(self) -> None:
-        self._loaded: process_task.SharedDriverState | None = None
+    _state: process_task.SharedDriverState
+    """Set by ``load``."""
 
     async def load(self, context: DriverContext) -> None:
         """Initialize the driver, and reserve the ports of existing tasks."""
@@ -74,7 +73,7 @@ class ProcessDriver:
                 # directory's permissions at startup.
                 process_task.make_traversable(work_dir, context.state_dir)
         apps = AppCache(worker_dir / "programs", partial(trees_in_use, worker_dir / ProcessDriver.name), context.clock)
-        self._loaded = process_task.SharedDriverState(
+        self._state = process_task.SharedDriverState(
             directory=directory,
             state_dir=context.state_dir,
             run_dir=context.run_dir,
@@ -92,10 +91,10 @@ class ProcessDriver:
             log=context.log,
             no_sandbox=await sandbox.unavailable_reason(),
         )
-        if reason := self._loaded.no_sandbox:
+        if reason := self._state.no_sandbox:
             hint = "run `supervisor doctor` on this host"
             context.log.warning("native processes run without a sandbox", reason=reason, hint=hint)
-        await asyncio.to_thread(self._loaded.programs.clean_up)
+        await asyncio.to_thread(self._state.programs.clean_up)
 
     async def unload(self) -> None:
         """Shut down the driver. taskd keeps the tasks running, and exits after the last one."""
@@ -150,11 +149,6 @@ class ProcessDriver:
 
     async def discard(self, orphan: Recovered) -> None:
         await self._create_controller(orphan.task_id, None).remove()
-
-    @property
-    def _state(self) -> process_task.SharedDriverState:
-        assert self._loaded is not None, "the driver must be loaded first"
-        return self._loaded
 
     def _create_controller(self, task_id: TaskId, bundle: TaskBundle | None) -> process_task.ProcessController:
         return process_task.ProcessController(task_id, bundle, self._state)

@@ -99,7 +99,7 @@ class ProcessController:
         self._directory = state.directory / task_id
         self._ports = state.ports
         self._files = state.files
-        self._on_progress: Callable[[str], None] = _ignore_progress
+        self._on_progress: Callable[[str], None] = lambda _: None
 
     @property
     def _task_dir(self) -> Path:
@@ -507,10 +507,6 @@ class ProcessController:
             return await self._client.wait_for_output_or_exit(self._id, segment, records)
         except NotFound:
             return True
-
-
-def _ignore_progress(_: str) -> None:
-    """Discard a progress message."""
 
 
 def make_traversable(work_dir: Path, state_dir: Path) -> None:

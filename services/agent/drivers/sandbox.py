@@ -25,7 +25,7 @@ from swarmbus.agent.drivers.linux_capabilities import MASKED, READ_ONLY, effecti
 from swarmbus.agent.drivers.local_volumes import should_create_bind_source
 from swarmbus.agent.drivers.program_options import supports_option
 from swarmbus.agent.taskd.launch import SHELL, build_privilege_drop_args, find_setpriv
-from swarmbus.agent.taskd.processes import filter_descendants, sandbox_main_pid
+from swarmbus.agent.taskd.processes import find_descendant_pids, sandbox_main_pid
 from swarmbus.agent.taskd.records import TaskSpec as TaskdSpec
 from swarmbus.agent.taskd.records import User
 from swarmbus.kit.model.ids import NodeId, ServiceId, SpecVersionId, TaskId
@@ -36,6 +36,7 @@ from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.volume_backups import INTERNAL_COMMANDS
 from swarmbus.kit.model.workloads.driver_fields import SANDBOX
 from swarmbus.kit.runtime.host.process_capabilities import can_switch_users
+from swarmbus.kit.runtime.host.system_commands import run_program
 
 SYSTEM_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 PROBE_TIMEOUT_S: Final = 5.0
@@ -83,8 +84,7 @@ async def find_exec_problem() -> str:
     owner = None
     try:
         await asyncio.wait_for(sandbox.stdout.readline(), PROBE_TIMEOUT_S)
-        pids = [int(name) for name in os.listdir("/proc") if name.isdigit()]
-        if not (inside := sandbox_main_pid(filter_descendants(sandbox.pid, pids))):
+        if not (inside := sandbox_main_pid(find_descendant_pids(sandbox.pid))):
             return "cannot find the sandbox's process"
         owner = open_owning_user_namespace(inside)
         enter = build_enter_sandbox_command(inside, "/", (), user)
@@ -122,16 +122,8 @@ def _build_probe_sandbox_args() -> tuple[str, ...]:
 
 async def _run_probe(command: tuple[str, ...], stdin: int | None = None) -> str:
     """Run a command, and return its first error line or an empty string. Raises TimeoutError."""
-    probe = await asyncio.create_subprocess_exec(
-        *command, stdin=DEVNULL if stdin is None else stdin, stdout=DEVNULL, stderr=PIPE
-    )
-    try:
-        _, stderr = await asyncio.wait_for(probe.communicate(), PROBE_TIMEOUT_S)
-    except TimeoutError:
-        probe.kill()
-        await probe.wait()
-        raise
-    first_line = stderr.decode(errors="replace").strip().partition("\n")[0]
+    probe = await run_program(command, PROBE_TIMEOUT_S, stdin=DEVNULL if stdin is None else stdin)
+    first_line = probe.stderr.strip().partition("\n")[0]
     return "" if probe.returncode == 0 else first_line or f"exit code {probe.returncode}"
 
 

@@ -128,14 +128,9 @@ class TaskFileStore(Struct, frozen=True, kw_only=True):
         self.remove_base_if_empty()
 
     def remove_base_if_empty(self) -> None:
-        """Delete the base directory if it is empty."""
-        try:
-            with _BASE_LOCK:
-                self.base_directory.rmdir()
-        except OSError:
-            # Ignore the failure to remove the directory, which either still contains other tasks' files or doesn't
-            # exist.
-            return
+        """Delete the base directory, unless it contains other tasks' files or doesn't exist."""
+        with suppress(OSError), _BASE_LOCK:
+            self.base_directory.rmdir()
 
 
 def _is_untrusted_path(path: Path) -> bool:

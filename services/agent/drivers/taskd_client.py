@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import os
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final, cast
 
@@ -35,6 +36,7 @@ from swarmbus.agent.taskd.wire import FULL, INVALID, NOT_FOUND, PROTOCOL, FrameD
 from swarmbus.kit import errors, portable
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.files import make_directory
+from swarmbus.kit.runtime.host.processes import watch_exit
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 
@@ -91,7 +93,8 @@ class TaskdClient:
         self._pending: dict[int, asyncio.Future[Json]] = {}
         self._last_seq = 0
         self._reader_task: asyncio.Task[None] | None = None
-        self._child_pidfds: set[int] = set()
+        self._child_watches: dict[int, Callable[[], None]] = {}
+        """The functions that stop watching the taskd processes that this client started, by PID."""
         self._reexecs = 0
         """How many re-exec requests have been sent to taskd."""
         self._closed = False
@@ -186,8 +189,8 @@ class TaskdClient:
         if self._reader_task is not None:
             self._reader_task.cancel()
             await asyncio.gather(self._reader_task, return_exceptions=True)
-        for pidfd in list(self._child_pidfds):
-            self._unwatch_child(pidfd)
+        for stop_watching in self._child_watches.values():
+            stop_watching()
 
     # -- connection
 
@@ -331,7 +334,7 @@ class TaskdClient:
         finally:
             os.close(ready_in_child)
         self._log.info("task process monitor (taskd) started", pid=pid)
-        self._reap_on_exit(pid)
+        self._child_watches[pid] = watch_exit(pid, lambda: self._reap_child(pid))
         try:
             async with asyncio.timeout(CONNECT_LIMIT_S):
                 await wait_until_readable(ready)
@@ -364,21 +367,10 @@ class TaskdClient:
             ),
         )
 
-    def _reap_on_exit(self, pid: int) -> None:
-        pidfd = portable.pidfd_open(pid)
-        self._child_pidfds.add(pidfd)
-
-        def reap() -> None:
-            with contextlib.suppress(ChildProcessError):
-                os.waitpid(pid, os.WNOHANG)
-            self._unwatch_child(pidfd)
-
-        asyncio.get_running_loop().add_reader(pidfd, reap)
-
-    def _unwatch_child(self, pidfd: int) -> None:
-        self._child_pidfds.discard(pidfd)
-        asyncio.get_running_loop().remove_reader(pidfd)
-        os.close(pidfd)
+    def _reap_child(self, pid: int) -> None:
+        self._child_watches.pop(pid, None)
+        with contextlib.suppress(ChildProcessError):
+            os.waitpid(pid, os.WNOHANG)
 
 
 def _is_same_directory(reported_dir: str, tasks_dir: Path) -> bool:

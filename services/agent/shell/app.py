@@ -248,9 +248,9 @@ class AgentApp(DeferredReadinessMixin):
             before = facts
 
     async def _watch_drivers(self) -> None:
-        seen = 0
         while True:
-            seen = await self._drivers.wait_for_status_change(seen)
+            await self._drivers.changed.wait()
+            self._drivers.changed.clear()
             self._local_volumes.request_scan()
             await self.tasks.recover_orphans()
             self._session.reopen_if_description_changed()

@@ -21,7 +21,6 @@ from swarmbus.agent.core.node_description import DriverFacts
 from swarmbus.agent.drivers import api, create_driver
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.runtime.log import Log
-from swarmbus.kit.runtime.notifier import ChangeNotifier
 from swarmbus.kit.runtime.tasks import TaskOwner
 
 FINGERPRINT_TIMEOUT_S = 5.0
@@ -50,8 +49,8 @@ class _LoadedDriver(Struct):
 class TaskDriverRegistry:
     def __init__(self, context: api.DriverContext, create_driver: Callable[[str], api.Driver] = create_driver) -> None:
         self._create_driver = create_driver
-        self._changes = 0
-        self._changed = ChangeNotifier()
+        self.changed = asyncio.Event()
+        """Set when a driver's status changes. The task that handles the change clears it."""
         self._context = context
         self._log = Log("drivers")
         self._loaded: dict[str, _LoadedDriver] = {}
@@ -72,7 +71,7 @@ class TaskDriverRegistry:
         before = len(self._loaded)
         await asyncio.gather(*(self._load(name) for name in to_load))
         if to_remove or len(self._loaded) > before or self.get_drivers_pending_recovery():
-            self._notify_status_change()
+            self.changed.set()
 
     async def unload(self) -> None:
         for loaded in self._loaded.values():
@@ -121,12 +120,6 @@ class TaskDriverRegistry:
     def get_storage_directories(self) -> tuple[str, ...]:
         """Return the host directories in which the drivers store files."""
         return tuple(each for loaded in self._loaded.values() for each in loaded.last_healthy.directories)
-
-    async def wait_for_status_change(self, seen: int) -> int:
-        """Wait until the total number of driver status changes exceeds ``seen``, and return that number."""
-        while self._changes <= seen:
-            await self._changed.wait()
-        return self._changes
 
     def get_drivers_pending_recovery(self) -> list[_LoadedDriver]:
         """Return the healthy drivers that haven't listed their tasks yet."""
@@ -206,7 +199,7 @@ class TaskDriverRegistry:
         self._log.crash("driver crashed", error, driver=loaded.driver.name)
         loaded.broken = True
         loaded.fingerprint = api.Fingerprint(healthy=False, reason=f"its background work failed: {error}")
-        self._notify_status_change()
+        self.changed.set()
 
     async def _watch_driver_health(self, loaded: _LoadedDriver, fingerprints: AsyncGenerator[api.Fingerprint]) -> None:
         async with aclosing(fingerprints):
@@ -217,11 +210,7 @@ class TaskDriverRegistry:
                 loaded.fingerprint = fingerprint
                 loaded.last_healthy = fingerprint if fingerprint.healthy else loaded.last_healthy
                 self._log_driver_availability(loaded)
-                self._notify_status_change()
-
-    def _notify_status_change(self) -> None:
-        self._changes += 1
-        self._changed.notify_all()
+                self.changed.set()
 
     def _log_driver_availability(self, loaded: _LoadedDriver) -> None:
         fingerprint = loaded.fingerprint

@@ -21,6 +21,7 @@ from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed, can_run_nft, run
 from swarmbus.kit.runtime.log import Log
+from swarmbus.kit.runtime.notifier import wait_at_most
 from swarmbus.kit.runtime.tasks import TaskOwner
 
 VERIFY_INTERVAL_S = 2.0
@@ -137,9 +138,7 @@ class TaskFirewall:
                 self._record_problem("")
             except SystemCommandFailed as error:
                 self._record_problem(str(error))
-            with suppress(TimeoutError):
-                async with asyncio.timeout(VERIFY_INTERVAL_S):
-                    await self._changed.wait()
+            await wait_at_most(VERIFY_INTERVAL_S, self._changed)
 
     async def _load_rules(self, *, verify: bool = False) -> None:
         async with self._lock:

@@ -37,7 +37,7 @@ from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.files import make_directory, write_atomic
 from swarmbus.kit.runtime.host.former_node_ids import VOLUME_RECORDS, read_former_node_ids
 from swarmbus.kit.runtime.log import Log
-from swarmbus.kit.runtime.notifier import ChangeNotifier
+from swarmbus.kit.runtime.notifier import ChangeNotifier, wait_at_most
 from swarmbus.kit.runtime.tasks import TaskOwner
 
 # Background jobs that measure or remove whole directories on the node.
@@ -292,9 +292,7 @@ class LocalVolumeTracker:
                 self._first_scan_done.set()
             await self._save_volume_records()
             await asyncio.sleep(PAUSE_S)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(CHECK_INTERVAL_S):
-                    await self._wake.wait()
+            await wait_at_most(CHECK_INTERVAL_S, self._wake)
 
     # -- communication with the leader
 
@@ -305,9 +303,7 @@ class LocalVolumeTracker:
         """
         if is_first:
             self._last_report = None
-            with suppress(TimeoutError):
-                async with asyncio.timeout(FIRST_SCAN_TIMEOUT_S):
-                    await self._first_scan_done.wait()
+            await wait_at_most(FIRST_SCAN_TIMEOUT_S, self._first_scan_done)
         while not needs_report(report := self._build_report(), self._last_report):
             await self._changed.wait()
         self._last_report = report

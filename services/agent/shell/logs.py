@@ -52,7 +52,7 @@ async def read_task_log(tasks: TaskRunner, task_id: TaskId, options: LogOptions)
     afterward, because the driver may have deleted its log in the meantime.
     """
     last_at, count = -1.0, 0
-    for read in (tasks.log_archive.read, _make_driver_reader(tasks), tasks.log_archive.read):
+    for read in (tasks.log_archive.read, partial(_read_from_driver, tasks), tasks.log_archive.read):
         # Resume after the last line sent. Several lines can share its timestamp, so skip as many of them as were
         # already sent. With the ``tail`` option, that number is unknown, so skip them all.
         read_until, repeated = last_at, count if options.tail < 0 else math.inf
@@ -71,25 +71,22 @@ async def read_task_log(tasks: TaskRunner, task_id: TaskId, options: LogOptions)
                     yield tuple(lines)
 
 
-def _make_driver_reader(tasks: TaskRunner) -> Callable[[TaskId, LogOptions], Batches]:
-    async def read_from_driver(task_id: TaskId, options: LogOptions) -> Batches:
-        found = tasks.find(task_id)
-        if found is None or (found[1] < TaskState.STARTING and not options.follow):
-            return
-        try:
-            controller = await tasks.controller(task_id)
-            if not isinstance(controller, SupportsLogs):
-                raise Unimplemented("its driver does not support logs")
-            async with aclosing(controller.logs(options)) as batches:
-                async for batch in batches:
-                    yield batch
-        except TaskGone:  # The task was replaced before it started, or was removed.
-            return
-        except SwarmError:
-            if tasks.log_archive.find_source(task_id) is None:
-                raise
-
-    return read_from_driver
+async def _read_from_driver(tasks: TaskRunner, task_id: TaskId, options: LogOptions) -> Batches:
+    found = tasks.find(task_id)
+    if found is None or (found[1] < TaskState.STARTING and not options.follow):
+        return
+    try:
+        controller = await tasks.controller(task_id)
+        if not isinstance(controller, SupportsLogs):
+            raise Unimplemented("its driver does not support logs")
+        async with aclosing(controller.logs(options)) as batches:
+            async for batch in batches:
+                yield batch
+    except TaskGone:  # The task was replaced before it started, or was removed.
+        return
+    except SwarmError:
+        if tasks.log_archive.find_source(task_id) is None:
+            raise
 
 
 async def read_matching_lines(

@@ -15,6 +15,7 @@ from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.objects import SpecVersion, Task, TaskStatus
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.scaling import IDLE_REASON
+from swarmbus.kit.runtime.notifier import ChangeNotifier
 
 LOG_COPY_RETRIES_MAX = REMOVE_ATTEMPTS_MAX - 2
 """How often a task's removal is postponed because its log is temporarily unreadable."""
@@ -33,7 +34,7 @@ class ManagedTask(Struct, eq=False):
     cancelled: set[asyncio.Task[None]] = field(default_factory=set)
     """Canceled operations that may not have returned yet."""
     timer: asyncio.TimerHandle | None = None
-    followers: set[asyncio.Event] = field(default_factory=set)
+    changed: ChangeNotifier = field(default_factory=ChangeNotifier)
     write_targets: frozenset[WritableLocation] = frozenset()
     """The locations where the task writes persistent data."""
     was_running: bool = False

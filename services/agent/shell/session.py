@@ -8,7 +8,6 @@ together. It sends events to the state machine in ``core.session``. Events from 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Callable, Coroutine
 from functools import partial
 
@@ -59,6 +58,7 @@ from swarmbus.kit.model.states import IssuanceState
 from swarmbus.kit.model.status.legacy_text import has_error_reason
 from swarmbus.kit.model.status.node_status_messages import DUPLICATE_NODE_HINT, has_duplicate_identity
 from swarmbus.kit.runtime.log import Log
+from swarmbus.kit.runtime.notifier import wait_at_most
 from swarmbus.kit.runtime.tasks import TaskOwner
 
 CONNECT_TIMEOUT_S = 15.0
@@ -74,6 +74,9 @@ SHUTDOWN_NOTICE_NO_LEADER_TIMEOUT_S = 1.0
 
 It is short because the whole cluster may be stopping, but not zero because a new leader may be about to take over.
 """
+
+
+_SessionPart = Callable[[SessionId], Coroutine[None, None, None]]
 
 
 def get_heartbeat_timeout_s(connection: Connection) -> float:
@@ -241,25 +244,18 @@ class _SessionAttempt:
         self._node: Node | None = None
         self._assignments: asyncio.Task[None] | None = None
         self._confirmation: asyncio.Task[None] | None = None
-        self._logs: TaskLogPublisher | None = None
-        self._execs: ExecRelay | None = None
-        self._images: ImageDigestResolver | None = None
         self._volumes_reported = asyncio.Event()
-        self._owner.spawn(
-            "stream", self._run_and_report_session_loss(partial(self._receive_session_messages, session_id))
-        )
+        self._spawn_part("stream", self._receive_session_messages, session_id)
         self._owner.spawn("watch", self._forward_background_failure())
 
     def open_assignments_stream(self, session_id: SessionId) -> None:
         """Open the assignments stream, replacing any existing one."""
         if self._assignments is not None:
             self._assignments.cancel()
-        self._assignments = self._owner.spawn(
-            "assignments", self._run_and_report_session_loss(partial(self._receive_assignments, session_id))
-        )
+        self._assignments = self._spawn_part("assignments", self._receive_assignments, session_id)
 
     def start_heartbeat_request(self, session_id: SessionId) -> None:
-        self._owner.spawn("heartbeat", self._run_and_report_session_loss(partial(self._send_heartbeat, session_id)))
+        self._spawn_part("heartbeat", self._send_heartbeat, session_id)
 
     async def close(self) -> None:
         """Cancel this attempt's streams and background tasks.
@@ -270,18 +266,21 @@ class _SessionAttempt:
 
     # -- session parts --
 
+    def _spawn_part(self, name: str, part: _SessionPart, session_id: SessionId) -> asyncio.Task[None]:
+        return self._owner.spawn(name, self._run_and_report_session_loss(part, session_id))
+
     async def _forward_background_failure(self) -> None:
         """Forward an unexpected exception from this attempt's background tasks to ``Session.run``, which reraises it."""
         self._session._inbox.put_nowait((self, await self._owner.failed()))
 
-    async def _run_and_report_session_loss(self, part: Callable[[], Coroutine[None, None, None]]) -> None:
+    async def _run_and_report_session_loss(self, part: _SessionPart, session_id: SessionId) -> None:
         """Run one part of the session, such as a stream or heartbeat, and treat its failure as a lost session.
 
         ``part`` is a callable instead of a coroutine, so that no unawaited coroutine is left if the task is canceled
         before it starts.
         """
         try:
-            await part()
+            await part(session_id)
         except errors.SwarmError as error:
             await self._report_to_link(error)
             if isinstance(error, errors.Distrusted):
@@ -344,6 +343,14 @@ class _SessionAttempt:
             answers_about_images=True,
             run=session.run_id,
         )
+        tasks, runtime = session._tasks, session._runtime
+        logs = TaskLogPublisher(
+            connection=connection, tasks=tasks, node_id=runtime.node.facts.node_id, owner=self._owner
+        )
+        execs = ExecRelay(
+            connection=connection, tasks=tasks, clock=runtime.clock, node_addr=session._local_addr, owner=self._owner
+        )
+        images = ImageDigestResolver(connection, tasks.get_driver, self._owner)
         registered = SessionId("")
         async with connection.open(messages.SESSION, request) as stream:
             async for message in stream:
@@ -352,41 +359,21 @@ class _SessionAttempt:
                 if not registered:
                     registered = message.session_id
                     session._link.record_success()
-                    self._logs = TaskLogPublisher(
-                        connection=connection,
-                        tasks=session._tasks,
-                        node_id=session._runtime.node.facts.node_id,
-                        owner=self._owner,
-                    )
-                    self._execs = ExecRelay(
-                        connection=connection,
-                        tasks=session._tasks,
-                        clock=session._runtime.clock,
-                        node_addr=session._local_addr,
-                        owner=self._owner,
-                    )
-                    self._images = ImageDigestResolver(connection, session._tasks.get_driver, self._owner)
-                    self._owner.spawn(
-                        "reports", self._run_and_report_session_loss(partial(self._report_task_statuses, registered))
-                    )
-                    self._owner.spawn(
-                        "volumes",
-                        self._run_and_report_session_loss(partial(self._report_unpublished_volumes, registered)),
-                    )
-                    self._owner.spawn(
-                        "local volumes",
-                        self._run_and_report_session_loss(partial(self._report_local_volumes, registered)),
-                    )
+                    self._spawn_part("reports", self._report_task_statuses, registered)
+                    self._spawn_part("volumes", self._report_unpublished_volumes, registered)
+                    self._spawn_part("local volumes", self._report_local_volumes, registered)
                     self._enqueue_event(Registered(registered))
                     session._log.info(
                         "agent registered a session with the dispatcher",
                         session=registered,
                         manager=connection.peer.node_id,
                     )
-                await self._apply_session_message(message)
+                await self._apply_session_message(message, logs, execs, images)
         self._enqueue_event(SessionLost("the dispatcher closed the session"))
 
-    async def _apply_session_message(self, message: messages.SessionMessage) -> None:
+    async def _apply_session_message(
+        self, message: messages.SessionMessage, logs: TaskLogPublisher, execs: ExecRelay, images: ImageDigestResolver
+    ) -> None:
         node = self._session._runtime.node
         if message.managers:
             self._session._link.set_managers(message.managers)
@@ -400,15 +387,12 @@ class _SessionAttempt:
             await node.report_node(_build_node_report(self._node, message.root_bundle))
         if message.registry_auths is not None:
             self._session._credentials.replace(message.registry_auths)
-        assert self._logs is not None, "created with the first message"
-        assert self._execs is not None, "created with the first message"
-        assert self._images is not None, "created with the first message"
         for request in message.log_requests:
-            self._logs.handle_request(request)
+            logs.handle_request(request)
         for exec_request in message.exec_requests:
-            self._execs.handle_request(exec_request)
+            execs.handle_request(exec_request)
         for question in message.image_questions:
-            self._images.handle_request(question)
+            images.handle_request(question)
         for volume in message.doomed_volumes:
             self._session._local_volumes.remove(volume)
         if message.volume_pins:
@@ -423,10 +407,7 @@ class _SessionAttempt:
                 if gap is None:
                     self._session._volumes.apply(message)
                     if self._confirmation is None and not message.more_follows:
-                        self._confirmation = self._owner.spawn(
-                            "assurance",
-                            self._run_and_report_session_loss(partial(self._confirm_task_starts, session_id)),
-                        )
+                        self._confirmation = self._spawn_part("assurance", self._confirm_task_starts, session_id)
                 else:
                     self._session._log.warning("missed a task assignment update from the dispatcher", reason=gap)
                     self._enqueue_event(AssignmentMessageMissed())
@@ -522,9 +503,7 @@ class _SessionAttempt:
     async def _wait_until_status_batch_due(self) -> None:
         now, outbox = self._session._now, self._session._outbox
         while (deadline := outbox.reports.next_send_time()) is None or deadline > now():
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(None if deadline is None else deadline - now()):
-                    await outbox.changed.wait()
+            await wait_at_most(None if deadline is None else deadline - now(), outbox.changed)
 
     def _enqueue_event(self, event: Event) -> None:
         self._session._inbox.put_nowait((self, event))

@@ -247,10 +247,11 @@ class TaskRunner:
         self.log_archive = log_archive
         self._log = Log("tasks")
         self._worker = worker.AssignmentTracker()
-        self._entries: dict[TaskId, ManagedTask] = {}
+        self.entries: dict[TaskId, ManagedTask] = {}
+        """The tasks on this node, including those that are being removed. Only this class modifies it."""
         self._persistence = TaskPersistence(database, self._report_stored_statuses)
-        self._orphans = OrphanTaskTracker(drivers, owner, self._entries, self.retry_volume_blocked_tasks)
-        self._volume_gate = VolumeGate(self._entries, lambda: self._worker, drivers, self._orphans, copies)
+        self._orphans = OrphanTaskTracker(drivers, owner, self.entries, self.retry_volume_blocked_tasks)
+        self._volume_gate = VolumeGate(self.entries, lambda: self._worker, drivers, self._orphans, copies)
 
     # -- called by the app --
 
@@ -274,7 +275,7 @@ class TaskRunner:
 
     async def release(self, driver: str) -> None:
         """Stop using a driver that is being unloaded. Its tasks keep running, and wait for it to be loaded again."""
-        for entry in [entry for entry in self._entries.values() if entry.spec.task.driver == driver]:
+        for entry in [entry for entry in self.entries.values() if entry.spec.task.driver == driver]:
             while (operation := entry.operation) is not None:
                 operation.cancel()
                 await asyncio.wait({operation})
@@ -286,7 +287,7 @@ class TaskRunner:
             await self._close_controller(entry)
 
     def is_finished(self, task_id: TaskId) -> bool:
-        return task_id in self._entries and self._entries[task_id].machine.status.state.terminal
+        return task_id in self.entries and self.entries[task_id].machine.status.state.terminal
 
     async def recover_orphans(self) -> None:
         """List the tasks of drivers that just became healthy, discard unassigned ones, and resume tasks that were
@@ -296,7 +297,7 @@ class TaskRunner:
         await self._orphans.collect_from_drivers()
         self._discard_orphans()
         self.retry_volume_blocked_tasks()
-        for entry in list(self._entries.values()):
+        for entry in list(self.entries.values()):
             driver = entry.spec.task.driver
             if driver in returned or (entry.waits_for_driver and self._drivers.is_loaded(driver)):
                 entry.waits_for_driver = False
@@ -318,7 +319,7 @@ class TaskRunner:
                 case worker.AddTask(task, spec):
                     added.append((task, spec))
                 case worker.ChangeDesiredState(task, _):
-                    added.append((task, self._entries[task.id].spec))
+                    added.append((task, self.entries[task.id].spec))
                 case worker.RemoveAssignedTask(task_id):
                     removed.append(task_id)
         self._persistence.store_assignments(removed, added)
@@ -331,16 +332,16 @@ class TaskRunner:
 
     def get_latest_statuses(self) -> list[tuple[TaskId, TaskStatus]]:
         """Return the latest stored status of every task that is assigned to this node."""
-        return [(task_id, entry.stored_status) for task_id, entry in self._entries.items() if task_id in self._worker]
+        return [(task_id, entry.stored_status) for task_id, entry in self.entries.items() if task_id in self._worker]
 
     def get_images_in_use(self) -> set[str]:
-        return {entry.spec.task.container.image for entry in self._entries.values()}
+        return {entry.spec.task.container.image for entry in self.entries.values()}
 
     def get_cluster_volumes_in_use(self) -> set[VolumeId]:
         """Return the cluster volumes that have been passed to unfinished tasks."""
         return {
             use.volume_id
-            for entry in self._entries.values()
+            for entry in self.entries.values()
             if entry.task.volumes and not entry.machine.status.state.terminal
             if entry.controller is not None or entry.machine.status.state > TaskState.PREPARING
             for use in entry.task.volumes
@@ -350,7 +351,7 @@ class TaskRunner:
         """Return the local volumes of unfinished tasks."""
         return {
             key
-            for entry in self._entries.values()
+            for entry in self.entries.values()
             if not entry.machine.status.state.terminal
             for key in mounted_volumes(entry.task, entry.spec, self._node)
         }
@@ -358,7 +359,7 @@ class TaskRunner:
     def overlay_join_requests(self) -> dict[TaskId, JoinNetworks]:
         """Return the overlay join requests of the tasks that are between PREPARING and RUNNING."""
         found: dict[TaskId, JoinNetworks] = {}
-        for entry in self._entries.values():
+        for entry in self.entries.values():
             state = entry.machine.status.state
             if entry.task.networks and TaskState.PREPARING <= state <= TaskState.RUNNING:
                 request = self._build_overlay_join_request(entry)
@@ -385,35 +386,25 @@ class TaskRunner:
         return self._worker.secret_values_by_id()
 
     def find(self, task_id: TaskId) -> tuple[Task, TaskState] | None:
-        entry = self._entries.get(task_id)
+        entry = self.entries.get(task_id)
         return None if entry is None else (entry.task, entry.machine.status.state)
-
-    @property
-    def entries(self) -> Mapping[TaskId, ManagedTask]:
-        """The tasks on this node, including those that are being removed."""
-        return self._entries
 
     async def controller(self, task_id: TaskId) -> api.Controller:
         """Wait until a task has started, and return its controller. Raises TaskGone if it never will."""
         while True:
-            entry = self._entries.get(task_id)
+            entry = self.entries.get(task_id)
             if entry is None:
                 raise api.TaskGone(f"task {task_id} is not on this node")
             if entry.machine.handle is not None:
                 return await self._get_or_create_controller(entry, partial=True)
             if entry.machine.status.state.terminal:
                 raise api.TaskGone(f"task {task_id} never started")
-            changed = asyncio.Event()
-            entry.followers.add(changed)
-            try:
-                await changed.wait()
-            finally:
-                entry.followers.discard(changed)
+            await entry.changed.wait()
 
     async def find_volume_user(self, volume: VolumeCopy) -> tuple[str, api.Controller] | None:
         """Return the name of a running task that uses a local volume, and its controller."""
         target = WritableLocation(volume.engine, volume.name)
-        for entry in list(self._entries.values()):
+        for entry in list(self.entries.values()):
             if (
                 entry.machine.status.state is TaskState.RUNNING
                 and entry.spec.task.copies is None
@@ -429,14 +420,10 @@ class TaskRunner:
     def get_driver(self, name: str) -> api.Driver:
         return self._drivers.find(name)
 
-    def describe_tasks(self) -> list[dict[str, str | int]]:
-        """Return the task states as plain data, for debugging and tests."""
-        return [entry.machine.describe() for _, entry in sorted(self._entries.items())]
-
     async def close(self) -> None:
         """Cancel all operations, store pending changes, and close the controllers. The tasks keep running."""
         operations: set[asyncio.Task[None]] = set()
-        for entry in self._entries.values():
+        for entry in self.entries.values():
             if entry.timer is not None:
                 entry.timer.cancel()
             if entry.operation is not None:
@@ -447,7 +434,7 @@ class TaskRunner:
         # Save the task statuses one last time. A failure is harmless: unsaved statuses were never reported, and the
         # next agent process observes the same task states.
         self._persistence.write()
-        for entry in self._entries.values():
+        for entry in self.entries.values():
             await self._close_controller(entry)
 
     async def _close_controller(self, entry: ManagedTask) -> None:
@@ -465,17 +452,17 @@ class TaskRunner:
             case worker.AddTask(task, spec):
                 # Add the task only if it isn't tracked yet. A task that is still tracked is being removed, and
                 # ``_stop_tracking_task`` adds it again afterward.
-                if task.id not in self._entries:
+                if task.id not in self.entries:
                     # The driver may have found this task even though it isn't in the agent's database.
                     found = self._orphans.pop(task.id)
                     self._dispatch_task_event(self._add_task(task, spec, task.status, None, found), StartManagingTask())
             case worker.ChangeDesiredState(task, grace_s):
-                entry = self._entries[task.id]
+                entry = self.entries[task.id]
                 entry.task = task
                 entry.grace_s = max(entry.grace_s, grace_s)
                 self._dispatch_task_event(entry, DesiredStateChanged(task.desired_state))
             case worker.RemoveAssignedTask(task_id):
-                self._dispatch_task_event(self._entries[task_id], Unassigned())
+                self._dispatch_task_event(self.entries[task_id], Unassigned())
             case worker.ResyncAssignments():
                 raise AssertionError("internal error: a Resync action must be handled before task changes are applied")
 
@@ -506,7 +493,7 @@ class TaskRunner:
             and copy.is_backup
             and copy.stop,  # Preparing such a task tests the backup destination, so prepare it after any retry delay.
         )
-        entry = self._entries[task.id] = ManagedTask(task, spec, machine, status, write_targets=targets)
+        entry = self.entries[task.id] = ManagedTask(task, spec, machine, status, write_targets=targets)
         entry.was_running = found is not None and found[1].running
         return entry
 
@@ -540,8 +527,7 @@ class TaskRunner:
                     self._notify_task_state_listeners(entry, ended=status.state.terminal)
                 case StopTrackingTask(left_behind):
                     self._stop_tracking_task(entry, left_behind)
-        for follower in entry.followers:
-            follower.set()
+        entry.changed.notify_all()
         self._reset_retry_timer(entry)
 
     def _notify_task_state_listeners(self, entry: ManagedTask, *, ended: bool) -> None:
@@ -564,7 +550,7 @@ class TaskRunner:
             entry.timer.cancel()
             entry.timer = None
         deadline = entry.machine.deadline()
-        if deadline is not None and self._entries.get(entry.task.id) is entry:
+        if deadline is not None and self.entries.get(entry.task.id) is entry:
             delay_s = max(0.0, deadline - self._clock.monotonic())
             entry.timer = asyncio.get_running_loop().call_later(
                 delay_s, self._dispatch_task_event, entry, RetryTimerExpired()
@@ -575,7 +561,7 @@ class TaskRunner:
             self._log.error("failed to remove task", task=entry.task.id, reason=left_behind)
         else:
             self.log_archive.discard_stack_change(entry.task.id)
-        del self._entries[entry.task.id]
+        del self.entries[entry.task.id]
         self._notify_task_state_listeners(entry, ended=True)
         if (returned := self._worker.find(entry.task.id)) is None:
             self._persistence.queue_task_deletion(entry.task.id)
@@ -658,7 +644,7 @@ class TaskRunner:
         """Verify that no other task still holds the task's generic resources. Raises Temporary."""
         started = (
             (other.task.id, other.task.generic)
-            for other in self._entries.values()
+            for other in self.entries.values()
             if other is not entry and TaskState.STARTING <= other.machine.status.state <= TaskState.RUNNING
         )
         if (held := find_resource_holder(entry.task.generic, started)) is not None:
@@ -700,6 +686,6 @@ class TaskRunner:
     def _report_stored_statuses(self, stored: Mapping[TaskId, TaskStatusChange]) -> None:
         """Report the statuses that have been stored."""
         for task_id, write in stored.items():
-            if (entry := self._entries.get(task_id)) is not None:
+            if (entry := self.entries.get(task_id)) is not None:
                 entry.stored_status = write.status
         self._outbox.put((task_id, write.status) for task_id, write in stored.items() if task_id in self._worker)

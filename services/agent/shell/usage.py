@@ -29,6 +29,7 @@ from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
+from swarmbus.kit.runtime.notifier import wait_at_most
 from swarmbus.kit.runtime.tasks import TaskOwner
 
 # Measures tasks that have no cgroups, such as those of a rootless node, with one scan of ``/proc`` for all of them.
@@ -185,9 +186,7 @@ class TaskUsageMonitor:
                 left_s := max(started_at + INTERVAL_MIN_S, self._heartbeat_at - lead_s) - self._clock.monotonic()
             ) > 0:
                 self._is_scheduled.clear()
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(left_s):
-                        await self._is_scheduled.wait()
+                await wait_at_most(left_s, self._is_scheduled)
             self._is_scheduled.clear()
 
     async def measure(self) -> bytes | None:

@@ -24,7 +24,7 @@ from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.drivers.volume_driver import VolumeDriverRegistry, VolumeDriverRequest
 from swarmbus.kit.runtime.files import make_directory, write_atomic
 from swarmbus.kit.runtime.log import Log
-from swarmbus.kit.runtime.notifier import ChangeNotifier
+from swarmbus.kit.runtime.notifier import ChangeNotifier, wait_at_most
 from swarmbus.kit.runtime.tasks import TaskOwner
 
 CONCURRENT_STEPS_MAX = 4
@@ -102,9 +102,7 @@ class ClusterVolumeMounter:
             if self.machine.get_pending_unpublish_reports():
                 self.changed.notify_all()
             deadline = self.machine.deadline()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(None if deadline is None else max(0.0, deadline - self._clock.monotonic())):
-                    await self._wake.wait()
+            await wait_at_most(None if deadline is None else max(0.0, deadline - self._clock.monotonic()), self._wake)
 
     # -- volume setup and teardown steps
 

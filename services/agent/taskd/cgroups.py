@@ -75,8 +75,8 @@ class CgroupUsageFiles(NamedTuple):
     def read_cpu_seconds(self) -> float | None:
         if not self.cpu:
             return None
-        data = read_kernel_file(self.cpu)
-        return _find_counter(data, b"usage_usec") / 1e6 if self.cpu.endswith(".stat") else int(data) / 1e9
+        is_v2 = self.cpu.endswith(".stat")
+        return read_counter(self.cpu, b"usage_usec") / 1e6 if is_v2 else int(read_kernel_file(self.cpu)) / 1e9
 
     def read_memory_bytes(self) -> int | None:
         """Return the memory in use without the inactive file cache, as ``docker stats`` does."""
@@ -84,7 +84,7 @@ class CgroupUsageFiles(NamedTuple):
             return None
         directory, _, name = self.memory.rpartition("/")
         key = b"inactive_file" if name == "memory.current" else b"total_inactive_file"
-        cache = _find_counter(read_kernel_file(f"{directory}/memory.stat"), key)
+        cache = read_counter(f"{directory}/memory.stat", key)
         return max(0, int(read_kernel_file(self.memory)) - cache)
 
 
@@ -152,7 +152,7 @@ class TaskCgroups:
             if "memory" in tree.controllers:
                 name = "memory.events" if tree.version == 2 else "memory.oom_control"
                 with suppress(OSError):
-                    return _read_key_value_file(f"{path}/{name}").get("oom_kill", 0)
+                    return read_counter(f"{path}/{name}", b"oom_kill")
         return 0
 
     def memory_bytes(self) -> int | None:
@@ -405,14 +405,9 @@ def read_kernel_file(path: str) -> bytes:
         os.close(descriptor)
 
 
-def _find_counter(data: bytes, key: bytes) -> int:
-    """Return a value from lines of the form ``KEY VALUE``, or 0 if the key is missing."""
-    return int((b"\n" + data).partition(b"\n" + key + b" ")[2].partition(b"\n")[0] or 0)
-
-
-def _read_key_value_file(path: str) -> dict[str, int]:
-    pairs = (line.split() for line in _read_file(path).splitlines())
-    return {pair[0]: int(pair[1]) for pair in pairs if len(pair) == 2}
+def read_counter(path: str, key: bytes) -> int:
+    """Return a value from a file with lines of the form ``KEY VALUE``, or 0 if the key is missing."""
+    return int((b"\n" + read_kernel_file(path)).partition(b"\n" + key + b" ")[2].partition(b"\n")[0] or 0)
 
 
 def _read_file(path: str) -> str:

@@ -82,13 +82,11 @@ def non_child_exit_status(pid: int, start_time: int, pidfd: int, at: float) -> E
         return parse_wait_status(stat.exit_status, at) if stat.state in "ZX" else None
     info = bytearray(64)
     struct.pack_into("=Q", info, 0, _PIDFD_INFO_EXIT)
-    try:
+    with suppress(OSError):
         fcntl.ioctl(pidfd, _PIDFD_GET_INFO, info)
-    except OSError:
-        return Exit(at=at, message="task: it exited while taskd was down, and its exit status is not known")
-    if struct.unpack_from("=Q", info)[0] & _PIDFD_INFO_EXIT:
-        (status,) = struct.unpack_from("=i", info, _EXIT_CODE_OFFSET)
-        return parse_wait_status(status, at)
+        if struct.unpack_from("=Q", info)[0] & _PIDFD_INFO_EXIT:
+            (status,) = struct.unpack_from("=i", info, _EXIT_CODE_OFFSET)
+            return parse_wait_status(status, at)
     return Exit(at=at, message="task: it exited while taskd was down, and its exit status is not known")
 
 
