@@ -137,11 +137,18 @@ def _detect_app_objects(directory: Path, files: list[Path]) -> list[StartCommand
         each: read_optional_text(directory / each) for each in files if not each.name.startswith(("test", "conft"))
     }
     trees = {file: _parse_module(text) for file, text in texts.items() if _MENTIONS_APP.search(text)}
-    factories = {
+    nodes = [node for tree in trees.values() for node in tree.body]
+    subclasses = {
+        node.name: name
+        for node in nodes
+        if isinstance(node, ast.ClassDef)
+        for base in node.bases
+        if (name := ast.unparse(base).rpartition(".")[2]) in _FRAMEWORKS
+    }
+    factories = subclasses | {
         node.name: framework
-        for tree in trees.values()
-        for node in tree.body
-        if isinstance(node, ast.FunctionDef) and (framework := _find_created_framework(node, {}))
+        for node in nodes
+        if isinstance(node, ast.FunctionDef) and (framework := _find_created_framework(node, subclasses))
     }
     objects = [each for file, tree in trees.items() for each in _list_app_objects(file, tree, factories)]
     objects += [each for file, tree in trees.items() for each in _list_imported_objects(file, tree, objects)]

@@ -150,6 +150,14 @@ def package(*dependencies: str, **scripts: str) -> dict[str, str]:
         ),
         ({"mkdocs.yml": "site_name: a", "docs/requirements.txt": "", "requirements.txt": ""}, "swarmctl static site"),
         ({"static.json": '{"root": "web/", "routes": {"/**": "index.html"}}'}, "swarmctl static web/ --spa"),
+        (
+            {
+                "shop/__init__.py": "class Shop(flask.Flask): ...\ndef create_app(): return Shop(__name__)",
+                "wsgi.py": "from shop import create_app\napp = create_app()",
+                "requirements.txt": "",
+            },
+            f"gunicorn wsgi:app {BIND}",
+        ),
         (GO | {"main.go": MAIN, "cmd/tool/main.go": MAIN, "static/index.html": ""}, "bin/shop"),
         (GO | {"gen.go": f"//go:build ignore\n{MAIN}", "cmd/web/a.go": MAIN, "cmd/tool/a.go": MAIN}, "bin/web"),
     ],
