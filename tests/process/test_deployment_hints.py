@@ -129,6 +129,11 @@ NODE_CASES = {
         },
         [Step(1, r"add -D ([^`]*)`, and import", replace_text("@sveltejs/adapter-auto", "svelte.config.js"))],
     ),
+    "legacy-hash": (
+        create_site("""node -e 'require("crypto").createHash("md4")' && mkdir dist && cp index.html dist""")
+        | {"Procfile": "web: swarmctl static dist"},
+        [Step(1, r"run `(swarmctl env set APP NODE_OPTIONS.*)`", RUN)],
+    ),
     "unneeded-node": (
         create_site("false") | {"Procfile": "web: swarmctl static ."},
         [Step(1, SUGGESTED_COMMAND, RUN)],

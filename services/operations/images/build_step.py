@@ -50,6 +50,10 @@ _HOME_FILES: Final = (
     *(".yarnrc", ".yarnrc.yml", ".bunfig.toml", ".config/pnpm/rc", ".config/pnpm/auth.ini"),
 )
 """The files in which Git and package managers find the deployer's credentials for private dependencies."""
+_LEGACY_OPENSSL_HINT: Final = (
+    "webpack 4 uses a hash that Node.js 17 and later disable; upgrade the build tool, or run "
+    "`swarmctl env set APP NODE_OPTIONS=--openssl-legacy-provider`"
+)
 _POLL_INTERVAL_S: Final = 0.2
 _PACKAGE_SETS_MAX: Final = 8
 _OUTPUT_BYTES_MAX: Final = 64 << 10
@@ -268,7 +272,9 @@ def _run_command(command: BuildCommand, directory: Path, env: Mapping[str, str],
         return ignored
     tail = "".join(f"\n    {line}" for line in output.rstrip().splitlines()[-OUTPUT_LINES_MAX:])
     error = FailedPrecondition(f"build command `{command.label or command.line}` {outcome}{':' if tail else ''}{tail}")
-    if command.hint:
+    if "ERR_OSSL_EVP_UNSUPPORTED" in output:
+        error.add_note(_LEGACY_OPENSSL_HINT)
+    elif command.hint:
         error.add_note(command.hint)
     raise error
 
