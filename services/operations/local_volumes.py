@@ -39,6 +39,10 @@ async def list_volume_copies(context: Context, key: VolumeKey) -> tuple[LocalVol
     return await context.client.volumes.list_local(Filters(names=(get_volume_reference_names(key)[1],)))
 
 
+async def find_pinned_copy(context: Context, key: VolumeKey) -> LocalVolume | None:
+    return next((each.volume for each in await list_volume_copies(context, key) if each.volume.kept), None)
+
+
 def get_volume_node_name(volume: LocalVolume, nodes: Nodes) -> str:
     return get_node_display_name(volume.node_id, nodes)
 

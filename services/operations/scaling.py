@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from swarmbus.client.client import Client
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import Filters
@@ -49,6 +51,10 @@ async def scale_service(client: Client, ref: str, size: ServiceSize) -> tuple[Se
         name = service.name
         notices += (f"{name} is pinned at {size.replicas}; `swarmctl service scale {name}=auto` resumes autoscaling",)
     return service, notices
+
+
+def with_forced_update(spec: ServiceSpec) -> ServiceSpec:
+    return replace(spec, task=replace(spec.task, force_update=spec.task.force_update + 1))
 
 
 async def list_spec_notices(client: Client, spec: ServiceSpec, old: ServiceSpec | None = None) -> tuple[str, ...]:

@@ -9,7 +9,7 @@ Invariant: untrusted text (names, labels, values) appears only in code blocks, w
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
 from swarmbus.cli.formatting.output import format_count, replace_control_chars
@@ -93,14 +93,14 @@ def _format_step_effect(plan: DeploymentPlan, step: ServiceStep) -> str:
     )
 
 
-def _describe_redacted_change(difference: FieldDifference, plan: DeploymentPlan) -> str:
+def _describe_redacted_change(difference: FieldDifference, versions: Mapping[str, int]) -> str:
     """Describe a field change without sensitive values. For environment variables, list only the names."""
     field, old, new = difference.field, difference.old, difference.new
     if field.endswith(".env"):
         names = sorted({line.partition("=")[0] for line in {*(old or ())} ^ {*(new or ())}})
         return f"{field}: {', '.join(names)} (not shown)"
     seen = FieldDifference(field=field, old=_redact_field(field, old), new=_redact_field(field, new))
-    return f"{field}: (not shown)" if seen.old == seen.new else format_field_difference(seen, plan.versions)
+    return f"{field}: (not shown)" if seen.old == seen.new else format_field_difference(seen, versions)
 
 
 def _redact_field(field: str, value: Any) -> Any:

@@ -62,6 +62,7 @@ from swarmbus.operations.releases.steps import (
     skip_canary,
 )
 from swarmbus.operations.releases.undo import is_restorable, may_roll_back, select_undone, undo_release
+from swarmbus.operations.releases.verification import list_running_tasks
 
 PROMOTION_POLL_S: Final = 2.0
 WATCH_RESTARTS_MAX: Final = 5
@@ -457,15 +458,15 @@ class Rollout:
     def _was_canary_rolled_back(self, service: Service) -> bool:
         """Return whether a service was rolled back after the wait for it stopped at a manual canary step."""
         progress = self._converged.get(service.name)
-        is_rollback = _has_state(service, UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_COMPLETED)
-        return is_rollback and progress is not None and progress.stage is Stage.AWAITING_PROMOTION
+        return (
+            _is_rolling_or_rolled_back(service) and progress is not None and progress.stage is Stage.AWAITING_PROMOTION
+        )
 
     def _record_canary_failure(self, service: Service) -> None:
         assert service.update_status is not None, "the service was rolled back"
-        if service.name not in self._waiter.failures:
-            error = StartupFailed(f"{service.name}: {service.update_status.message}")
-            error.add_note(f"  hint: run `swarmctl why {service.name}` for details")
-            self._waiter.record_failure(service, error)
+        error = StartupFailed(f"{service.name}: {service.update_status.message}")
+        error.add_note(f"  hint: run `swarmctl why {service.name}` for details")
+        self._waiter.record_failure(service, error)
 
     async def _find_missed_crash(self, updated: Collection[str] = ()) -> None:
         """Record a failure if a task crashed that this run's crash watch won't see."""
@@ -481,7 +482,7 @@ class Rollout:
         """Record a failure if a task crashes. If a service's tasks are replaced meanwhile, watch the new ones."""
         while self._should_verify():
             services = [each for each in services if self._is_candidate(each.name)]
-            watched = {task: each for each in services for task in self._list_running_tasks(each.name)}
+            watched = {task: each for each in services for task in list_running_tasks(self._converged[each.name])}
             if (found := await verification.watch_for_crash(self._context, watched, self._plan)) is None:
                 return
             service, task = found
@@ -489,9 +490,6 @@ class Rollout:
                 self._waiter.record_failure(service, await describe_crash(self._context, service, task))
             else:
                 await self._wait_for_replacements(service)
-
-    def _list_running_tasks(self, name: str) -> list[TaskId]:
-        return verification.list_running_tasks(self._converged[name])
 
     async def _wait_for_replacements(self, service: Service) -> None:
         """Wait again for a service whose tasks were all stopped before they were verified."""
@@ -532,7 +530,9 @@ class Rollout:
     async def _send_request(self, address: PublishedAddress) -> tuple[TaskId, HttpResult] | None:
         """Send the HTTP check to a running task. Return None if there is none, or if the release has failed."""
         name = address.service
-        while self._is_candidate(name) and self._should_verify() and (tasks := self._list_running_tasks(name)):
+        while (
+            self._is_candidate(name) and self._should_verify() and (tasks := list_running_tasks(self._converged[name]))
+        ):
             service = self._applied[name]
             if checked := await verification.check_http_of_any_task(self._context, service, tasks, address, self._plan):
                 return checked
@@ -585,7 +585,8 @@ def _was_scaled_to_zero(step: ReleaseStep, service: Service) -> bool:
     return step.spec is not None and step.spec.mode != service.spec.mode == Replicated(replicas=0)
 
 
-def _has_state(service: Service, *states: UpdateState) -> bool:
+def _is_rolling_or_rolled_back(service: Service) -> bool:
+    states = UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_COMPLETED
     return service.update_status is not None and service.update_status.state in states
 
 
@@ -595,8 +596,7 @@ def _is_rollback_target(step: ReleaseStep, service: Service) -> bool:
     Such a rollback counts as success. Any other rollback, such as that of a secret rotation or of an update in
     progress, leaves the service different from the file.
     """
-    is_back = _has_state(service, UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_COMPLETED)
-    return is_back and step.verb is PlanAction.LEAVE and service.spec == step.spec
+    return _is_rolling_or_rolled_back(service) and step.verb is PlanAction.LEAVE and service.spec == step.spec
 
 
 def get_remaining_idle_time(plan: ReleasePlan, step: ReleaseStep, waited_s: float) -> float:

@@ -121,11 +121,8 @@ class _BackupPlanner:
         if known is None and not is_planned and name not in self._coming:
             hint = f"`swarmctl secret create {name} FILE`"
             raise InvalidArgument.at("x-backup.secrets", "refers to a secret that does not exist", name, hint)
-        return jobs.build_secret_reference(known or _placeholder_secret(name), file)
+        placeholder = Secret(id=SecretId(""), spec=SecretSpec(annotations=Annotations(name=name)))
+        return jobs.build_secret_reference(known or placeholder, file)
 
     def _add_step(self, verb: PlanAction, noun: str, name: str, why: str) -> None:
         self.steps[noun, name] = ObjectDeployStep(verb=verb.value, noun=noun, name=name, why=why)
-
-
-def _placeholder_secret(name: str) -> Secret:
-    return Secret(id=SecretId(""), spec=SecretSpec(annotations=Annotations(name=name)))

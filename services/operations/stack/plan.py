@@ -38,6 +38,7 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.stacks import DEPLOYED_LABEL, STACK_LABEL
 from swarmbus.kit.model.states import UpdateOrder
 from swarmbus.kit.model.status.display_text import format_status_message
+from swarmbus.kit.model.status.health_summary import format_count
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.isolation import with_default_isolation
 from swarmbus.kit.model.workloads.scaling import get_active_autoscale, get_desired_replicas
@@ -392,27 +393,27 @@ def diff_specs(old: ServiceSpec, new: ServiceSpec) -> tuple[FieldDifference, ...
     )
 
 
-def _format_task_count(count: int) -> str:
-    return f"{count} task" if count == 1 else f"{count} tasks"
-
-
 IMAGE = "task.container.image"
 _INTERNAL_LABEL_PREFIX = "annotations.labels.swarmbus."
 """The prefix of the labels that deployments set for their own bookkeeping."""
 SIGNS: dict[str, str] = {PlanAction.CREATE: "+", PlanAction.UPDATE: "~", PlanAction.LEAVE: "=", PlanAction.REMOVE: "-"}
 
 
-def format_plan(
-    plan: DeploymentPlan, format_difference: Callable[[FieldDifference, DeploymentPlan], str] | None = None
-) -> list[str]:
+DifferenceFormatter = Callable[[FieldDifference, Mapping[str, int]], str]
+
+
+def format_field_difference(difference: FieldDifference, versions: Mapping[str, int]) -> str:
+    return f"{difference.field}: {_format_change(difference, versions)}"
+
+
+def format_plan(plan: DeploymentPlan, format_difference: DifferenceFormatter = format_field_difference) -> list[str]:
     """Format a plan for display. ``format_difference`` formats one changed field."""
     lines = _format_resource_steps(plan.payloads)
     for step in plan.steps:
         lines.append(f"{SIGNS[step.verb]} {step.verb.value} service {step.name}")
         if step.verb is PlanAction.UPDATE:
-            formatter = format_difference or _format_difference
             lines += [
-                f"    {formatter(each, plan)}"
+                f"    {format_difference(each, plan.versions)}"
                 for each in step.differences
                 if not each.field.startswith(_INTERNAL_LABEL_PREFIX)
             ]
@@ -440,7 +441,7 @@ def describe_scaling_effects(step: ServiceStep) -> Iterator[str]:
     autoscale, count = step.spec.autoscale, step.current_replicas
     if autoscale is not None and count is not None:
         clamped = min(max(count, autoscale.min_replicas), autoscale.max_replicas)
-        replicas = "1 replica" if clamped == 1 else f"{clamped} replicas"
+        replicas = format_count(clamped, "replica")
         effect = f"keeps its {replicas}" if clamped == count else f"scales from {count} to {replicas}"
         if not clamped:
             effect = "stays at 0 replicas" if is_same_work(step.old, step.spec) else "wakes for the update"
@@ -450,19 +451,15 @@ def describe_scaling_effects(step: ServiceStep) -> Iterator[str]:
 
 
 def manual_change_lines(
-    plan: DeploymentPlan, format_difference: Callable[[FieldDifference, DeploymentPlan], str] | None = None
+    plan: DeploymentPlan, format_difference: DifferenceFormatter = format_field_difference
 ) -> Iterator[str]:
     """Yield a line for each manual change since the last deployment."""
     for each in plan.by_hand:
         if each.change is None:
             yield f"! {each.service} was changed since its last deployment, but the history does not show who changed it"
             continue
-        text = (format_difference or _format_difference)(each.change, plan)
+        text = format_difference(each.change, plan.versions)
         yield f"! {each.service} was changed by {each.by or 'an unknown user'}, {format_timestamp(each.at)}: {text}; this {format_status_message(each.becomes)}"
-
-
-def _format_difference(difference: FieldDifference, plan: DeploymentPlan) -> str:
-    return format_field_difference(difference, plan.versions)
 
 
 def _format_resource_steps(steps: Iterable[ObjectDeployStep]) -> list[str]:
@@ -477,13 +474,13 @@ def describe_task_impact(effect: TaskImpact, spec: ServiceSpec | None) -> str:
     parts = []
     if effect.replaced:
         parts.append(
-            f"replaces {_format_task_count(effect.replaced)}"
+            f"replaces {format_count(effect.replaced, 'task')}"
             + ("" if spec is None else _format_update_strategy(spec.update))
         )
     if effect.stopped:
-        parts.append(f"stops {_format_task_count(effect.stopped)}")
+        parts.append(f"stops {format_count(effect.stopped, 'task')}")
     if effect.started:
-        parts.append(f"starts {_format_task_count(effect.started)}")
+        parts.append(f"starts {format_count(effect.started, 'task')}")
     return "; ".join(parts) or "no tasks affected"
 
 
@@ -500,10 +497,6 @@ def _format_update_strategy(update: UpdateConfig) -> str:
     return f", {pace}, {first}"
 
 
-def format_field_difference(difference: FieldDifference, versions: Mapping[str, int]) -> str:
-    return f"{difference.field}: {_format_change(difference, versions)}"
-
-
 def _format_change(difference: FieldDifference, versions: Mapping[str, int]) -> str:
     """Format the change of a field. For a list, show only the removed and added items."""
     old, new = difference.old, difference.new
@@ -514,23 +507,21 @@ def _format_change(difference: FieldDifference, versions: Mapping[str, int]) -> 
     elif difference.field == "autoscale.targets":
         old, new = ([format_target(one) for one in convert(each or [], list[ScaleTarget])] for each in (old, new))
     if isinstance(old or new, list):
-        removed, added = (
-            [_format_list_item(each, versions) for each in found]
-            for found in _changed_fields_only(
-                [each for each in one if each not in two] for one, two in _pair_lists_both_ways(old, new)
-            )
+        before, after = old or [], new or []
+        changed = _changed_fields_only(
+            [each for each in before if each not in after], [each for each in after if each not in before]
         )
+        removed, added = ([_format_list_item(each, versions) for each in found] for found in changed)
         if removed != added:
             return f"{_format_value(', '.join(removed))} → {_format_value(', '.join(added))}"
     return f"{_format_value(old)} → {_format_value(new)}"
 
 
-def _changed_fields_only(directions: Iterable[list[object]]) -> tuple[list[object], ...]:
+def _changed_fields_only(removed: list[object], added: list[object]) -> tuple[list[object], ...]:
     """If exactly one list item changed, such as a port, reduce it to its changed fields.
 
     Secrets and configs aren't reduced.
     """
-    removed, added = directions
     match removed, added:
         case [dict() as old], [dict() as new] if not {"secret_name", "config_name"} & old.keys():
             before, after = dict(flatten_json(old)), dict(flatten_json(new))
@@ -539,12 +530,6 @@ def _changed_fields_only(directions: Iterable[list[object]]) -> tuple[list[objec
                 for one, other in ((before, after), (after, before))
             )
     return removed, added
-
-
-def _pair_lists_both_ways(
-    old: list[object] | None, new: list[object] | None
-) -> tuple[tuple[list[object], list[object]], ...]:
-    return (old or [], new or []), (new or [], old or [])
 
 
 def _format_list_item(value: object, versions: Mapping[str, int]) -> str:

@@ -19,7 +19,7 @@ from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.networking import ingress
 from swarmbus.kit.model.objects import Service
-from swarmbus.kit.model.specs import PortConfig, ServiceSpec
+from swarmbus.kit.model.specs import Annotations, PortConfig, ServiceSpec
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_reference_names
 from swarmbus.kit.model.workloads import stack_expiry
@@ -46,32 +46,25 @@ def convert_to_preview(
     )
     label = {stack_expiry.EXPIRY_LABEL: stack_expiry.expiry_label_value(file.name)}
 
-    def with_preview_label(labels: Mapping[str, str]) -> dict[str, str]:
-        return {**labels, **label}
+    def with_preview_label(annotations: Annotations) -> Annotations:
+        return replace(annotations, labels={**annotations.labels, **label})
 
     def to_preview_spec(spec: ServiceSpec) -> ServiceSpec:
         ports = tuple(_with_dynamic_port(port, spec.annotations.labels) for port in spec.endpoint.ports)
-        annotations = replace(spec.annotations, labels=with_preview_label(spec.annotations.labels))
+        annotations = with_preview_label(spec.annotations)
         return replace(spec, annotations=annotations, endpoint=replace(spec.endpoint, ports=ports))
 
     networks = tuple(
         each
         if each.spec is None
-        else replace(
-            each,
-            spec=replace(
-                each.spec,
-                annotations=replace(each.spec.annotations, labels=with_preview_label(each.spec.annotations.labels)),
-            ),
-        )
+        else replace(each, spec=replace(each.spec, annotations=with_preview_label(each.spec.annotations)))
         for each in file.networks
     )
     return replace(
         file,
         services=tuple(map(to_preview_spec, file.services)),
         payloads=tuple(
-            each if each.data is None else replace(each, labels=with_preview_label(each.labels))
-            for each in file.payloads
+            each if each.data is None else replace(each, labels={**each.labels, **label}) for each in file.payloads
         ),
         networks=networks,
         backups=(),

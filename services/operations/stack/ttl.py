@@ -8,7 +8,7 @@ from swarmbus.client import parsing
 from swarmbus.client.client import Client
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, Unimplemented
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.model.objects import LocalVolume, Service
+from swarmbus.kit.model.objects import LocalVolume, get_stack_name
 from swarmbus.kit.model.specs import Annotations, ConfigSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.storage.local_volumes import get_volume_key
@@ -48,7 +48,7 @@ async def with_expiry(context: Context, file: StackFile, ttl: str | None) -> tup
     if ttl_s <= 0:
         raise InvalidArgument.at("--ttl", "must be greater than 0", ttl, "use a duration such as 3d")
     services = await context.client.services.list()
-    own = [each for each in services if _is_in_stack(each, file.name)]
+    own = [each for each in services if get_stack_name(each) == file.name]
     if own and (known is None or not all(expires_with_stack(each.spec.annotations.labels, file.name) for each in own)):
         error = FailedPrecondition(f"stack {file.name} is permanent, and --ttl would make it expire")
         error.add_note(f"give the preview its own name: --name {file.name}-copy --ttl {ttl}")
@@ -57,7 +57,7 @@ async def with_expiry(context: Context, file: StackFile, ttl: str | None) -> tup
     # Use the later of the cluster's time and the local time, so that one wrong clock can't shorten the TTL.
     now = max(await fetch_cluster_time(context), context.clock.wall())
     expiry = StackEnd(stack=file.name, at=now + ttl_s, volumes=find_preview_volumes(file, existing_volumes, known))
-    others = [each for each in services if not _is_in_stack(each, file.name)]
+    others = [each for each in services if get_stack_name(each) != file.name]
     return convert_to_preview(file, others, existing_volumes, expiry), expiry
 
 
@@ -86,7 +86,3 @@ async def list_local_volumes(client: Client) -> tuple[LocalVolume, ...]:
         return tuple(each.volume for each in await client.volumes.list_local())
     except Unimplemented:
         return ()
-
-
-def _is_in_stack(service: Service, stack: str) -> bool:
-    return service.spec.annotations.labels.get(STACK_LABEL) == stack

@@ -103,4 +103,4 @@ def find_upgrade_blocker(node: RunningNode, release: TargetRelease) -> str:
 
 
 def get_node_name(node: Node) -> str:
-    return node.spec.annotations.name or node.description.hostname or node.id
+    return node.name or node.id

@@ -11,7 +11,6 @@ from swarmbus.client.client import Client
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.messages.volumes import VolumeProblem
 from swarmbus.kit.model.objects import JobStatus, SavedVolume, Service, Task
-from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.progress import Progress
 from swarmbus.kit.model.storage.local_volumes import get_volume_reference_names
@@ -19,6 +18,7 @@ from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.system_tasks import is_same_repository
 from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, Workflow
 from swarmbus.operations.local_volumes import get_pinned_volume_key
+from swarmbus.operations.scaling import with_forced_update
 from swarmbus.operations.volume_backups.jobs import create_or_update_backup_job, find_backup_job, list_backup_jobs
 from swarmbus.operations.volume_migration.replacements import list_serving_tasks, wait_until_replaced
 from swarmbus.spec.backup_destinations import parse_destination, parse_retention
@@ -113,7 +113,7 @@ async def run_backup(context: Context, volume: str, options: BackupOptions, *, d
     )
     # Force a run, except for a new job without a schedule, which starts automatically.
     if known is not None or options.cron:
-        job = await context.client.services.update(job.id, _with_force_update)
+        job = await context.client.services.update(job.id, with_forced_update)
     if detach:
         return BackupResult(job=job)
     reported: set[str] = set()
@@ -139,10 +139,6 @@ async def run_backup(context: Context, volume: str, options: BackupOptions, *, d
         error.add_note(f"run `swarmctl why {failed[0]}` to see the reason")
         raise error
     return BackupResult(job=job, snapshot=task.status.saved[-1], warning=task.status.error)
-
-
-def _with_force_update(spec: ServiceSpec) -> ServiceSpec:
-    return replace(spec, task=replace(spec.task, force_update=spec.task.force_update + 1))
 
 
 async def wait_for_run(

@@ -40,6 +40,7 @@ from swarmbus.kit.model.workloads.system_tasks import REPLACED_NODE, RESTORE_APP
 from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, Workflow
 from swarmbus.operations.local_volumes import (
     Nodes,
+    find_pinned_copy,
     format_unavailable_suffix,
     get_node_display_name,
     get_volume_node_name,
@@ -264,7 +265,7 @@ async def _pin_for_older_leader(context: Context, key: VolumeKey, node_id: NodeI
 async def _explain_removed_job(context: Context, key: VolumeKey, replaced: str) -> FailedPrecondition:
     context.output.on_interrupt = ""
     nodes: Nodes = {node.id: node for node in await context.client.nodes.list(Filters(archived=True))}
-    pinned = next((each.volume for each in await list_volume_copies(context, key) if each.volume.kept), None)
+    pinned = await find_pinned_copy(context, key)
     text = "was canceled: the volume became available again, a task still uses it, another restore started, or the job was removed"
     if pinned is not None and pinned.node_id != replaced:
         # The leader removes an applied job too, which a suspended or disconnected client can miss.

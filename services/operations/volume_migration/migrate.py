@@ -20,7 +20,12 @@ from swarmbus.kit.model.status.node_status_messages import format_node_state
 from swarmbus.kit.model.storage.local_volumes import VOLUMES_MAX, VolumeKey, get_volume_key, get_volume_reference_names
 from swarmbus.kit.model.value import Value
 from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, Workflow
-from swarmbus.operations.local_volumes import format_removal_prompt, get_pinned_volume_key, list_volume_copies
+from swarmbus.operations.local_volumes import (
+    find_pinned_copy,
+    format_removal_prompt,
+    get_pinned_volume_key,
+    list_volume_copies,
+)
 from swarmbus.operations.volume_migration.replacements import list_serving_tasks, wait_until_replaced
 from swarmbus.operations.volume_migration.services import READY_TIMEOUT_S, VolumeMover
 
@@ -184,7 +189,7 @@ async def _verify_move(
     pending = [
         each for each in result.services if each not in was_running and not await _wait_for_convergence(context, each)
     ]
-    pinned = next((each.volume for each in await list_volume_copies(context, result.volume) if each.volume.kept), None)
+    pinned = await find_pinned_copy(context, result.volume)
     if pinned is None or pinned.node_id != target.id or pinned.move is not None:
         raise FailedPrecondition(
             f"another command moved or pinned {name} after it reached {target.name}: see `swarmctl volume ls`"
