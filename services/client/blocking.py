@@ -63,18 +63,14 @@ def _resolve_async_result(thread: LoopThread, work: object) -> object:
 
 @contextmanager
 def _enter_async_context(thread: LoopThread, context: AbstractAsyncContextManager[object]) -> Iterator[object]:
-    part = thread.run(_await_call(context.__aenter__))
+    part = thread.call(context.__aenter__)
     try:
         yield _make_blocking_class(type(part))(thread, part)
     except BaseException as error:
-        if not thread.run(_await_call(context.__aexit__, type(error), error, error.__traceback__)):
+        if not thread.call(context.__aexit__, type(error), error, error.__traceback__):
             raise
     else:
-        thread.run(_await_call(context.__aexit__, None, None, None))
-
-
-async def _await_call(work: Callable[..., Any], *arguments: object) -> Any:
-    return await work(*arguments)
+        thread.call(context.__aexit__, None, None, None)
 
 
 async def _create_async_client(socket: str | Path | None, timeout_s: float, bus: Callable[[], Bus] | None) -> Client:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from swarmbus.client import parsing
-from swarmbus.kit.errors import InvalidArgument, Problem
+from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.networking.ingress import to_stored_label_key
 from swarmbus.kit.model.specs import (
     Annotations,
@@ -53,10 +53,7 @@ def service_spec(
     arguments = tuple(command)
     chosen = driver or ("docker" if image else "process")
     if chosen == "process" and image:
-        problem = Problem(
-            path="image", reason="is not supported by the process driver", value=image, hint="specify only a command"
-        )
-        raise InvalidArgument.of((problem,))
+        raise InvalidArgument.at("image", "is not supported by the process driver", image, "specify only a command")
     container = ContainerSpec(
         image=image,
         command=() if image else arguments,

@@ -107,7 +107,7 @@ class Convergence:
         stage, message = self._compute_stage(groups, done, desired)
         return Progress(
             service_id=self._service.id,
-            name=self._service.spec.annotations.name,
+            name=self._service.name,
             stage=stage,
             done=done,
             desired=desired,

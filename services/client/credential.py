@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from swarmbus.kit.errors import InvalidArgument, Problem
+from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.ids import ClusterId
 from swarmbus.kit.model.objects import ManagerPeer, Node
 from swarmbus.kit.model.security.users import UserRole
@@ -73,8 +73,7 @@ def read_credential(data: bytes, source: str) -> Credential:
         return msgspec.json.decode(data, type=Credential)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         hint = "an admin can create one with `swarmctl user create NAME --role ROLE --output FILE`"
-        problem = Problem(path=source, reason=f"is not a valid credential: {str(error)[:200]}", hint=hint)
-        raise InvalidArgument.of((problem,)) from None
+        raise InvalidArgument.at(source, f"is not a valid credential: {str(error)[:200]}", hint=hint) from None
 
 
 def encode_credential(credential: Credential) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swarmbus.kit.errors import InvalidArgument, Problem
+from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.cluster_specs import ExternalCa
 from swarmbus.kit.runtime.text_files import read_file
 
@@ -17,12 +17,11 @@ def read_external_ca(text: str) -> ExternalCa:
     for part in text.split(","):
         name, sign, value = part.strip().partition("=")
         if not sign or name not in KEYS:
-            raise _invalid_argument_error(
-                f"has an unknown field {part.strip()!r}", f"use {FORM}; optional fields: {', '.join(KEYS[3:])}"
-            )
+            hint = f"use {FORM}; optional fields: {', '.join(KEYS[3:])}"
+            raise InvalidArgument.at(PATH, f"has an unknown field {part.strip()!r}", hint=hint)
         fields[name] = value
     if "url" not in fields:
-        raise _invalid_argument_error("has no url field", f"use {FORM}")
+        raise InvalidArgument.at(PATH, "has no url field", hint=f"use {FORM}")
     options: dict[str, str] = {name: fields[name] for name in ("profile", "label") if name in fields}
     if "authkey" in fields:
         options["auth_key"] = _read_file_field(fields["authkey"]).decode(errors="replace").strip()
@@ -38,10 +37,5 @@ def _read_file_field(path: str) -> bytes:
     try:
         return read_file(path)
     except OSError as error:
-        raise _invalid_argument_error(
-            f"refers to {path}, which cannot be read: {error.strerror}", "specify a file on this host"
-        ) from None
-
-
-def _invalid_argument_error(reason: str, hint: str) -> InvalidArgument:
-    return InvalidArgument.of((Problem(path=PATH, reason=reason, hint=hint),))
+        reason = f"refers to {path}, which cannot be read: {error.strerror}"
+        raise InvalidArgument.at(PATH, reason, hint="specify a file on this host") from None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from typing import Any, TypeVar
 
 ResultT = TypeVar("ResultT")
@@ -38,18 +38,26 @@ class LoopThread:
                 asyncio.run_coroutine_threadsafe(_wait_for_exit(work), self._loop).result()
             raise
 
+    def call(self, function: Callable[..., Awaitable[ResultT]], *arguments: object) -> ResultT:
+        """Like ``run``, for a function that must be called on the event loop and returns any awaitable."""
+
+        async def call_and_wait() -> ResultT:
+            return await function(*arguments)
+
+        return self.run(call_and_wait())
+
     def iterate(self, items: AsyncIterator[ResultT]) -> Iterator[ResultT]:
         """Yield the items of an async iterator, and close it when the caller is done."""
         try:
             while True:
                 try:
-                    item = self.run(_await_next_item(items))
+                    item = self.call(items.__anext__)
                 except StopAsyncIteration:
                     return
                 yield item
         finally:
             if isinstance(items, AsyncGenerator) and self.alive:
-                self.run(_close_async_generator(items))
+                self.call(items.aclose)
 
     def close(self) -> None:
         """Stop the event loop and wait for its thread to exit. Idempotent."""
@@ -64,11 +72,3 @@ class LoopThread:
 async def _wait_for_exit(work: Coroutine[Any, Any, Any]) -> None:
     if tasks := [task for task in asyncio.all_tasks() if task.get_coro() is work]:
         await asyncio.wait(tasks)
-
-
-async def _await_next_item(items: AsyncIterator[ResultT]) -> ResultT:
-    return await items.__anext__()
-
-
-async def _close_async_generator(items: AsyncGenerator[ResultT, None]) -> None:
-    await items.aclose()

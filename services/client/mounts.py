@@ -5,6 +5,8 @@ As in CSV, a value that contains a comma must be quoted: ``type=volume,target=/d
 
 from __future__ import annotations
 
+import csv
+
 from swarmbus.kit.model.languages.value_parsing import parse_enum, parse_size_bytes, reject_value
 from swarmbus.kit.model.specs import Mount
 from swarmbus.kit.model.states import MountType
@@ -76,7 +78,7 @@ def _parse_mount_fields(text: str, path: str) -> tuple[dict[str, str], dict[str,
     """Return the single-valued fields and the repeatable fields."""
     fields: dict[str, str] = {}
     repeated: dict[str, dict[str, str]] = {}
-    for part in _split_unquoted_commas(text):
+    for part in next(csv.reader([text]), []):
         name, _, value = part.strip().partition("=")
         key = _FIELD_ALIASES.get(name.lower(), name.lower())
         if not key:
@@ -87,13 +89,6 @@ def _parse_mount_fields(text: str, path: str) -> tuple[dict[str, str], dict[str,
         else:
             fields[key] = value
     return fields, repeated
-
-
-def _split_unquoted_commas(text: str) -> list[str]:
-    """Split at unquoted commas."""
-    import csv  # noqa: PLC0415 - only mount parsing needs the csv module
-
-    return next(csv.reader([text]), [])
 
 
 def _parse_boolean_field(fields: dict[str, str], key: str, path: str, text: str) -> bool:

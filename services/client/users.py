@@ -51,10 +51,10 @@ class Users:
 
         if not is_user_name(name):
             hint = "use up to 63 lowercase letters, digits, periods, hyphens, and underscores, starting with a letter"
-            raise InvalidArgument.of((Problem(path="name", reason="is not a valid username", value=name, hint=hint),))
+            raise InvalidArgument.at("name", "is not a valid username", name, hint)
         reject(_validate_stack_patterns(role, stacks))
         if ttl_s <= 0:
-            raise InvalidArgument.of((Problem(path="ttl_s", reason="must be more than 0", value=f"{ttl_s:g}"),))
+            raise InvalidArgument.at("ttl_s", "must be more than 0", f"{ttl_s:g}")
         cluster = await Clusters(self._connection).get()
         managers = managers_among(await Nodes(self._connection).list(Filters(roles=(Role.MANAGER,))))
         if not managers:

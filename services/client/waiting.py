@@ -180,7 +180,8 @@ def _diagnose_stall(progress: Progress, findings: Sequence[Finding], *, is_timed
     if not progress.slots and not progress.desired:
         return replace(progress, stage=Stage.CONVERGED, message="no node is eligible yet")
     blocking = next((finding for finding in idle if finding.needs_user or (finding.volume and is_timed_out)), None)
-    if blocking is not None and not any(map(_is_task_still_progressing, findings)):
+    is_progressing = any(finding.task_name and not finding.is_idle for finding in findings)
+    if blocking is not None and not is_progressing:
         return replace(
             progress,
             stage=Stage.FAILED,
@@ -195,11 +196,6 @@ def _diagnose_stall(progress: Progress, findings: Sequence[Finding], *, is_timed
             notes=(f"to fix: {idle[0].remedy}",) if idle[0].remedy else (),
         )
     return progress
-
-
-def _is_task_still_progressing(finding: Finding) -> bool:
-    """Return whether a finding describes a task that is still making progress."""
-    return bool(finding.task_name) and not finding.is_idle
 
 
 async def _add_failed_task_logs(connection: ControlConnection, progress: Progress, reply: WhyReply) -> Progress:
