@@ -7,7 +7,6 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from swarmbus.kit.errors import Problem
 from swarmbus.kit.model import specs
 from swarmbus.kit.model.ids import ConfigId, NetworkId, SecretId
 from swarmbus.kit.model.networking.network_rules import ENGINE_BUILTIN_NETWORKS
@@ -362,4 +361,4 @@ def _parse_enum_value(kind: type[ChoiceT], text: str, path: str) -> ChoiceT:
         return kind(text)
     except ValueError:
         hint = "use " + ", ".join(member.value for member in kind)
-        raise BadRequest.of((Problem(path=path, reason="is not a valid value", value=text[:80], hint=hint),)) from None
+        raise BadRequest.at(path, "is not a valid value", text[:80], hint) from None

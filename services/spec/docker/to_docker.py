@@ -124,26 +124,14 @@ def _container_spec_to_json(container: specs.ContainerSpec) -> Json:
         mounts=[_mount_to_json(mount) for mount in container.mounts],
         hosts=[format_hosts_entry(entry) for entry in container.hosts],
         secrets=[
-            {
-                "SecretID": each.secret_id,
-                "SecretName": each.secret_name,
-                "File": _file_target_to_json(each.target.name, each.target.uid, each.target.gid, each.target.mode),
-            }
+            {"SecretID": each.secret_id, "SecretName": each.secret_name, "File": _file_target_to_json(each.target)}
             for each in container.secrets
         ],
         configs=[
             {
                 "ConfigID": each.config_id,
                 "ConfigName": each.config_name,
-                **(
-                    {"Runtime": {}}
-                    if each.target is None
-                    else {
-                        "File": _file_target_to_json(
-                            each.target.name, each.target.uid, each.target.gid, each.target.mode
-                        )
-                    }
-                ),
+                **({"Runtime": {}} if each.target is None else {"File": _file_target_to_json(each.target)}),
             }
             for each in container.configs
         ],
@@ -154,8 +142,8 @@ def _container_spec_to_json(container: specs.ContainerSpec) -> Json:
     return {"Image": "", **document}
 
 
-def _file_target_to_json(name: str, uid: str, gid: str, mode: int) -> Json:
-    return {"Name": name, "UID": uid, "GID": gid, "Mode": mode}
+def _file_target_to_json(target: specs.FileTarget) -> Json:
+    return {"Name": target.name, "UID": target.uid, "GID": target.gid, "Mode": target.mode}
 
 
 def _privileges_to_json(privileges: specs.Privileges) -> Json:

@@ -45,9 +45,10 @@ class CheckingParser(argparse.ArgumentParser):
         self.multivalued: set[str] = set()
         self._typed: dict[argparse.Action, list[str]] = {}
 
-    def declare_ignored(self, *flags: str, with_flag: str, effect: str = "has no effect") -> None:
+    def declare_ignored(self, *flags: str, with_flag: str) -> None:
         """Warn if one of the flags is combined with ``with_flag``."""
-        self.rules += (_IgnoredFlagRule(each, with_flag, True, f"{each} {effect} with {with_flag}") for each in flags)
+        for each in flags:
+            self.rules.append(_IgnoredFlagRule(each, with_flag, True, f"{each} has no effect with {with_flag}"))
 
     def declare_requirement(self, *flags: str, requires: str) -> None:
         """Warn if one of the flags is used without the flag that it requires."""
@@ -59,12 +60,10 @@ class CheckingParser(argparse.ArgumentParser):
         """Warn whenever a flag is used, because it is accepted only for compatibility."""
         self.rules.append(_IgnoredFlagRule(flag, flag, True, f"{flag} has no effect on this command"))
 
-    def declare_conflict(self, *flags: str) -> None:
-        """Warn if two of these alternatives are combined."""
-        for index, flag in enumerate(flags):
-            for other in flags[index + 1 :]:
-                message = f"{flag} and {other} are alternatives, so only one of them has an effect"
-                self.rules.append(_IgnoredFlagRule(flag, other, True, message))
+    def declare_conflict(self, flag: str, other: str) -> None:
+        """Warn if these two alternatives are combined."""
+        message = f"{flag} and {other} are alternatives, so only one of them has an effect"
+        self.rules.append(_IgnoredFlagRule(flag, other, True, message))
 
     def declare_clearable(self, *flags: str) -> None:
         """Accept an empty value for these flags without a warning, because it clears a setting."""

@@ -168,7 +168,12 @@ def apply_autoscale_flags(reading: ErrorCollector, spec: ServiceSpec, flags: arg
 
 
 NO_KNOWN_IDS = ObjectIdsByName()
-MODES = ("replicated", "global", "replicated-job", "global-job")
+MODES: dict[str, type[ServiceMode]] = {
+    "replicated": Replicated,
+    "global": Global,
+    "replicated-job": ReplicatedJob,
+    "global-job": GlobalJob,
+}
 
 
 def build_spec_from_create_flags(flags: argparse.Namespace, known: ObjectIdsByName = NO_KNOWN_IDS) -> ServiceSpec:
@@ -244,16 +249,7 @@ def _parse_mode_flag(reading: ErrorCollector, flags: argparse.Namespace) -> Serv
     mode = flags.mode or "replicated"
     if mode not in MODES:
         reading.add_error("--mode", "is not a valid value", mode, "use " + ", ".join(MODES))
-    match mode:
-        case "global":
-            empty: ServiceMode = Global()
-        case "replicated-job":
-            empty = ReplicatedJob()
-        case "global-job":
-            empty = GlobalJob()
-        case _:
-            empty = Replicated()
-    return _apply_replica_flags(reading, empty, flags)
+    return _apply_replica_flags(reading, MODES.get(mode, Replicated)(), flags)
 
 
 def _apply_replica_flags(reading: ErrorCollector, mode: ServiceMode, flags: argparse.Namespace) -> ServiceMode:

@@ -7,7 +7,7 @@ before the spec is built.
 from __future__ import annotations
 
 import argparse
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -107,12 +107,12 @@ def _apply_secret_and_config_flags(
     reading: ErrorCollector, container: specs.ContainerSpec, flags: argparse.Namespace, known: ObjectIdsByName
 ) -> specs.ContainerSpec:
     secrets = [each for each in container.secrets if each.secret_name not in flags.secret_rm]
-    for name, target in _parse_file_references(reading, flags.secret_add, "--secret"):
+    for name, target in reading.parse_each(_parse_file_reference, flags.secret_add, "--secret"):
         found = _resolve_object_id(reading, known.secrets, name, "--secret")
         secrets = [each for each in secrets if (each.secret_name, each.target.name) != (name, target.name)]
         secrets.append(specs.SecretReference(secret_id=SecretId(found), secret_name=name, target=target))
     configs = [each for each in container.configs if each.config_name not in flags.config_rm]
-    for name, target in _parse_file_references(reading, flags.config_add, "--config"):
+    for name, target in reading.parse_each(_parse_file_reference, flags.config_add, "--config"):
         found = _resolve_object_id(reading, known.configs, name, "--config")
         configs = [
             each for each in configs if (each.config_name, each.target and each.target.name) != (name, target.name)
@@ -125,12 +125,6 @@ def _resolve_object_id(reading: ErrorCollector, ids: Mapping[str, str], name: st
     if name not in ids:
         reading.add_error(path, f"no such {path.removeprefix('--')}", name)
     return ids.get(name, "unknown")
-
-
-def _parse_file_references(
-    reading: ErrorCollector, values: Iterable[str], path: str
-) -> tuple[tuple[str, specs.FileTarget], ...]:
-    return reading.parse_each(_parse_file_reference, values, path)
 
 
 def _parse_file_reference(value: str, path: str) -> tuple[str, specs.FileTarget]:
@@ -169,23 +163,17 @@ def apply_network_flags(
     """Return a task's networks with the additions and removals applied. ``ids`` maps network names to IDs."""
     by_key = {each.target: each for each in task.networks}
     for name in flags.network_rm:
-        by_key.pop(NetworkId(_resolve_network_id(name, ids)), None)
+        by_key.pop(NetworkId(ids.get(name, name)), None)
     for name, attachment in reading.parse_each(_parse_network_attachment, flags.network_add, "--network"):
+        target = NetworkId(ids.get(name, name))
         if name in ENGINE_BUILTIN_NETWORKS:
             hint = f"use --driver-opt network={name}"
             reading.add_error("--network", "is a built-in engine network, not a cluster network", name, hint)
-        elif _resolve_network_id(name, ids) not in ids.values():
+        elif target not in ids.values():
             reading.add_error("--network", "no such network", name, "see `swarmctl network ls`")
         else:
-            target = NetworkId(_resolve_network_id(name, ids))
-            by_key[target] = specs.NetworkAttachmentConfig(
-                target=target, aliases=attachment.aliases, driver_options=attachment.driver_options
-            )
+            by_key[target] = replace(attachment, target=target)
     return tuple(by_key.values())
-
-
-def _resolve_network_id(name: str, ids: Mapping[str, str]) -> str:
-    return ids.get(name, name)
 
 
 def _parse_network_attachment(value: str, path: str) -> tuple[str, specs.NetworkAttachmentConfig]:

@@ -8,7 +8,6 @@ from msgspec import Struct
 
 from swarmbus.spec import backup_options
 from swarmbus.spec.backup_destinations import HINT, parse_destination, parse_retention
-from swarmbus.spec.backup_destinations import Destination as BackupPlace
 from swarmbus.spec.stack.scalars import parse_field
 from swarmbus.spec.stack.yaml_nodes import YamlElement
 from swarmbus.spec.value_types import parse_bool
@@ -32,13 +31,10 @@ def read_backup(element: YamlElement | None, source: str) -> StackBackup | None:
     if "to" not in fields:
         element.add_error("must specify a destination", hint=f"add a `to` key; {HINT}")
         return None
-    no_destination: BackupPlace | None = None
-    destination = fields["to"].parse_or_default(parse_destination, no_destination)
-    keep = fields["keep"].parse_or_default(parse_retention, None) if "keep" in fields else None
-    cron, zone = (
-        parse_field(fields, "schedule", backup_options.parse_cron_expression, None),
-        parse_field(fields, "time_zone", backup_options.parse_time_zone, None),
-    )
+    destination = parse_field(fields, "to", parse_destination, None)
+    keep = parse_field(fields, "keep", parse_retention, None)
+    cron = parse_field(fields, "schedule", backup_options.parse_cron_expression, None)
+    zone = parse_field(fields, "time_zone", backup_options.parse_time_zone, None)
     stop = parse_field(fields, "stop", parse_bool, None)
     before, after = (fields[key].as_text() if key in fields else None for key in ("before", "after"))
     if stop and (before or after):
