@@ -56,7 +56,7 @@ def build_dashboard_state(
     """
     all_nodes = tuple(nodes)
     owners = {service.id: service for service in services}
-    names = {node.id: node.spec.annotations.name or node.description.hostname for node in all_nodes}
+    names = {node.id: node.name for node in all_nodes}
     templates = {spec.id: spec for spec in specs}
     counts = {status.service_id: status for status in statuses}
     visible = sorted(

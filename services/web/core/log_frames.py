@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from urllib.parse import quote_plus
 
 from swarmbus.kit.messages.logs import LogLine
@@ -45,16 +45,10 @@ def _encode_frame(stream: int, text: bytes) -> bytes:
 def get_log_details(task: TaskSpec) -> dict[str, str]:
     """Return the details that the log driver options ``labels=a,b`` and ``env=C`` add to each line."""
     options, container = task.log_driver.options, task.container
-    known = dict(_parse_key_value_pairs(container.env)), container.labels
+    known = dict(line.partition("=")[::2] for line in container.env), container.labels
     return {
         name: values[name]
         for option, values in zip(("env", "labels"), known, strict=True)
         for name in options.get(option, "").split(",")
         if name in values
     }
-
-
-def _parse_key_value_pairs(lines: tuple[str, ...]) -> Iterator[tuple[str, str]]:
-    for line in lines:
-        name, _, value = line.partition("=")
-        yield name, value

@@ -28,6 +28,7 @@ class ClusterMetricsInput:
 
 def build_metric_families(inventory: ClusterMetricsInput) -> list[MetricFamily]:
     own = next((node for node in inventory.nodes if node.id == inventory.node_id), None)
+    is_manager = own is not None and own.role is Role.MANAGER
     leads = own is not None and own.manager_status is not None and own.manager_status.leader
     tasks: Counter[TaskState] = Counter()
     for count in inventory.tasks:
@@ -58,7 +59,7 @@ def build_metric_families(inventory: ClusterMetricsInput) -> list[MetricFamily]:
         _build_gauge_family(
             "swarm_node_info", "This node", {(inventory.cluster_id, inventory.node_id): 1}, "swarm_id", "node_id"
         ),
-        _build_gauge_family("swarm_node_manager", "Whether this node is a manager", {(): _is_manager(own)}),
+        _build_gauge_family("swarm_node_manager", "Whether this node is a manager", {(): is_manager}),
         _build_gauge_family(
             "swarmbus_managers_reachable",
             "Managers that their peers can reach",
@@ -83,10 +84,6 @@ def build_metric_families(inventory: ClusterMetricsInput) -> list[MetricFamily]:
             "node",
         ),
     ]
-
-
-def _is_manager(node: Node | None) -> bool:
-    return node is not None and node.role is Role.MANAGER
 
 
 def _build_gauge_family(name: str, text: str, values: Mapping[tuple[str, ...], int], *labels: str) -> MetricFamily:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from functools import lru_cache
 
-from swarmbus.kit.errors import Problem
 from swarmbus.kit.model.languages.value_parsing import parse_duration_s
 from swarmbus.spec.json import BadRequest
 
@@ -50,7 +49,7 @@ def parse_time(text: str, path: str) -> float:
     try:
         return datetime.fromisoformat(text).timestamp()
     except (ValueError, OverflowError):
-        raise BadRequest.of((Problem(path=path, reason="is not a valid time", value=text[:80]),)) from None
+        raise BadRequest.at(path, "is not a valid time", text[:80]) from None
 
 
 def parse_time_or_age(text: str, path: str, now: float) -> float:

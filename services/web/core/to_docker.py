@@ -29,7 +29,7 @@ from swarmbus.kit.model.objects import (
 )
 from swarmbus.kit.model.security.secret_fingerprints import without_fingerprints
 from swarmbus.kit.model.specs import GlobalJob, Replicated, ServiceSpec
-from swarmbus.kit.model.states import NodeState, PublishMode, Reachability, Role, TaskState, UpdateState
+from swarmbus.kit.model.states import PublishMode, Reachability, Role, TaskState, UpdateState
 from swarmbus.kit.model.status.legacy_text import get_update_reason
 from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.workloads.scaling import get_canary_status, get_desired_replicas
@@ -42,20 +42,6 @@ DOCKER = "docker"
 ROLLBACK_NOTICE_S = 2.0
 """The time in which Docker's CLI, which polls five times per second, is expected to notice a canary's rollback."""
 _STATE_NAMES = {state: state.name.lower() for state in TaskState}
-_UPDATE_STATES = {
-    UpdateState.UPDATING: "updating",
-    UpdateState.PAUSED: "paused",
-    UpdateState.COMPLETED: "completed",
-    UpdateState.ROLLBACK_STARTED: "rollback_started",
-    UpdateState.ROLLBACK_PAUSED: "rollback_paused",
-    UpdateState.ROLLBACK_COMPLETED: "rollback_completed",
-}
-_NODE_STATES = {
-    NodeState.UNKNOWN: "unknown",
-    NodeState.DOWN: "down",
-    NodeState.READY: "ready",
-    NodeState.DISCONNECTED: "disconnected",
-}
 
 
 _HEARTBEAT_TICK, _ELECTION_TICK = 1, 4
@@ -77,7 +63,7 @@ def _build_metadata_fields(object_id: str, meta: Meta) -> Json:
 def node_to_json(found: Node, root: RootCa) -> Json:
     description = found.description
     manager = found.manager_status
-    return {
+    result = {
         **_build_metadata_fields(found.id, found.meta),
         "Spec": {
             **omit_empty_values({"Name": found.spec.annotations.name}),
@@ -93,22 +79,18 @@ def node_to_json(found: Node, root: RootCa) -> Json:
             "TLSInfo": build_node_tls_info(root, found.certificate),
         },
         "Status": {
-            "State": _NODE_STATES[found.status.state],
+            "State": found.status.state.name.lower(),
             **omit_empty_values({"Message": found.status.message}),
             "Addr": found.status.addr,
         },
-        **(
-            {}
-            if manager is None
-            else {
-                "ManagerStatus": {
-                    **omit_empty_values({"Leader": manager.leader}),
-                    "Reachability": Reachability(manager.reachability).value,
-                    "Addr": found.remote_addr,
-                }
-            }
-        ),
     }
+    if manager is not None:
+        result["ManagerStatus"] = {
+            **omit_empty_values({"Leader": manager.leader}),
+            "Reachability": Reachability(manager.reachability).value,
+            "Addr": found.remote_addr,
+        }
+    return result
 
 
 def _engine_description_to_json(found: EngineDescription) -> Json:
@@ -176,7 +158,7 @@ def service_to_json(
     update = found.update_status
     if update is not None:
         result["UpdateStatus"] = {
-            "State": _UPDATE_STATES[update.state],
+            "State": update.state.value,
             "StartedAt": format_rfc3339(update.started_at),
             **({"CompletedAt": format_rfc3339(update.completed_at)} if update.completed_at else {}),
             "Message": update.message,

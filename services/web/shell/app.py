@@ -17,7 +17,7 @@ from swarmbus.kit.bus.local_socket import BACKLOG, ClaimedSocket
 from swarmbus.kit.bus.ports import HostPort, parse_address
 from swarmbus.kit.bus.reconnect import BackOff
 from swarmbus.kit.bus.zmq_descriptors import PendingConnections
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Problem
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.runtime.files import make_directory
 from swarmbus.kit.runtime.log import Log
@@ -75,7 +75,7 @@ class WebApp:
 
     async def start(self) -> None:
         if not self._settings.listen_addresses:
-            raise _make_invalid_address_error("is empty", "", "use unix:///path or 127.0.0.1:2375")
+            raise InvalidArgument.at("listen_http", "is empty", hint="use unix:///path or 127.0.0.1:2375")
         self._unauthenticated = PendingConnections(lambda: None, timeout_s=math.inf, limit=UNAUTHENTICATED_MAX)
         token = _read_token_file(self._settings.token_file)
         for address in self._settings.listen_addresses:
@@ -124,7 +124,8 @@ class WebApp:
 
     async def _open_tcp_listener(self, address: HostPort, tls: ssl.SSLContext | None, token: str) -> None:
         if tls is None and address.host not in LOOPBACK:
-            raise _make_invalid_address_error(
+            raise InvalidArgument.at(
+                "listen_http",
                 "would be open to everyone without authentication",
                 str(address),
                 f"listen on loopback, or use {HTTPS}{address}, which requires each user to sign in",
@@ -220,7 +221,3 @@ def _read_token_file(path: Path | None) -> str:
     if not token:
         raise InvalidArgument(f"the token file {path} is empty")
     return token
-
-
-def _make_invalid_address_error(reason: str, value: str, hint: str) -> InvalidArgument:
-    return InvalidArgument.of((Problem(path="listen_http", reason=reason, value=value, hint=hint),))

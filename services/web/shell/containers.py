@@ -25,10 +25,13 @@ from swarmbus.web.core.standalone_containers import (
     task_if_last_network,
     with_cluster_network_names,
 )
-from swarmbus.web.shell.context import HandlerContext, json_response, read_json_body, require_engine
+from swarmbus.web.shell.context import HandlerContext, json_response, read_json_body
 from swarmbus.web.shell.engine import EngineProxy
 
 CREATE_ONLY_HINT = "accepts containers only when they are created: recreate the container with docker run"
+OLDER_MANAGER = (
+    "a manager runs an older release that does not support standalone containers: upgrade the managers first"
+)
 
 
 class ContainerHandlers:
@@ -37,10 +40,7 @@ class ContainerHandlers:
 
     async def create(self, request: web.Request) -> web.StreamResponse:
         """Create a container in the engine, with attachments to any cluster networks that it requests."""
-        engine, wanted = (
-            require_engine(self._context.get_engine_if_permitted(request), request),
-            await read_json_body(request),
-        )
+        engine, wanted = self._context.require_engine(request), await read_json_body(request)
         names = [each for each in networks_of_container(wanted) if await engine.find_network(each) is None]
         if not names:
             return await engine.forward_request(request)
@@ -50,7 +50,8 @@ class ContainerHandlers:
             # The cluster doesn't have the network either, so let the engine report the error.
             return await engine.forward_request(request)
         except SwarmError as error:
-            status, text = errors.to_http_error(_with_upgrade_hint(error))
+            cause = Unimplemented(OLDER_MANAGER) if isinstance(error, Unimplemented) else error
+            status, text = errors.to_http_error(cause)
             return json_response({"message": f"Could not attach to network {', '.join(names)}: {text}"}, status=status)
 
     async def _create_on_cluster_networks(
@@ -81,7 +82,7 @@ class ContainerHandlers:
 
     async def inspect(self, request: web.Request) -> web.StreamResponse:
         """Inspect a container in the engine, and substitute the cluster's names for its networks."""
-        engine = require_engine(self._context.get_engine_if_permitted(request), request)
+        engine = self._context.require_engine(request)
         response = await engine.forward_request(request)
         if response.status != HTTPStatus.OK or NETWORK_PREFIX not in (response.text or ""):
             return response
@@ -96,10 +97,7 @@ class ContainerHandlers:
         containers can't join a cluster network after creation, because they resolve names through their engine, which
         doesn't know the cluster's names.
         """
-        engine, wanted = (
-            require_engine(self._context.get_engine_if_permitted(request), request),
-            await read_json_body(request),
-        )
+        engine, wanted = self._context.require_engine(request), await read_json_body(request)
         ref = request.match_info["ref"]
         if await engine.find_network(ref) is not None:
             return await engine.forward_request(request)
@@ -123,10 +121,7 @@ class ContainerHandlers:
 
     async def disconnect_network(self, request: web.Request) -> web.StreamResponse:
         """Disconnect a container from an engine network or a cluster network."""
-        engine, wanted = (
-            require_engine(self._context.get_engine_if_permitted(request), request),
-            await read_json_body(request),
-        )
+        engine, wanted = self._context.require_engine(request), await read_json_body(request)
         ref = request.match_info["ref"]
         engine_name = (
             ""
@@ -155,11 +150,3 @@ async def _inspect_requested_container(engine: EngineProxy, wanted: Json) -> Jso
         f"/containers/{quote(str(wanted.get('Container') or ''), safe='')}/json"
     )
     return found
-
-
-def _with_upgrade_hint(error: SwarmError) -> SwarmError:
-    if isinstance(error, Unimplemented):
-        return Unimplemented(
-            "a manager runs an older release that does not support standalone containers: upgrade the managers first"
-        )
-    return error

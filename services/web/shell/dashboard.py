@@ -13,7 +13,7 @@ from aiohttp import web
 
 from swarmbus.client.connection import IN_NAME_OF
 from swarmbus.client.credential import encode_credential
-from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, PermissionDenied, Unimplemented
+from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, PermissionDenied, Unimplemented, reject
 from swarmbus.kit.messages.logs import LogLine
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.networking.ingress import get_acme_hosts_by_secret
@@ -240,12 +240,12 @@ class DashboardHandlers:
         """Return the changes that a Docker service spec would make and their effects on tasks, without applying it."""
         client, ref = self._context.client, request.query.get("service", "")
         service = await get_by_ref("service", ref, client.services.get) if ref else None
-        spec = parse_service_spec(await read_json_body(request), None if service is None else service.spec)
-        if problems := validate_service_spec(spec, None if service is None else service.spec):
-            raise InvalidArgument.of(problems)
+        old = None if service is None else service.spec
+        spec = parse_service_spec(await read_json_body(request), old)
+        reject(validate_service_spec(spec, old))
         return json_response(
             {
-                "changes": diff_service_specs(None if service is None else service.spec, spec),
+                "changes": diff_service_specs(old, spec),
                 "effects": describe_change_effects(service, spec),
                 "warnings": (
                     *await self._services.get_compatibility_warnings(spec),

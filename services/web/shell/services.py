@@ -132,11 +132,7 @@ class ServiceHandlers:
         wanted = {each.target for each in spec.task.networks}
         if not wanted:
             return spec_warnings
-        used = [
-            each
-            for each in await self._context.client.networks.list()
-            if wanted & {each.id, each.spec.annotations.name}
-        ]
+        used = [each for each in await self._context.client.networks.list() if wanted & {each.id, each.name}]
         return (*spec_warnings, *iter_compatibility_warnings(used, await self._context.client.nodes.list()))
 
     async def remove(self, request: web.Request) -> web.StreamResponse:

@@ -103,7 +103,7 @@ class NodeHandlers:
                 for node in nodes
                 if node.status.archived is (archived is True)
                 and matches_prefix(wanted, "id", node.id)
-                and matches_prefix(wanted, "name", node.spec.annotations.name or node.description.hostname)
+                and matches_prefix(wanted, "name", node.name)
                 and matches_any(wanted, "role", node.role.value)
                 and matches_any(wanted, "membership", node.spec.membership.value)
                 and matches_labels(wanted, "label", node.description.engine.labels)

@@ -18,7 +18,6 @@ from swarmbus.web.shell.context import (
     parse_bool_query_param,
     parse_object_version,
     read_json_body,
-    require_engine,
 )
 
 FILTERS = ("dangling", "driver", "label", "name")
@@ -87,7 +86,7 @@ class VolumeHandlers:
 
     async def prune(self, request: web.Request) -> web.StreamResponse:
         """Prune the engine's unused volumes. Cluster volumes can only be removed individually."""
-        return await require_engine(self._context.get_engine_if_permitted(request), request).forward_request(request)
+        return await self._context.require_engine(request).forward_request(request)
 
     async def _find_or_forward_to_engine(self, request: web.Request) -> Volume | web.Response:
         """Return the requested cluster volume, or the engine's response if the cluster has no such volume."""
