@@ -15,7 +15,7 @@ import struct
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
-from typing import IO, NoReturn
+from typing import IO
 
 import msgspec
 from cryptography.exceptions import InvalidTag
@@ -83,7 +83,7 @@ def decrypt_backup(content: bytes, passphrase: str) -> tuple[BackupItem, ...]:
         try:
             data = cipher.decrypt(_NONCE.pack(0, number), ciphertext, _POSITION.pack(number, last) + header)
         except InvalidTag:
-            _raise_invalid_backup(_describe_decryption_failure(number))
+            raise FailedPrecondition(_describe_decryption_failure(number)) from None
         parts.append(codec.decode(BackupItem, data))
     return tuple(parts)
 
@@ -100,13 +100,13 @@ def _read_header(header: bytes) -> tuple[bytes, int]:
         known = fields["format"] == FORMAT
         version, salt, cost = int(fields["version"]), bytes.fromhex(fields["salt"]), int(fields["cost"])
     except (ValueError, KeyError, TypeError):
-        _raise_invalid_backup("the file is not a cluster backup")
+        raise FailedPrecondition("the file is not a cluster backup") from None
     if not known:
-        _raise_invalid_backup("the file is not a cluster backup")
+        raise FailedPrecondition("the file is not a cluster backup")
     if version != 1:
-        _raise_invalid_backup(f"the file has format version {version}, but this swarmctl supports only version 1")
+        raise FailedPrecondition(f"the file has format version {version}, but this swarmctl supports only version 1")
     if not 2 <= cost <= _COST_MAX or cost & (cost - 1):
-        _raise_invalid_backup("the file's header was modified")
+        raise FailedPrecondition("the file's header was modified")
     return salt, cost
 
 
@@ -114,24 +114,20 @@ def _split_parts(data: bytes) -> Iterator[bytes]:
     offset = 0
     while offset < len(data):
         if offset + _LENGTH.size > len(data):
-            _raise_invalid_backup("the file is truncated")
+            raise FailedPrecondition("the file is truncated")
         (size,) = _LENGTH.unpack_from(data, offset)
         offset += _LENGTH.size
         if size > codec.BYTES_MAX or offset + size > len(data):
-            _raise_invalid_backup("the file was modified or truncated")
+            raise FailedPrecondition("the file was modified or truncated")
         yield data[offset : offset + size]
         offset += size
     if not data:
-        _raise_invalid_backup("the file is truncated: it has no content")
+        raise FailedPrecondition("the file is truncated: it has no content")
 
 
 @lru_cache(1)  # Cache the last key, because a new backup is decrypted immediately to verify it, and scrypt is slow.
 def _derive_encryption_key(passphrase: str, salt: bytes, cost: int) -> bytes:
     return Scrypt(salt=salt, length=_KEY_BYTES, n=cost, r=_BLOCKS, p=1).derive(passphrase.encode())
-
-
-def _raise_invalid_backup(reason: str) -> NoReturn:
-    raise FailedPrecondition(reason)
 
 
 # Decodes a backup's content and checks its consistency before the backup is written, verified, or restored.
@@ -174,6 +170,7 @@ def assemble_backup_content(parts: Sequence[BackupItem]) -> BackupContent:
 
 
 def _find_missing_references(content: BackupContent) -> Iterator[str]:
+    ids = content.ids
     kinds = {get_unique_name(item) for item in content.objects if isinstance(item, Extension)}
     for item in content.objects:
         if isinstance(item, Resource) and item.spec.kind.lower() not in kinds:
@@ -187,5 +184,5 @@ def _find_missing_references(content: BackupContent) -> Iterator[str]:
             *((each.target, f"network {each.target}") for each in item.spec.task.networks),
         )
         for object_id, description in references:
-            if object_id and object_id not in content.ids:
+            if object_id and object_id not in ids:
                 yield f"{description} of service {get_unique_name(item)}"

@@ -32,15 +32,11 @@ def format_renewal_warnings(nodes: Iterable[Node], now: float) -> list[str]:
         (node for node in nodes if is_cert_renewal_overdue(node, now)), key=lambda node: node.certificate.not_after
     )
     lines = [
-        f"warning: the certificate of {_get_node_display_name(node)} {_format_expiry_message(node.certificate.not_after - now)}"
+        f"warning: the certificate of {node.description.hostname or node.id} {_format_expiry_message(node.certificate.not_after - now)}"
         for node in overdue
     ]
     more = len(overdue) - NAMED_MAX
     return lines[:NAMED_MAX] + ([f"warning: … and {more} more nodes"] if more > 0 else [])
-
-
-def _get_node_display_name(node: Node) -> str:
-    return node.description.hostname or node.id
 
 
 def _format_expiry_message(left_s: float) -> str:

@@ -41,7 +41,7 @@ class TrailingArgumentsMode(Enum):
 class Command(Struct, frozen=True, kw_only=True):
     name: str
     summary: str
-    arguments: Callable[[CommandParser], None]
+    arguments: Callable[[CommandParser], None] = lambda _: None
     run: Run
     aliases: tuple[str, ...] = ()
     hidden_aliases: tuple[str, ...] = ()
@@ -77,6 +77,16 @@ class CommandGroup(Struct, frozen=True, kw_only=True):
     def load_commands(self) -> tuple[Command, ...]:
         module = importlib.import_module(f"swarmbus.cli.subcommands.{self.module or self.name.replace('-', '_')}")
         return cast("tuple[Command, ...]", module.COMMANDS)
+
+    def find_command(self, arguments: list[str]) -> tuple[Command | None, list[str]]:
+        """Return the command that the arguments select, if any, and its own arguments."""
+        commands = self.load_commands()
+        if len(commands) == 1 and commands[0].name == self.name:
+            return commands[0], arguments
+        for command in commands:
+            if arguments and arguments[0] in command.accepted_names:
+                return command, arguments[1:]
+        return None, arguments
 
     def list_public_commands(self) -> list[Command]:
         return [each for each in self.load_commands() if not each.is_internal]

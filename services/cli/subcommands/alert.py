@@ -23,7 +23,6 @@ from swarmbus.kit.model.languages.time_format import format_age, format_duration
 from swarmbus.kit.model.status.alerts import WAIT_S, Alert, AlertFormat
 from swarmbus.kit.model.status.issues import ISSUE_KINDS
 from swarmbus.kit.runtime.text_files import read_input_line
-from swarmbus.spec.error_collector import ErrorCollector
 
 
 def _add_create_arguments(parser: CommandParser) -> None:
@@ -62,9 +61,7 @@ def _add_create_arguments(parser: CommandParser) -> None:
 
 
 async def _create_alert(context: Context, flags: argparse.Namespace) -> None:
-    reading = ErrorCollector()
-    wait_s = reading.parse_or_default(parsing.parse_duration_s, flags.after, "--after", WAIT_S)
-    reading.raise_if_errors()
+    wait_s = parsing.parse_duration_s(flags.after, "--after")
     try:
         to = read_input_line().strip() if flags.to == "-" else flags.to
     except OSError as error:

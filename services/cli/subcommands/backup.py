@@ -183,7 +183,8 @@ async def _objects_not_in_backup(context: Context, content: BackupContent) -> li
         *await client.extensions.list(),
         *await client.resources.list(bare=True),
     ]
-    return [get_unique_name(item) or item.id for item in objects if item.id not in content.ids]
+    saved = content.ids
+    return [get_unique_name(item) or item.id for item in objects if item.id not in saved]
 
 
 def _read_backup_file(flags: argparse.Namespace) -> BackupContent:

@@ -126,10 +126,6 @@ def _describe_address(name: str, address: str) -> str:
     return f"{address} (unreadable)"
 
 
-def _add_no_arguments(parser: CommandParser) -> None:
-    """Add no arguments to the parser."""
-
-
 COMMANDS = (
     Command(
         name="add",
@@ -141,14 +137,7 @@ COMMANDS = (
     Command(
         name="use", summary="set the current context", arguments=_add_name_argument, run=_use_context, needs_node=False
     ),
-    Command(
-        name="ls",
-        summary="list contexts",
-        arguments=_add_no_arguments,
-        run=_list_contexts,
-        aliases=("list",),
-        needs_node=False,
-    ),
+    Command(name="ls", summary="list contexts", run=_list_contexts, aliases=("list",), needs_node=False),
     Command(
         name="rm",
         summary="remove a context",

@@ -52,10 +52,6 @@ async def _serve_image_store(context: Context, flags: argparse.Namespace) -> Non
     serve(store_for_task(Path.cwd()), context.clock, engines=flags.engines, nodes=flags.nodes, others=flags.others)
 
 
-def _add_no_arguments(_: CommandParser) -> None:
-    """Add no arguments to the parser."""
-
-
 async def _load_image_archive(context: Context, _: argparse.Namespace) -> None:
     from swarmbus.addons.images.archive import load_archive  # noqa: PLC0415 - loaded only for this subcommand
 
@@ -145,7 +141,6 @@ COMMANDS = (
     Command(
         name="take",
         summary="store an image that docker save writes to standard input",
-        arguments=_add_no_arguments,
         run=_load_image_archive,
         needs_node=False,
         is_internal=True,

@@ -88,8 +88,7 @@ async def _create_network(context: Context, flags: argparse.Namespace) -> None:
     nodes = await context.client.nodes.list()
     created = await context.client.networks.create(spec)
     context.output.print_line(created.id)
-    for warning in get_network_warnings(spec, nodes):
-        context.output.print_to_stderr(f"warning: {warning}")
+    context.output.print_warnings(get_network_warnings(spec, nodes))
 
 
 def build_network_spec(flags: argparse.Namespace) -> NetworkSpec:
@@ -190,10 +189,10 @@ def format_network_details(network: Network) -> list[str]:
         [
             ("ID", network.id),
             ("Name", spec.annotations.name),
-            ("Labels", [(key, value) for key, value in sorted(spec.annotations.labels.items())]),
+            ("Labels", sorted(spec.annotations.labels.items())),
             ("Created", format_timestamp(network.meta.created_at)),
             ("Driver", get_network_driver_name(network)),
-            ("Options", [(key, value) for key, value in sorted(spec.driver.options.items())]),
+            ("Options", sorted(spec.driver.options.items())),
             ("Addresses", ranges),
             ("Internal", "yes" if spec.internal else ""),
             ("Attachable", "yes" if spec.attachable else ""),

@@ -10,13 +10,12 @@ from msgspec.structs import asdict, replace
 
 from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.formatting.output import TableCell, TextStyle
-from swarmbus.cli.framework.command_context import Context, print_error_with_hints
+from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
-from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import CommandParser, add_json_flag
 from swarmbus.client import parsing
-from swarmbus.kit.errors import InvalidArgument, NotFound, SwarmError
+from swarmbus.kit.errors import InvalidArgument, NotFound
 from swarmbus.kit.model.quotas import RESOURCES, QuotaLimits, QuotaStatus, format_amount
 from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.spec.error_collector import ErrorCollector
@@ -112,15 +111,11 @@ def _add_remove_arguments(parser: CommandParser) -> None:
 
 
 async def _remove_quotas(context: Context, flags: argparse.Namespace) -> CommandExitCode:
-    outcome = CommandExitCode.OK
-    for stack in flags.stacks:
-        try:
-            await context.client.quotas.remove(stack)
-            context.output.print_line(stack)
-        except SwarmError as error:
-            print_error_with_hints(context.output, error)
-            outcome = outcome or exit_code_for_error(error)
-    return outcome
+    async def remove_quota(stack: str) -> None:
+        await context.client.quotas.remove(stack)
+        context.output.print_line(stack)
+
+    return await context.run_for_each(flags.stacks, remove_quota)
 
 
 COMMANDS = (

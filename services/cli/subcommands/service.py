@@ -30,7 +30,6 @@ from swarmbus.client.failure_details import newest_failure
 from swarmbus.client.services import fetch_listed_statuses
 from swarmbus.kit.errors import NotFound, SwarmError
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.images_in_use import describe_running_images
@@ -91,14 +90,13 @@ async def _update_service(context: Context, flags: argparse.Namespace) -> Comman
     known = await fetch_known_ids(context.client, flags)
     services = context.client.services
     notices: tuple[str, ...] = ()
+    before = await services.get(flags.service)
     if flags.rollback:
-        before = await services.get(flags.service)
         if apply_update_flags(before.spec, flags, known) != before.spec:
             raise UsageError("--rollback restores the previous spec and cannot be combined with other changes")
         context.output.print_warnings(find_flags_ignored_by_rollback(flags))
         service = await services.rollback(before.id)
     else:
-        before = await services.get(flags.service)
         wanted = apply_update_flags(before.spec, flags, known)
         context.output.print_warnings(find_ignored_flags(before.spec, wanted, flags, known))
         with_its_image = await build_image_updater(context, before.spec, wanted, flags)
@@ -190,15 +188,13 @@ async def print_service_tasks(context: Context, services: Iterable[Service], fla
 async def print_tasks(
     context: Context, services: Iterable[Service], tasks: tuple[Task, ...], flags: argparse.Namespace
 ) -> None:
-    names: dict[ServiceId, str] = {}
-    if not flags.no_resolve:
-        names = {service.id: service.name for service in services}
+    all_names = {service.id: service.name for service in services}
+    names = {} if flags.no_resolve else all_names
     all_nodes = () if flags.json or flags.quiet else await context.list_nodes()
     nodes = {} if flags.no_resolve else {node.id: node.name for node in all_nodes}
     # With --format, don't annotate the states, because scripts compare them literally.
     node_states = {} if flags.format else tables.get_unready_node_states(all_nodes)
     if flags.filter:
-        all_names = {service.id: service.name for service in services}
         tasks = filters.apply_filters(
             tasks, flags.filter, filters.build_task_filter_keys(all_names, nodes or await context.fetch_node_names())
         )

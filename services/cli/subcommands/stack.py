@@ -331,12 +331,7 @@ async def _remove_stack(context: Context, stack: str) -> CommandExitCode:
         await asyncio.sleep(RELEASE_POLL_S)
         has_release = await _has_active_release(context, stack)
         outcome = await _remove_services(context, await list_stack_services(context, stack, with_one_off=True))
-    for noun, name in others:
-        try:
-            await remove_stack_resource(context, noun, name)
-        except SwarmError as error:
-            print_error_with_hints(context.output, error)
-            outcome = outcome or exit_code_for_error(error)
+    others_outcome = await context.run_for_each(others, lambda each: remove_stack_resource(context, *each))
     if end is not None:
         if end.volumes:
             names = ", ".join(each.partition("/")[2] for each in end.volumes)
@@ -344,7 +339,7 @@ async def _remove_stack(context: Context, stack: str) -> CommandExitCode:
         await record_expiry(context, stack, replace(end, at=min(end.at, await fetch_cluster_time(context))))
     else:
         await _report_remaining_volumes(context, services)
-    return outcome
+    return outcome or others_outcome
 
 
 async def _has_active_release(context: Context, stack: str) -> bool:
@@ -354,16 +349,12 @@ async def _has_active_release(context: Context, stack: str) -> bool:
 
 
 async def _remove_services(context: Context, services: Sequence[Service]) -> CommandExitCode:
-    outcome = CommandExitCode.OK
-    for service in services:
+    async def remove_service(service: Service) -> None:
         context.output.print_to_stderr(f"removing service {service.name}")
-        try:
-            with suppress(NotFound):  # A release may have removed the service.
-                context.output.print_line((await context.client.services.remove(service.id)).id)
-        except SwarmError as error:
-            print_error_with_hints(context.output, error)
-            outcome = outcome or exit_code_for_error(error)
-    return outcome
+        with suppress(NotFound):  # A release may have removed the service.
+            context.output.print_line((await context.client.services.remove(service.id)).id)
+
+    return await context.run_for_each(services, remove_service)
 
 
 async def _report_remaining_volumes(context: Context, services: Sequence[Service]) -> None:

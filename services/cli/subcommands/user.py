@@ -17,7 +17,7 @@ from swarmbus.client.credential import encode_credential, save_credential
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.languages.time_format import format_age, format_timestamp
 from swarmbus.kit.model.security.users import LAST_USED_INTERVAL_S, User, UserRole
-from swarmbus.spec.error_collector import ErrorCollector
+from swarmbus.operations.context import fetch_cluster_time
 
 DEFAULT_TTL = "90d"
 
@@ -65,11 +65,9 @@ def check_writable(file: Path) -> None:
 
 
 async def _create_user(context: Context, flags: argparse.Namespace) -> None:
-    reading = ErrorCollector()
-    ttl_s = reading.parse_or_default(parsing.parse_duration_s, flags.ttl, "--ttl", 1.0)
+    ttl_s = parsing.parse_duration_s(flags.ttl, "--ttl")
     if ttl_s <= 0:
-        reading.add_error("--ttl", "must be greater than 0", flags.ttl, "use a duration such as 90d")
-    reading.raise_if_errors()
+        raise InvalidArgument.at("--ttl", "must be greater than 0", flags.ttl, "use a duration such as 90d")
     file = None if flags.output is None else Path(flags.output)
     if file is not None:
         check_writable(file)  # Check the file first, so that no user is created whose credential can't be saved.
@@ -90,7 +88,7 @@ async def _list_users(context: Context, flags: argparse.Namespace) -> None:
     if flags.json:
         context.output.print_line(to_json(users))
         return
-    now = (await context.client.version()).at or context.clock.wall()
+    now = await fetch_cluster_time(context)
     rows = [
         (
             user.name,

@@ -17,9 +17,8 @@ from msgspec.structs import replace
 from swarmbus.cli.formatting.filters import apply_filters, list_name_suffixes, make_list_flags_adder
 from swarmbus.cli.formatting.listing import print_object_details, show_list
 from swarmbus.cli.formatting.output import format_count
-from swarmbus.cli.framework.command_context import Context, print_error_with_hints
+from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
-from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_hidden_flag_alias, add_repeatable_flag
 from swarmbus.cli.subcommands import local_volumes, volume_backup, volume_job_commands
@@ -178,20 +177,15 @@ def _add_remove_arguments(parser: CommandParser) -> None:
 async def _remove_volumes(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     if flags.node is None:
         return await context.apply_to_each(flags.refs, partial(_remove_cluster_volume, context, force=flags.force))
-    outcome = CommandExitCode.OK
-    for name in flags.refs:
-        try:
-            confirmed = None if flags.force else await _confirm_removal(context, name, flags.node)
-            if flags.force or confirmed is not None:
-                is_unpinned = confirmed is not None and not confirmed.volume.kept
-                await context.client.volumes.remove_local(
-                    name, flags.node, force=flags.force, unless_pinned=is_unpinned
-                )
-                context.output.print_line(name)
-        except SwarmError as error:
-            print_error_with_hints(context.output, error)
-            outcome = outcome or exit_code_for_error(error)
-    return outcome
+
+    async def remove_local_volume(name: str) -> None:
+        confirmed = None if flags.force else await _confirm_removal(context, name, flags.node)
+        if flags.force or confirmed is not None:
+            is_unpinned = confirmed is not None and not confirmed.volume.kept
+            await context.client.volumes.remove_local(name, flags.node, force=flags.force, unless_pinned=is_unpinned)
+            context.output.print_line(name)
+
+    return await context.run_for_each(flags.refs, remove_local_volume)
 
 
 async def _remove_cluster_volume(context: Context, ref: str, *, force: bool) -> Volume:

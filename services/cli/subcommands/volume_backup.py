@@ -179,12 +179,8 @@ async def _restore_volume(context: Context, flags: argparse.Namespace) -> None:
     result = await restore.run_restore(context, flags.volume, options)
     if result is None:
         return
-    key, node, old_copy, restored = (
-        result.volume,
-        result.node,
-        result.old_copy,
-        restore.describe_snapshot(result.snapshot),
-    )
+    key, node, old_copy = result.volume, result.node, result.old_copy
+    restored = restore.describe_snapshot(result.snapshot)
     context.output.print_line(f"{key.name}: {restored} is on {node}, and tasks that mount {key.name} start there")
     if old_copy:
         new_location = (
@@ -233,12 +229,7 @@ COMMANDS = (
         arguments=_add_backup_arguments,
         run=_back_up_volume,
     ),
-    Command(
-        name="key",
-        summary="show the encryption key of all volume backups",
-        arguments=lambda _: None,
-        run=_print_backup_key,
-    ),
+    Command(name="key", summary="show the encryption key of all volume backups", run=_print_backup_key),
     Command(
         name="backups", summary="list the backups of a volume", arguments=_add_list_backups_arguments, run=_list_backups
     ),
