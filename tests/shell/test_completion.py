@@ -66,6 +66,8 @@ def candidates(capsys: Text, *args: str) -> list[str]:
         (["stack", "deploy", "-c", ""], [":files"]),
         (["completion", "z"], ["zsh"]),
         (["cluster", "join-token", ""], ["worker", "manager"]),
+        (["stack", "plan", "--format", ""], ["markdown", "json"]),
+        (["user", "create", "--role", "ad"], ["admin"]),
         (["volume", "inspect", ""], ["data"]),
         (["nonsense", "x", ""], []),
         (["service", "nonsense", ""], []),
