@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from swarmbus.alerts.core.notifications import AlertNotification
 from swarmbus.alerts.shell.alert_delivery import NotificationTransport
 from swarmbus.alerts.shell.failures import PartlyDelivered
+from swarmbus.kit.messages.alerts import AlertDestination
 from swarmbus.kit.model.cluster_specs import MailConfig
 from swarmbus.kit.model.status.alerts import AlertFormat
 from swarmbus.kit.model.status.issues import Issue
@@ -168,7 +169,8 @@ OUTAGE = AlertNotification(
 
 def send(kind: AlertFormat, address: str, message: AlertNotification, mail_server: str = "") -> None:
     mail = MailConfig(server=mail_server, sender="swarm@example.org")
-    run_async(NotificationTransport(SystemClock()).send(kind, address, message, "default", mail, ""))
+    to = AlertDestination(address=address, cluster_name="default", mail=mail, password="")
+    run_async(NotificationTransport(SystemClock()).send(kind, to, message))
 
 
 @pytest.mark.parametrize(("limit", "expected"), [("4096", "s8"), ("1024", "run `swarmctl why`")])

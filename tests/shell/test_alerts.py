@@ -49,6 +49,10 @@ MAIL = MailConfig(server="smtp://ops@127.0.0.1:{port}", sender="swarm@example.or
 TOKEN = "T0KEN"
 
 
+def build_destination(address: str, mail: MailConfig = MailConfig(), password: str = "") -> AlertDestination:
+    return AlertDestination(address=address, cluster_name="default", mail=mail, password=password)
+
+
 class Swarm:
     """The control API and the leader's alert sender."""
 
@@ -395,7 +399,9 @@ async def send_alert(
 ) -> str:
     kind = AlertFormat.MAIL if address.startswith("mailto:") else AlertFormat.JSON
     context = ssl.create_default_context if trusted is None else lambda: trusted
-    return await NotificationTransport(ManualClock(), context).send(kind, address, message, "default", mail, "s3cret")
+    return await NotificationTransport(ManualClock(), context).send(
+        kind, build_destination(address, mail, "s3cret"), message
+    )
 
 
 def test_tls_delivery_requires_valid_server_certificate(tls: tuple[ssl.SSLContext, ssl.SSLContext]) -> None:
@@ -433,7 +439,7 @@ def test_delivery_to_unresponsive_receiver_times_out() -> None:
             receiver.is_silent = True
             with pytest.raises(DeliveryFailed, match="did not respond within"):
                 await NotificationTransport(ManualClock(), attempt_s=0.2).send(
-                    AlertFormat.JSON, f"http://127.0.0.1:{receiver.port}/", DOWN, "default", MailConfig(), ""
+                    AlertFormat.JSON, build_destination(f"http://127.0.0.1:{receiver.port}/"), DOWN
                 )
 
     run_async(scenario())
@@ -537,7 +543,7 @@ def test_wrong_smtp_scheme_error_names_right_scheme(
     with mail_server(tls[0], is_tls_from_the_start=needed == "smtps") as receiver:
         mail = replace(MAIL, server=f"{used}://127.0.0.1:{receiver.port}")
         with pytest.raises(DeliveryFailed, match=f"use {needed}://"):
-            run_async(transport.send(AlertFormat.MAIL, "mailto:a@example.org", DOWN, "default", mail, ""))
+            run_async(transport.send(AlertFormat.MAIL, build_destination("mailto:a@example.org", mail), DOWN))
 
 
 def test_https_receiver_is_reached_and_verified_through_proxy(tmp_path: Path) -> None:
@@ -550,7 +556,7 @@ def test_https_receiver_is_reached_and_verified_through_proxy(tmp_path: Path) ->
         transport = NotificationTransport(
             ManualClock(), lambda: ssl.create_default_context(cafile=certificate), proxies=ProxySettings(https=proxy)
         )
-        return await transport.send(AlertFormat.JSON, f"https://{host}/{TOKEN}", DOWN, "default", MailConfig(), "")
+        return await transport.send(AlertFormat.JSON, build_destination(f"https://{host}/{TOKEN}"), DOWN)
 
     async def scenario() -> None:
         async with http_receiver(server) as receiver, http_proxy(receiver.port) as (port, heads):
@@ -575,7 +581,7 @@ def test_http_receiver_is_reached_through_proxy() -> None:
     async def scenario() -> None:
         async with http_receiver() as proxy:
             transport = NotificationTransport(ManualClock(), proxies=ProxySettings(http=f"127.0.0.1:{proxy.port}"))
-            await transport.send(AlertFormat.DISCORD, "http://hooks.invalid/a?b=c", DOWN, "default", MailConfig(), "")
+            await transport.send(AlertFormat.DISCORD, build_destination("http://hooks.invalid/a?b=c"), DOWN)
             assert proxy.requests[0].path == "http://hooks.invalid/a?b=c&wait=true"
 
     run_async(scenario())
@@ -587,7 +593,7 @@ def test_teams_delivery_fails_when_200_response_contains_error_message() -> None
             receiver.response_body = "Microsoft Teams endpoint returned HTTP error 429 with ContextId"
             with pytest.raises(DeliveryFailed, match="returned status 429"):
                 await NotificationTransport(ManualClock()).send(
-                    AlertFormat.TEAMS, f"http://127.0.0.1:{receiver.port}/", DOWN, "default", MailConfig(), ""
+                    AlertFormat.TEAMS, build_destination(f"http://127.0.0.1:{receiver.port}/"), DOWN
                 )
 
     run_async(scenario())

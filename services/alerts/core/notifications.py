@@ -223,5 +223,4 @@ def _unreported_for_s(reported: Issue | None, tracked: TrackedIssue, now: float)
     """
     if reported is None:
         return now - tracked.started_at
-    is_worse = tracked.bad_at is not None and reported.severity != BAD
-    return now - tracked.bad_at if is_worse and tracked.bad_at is not None else -1.0
+    return now - tracked.bad_at if tracked.bad_at is not None and reported.severity != BAD else -1.0

@@ -18,7 +18,7 @@ from swarmbus.alerts.core.notifications import AlertNotification
 from swarmbus.alerts.core.proxies import ProxySettings, select_proxy
 from swarmbus.alerts.core.text import format_text
 from swarmbus.alerts.shell.failures import RESPONSE_LENGTH_MAX, ContentRejected, DeliveryFailed
-from swarmbus.kit.model.cluster_specs import MailConfig
+from swarmbus.kit.messages.alerts import AlertDestination
 from swarmbus.kit.model.status.alerts import MAIL, AlertFormat
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.http_client import BadResponse, ProxyFailed, format_basic_credentials, send_request
@@ -53,43 +53,27 @@ class NotificationTransport:
         self._context = context
         self._proxies = proxies or ProxySettings()
 
-    async def send(
-        self,
-        kind: AlertFormat,
-        address: str,
-        message: AlertNotification,
-        cluster_name: str,
-        mail: MailConfig,
-        password: str,
-    ) -> str:
+    async def send(self, kind: AlertFormat, to: AlertDestination, message: AlertNotification) -> str:
         """Deliver a notification and return the receiver's response. Raises DeliveryFailed on failure.
 
         If the receiver rejects the notification, a short form of it is sent instead.
         """
         try:
-            return await self._attempt_delivery(kind, address, message, cluster_name, mail, password)
+            return await self._attempt_delivery(kind, to, message)
         except ContentRejected as rejection:
             # For a test notification, raise the error, so that the user sees that the receiver rejected the content.
             if message is TEST:
                 raise
             Log("alerts").warning("notification rejected, sending a short form", cause=str(rejection))
         short = replace(message, is_short=True)
-        return await self._attempt_delivery(kind, address, short, cluster_name, mail, password)
+        return await self._attempt_delivery(kind, to, short)
 
-    async def _attempt_delivery(
-        self,
-        kind: AlertFormat,
-        address: str,
-        message: AlertNotification,
-        cluster_name: str,
-        mail: MailConfig,
-        password: str,
-    ) -> str:
+    async def _attempt_delivery(self, kind: AlertFormat, to: AlertDestination, message: AlertNotification) -> str:
         try:
             async with asyncio.timeout(self._attempt_s):
                 if kind is AlertFormat.MAIL:
-                    return await self._send_email(address.removeprefix(MAIL), message, cluster_name, mail, password)
-                return await self._send_http_post(kind, address, message, cluster_name)
+                    return await self._send_email(to, message)
+                return await self._send_http_post(kind, to.address, message, to.cluster_name)
         except ProxyFailed as error:
             raise DeliveryFailed(str(error)) from None
         except TimeoutError:
@@ -139,18 +123,17 @@ class NotificationTransport:
             return "202 (the workflow runs afterward and can still fail: check that the card appears in Teams)"
         return f"{status} {response_text}".strip()
 
-    async def _send_email(
-        self, to: str, message: AlertNotification, cluster_name: str, mail: MailConfig, password: str
-    ) -> str:
-        if not mail.server:
+    async def _send_email(self, to: AlertDestination, message: AlertNotification) -> str:
+        if not to.mail.server:
             raise DeliveryFailed(
                 "the cluster has no email server: swarmctl cluster update --mail-server URL --mail-from ADDRESS"
             )
         from swarmbus.alerts.shell.email_delivery import build_email, submit_email  # noqa: PLC0415 - few clusters send email
 
-        email = build_email(format_text(message, cluster_name), mail.sender, to, self._clock.wall())
+        recipients = to.address.removeprefix(MAIL)
+        email = build_email(format_text(message, to.cluster_name), to.mail.sender, recipients, self._clock.wall())
         step_s = self._attempt_s * SMTP_STEP_FRACTION
-        return await asyncio.to_thread(submit_email, email, mail.server, password, self._context, step_s)
+        return await asyncio.to_thread(submit_email, email, to.mail.server, to.password, self._context, step_s)
 
 
 def _redact_url_secrets(response: str, address: str) -> str:

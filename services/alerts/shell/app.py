@@ -167,7 +167,7 @@ class AlertSender:
             raise DeliveryFailed(
                 f"the secret {name} that holds the alert's address does not exist: remove the alert and create it again"
             )
-        return await self._receivers.send(alert.format, to.address, message, to.cluster_name, to.mail, to.password)
+        return await self._receivers.send(alert.format, to, message)
 
     async def _save_delivery_result(self, alert: Alert) -> None:
         """Store a delivery result if it changed. On SwarmError, the result is retained for a later attempt."""
