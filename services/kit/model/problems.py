@@ -28,6 +28,6 @@ class Problems:
         if not value >= least:  # The comparison is negated so that NaN fails the check.
             self.add(path, f"must be at least {least:g}", value, hint)
 
-    def check_range(self, path: str, value: int, least: int, most: int) -> None:
+    def check_range(self, path: str, value: float, least: int, most: int) -> None:
         if not least <= value <= most:
             self.add(path, f"must be between {least} and {most}", value)

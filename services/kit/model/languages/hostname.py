@@ -11,9 +11,9 @@ _ID: Final = "i" * 25
 _FIELD: Final = re.compile(r"\{\{-?\s*(\.[\w.]+)\s*-?\}\}")
 
 
-def min_hostname_length(template: str, service_name: str) -> int:
-    """Return the minimum hostname length. Fields that are unknown until the task has a node count as empty."""
-    known = {
+def build_sample_fields(service_name: str) -> dict[str, str]:
+    """Return the shortest values of the template fields whose length is known before a task exists."""
+    return {
         ".Service.Name": service_name,
         ".Service.ID": _ID,
         ".Task.ID": _ID,
@@ -21,6 +21,11 @@ def min_hostname_length(template: str, service_name: str) -> int:
         ".Task.Name": f"{service_name}.1.{_ID}",
         ".Node.ID": _ID,
     }
+
+
+def min_hostname_length(template: str, service_name: str) -> int:
+    """Return the minimum hostname length. Fields that are unknown until the task has a node count as empty."""
+    known = build_sample_fields(service_name)
     filled = _FIELD.sub(lambda field: known.get(field[1], ""), template)
     return 0 if "{{" in filled else len(filled)
 

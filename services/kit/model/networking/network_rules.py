@@ -70,9 +70,7 @@ def check_network_spec(problems: Problems, spec: NetworkSpec) -> None:
 
 
 def check_networking_config(problems: Problems, path: str, config: NetworkingConfig) -> None:
-    if not SUBNET_SIZE_MIN <= config.subnet_size <= SUBNET_SIZE_MAX:
-        reason = f"must be between {SUBNET_SIZE_MIN} and {SUBNET_SIZE_MAX}"
-        problems.add(f"{path}.subnet_size", reason, config.subnet_size)
+    problems.check_range(f"{path}.subnet_size", config.subnet_size, SUBNET_SIZE_MIN, SUBNET_SIZE_MAX)
     pools: list[IPv4Network] = []
     where = f"{path}.default_address_pools"
     if not 1 <= len(config.default_address_pools) <= POOLS_MAX:

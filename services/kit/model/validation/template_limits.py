@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from swarmbus.kit.errors import Problem
-from swarmbus.kit.model.languages.hostname import HOSTNAME_MAX
+from swarmbus.kit.model.languages.hostname import HOSTNAME_MAX, build_sample_fields
 from swarmbus.kit.model.languages.template_language import Names, expand_template, expand_valid_templates
 from swarmbus.kit.model.languages.template_parser import BadTemplate, Budget, TemplateTooLarge
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, Mount, SecretSpec, ServiceSpec
@@ -156,14 +156,8 @@ class _SampleTemplateContext(Names):
         """``values`` has the results of ``env``, ``secret``, and ``config``, by function and argument."""
         self._labels = annotations.labels
         self._values = values or {}
-        sample_id = "i" * 25
         self._fields = {
-            ".Service.Name": annotations.name,
-            ".Service.ID": sample_id,
-            ".Task.ID": sample_id,
-            ".Task.Slot": "1",
-            ".Task.Name": f"{annotations.name}.1.{sample_id}",
-            ".Node.ID": sample_id,
+            **build_sample_fields(annotations.name),
             **dict.fromkeys((".Node.Hostname", ".Node.Platform.Architecture", ".Node.Platform.OS"), "x"),
             **dict.fromkeys((".Task.Port", ".Task.Volume"), "x"),
         }

@@ -314,13 +314,13 @@ def check_labels(problems: Problems, path: str, labels: dict[str, str]) -> None:
 def _check_service_mode(problems: Problems, path: str, mode: specs.ServiceMode) -> None:
     match mode:
         case specs.Replicated():
-            _check_replica_count(problems, f"{path}.replicas", mode.replicas)
+            problems.check_range(f"{path}.replicas", mode.replicas, 0, REPLICAS_MAX)
         case specs.ReplicatedJob():
-            _check_replica_count(problems, f"{path}.max_concurrent", mode.max_concurrent)
+            problems.check_range(f"{path}.max_concurrent", mode.max_concurrent, 0, REPLICAS_MAX)
             if mode.max_concurrent == 0 and mode.total_completions > 0:
                 # Reject max_concurrent=0 even though SwarmKit accepts it, because the job would never run a task.
                 problems.add(f"{path}.max_concurrent", "must be at least 1", 0, "no task would ever run")
-            _check_replica_count(problems, f"{path}.total_completions", mode.total_completions)
+            problems.check_range(f"{path}.total_completions", mode.total_completions, 0, REPLICAS_MAX)
             _check_cron_schedule(problems, f"{path}.schedule", mode.schedule)
         case specs.GlobalJob():
             _check_cron_schedule(problems, f"{path}.schedule", mode.schedule)
@@ -354,11 +354,6 @@ def _check_dependencies(problems: Problems, path: str, spec: specs.ServiceSpec) 
     _check_no_duplicates(
         problems, path, "lists a service twice", (dependency.service for dependency in spec.depends_on)
     )
-
-
-def _check_replica_count(problems: Problems, path: str, count: int) -> None:
-    if not 0 <= count <= REPLICAS_MAX:
-        problems.add(path, f"must be between 0 and {REPLICAS_MAX}", count)
 
 
 def _check_task_spec(problems: Problems, path: str, task: specs.TaskSpec) -> None:
@@ -511,8 +506,7 @@ def _check_restart_policy(problems: Problems, path: str, policy: specs.RestartPo
     problems.check_minimum(f"{path}.max_attempts", policy.max_attempts, 0, "0 means unlimited")
     problems.check_minimum(f"{path}.backoff_factor", policy.backoff_factor, 1, "1 means that the delay stays the same")
     problems.check_minimum(f"{path}.delay_max_s", policy.delay_max_s, 0)
-    if not 0 <= policy.jitter <= 1:
-        problems.add(f"{path}.jitter", "must be between 0 and 1", policy.jitter)
+    problems.check_range(f"{path}.jitter", policy.jitter, 0, 1)
 
 
 def _check_placement(problems: Problems, path: str, placement: specs.Placement) -> None:
@@ -552,8 +546,7 @@ def _check_update_config(problems: Problems, path: str, config: specs.UpdateConf
     problems.check_minimum(f"{path}.parallelism", config.parallelism, 0, "0 means unlimited")
     problems.check_minimum(f"{path}.delay_s", config.delay_s, 0)
     problems.check_minimum(f"{path}.monitor_s", config.monitor_s, 0)
-    if not 0 <= config.max_failure_ratio <= 1:
-        problems.add(f"{path}.max_failure_ratio", "must be between 0 and 1", config.max_failure_ratio)
+    problems.check_range(f"{path}.max_failure_ratio", config.max_failure_ratio, 0, 1)
 
 
 def _check_endpoint_spec(
@@ -562,8 +555,7 @@ def _check_endpoint_spec(
     for index, port in enumerate(endpoint.ports):
         where = f"{path}.ports[{index}]"
         port = effective_port(port, labels)
-        if not 1 <= port.target_port <= PORT_MAX:
-            problems.add(f"{where}.target_port", f"must be between 1 and {PORT_MAX}", port.target_port)
+        problems.check_range(f"{where}.target_port", port.target_port, 1, PORT_MAX)
         if not 0 <= port.published_port <= PORT_MAX:
             problems.add(
                 f"{where}.published_port",

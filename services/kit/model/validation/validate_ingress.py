@@ -88,9 +88,7 @@ _NO_WAKE_PATH = re.compile(r"/(?:(?![?#*])[!-~]){0,1023}")
 
 
 def check_http_config(problems: Problems, path: str, http: HttpConfig) -> None:
-    if not HEAD_BYTES_MIN <= http.head_bytes_max <= HEAD_BYTES_MAX:
-        reason = f"must be between {HEAD_BYTES_MIN} and {HEAD_BYTES_MAX}"
-        problems.add(f"{path}.head_bytes_max", reason, http.head_bytes_max)
+    problems.check_range(f"{path}.head_bytes_max", http.head_bytes_max, HEAD_BYTES_MIN, HEAD_BYTES_MAX)
     problems.check_minimum(f"{path}.body_bytes_max", http.body_bytes_max, 0, "0 means unlimited")
     for field in ("rate_per_s", "rate_burst", "answer_timeout_s"):
         problems.check_minimum(f"{path}.{field}", getattr(http, field), 0)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from enum import StrEnum
-from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
+from ipaddress import ip_address, ip_network
 
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import ServiceSpec
@@ -108,16 +108,11 @@ def _satisfies_ip_constraint(addr: str, constraint: Constraint) -> bool:
         network = ip_network(constraint.value, strict=False)
     except ValueError:
         return False
-    known = _parse_ip_address(addr)
-    inside = known is not None and known.version == network.version and known in network
-    return inside is (constraint.operator is Operator.EQUAL)
-
-
-def _parse_ip_address(text: str) -> IPv4Address | IPv6Address | None:
     try:
-        return ip_address(text)
+        inside = ip_address(addr) in network
     except ValueError:
-        return None
+        inside = False
+    return inside is (constraint.operator is Operator.EQUAL)
 
 
 STANDBY = "node.id==standby-for-migration"
