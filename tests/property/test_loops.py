@@ -15,7 +15,6 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from swarmbus.dispatcher.core.orchestrator.replicated import Replicated as Orchestrator
-from swarmbus.dispatcher.core.orchestrator.rolling_update import RollingUpdateLoop
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Service, Task
@@ -50,6 +49,7 @@ from tests.sim.checkers.jobs import Jobs
 from tests.sim.checkers.observed import Observed
 from tests.support.convergence import Swarm, a_service_spec
 from tests.support.core_invariants import check_idle_slots, check_pending_view
+from tests.support.update_progress import check_update_progress
 from tests.support.watched import watch
 
 _replace = msgspec.structs.replace
@@ -280,7 +280,7 @@ class Scenario:
     def check_caches(self) -> None:
         """Check that the per-slot caches of the updater and the orchestrator match a full scan."""
         planning = self.swarm.planning
-        planning.loop(RollingUpdateLoop).check_invariants(planning.pending, self.swarm.now)
+        check_update_progress(planning, self.swarm.now)
         check_idle_slots(planning.loop(Orchestrator), planning.pending)
 
     def check_new_leader_is_idle(self) -> None:

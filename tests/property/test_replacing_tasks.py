@@ -15,7 +15,6 @@ from hypothesis import given, note, settings
 from hypothesis import strategies as st
 
 from swarmbus.dispatcher.core.orchestrator.restart import STOP_WAIT_S
-from swarmbus.dispatcher.core.orchestrator.rolling_update import RollingUpdateLoop
 from swarmbus.dispatcher.core.planning.control_loop import can_node_keep_tasks
 from swarmbus.kit.messages.session import StatusUpdate
 from swarmbus.kit.model.ids import NodeId, TaskId
@@ -27,6 +26,7 @@ from swarmbus.kit.state.transaction import Op, TxResult
 from tests.sim.checkers.slots import Slots
 from tests.sim.checkers.updates import Updates
 from tests.support.convergence import Swarm, a_service_spec
+from tests.support.update_progress import check_update_progress
 from tests.support.watched import watch
 
 _replace = msgspec.structs.replace
@@ -228,7 +228,7 @@ def test_rolling_update_succeeds_within_its_parallelism_when_some_nodes_have_ful
     for _ in range(20 * replicas):
         swarm.advance_time(1)
         least = min(least, len(swarm.running()))
-        swarm.planning.loop(RollingUpdateLoop).check_invariants(swarm.planning.pending, swarm.now)
+        check_update_progress(swarm.planning, swarm.now)
     assert swarm.images(swarm.running()) == ["v2"] * replicas
     assert not full & {task.node_id for task in swarm.running()}
     assert least >= replicas - (0 if order is UpdateOrder.START_FIRST else parallelism)

@@ -150,6 +150,11 @@ def is_task_active(task: Task) -> bool:
     return task.desired_state <= TaskState.COMPLETE
 
 
+def is_task_running(task: Task) -> bool:
+    """Return whether a task is running, and hasn't been marked for shutdown or removal."""
+    return task.status.state is TaskState.RUNNING and task.desired_state <= TaskState.COMPLETE
+
+
 def is_stopped_for_sleep(task: Task) -> bool:
     """Return whether a task was shut down because its service scaled to zero, and is retained as history."""
     return task.desired_state is TaskState.SHUTDOWN and task.reason == IDLE_REASON

@@ -286,11 +286,11 @@ def describe_volume_wait_reason(view: StoreView, volumes: list[LocalVolume]) -> 
     first = volumes[0]
     other = next((volume for volume in volumes if volume.node_id != first.node_id), None)
     if other is not None:
-        locations = " and ".join(f"{each.name} on {_get_volume_node_name(view, each)}" for each in (first, other))
+        locations = " and ".join(f"{each.name} on {get_node_name(view, each.node_id)}" for each in (first, other))
         return f"its volumes to be on the same node (found {locations})"
     missing = next((volume for volume in volumes if volume.missing), None)
     if missing is not None:
-        return f"its volume {missing.name}, which is missing from node {_get_volume_node_name(view, missing)}"
+        return f"its volume {missing.name}, which is missing from node {get_node_name(view, missing.node_id)}"
     node = view.nodes.get(first.node_id)
     if can_node_keep_tasks(node):
         return ""
@@ -305,7 +305,7 @@ def describe_volume_wait_reason(view: StoreView, volumes: list[LocalVolume]) -> 
         if node.spec.availability is Availability.DRAIN
         else "down"
     )
-    return f"node {_get_volume_node_name(view, first)}, which has its volume {first.name} and is {state}"
+    return f"node {get_node_name(view, first.node_id)}, which has its volume {first.name} and is {state}"
 
 
 def find_stale_volume_copy(view: StoreView, key: VolumeKey, nodes: Iterable[NodeId]) -> LocalVolume | None:
@@ -381,8 +381,4 @@ def describe_copy_choice(key: VolumeKey) -> str:
 
 def describe_stale_copy(view: StoreView, old: LocalVolume) -> str:
     """Describe what a task waits for when its volume was abandoned and only a stale copy remains."""
-    return f"user action on its volume {old.name}: the data was abandoned, and node {_get_volume_node_name(view, old)} has an old copy"
-
-
-def _get_volume_node_name(view: StoreView, volume: LocalVolume) -> str:
-    return get_node_name(view, volume.node_id)
+    return f"user action on its volume {old.name}: the data was abandoned, and node {get_node_name(view, old.node_id)} has an old copy"

@@ -15,8 +15,10 @@ Invariants:
 from __future__ import annotations
 
 import zlib
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import ip_address
+from itertools import chain
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -30,6 +32,7 @@ from swarmbus.dispatcher.core.planning.control_loop import (
     PlannerView,
     ReconcilePlan,
     can_node_keep_tasks,
+    remove_from_index,
 )
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.tasks import PENDING, get_virtual_ip_networks, is_endpoint_allocated, with_task_state
@@ -91,7 +94,6 @@ class IpAddressLeases:
         """
 
     def load(self, view: PlannerView) -> Slices[None]:
-        self._provisional = {}
         self._networks = {network.id: _create_network_leases(network) for network in view.networks.values()}
         for service in view.services.values():
             yield
@@ -160,11 +162,9 @@ class IpAddressLeases:
         leases = self._networks.get(network)
         if leases is None:
             return 0
-        left: dict[int, int] = {}
+        left: Counter[int] = Counter()
         for each in leases.ranges:
-            left[each.address_range.version] = (
-                left.get(each.address_range.version, 0) + each.address_range.size - each.taken
-            )
+            left[each.address_range.version] += each.address_range.size - each.taken
         return max(0, min(left.values(), default=0))
 
     def _record_addresses(self, holder: str, held: Iterable[NetworkAddresses]) -> None:
@@ -221,14 +221,9 @@ def _iter_free_addresses(leases: _NetworkLeases, version: int) -> Iterator[int]:
         if address_range.version != version or each.taken >= address_range.size:
             continue
         start = each.next if address_range.first <= each.next <= address_range.last else address_range.first
-        for number in _iter_range_with_wraparound(start, address_range):
+        for number in chain(range(start, address_range.last + 1), range(address_range.first, start)):
             if number not in address_range.reserved and (version, number) not in leases.held:
                 yield number
-
-
-def _iter_range_with_wraparound(start: int, address_range: DealtRange) -> Iterator[int]:
-    yield from range(start, address_range.last + 1)
-    yield from range(address_range.first, start)
 
 
 # Allocates a published port number for each service port that doesn't specify one.
@@ -335,7 +330,6 @@ class Allocator:
         """Each service's tasks that are in state NEW and aren't being shut down, in arrival order."""
 
     def load(self, view: PlannerView) -> Slices[list[Key]]:
-        self._starved, self._blocked, self._waiting_for_volumes, self._waiting = {}, {}, {}, {}
         yield from self.leases.load(view)
         for batch in iter_batches(view.tasks.values()):
             yield
@@ -363,11 +357,7 @@ class Allocator:
         assert isinstance(old, Service | None)
         assert isinstance(new, Service | None)
         self.leases.notice(old, new)
-        if self._blocked:
-            return dict.fromkeys((obj.id, *self._starved, *self._find_blocked_dependents(obj)))
-        if new is not None and not self._starved:
-            return (obj.id,)
-        return (obj.id, *self._starved)
+        return (obj.id, *self._starved, *self._find_blocked_dependents(obj))
 
     def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[ReconcilePlan]:
         """Allocate ports and addresses, then advance the waiting tasks."""
@@ -438,7 +428,7 @@ class Allocator:
                 if held is not None:
                     steps.append(held)
                 continue
-            networks = self._allocate_task_addresses(view, task)
+            networks = self._allocate_addresses(_get_task_network_ids(view, task), task.id, {})
             if networks is not None:
                 state, message = (
                     (TaskState.ASSIGNED, VOLUME_MOVE_ASSIGNED_MESSAGE)
@@ -455,10 +445,6 @@ class Allocator:
             if held is not None:
                 steps.append(held)
         return steps
-
-    def _allocate_task_addresses(self, view: PlannerView, task: Task) -> tuple[NetworkAddresses, ...] | None:
-        """Allocate addresses on a task's networks. Return None if any network is exhausted."""
-        return self._allocate_addresses(_get_task_network_ids(view, task), task.id, {})
 
     def _build_address_wait(self, view: PlannerView, task: Task) -> Reason:
         """Return the reason that names the network that has no free address for a task."""
@@ -501,11 +487,7 @@ class Allocator:
             self._waiting.setdefault(new.service_id, {})[new.id] = None
             return old is None
         if old is not None and old.status.state is TaskState.NEW:
-            tasks = self._waiting.get(old.service_id)
-            if tasks is not None:
-                tasks.pop(old.id, None)
-                if not tasks:
-                    del self._waiting[old.service_id]
+            remove_from_index(self._waiting, old.service_id, old.id)
         return False
 
     def _find_blocked_dependents(self, service: Service | None) -> tuple[ServiceId, ...]:

@@ -31,6 +31,7 @@ from swarmbus.dispatcher.core.planning.control_loop import (
     ReconcilePlan,
     can_node_keep_tasks,
     is_node_up,
+    remove_from_index,
 )
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.tasks import NewId, is_global, is_job, is_task_active, with_desired_state
@@ -168,9 +169,6 @@ class VolumePinningLoop:
     # -- inputs
 
     def load(self, view: PlannerView) -> Slices[list[Key]]:
-        self.reports, self._unreported, self._reported, self._templates = {}, {}, set(), {}
-        self._users, self._nodes, self._volumes, self._first, self._restores = {}, {}, {}, {}, {}
-        self._canceled = {}
         for nodes in iter_batches(view.nodes.values()):
             yield
             self._unreported.update({node.id: None for node in nodes if _is_node_ready(node)})
@@ -293,10 +291,8 @@ class VolumePinningLoop:
         for key in keys:
             if new is not None and (_may_be_writing(new) or (is_task_active(new) and not new.status.state.terminal)):
                 self._users.setdefault(key, {})[new.id] = None
-            elif key in self._users:
-                self._users[key].pop(task.id, None)
-                if not self._users[key]:
-                    del self._users[key]
+            else:
+                remove_from_index(self._users, key, task.id)
         return keys
 
     def _index_volume(self, old: LocalVolume | None, new: LocalVolume | None) -> None:
@@ -307,8 +303,8 @@ class VolumePinningLoop:
             self._nodes.setdefault(key, {})[volume.node_id] = None
             self._volumes.setdefault(volume.node_id, {})[key] = None
             return
-        _remove_from_index(self._nodes, key, volume.node_id)
-        _remove_from_index(self._volumes, volume.node_id, key)
+        remove_from_index(self._nodes, key, volume.node_id)
+        remove_from_index(self._volumes, volume.node_id, key)
 
     # -- queries
 
@@ -602,13 +598,6 @@ def _may_be_writing(task: Task) -> bool:
 def _build_volume_write_step(key: Key, writes: Sequence[tuple[LocalVolume, bool]]) -> AtomicWriteStep:
     puts: tuple[Object, ...] = tuple(volume for volume, stays in writes if stays)
     return AtomicWriteStep(key=key, puts=puts, removes=tuple(volume for volume, stays in writes if not stays))
-
-
-def _remove_from_index(index: dict, key: object, member: object) -> None:  # type: ignore[type-arg]
-    members = index.get(key, {})
-    members.pop(member, None)
-    if not members:
-        index.pop(key, None)
 
 
 # Replaces a task that is assigned to a node but isn't running yet, when its volume is pinned to another node.

@@ -17,7 +17,13 @@ from collections.abc import Iterable, Iterator, Sequence
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.orchestrator.task_replacement import plan_task_eviction
-from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
+from swarmbus.dispatcher.core.planning.control_loop import (
+    AtomicWriteStep,
+    Key,
+    PlannerView,
+    ReconcilePlan,
+    remove_from_index,
+)
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.tasks import NewId, is_task_active
 from swarmbus.kit.model.ids import NodeId, TaskId, VolumeId
@@ -41,7 +47,6 @@ class ClusterVolumeLoop:
         """The live tasks that each volume is assigned to."""
 
     def load(self, view: PlannerView) -> Slices[list[Key]]:
-        self._tasks = {}
         for batch in iter_batches(view.tasks.values()):
             yield
             for task in batch:
@@ -90,10 +95,7 @@ class ClusterVolumeLoop:
             return ()
         if old is not None:
             for volume_id in before:
-                held = self._tasks.get(volume_id, {})
-                held.pop(old.id, None)
-                if not held:
-                    self._tasks.pop(volume_id, None)
+                remove_from_index(self._tasks, volume_id, old.id)
         if new is not None:
             self._index_task(new)
         return sorted(before | after)

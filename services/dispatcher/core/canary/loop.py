@@ -348,7 +348,6 @@ class CanaryLoop:
         self._interval_s = 1.0
 
     def load(self, view: PlannerView) -> Slices[list[Key]]:
-        self._releases = {}
         for batch in iter_batches(view.services.values()):
             yield
             self._releases.update({service.id: None for service in batch if get_canary_status(service)})

@@ -11,7 +11,12 @@ from swarmbus.dispatcher.core.control.local_volumes import describe_volumes_lost
 from swarmbus.dispatcher.core.control.object_lookup import find_node, format_name_list
 from swarmbus.dispatcher.core.control.results import ENVELOPE_BYTES, RequestResult, check_version
 from swarmbus.dispatcher.core.orchestrator.lost_nodes import NODE_REMOVED_ERROR, with_node_revoked
-from swarmbus.dispatcher.core.tasks import is_standalone_container_task, is_task_active, with_task_state
+from swarmbus.dispatcher.core.planning.control_loop import can_node_keep_tasks
+from swarmbus.dispatcher.core.tasks import (
+    is_standalone_container_task,
+    is_task_running,
+    with_task_state,
+)
 from swarmbus.dispatcher.core.volume_affinity import find_pinned_node, is_volume_unpinned
 from swarmbus.kit.errors import FailedPrecondition, Unavailable, reject
 from swarmbus.kit.messages.control import DepartRequest, RemoveNodeRequest, UpdateNodeRequest
@@ -39,7 +44,7 @@ def describe_quorum_losses(view: StoreView, node: Node) -> Iterator[str]:
     """Yield one sentence for each service that would lose its quorum if the node were drained."""
     if node.status.state is NodeState.DOWN:
         return
-    local_services = {task.service_id: None for task in view.tasks_of_node(node.id).values() if _is_running(task)}
+    local_services = {task.service_id: None for task in view.tasks_of_node(node.id).values() if is_task_running(task)}
     for service_id in local_services:
         service = view.services.get(service_id)
         if service is not None and _is_quorum_based_service(view, service):
@@ -58,7 +63,7 @@ def _is_quorum_based_service(view: StoreView, service: Service) -> bool:
 
 def _describe_service_quorum_loss(view: StoreView, service: Service, node: Node) -> Iterator[str]:
     replicas = get_desired_replicas(service)
-    running = [task for task in view.tasks_of_service(service.id).values() if _is_running(task) and task.slot]
+    running = [task for task in view.tasks_of_service(service.id).values() if is_task_running(task) and task.slot]
     left = {task.slot for task in running if task.node_id != node.id and _will_task_keep_running(view, task)}
     stopping = sorted({task.slot for task in running if task.node_id == node.id} - left)
     needed = replicas // 2 + 1
@@ -66,9 +71,8 @@ def _describe_service_quorum_loss(view: StoreView, service: Service, node: Node)
         return
     name = service.name
     text = f"{name} needs {needed} of its {replicas} slots, and would be left with {len(left)}:"
-    text += (
-        f" {format_name_list(f'{name}.{slot}' for slot in stopping)} {_is_or_are(stopping)} on {node.name or node.id}"
-    )
+    local = format_name_list(f"{name}.{slot}" for slot in stopping)
+    text += f" {local} {'is' if len(stopping) == 1 else 'are'} on {node.name or node.id}"
     down = [slot for slot in range(1, replicas + 1) if slot not in left and slot not in stopping]
     if down:
         names = (f"{name}.{slot}{_format_pinned_node_suffix(view, service, slot)}" for slot in down)
@@ -76,24 +80,15 @@ def _describe_service_quorum_loss(view: StoreView, service: Service, node: Node)
     yield text
 
 
-def _is_running(task: Task) -> bool:
-    return task.status.state is TaskState.RUNNING and is_task_active(task)
-
-
 def _will_task_keep_running(view: StoreView, task: Task) -> bool:
     node = None if task.node_id is None else view.nodes.get(task.node_id)
-    is_ready = node is not None and node.status.state is NodeState.READY
-    return node is not None and is_ready and node.spec.availability is not Availability.DRAIN
+    return node is not None and node.status.state is NodeState.READY and can_node_keep_tasks(node)
 
 
 def _format_pinned_node_suffix(view: StoreView, service: Service, slot: int) -> str:
     pinned_node_id = find_pinned_node(view, service, slot)
     node = None if pinned_node_id is None else view.nodes.get(pinned_node_id)
     return "" if node is None else f" on {node.name or node.id}"
-
-
-def _is_or_are(slots: list[int]) -> str:
-    return "is" if len(slots) == 1 else "are"
 
 
 _OP_BYTES = 128
@@ -105,7 +100,11 @@ _MOVE_VOLUMES_HINT = "run `swarmctl node drain --move-volumes` first to move the
 
 def with_manager_status(node: Node, raft: RaftStatus | None) -> Node:
     """Return a node with its Raft status, for display to users."""
-    return replace(node, manager_status=get_manager_status(node, raft))
+    member = find_raft_member(raft, node.id)
+    status = member and ManagerStatus(
+        raft_addr=member.raft_addr, leader=member.leader, reachability=member.reachability, is_older=member.is_older
+    )
+    return replace(node, manager_status=status)
 
 
 def update_node(view: StoreView, request: UpdateNodeRequest, raft: RaftStatus | None) -> RequestResult:
@@ -215,18 +214,6 @@ def remove_node(view: StoreView, request: RemoveNodeRequest, raft: RaftStatus | 
                 break
             ops.append(op)
     return RequestResult(ops=tuple(ops), obj=node)
-
-
-def get_manager_status(node: Node, raft: RaftStatus | None) -> ManagerStatus | None:
-    member = find_raft_member(raft, node.id)
-    if member is None:
-        return None
-    return ManagerStatus(
-        raft_addr=member.raft_addr,
-        leader=member.leader,
-        reachability=member.reachability,
-        is_older=member.is_older,
-    )
 
 
 def find_raft_member(raft: RaftStatus | None, node_id: NodeId) -> Member | None:

@@ -137,12 +137,12 @@ def is_subject_to_quota(state: StoreState, result: RequestResult) -> bool:
     return _writes_counted_object(state, result) or may_increase_port_usage(state, result)
 
 
-def _writes_counted_object(view: StoreView, result: RequestResult) -> bool:
+def _writes_counted_object(state: StoreState, result: RequestResult) -> bool:
     """Return whether a write creates or updates an object in a stack that has a quota."""
     item = result.obj
-    if not isinstance(item, Counted) or not _find_stack_quotas(view, get_stack_name(item)):
+    if not isinstance(item, Counted) or not _find_stack_quotas(state, get_stack_name(item)):
         return False
-    if isinstance(item, Secret | Config) and item.number > 1 and _find_stored_object(view, item) is None:
+    if isinstance(item, Secret | Config) and item.number > 1 and state.get(TABLE_OF[type(item)], item.id) is None:
         # Rotating a secret or config doesn't change quota usage, because all versions of a name count as one object.
         return False
     return any(op.id == item.id and op.action is not Action.REMOVE for op in result.ops)
@@ -154,7 +154,9 @@ def check_write_within_quota(state: StoreState, result: RequestResult, user: Use
     if user is not None:
         _limit_stopping_tasks(state, result)
     if isinstance(result.obj, Counted) and _writes_counted_object(state, result):
-        check_object_within_quota(state, result.obj, state.templates.values())
+        old = state.get(TABLE_OF[type(result.obj)], result.obj.id)
+        assert isinstance(old, Counted | None)
+        check_object_within_quota(state, old, result.obj, state.templates.values())
 
 
 def _limit_stopping_tasks(state: StoreState, result: RequestResult) -> None:
@@ -182,9 +184,11 @@ def _limit_stopping_tasks(state: StoreState, result: RequestResult) -> None:
             )
 
 
-def check_object_within_quota(view: StoreView, new: Counted, templates: Iterable[SpecVersion] = ()) -> None:
+def check_object_within_quota(
+    view: StoreView, old: Counted | None, new: Counted, templates: Iterable[SpecVersion] = ()
+) -> None:
     """Raise FailedPrecondition if storing an object exceeds a quota. The stopping tasks of ``templates`` count too."""
-    old, meter = _find_stored_object(view, new), _QuotaUsageMeter(view, templates)
+    meter = _QuotaUsageMeter(view, templates)
     excess: list[str] = []
     for quota in _find_stack_quotas(view, get_stack_name(new)):
         before = old if old is not None and matches_any_stack(get_stack_name(old), (quota.stack,)) else None
@@ -471,20 +475,6 @@ def _reserved_by_tasks(spec: ServiceSpec | SpecVersion, tasks: int) -> Usage:
 def _allows_overlapping_runs(spec: ServiceSpec) -> bool:
     schedule = spec.mode.schedule if isinstance(spec.mode, ReplicatedJob | GlobalJob) else None
     return schedule is not None and schedule.overlap is Overlap.ALLOW
-
-
-def _find_stored_object(view: StoreView, item: Counted) -> Counted | None:
-    match item:
-        case Service():
-            return view.services.get(item.id)
-        case Secret():
-            return view.secrets.get(item.id)
-        case Config():
-            return view.configs.get(item.id)
-        case Network():
-            return view.networks.get(item.id)
-        case Volume():
-            return view.volumes.get(item.id)
 
 
 def _get_cluster_quotas(view: StoreView) -> tuple[Quota, ...]:

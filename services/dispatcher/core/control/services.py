@@ -47,7 +47,7 @@ from swarmbus.dispatcher.core.specs import (
     roll_back_service,
     with_rollback_target,
 )
-from swarmbus.dispatcher.core.tasks import is_job
+from swarmbus.dispatcher.core.tasks import get_job_iteration, is_job, is_task_running
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, Problem, Unimplemented, reject
 from swarmbus.kit.messages.control import (
     CreateServiceRequest,
@@ -60,7 +60,7 @@ from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.networking.ingress import effective_port, get_acme_hosts_by_secret, get_tls_secret_names
 from swarmbus.kit.model.networking.port_policies import has_policy_labels
-from swarmbus.kit.model.objects import Endpoint, JobStatus, Named, Service, Task, UpdateStatus
+from swarmbus.kit.model.objects import Endpoint, JobStatus, Named, Service, UpdateStatus
 from swarmbus.kit.model.security.certificates import find_certificate_problem
 from swarmbus.kit.model.specs import EndpointSpec, GlobalJob, Replicated, ReplicatedJob, SecretSpec, ServiceSpec
 from swarmbus.kit.model.states import NodeState, Protocol, TaskState, UpdateState
@@ -151,12 +151,12 @@ def compute_service_status(state: StoreState, service: Service) -> ServiceStatus
 
     Tasks that are stopping don't count as running.
     """
-    iteration = 0 if service.job_status is None else service.job_status.iteration
+    iteration = get_job_iteration(service)
     outlines = state.tasks.get_service_tasks(service.id).values().iter_task_summaries()
     current = [(task, node) for task, _, node in outlines if task.job_iteration == iteration]
-    live, canaries = [node for task, node in current if _is_running(task)], 0
+    live, canaries = [node for task, node in current if is_task_running(task)], 0
     if versions := find_canary_versions(service, state.get_spec_versions(service.id)):
-        running = state.tasks.get_service_tasks(service.id).values().filter_by_template(_is_running)
+        running = state.tasks.get_service_tasks(service.id).values().filter_by_template(is_task_running)
         live = [task.node_id for task in running if task.spec_version not in versions]
         canaries = len(running) - len(live)
     nodes = (None if node is None else state.nodes.get(node) for node in live)
@@ -187,10 +187,6 @@ def compute_service_status(state: StoreState, service: Service) -> ServiceStatus
     return ServiceStatus(
         service_id=service.id, desired=desired, running=len(live), completed=completed, unknown=unknown, canary=canaries
     )
-
-
-def _is_running(task: Task) -> bool:
-    return task.status.state is TaskState.RUNNING and task.desired_state <= TaskState.COMPLETE
 
 
 def _check_client_knows_features(service: Service, spec: ServiceSpec, request: UpdateServiceRequest) -> None:

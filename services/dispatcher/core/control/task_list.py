@@ -12,6 +12,7 @@ from itertools import chain, product
 
 from swarmbus.dispatcher.core.control.filters import matches_any, matches_id_prefix, matches_labels
 from swarmbus.dispatcher.core.planning.time_slicing import iter_batches
+from swarmbus.dispatcher.core.tasks import is_task_running
 from swarmbus.kit.messages.control import Filters, ListRequest, TaskCount, TaskCounts, TaskList
 from swarmbus.kit.model.ids import ServiceId, SpecVersionId, build_spec_version_id
 from swarmbus.kit.model.objects import Service, Task
@@ -42,7 +43,7 @@ def list_tasks(state: StoreState, request: ListRequest) -> Iterator[TaskList]:
         (_ServiceTaskLister(each, services.get(each)) for each in groups), key=lambda owner: (owner.name, owner.id)
     )
     predicates: tuple[TaskPredicate, ...] = (
-        (_is_not_yet_running, _is_running, _is_finished) if request.most > 0 else (_match_any_task,)
+        (_is_not_yet_running, is_task_running, _is_finished) if request.most > 0 else (_match_any_task,)
     )
     used: dict[SpecVersionId, None] = {}
     left = request.most if request.most > 0 else sys.maxsize
@@ -76,10 +77,6 @@ def count_tasks(state: StoreState) -> Iterator[TaskCounts]:
 def _is_finished(task: Task) -> bool:
     """Return whether a task has completed or is being shut down."""
     return task.desired_state > TaskState.COMPLETE or task.status.state is TaskState.COMPLETE
-
-
-def _is_running(task: Task) -> bool:
-    return not _is_finished(task) and task.status.state is TaskState.RUNNING
 
 
 def _is_not_yet_running(task: Task) -> bool:

@@ -92,7 +92,7 @@ def _collect_spec_warnings(view: StoreView, spec: ServiceSpec, service: Service 
             yield from _unpinned_volume_warnings(view, spec, mounted)
             continue
         if spec.update.order is UpdateOrder.START_FIRST and not is_job(spec):
-            yield f"{name}: start-first acts as stop-first, because only one task at a time can write to {_get_mount_source(mounted)}"
+            yield f"{name}: start-first acts as stop-first, because only one task at a time can write to {mounted.mount.source}"
         pinned = view.find_pinned_volume(mounted.key)
         copies = list_volume_copies(view, mounted.key) if pinned is None else [pinned]
         old = next((each for each in copies if pinned is None and each.moved_to is not None), None)
@@ -116,7 +116,7 @@ def _unpinned_volume_warnings(view: StoreView, spec: ServiceSpec, mounted: DataM
     """Yield warnings for a volume that is unpinned because of the service's settings, not by the user's choice."""
     if get_volume_pin_setting(spec, mounted) is not None:
         return
-    name, volume, pinned = spec.annotations.name, _get_mount_source(mounted), view.find_pinned_volume(mounted.key)
+    name, volume, pinned = spec.annotations.name, mounted.mount.source, view.find_pinned_volume(mounted.key)
     if max_concurrent_tasks(spec) == 1 or mounted.is_slots_own:
         unpinned = "" if pinned else ", and tasks are not pinned to it"
         yield f"{name}: start-first lets two tasks write to {volume} concurrently{unpinned}: use stop-first for a database"
@@ -130,13 +130,9 @@ def _unpinned_volume_warnings(view: StoreView, spec: ServiceSpec, mounted: DataM
         )
 
 
-def _get_mount_source(mounted: DataMount) -> str:
-    return mounted.mount.source
-
-
 def _describe_volume(view: StoreView, mounted: DataMount, volume: LocalVolume | None) -> str:
     if volume is None or mounted.is_slots_own:
-        return _get_mount_source(mounted)
+        return mounted.mount.source
     return f"{mounted.key.name} on {get_node_name(view, volume.node_id)} ({describe_size_and_age(volume)})"
 
 
@@ -187,7 +183,7 @@ def _empty_volume_notices(
         if old is not None:
             lead_in = "its data is in" if service is not None else "no service uses"
             yield (
-                f"{name} starts with a new, empty volume {_get_mount_source(mounted)}; {lead_in} {old.name} on"
+                f"{name} starts with a new, empty volume {mounted.mount.source}; {lead_in} {old.name} on"
                 f" {get_node_name(view, old.node_id)} ({describe_size_and_age(old)})"
             )
 

@@ -9,7 +9,7 @@ node that has a task of that service.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 
 from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
@@ -31,7 +31,6 @@ from swarmbus.kit.messages.routes import (
 from swarmbus.kit.messages.service_load import (
     METRIC_COMMANDS_MAX,
     ROWS_MAX,
-    MetricValue,
     ServiceTraffic,
     ServiceUsage,
     unpack_traffic,
@@ -98,28 +97,6 @@ class ReportIntake:
         self._node_services: dict[NodeId, frozenset[ServiceId]] = {}
         """A cache of the services that have an unfinished task on each node."""
 
-    # -- consumers
-
-    def _deliver_traffic(self, node: NodeId, duration_s: float, rows: Sequence[ServiceTraffic], now: float) -> None:
-        """Deliver a gateway's rows of watched services. Without rows, the gateway had no traffic for them."""
-        self._planning.enqueue_keys(self._autoscaler, self._autoscaler.record_traffic(node, duration_s, rows, now))
-        due = self._canaries.record_traffic(node, duration_s, rows, now, self.pacer.interval_s)
-        self._planning.enqueue_keys(self._canaries, due)
-
-    def _deliver_wake(
-        self, node: NodeId, waiting: Sequence[ServiceId], timed_out: Sequence[ServiceId], now: float
-    ) -> None:
-        """Deliver the services for which a gateway holds clients, and those for which a client waited too long."""
-        self._planning.enqueue_keys(self._autoscaler, self._autoscaler.record_wake(waiting, timed_out, now))
-
-    def _deliver_usage(self, node: NodeId, rows: Sequence[ServiceUsage], now: float) -> None:
-        """Deliver a node's CPU and memory usage. The rows replace all of the node's earlier rows."""
-        self._planning.enqueue_keys(self._autoscaler, self._autoscaler.record_usage(node, rows, now))
-
-    def _deliver_metric(self, service_id: ServiceId, value: MetricValue, now: float) -> None:
-        """Deliver the result of one of a service's metric commands: a finite value, or an error."""
-        self._planning.enqueue_keys(self._autoscaler, self._autoscaler.record_metric(service_id, value, now))
-
     # -- inputs
 
     def record_traffic(self, node: NodeId, report: TrafficReport, now: float) -> TrafficReportReply:
@@ -137,14 +114,19 @@ class ReportIntake:
                 load += sum(row.arrivals + row.request_seconds for row in rows) / duration_s
         if _is_plausible(report.duration_s):
             self.pacer.record_report(node, len(watched), now)
-            self._deliver_traffic(node, report.duration_s, watched, now)
+            # A report without rows shows that the gateway had no traffic for the watched services.
+            due = self._autoscaler.record_traffic(node, report.duration_s, watched, now)
+            self._planning.enqueue_keys(self._autoscaler, due)
+            due = self._canaries.record_traffic(node, report.duration_s, watched, now, self.pacer.interval_s)
+            self._planning.enqueue_keys(self._canaries, due)
         return TrafficReportReply(interval_s=self.pacer.interval_s, is_busy=self.record_gateway_load(node, load))
 
     def record_wake(self, node: NodeId, request: WakeServices, now: float) -> None:
+        """Process the services for which a gateway holds clients, and those for which a client waited too long."""
         services = self._state.services
         waiting = [each for each in dict.fromkeys(request.service_ids) if each in services]
         timed_out = [each for each in dict.fromkeys(request.timed_out) if each in services]
-        self._deliver_wake(node, waiting, timed_out, now)
+        self._planning.enqueue_keys(self._autoscaler, self._autoscaler.record_wake(waiting, timed_out, now))
 
     def record_heartbeat(self, node: NodeId, heartbeat: Heartbeat, now: float) -> None:
         """Process a heartbeat's usage and metric values. Invalid ones are ignored, so that the node stays up."""
@@ -155,7 +137,7 @@ class ReportIntake:
                 memory_bytes=min(1 << 62, round(sum(row.memory_bytes for row in rows))),
             )
             self.recorder.record_usage(node, rows, now)
-            self._deliver_usage(node, rows, now)
+            self._planning.enqueue_keys(self._autoscaler, self._autoscaler.record_usage(node, rows, now))
         # Skip repetitions, because a value that rises above 0 makes the autoscaler check every service.
         for value in {(each.task_id, each.name): each for each in heartbeat.metrics[:METRIC_COMMANDS_MAX]}.values():
             task = self._state.tasks.get(value.task_id)
@@ -164,7 +146,7 @@ class ReportIntake:
             service = self._state.services.get(task.service_id)
             if service is not None and value.name in service.spec.metrics:
                 self.recorder.record_metric(service.id, value.name, None if value.error else value.value, now)
-                self._deliver_metric(service.id, value, now)
+                self._planning.enqueue_keys(self._autoscaler, self._autoscaler.record_metric(service.id, value, now))
 
     def on_store_event(self, event: ObjectChangeEvent) -> None:
         obj = event.object

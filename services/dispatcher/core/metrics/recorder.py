@@ -19,10 +19,11 @@ from swarmbus.dispatcher.core.metrics.history import MetricsHistory
 from swarmbus.dispatcher.core.metrics.series import STEP_S, build_totals
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.sessions.pacing import get_heartbeat_period_s
+from swarmbus.dispatcher.core.tasks import is_task_running
 from swarmbus.kit.messages.service_load import ServiceTraffic, ServiceUsage
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Object, Service, Task
-from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.model.status.latency import BUCKETS
 from swarmbus.kit.model.validation.validate_scaling import has_counted_port
 from swarmbus.kit.state.state import StoreState
@@ -91,16 +92,16 @@ class HistoryRecorder:
         """Count the running tasks. The state must not change until this finishes."""
         for batch in iter_batches(self._state.tasks.values().iter_task_summaries()):
             yield
-            self._running.update(service_id for task, service_id, _ in batch if _is_running(task))
+            self._running.update(service_id for task, service_id, _ in batch if is_task_running(task))
 
     # -- inputs
 
     def on_task_change(self, old: Object | None, new: Object | None) -> None:
-        if isinstance(old, Task) and _is_running(old):
+        if isinstance(old, Task) and is_task_running(old):
             self._running[old.service_id] -= 1
             if self._running[old.service_id] <= 0:
                 del self._running[old.service_id]
-        if isinstance(new, Task) and _is_running(new):
+        if isinstance(new, Task) and is_task_running(new):
             self._running[new.service_id] += 1
 
     def on_gateway_connected(self, node: NodeId) -> None:
@@ -251,10 +252,6 @@ class HistoryRecorder:
 def get_next_finish_time(now: float) -> float:
     """Return when ``HistoryRecorder.finish_steps`` is due next."""
     return ((now - GRACE_S) // STEP_S + 1) * STEP_S + GRACE_S
-
-
-def _is_running(task: Task) -> bool:
-    return task.status.state is TaskState.RUNNING and task.desired_state <= TaskState.COMPLETE
 
 
 def _add_node_usage(totals: dict[ServiceId, list[float]], usage: _NodeUsage) -> None:

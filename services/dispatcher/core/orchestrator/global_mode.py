@@ -23,11 +23,12 @@ from swarmbus.dispatcher.core.planning.control_loop import (
     can_node_keep_tasks,
 )
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
+from swarmbus.dispatcher.core.scheduler.node_index.index import is_node_schedulable
 from swarmbus.dispatcher.core.tasks import NewId, is_task_active, with_desired_state
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.specs import Global, GlobalJob
-from swarmbus.kit.model.states import Availability, NodeState, TaskState
+from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.constraints import Constraint, parse_constraints, satisfies_all_constraints
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
@@ -54,7 +55,6 @@ class FilteredServiceLoop:
         self._services: dict[ServiceId, None] = {}
 
     def load(self, view: PlannerView) -> Slices[list[Key]]:
-        self._services = {}
         for batch in iter_batches(view.services.values()):
             yield
             self._services.update({service.id: None for service in batch if self._is_selected(service)})
@@ -119,14 +119,12 @@ class GlobalServiceLoop(FilteredServiceLoop):
         slots = view.get_tasks_by_slot(service.id)
         for node in nodes:
             slot = slots.get(node.id)
-            if is_node_eligible(node, constraints) and (
-                slot is None or not self._is_slot_filled(view, node, slot, now)
-            ):
+            if is_node_eligible(node, constraints) and (slot is None or not self._is_slot_filled(view, slot, now)):
                 yield AtomicWriteStep(
                     key=service.id, puts=(build_task_for_empty_slot(view, service, node.id, self._new_id, now),)
                 )
 
-    def _is_slot_filled(self, view: PlannerView, node: Node, slot: Mapping[TaskId, Task], now: float) -> bool:
+    def _is_slot_filled(self, view: PlannerView, slot: Mapping[TaskId, Task], now: float) -> bool:
         """Return whether a node already has its task, or must not get another one.
 
         A task that the cluster shut down, for example because its node was lost, doesn't prevent a new one. A task that
@@ -179,11 +177,7 @@ def _find_duplicate_tasks(slot: Mapping[TaskId, Task]) -> Iterable[Task]:
 
 def is_node_eligible(node: Node, constraints: tuple[Constraint, ...]) -> bool:
     """Return whether a node gets a task of a global service with these constraints."""
-    return (
-        node.status.state is NodeState.READY
-        and node.spec.availability is Availability.ACTIVE
-        and satisfies_all_constraints(node, constraints)
-    )
+    return is_node_schedulable(node) and satisfies_all_constraints(node, constraints)
 
 
 def affects_placement(event: ObjectChangeEvent) -> bool:

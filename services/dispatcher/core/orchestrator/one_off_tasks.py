@@ -43,7 +43,6 @@ class OneOffCleanupLoop:
         """For each service that has had no command: the timeout of its task's current phase, and the phase's start."""
 
     def load(self, view: PlannerView) -> Slices[list[Key]]:
-        self._commands, self._phases = {}, {}
         keys: list[Key] = []
         for services in iter_batches(view.services.values()):
             yield

@@ -66,7 +66,6 @@ class RebalanceLoop:
         self._next_round = 0.0
 
     def load(self, view: PlannerView) -> Slices[list[Key]]:
-        self._services, self._in_progress = {}, {}
         for service in view.services.values():
             yield
             if _is_auto_rebalance_enabled(service):

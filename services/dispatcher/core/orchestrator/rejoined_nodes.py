@@ -67,7 +67,6 @@ class RejoinLoop:
         self._former: dict[NodeId, None] = {}
 
     def load(self, view: PlannerView) -> Slices[list[Key]]:
-        self._former = {}
         for nodes in iter_batches(view.nodes.values()):
             yield
             self._former.update({node.id: None for node in nodes if node.backed_up_at is not None})
@@ -106,11 +105,9 @@ class RejoinLoop:
             if steps:
                 return ReconcilePlan(steps=steps, wakes={ALL: now})
             for old, host in hosts.items():
-                steps += _hand_over_settings(view.nodes[old], host, removes=self._is_empty(view, old))
+                is_empty = not self._pinning.list_node_volumes(view, old)
+                steps += _hand_over_settings(view.nodes[old], host, removes=is_empty)
         return ReconcilePlan(steps=steps)
-
-    def _is_empty(self, view: PlannerView, node_id: NodeId) -> bool:
-        return not self._pinning.list_node_volumes(view, node_id)
 
     def _hand_over_volumes(self, view: PlannerView, former: Node, host: _Host) -> Iterator[AtomicWriteStep]:
         reported = {get_volume_key(each): each for each in host.report.volumes}

@@ -36,6 +36,7 @@ from swarmbus.dispatcher.core.planning.control_loop import (
     ReconcilePlan,
     SlotKey,
     get_slot_key,
+    remove_from_index,
 )
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.tasks import (
@@ -127,8 +128,6 @@ class Replicated:
         """
 
     def load(self, view: PlannerView) -> Slices[list[Key]]:
-        self._idle = {}
-        self._surplus = {}
         for batch in iter_batches(view.tasks.values()):
             yield
             for task in batch:
@@ -144,7 +143,7 @@ class Replicated:
         """Return the service if one of its slots lost its last active task."""
         if new is not None and is_task_active(new):
             if self._idle:
-                self._clear_idle_slot(new)
+                remove_from_index(self._idle, new.service_id, get_slot_key(new))
             return ()
         # Reconcile the service only if this change left the task's slot without an active task. That is rare, because
         # most tasks are replaced in the same write that stops them.
@@ -221,13 +220,8 @@ class Replicated:
         if tasks:
             self._idle.setdefault(task.service_id, {})[get_slot_key(task)] = None
         else:
-            self._clear_idle_slot(task)
+            remove_from_index(self._idle, task.service_id, get_slot_key(task))
         return True
-
-    def _clear_idle_slot(self, task: Task) -> None:
-        idle = self._idle.get(task.service_id)
-        if idle is not None and idle.pop(get_slot_key(task), 0) is None and not idle:
-            del self._idle[task.service_id]
 
 
 def is_slot_filled(view: PlannerView, slot: Slot, now: float) -> bool:

@@ -101,7 +101,6 @@ class TaskRestartLoop:
         """The tasks on drained nodes that are planned again when their slot changes."""
 
     def load(self, view: PlannerView) -> Slices[list[Key]]:
-        self._waiting, self._moving = {}, {}
         keys: list[Key] = []
         for batch in iter_batches(view.tasks.values()):
             yield

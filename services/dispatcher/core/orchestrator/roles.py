@@ -43,7 +43,6 @@ class NodeRoleLoop:
 
     def load(self, view: PlannerView) -> list[Key]:
         changing = [node for node in view.nodes.values() if _has_pending_role_change(node)]
-        self._demoted, self._confirmed_removed = {}, set()
         for node in changing:
             self._track_demotion(node)
         return [node.id for node in changing]

@@ -76,7 +76,6 @@ class RollingUpdateLoop:
         """The services that are being updated, with their progress once it has been computed."""
 
     def load(self, view: PlannerView) -> Slices[list[Key]]:
-        self._running = {}
         for batch in iter_batches(view.services.values()):
             yield
             self._running.update({service.id: None for service in batch if is_update_in_progress(service)})
@@ -174,13 +173,6 @@ class RollingUpdateLoop:
         if is_wait_new and (start_steps or trial.rejection_reason):
             steps.append(_update_reason_step(service, replace(reason, waiting_for_node=wait)))
         return ReconcilePlan(steps=(*steps, *start_steps), wakes={service.id: min(wakes)} if wakes else {})
-
-    def check_invariants(self, view: PlannerView, now: float) -> None:
-        """Assert that the cached progress of each update matches a full recomputation."""
-        for service_id, progress in self._running.items():
-            service = view.services.get(service_id)
-            if progress is not None and service is not None and progress.is_for_current_update(service):
-                progress.check(now)
 
     def _refresh_progress(self, view: PlannerView, service: Service, now: float) -> Slices[Progress]:
         progress = self._running.get(service.id)

@@ -27,14 +27,14 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.specs import iter_secret_and_config_ids
-from swarmbus.dispatcher.core.volume_affinity import iter_local_volume_mounts
+from swarmbus.dispatcher.core.volume_affinity import find_tasks_using_volume
 from swarmbus.kit.model.ids import ConfigId, NodeId
 from swarmbus.kit.model.networking.port_policies import get_error_page_config_names, get_port_secret_names
 from swarmbus.kit.model.objects import Config, LocalVolume, Network, Node, Object, Secret, Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, can_mount_volume, get_volume_key
+from swarmbus.kit.model.storage.local_volumes import can_mount_volume, get_volume_key
 from swarmbus.kit.model.workloads.stack_expiry import LEFT, StackEnd, expires_with_stack, parse_expiry_record
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
@@ -67,7 +67,6 @@ class StackExpiryLoop:
         """The ID of each stack's expiry record. An entry may refer to a record that has since been deleted."""
 
     def load(self, view: PlannerView) -> list[Key]:
-        self._clock_offsets, self._expiring, self._volumes_to_remove = {}, {}, {}
         self._records = {
             expiry.stack: each.id for each in view.configs.values() if (expiry := parse_expiry_record(each)) is not None
         }
@@ -222,14 +221,7 @@ def _expires_with_stack(view: PlannerView, record: Config, expiry: StackEnd, vol
 
 def _is_volume_in_use(view: PlannerView, volume: LocalVolume) -> bool:
     """Return whether a task still mounts a volume, or the volume is being moved."""
-    node = view.nodes.get(volume.node_id)
-    if node is None or volume.move is not None:
+    if volume.node_id not in view.nodes or volume.move is not None:
         return True
-    key: VolumeKey = get_volume_key(volume.held)
-    for task in view.tasks_of_node(node.id).values():
-        template = view.spec(task.service_id, task.spec_version)
-        if template is None or not TaskState.ASSIGNED <= task.status.state <= TaskState.RUNNING:
-            continue
-        if any(mounted.key == key for mounted in iter_local_volume_mounts(task, template, node)):
-            return True
-    return False
+    users = find_tasks_using_volume(view, volume.node_id, get_volume_key(volume.held))
+    return any(task.status.state >= TaskState.ASSIGNED for task, _ in users)

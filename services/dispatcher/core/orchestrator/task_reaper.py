@@ -64,12 +64,13 @@ class TaskReaper:
         old, new = event.old, event.new
         if isinstance(old, Service) and new is None:
             # Sort the tasks by node, so that each node gets a few large updates.
-            return [task.id for task in sorted(view.tasks_of_service(old.id).values(), key=_get_task_node_id)]
+            tasks = sorted(view.tasks_of_service(old.id).values(), key=lambda task: task.node_id or "")
+            return [task.id for task in tasks]
         if isinstance(old, Service) and isinstance(new, Service):
             if not is_update_in_progress(old) or is_update_in_progress(new):
                 return ()
             limit = max(1, get_task_history_limit(view))
-            return [(new.id, slot) for slot, tasks in view.get_tasks_by_slot(new.id).items() if len(tasks) > limit]
+            return [(new.id, slot) for slot, held in view.get_tasks_by_slot(new.id).items() if len(held) > limit]
         if isinstance(new, Cluster) and (
             not isinstance(old, Cluster) or _get_task_history_limit(old) != _get_task_history_limit(new)
         ):
@@ -142,10 +143,6 @@ class TaskReaper:
 
 def _get_task_history_limit(cluster: Cluster) -> int:
     return cluster.spec.orchestration.task_history_retention_limit
-
-
-def _get_task_node_id(task: Task) -> str:
-    return task.node_id or ""
 
 
 def _needs_reaping(view: PlannerView, task: Task) -> bool:

@@ -9,7 +9,14 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, SlotKey, get_slot_key
+from swarmbus.dispatcher.core.planning.control_loop import (
+    AtomicWriteStep,
+    Key,
+    PlannerView,
+    SlotKey,
+    get_slot_key,
+    is_node_up,
+)
 from swarmbus.dispatcher.core.tasks import (
     NewId,
     get_job_iteration,
@@ -25,7 +32,7 @@ from swarmbus.dispatcher.core.tasks import (
 )
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service, Task
-from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.canary import is_canary_task, is_update_held, with_stable_spec
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_code, is_same_work, is_task_up_to_date
@@ -144,7 +151,4 @@ def may_still_be_running(view: StoreView, task: Task) -> bool:
 
 def is_node_lost(view: StoreView, node_id: NodeId | None) -> bool:
     """Return whether the node is down, removed, or unset, so that it can't report that a task stopped."""
-    if node_id is None:
-        return True
-    node = view.nodes.get(node_id)
-    return node is None or node.status.state is NodeState.DOWN
+    return node_id is None or not is_node_up(view.nodes.get(node_id))

@@ -3,7 +3,7 @@
 Progress is derived from the tasks and never written to the store. The update loop caches it while a service is being
 updated, so that a task change recomputes only one slot.
 
-Invariant: the cached totals equal those of a full recomputation, which ``Progress.check`` verifies.
+Invariant: the cached totals equal those of a full recomputation.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView, SlotKey, can_node_keep_tasks
-from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches, run_to_completion
+from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.tasks import (
     get_restart_policy,
     get_task_finish_time,
@@ -124,16 +124,6 @@ class Progress:
         self._update_totals(before, -1)
         self._update_totals(part, 1)
         self._update_indexes(slot, before, part)
-
-    def check(self, now: float) -> None:
-        """Assert that a full recomputation gives the same result."""
-        fresh = Progress(self._view, self._service)
-        run_to_completion(fresh.refresh(now))
-        run_to_completion(self.refresh(now))
-        assert self._slots == fresh._slots, "an update has missed a change"
-        assert (self._todo, self.retry_times) == (fresh._todo, fresh.retry_times)
-        sums = (self.half_done, self.in_progress, self.retried, self.touched, self._failures)
-        assert sums == (fresh.half_done, fresh.in_progress, fresh.retried, fresh.touched, fresh._failures)
 
     def _update_totals(self, part: SlotProgress, by: int) -> None:
         self.half_done += by * part.is_half_done

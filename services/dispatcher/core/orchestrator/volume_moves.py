@@ -78,7 +78,6 @@ class VolumeMoveLoop:
         """The tasks that the current plan stops. A task with several moving volumes gets only one replacement."""
 
     def load(self, view: PlannerView) -> Slices[list[Key]]:
-        self._jobs, self._volumes = {}, {}
         for services in iter_batches(view.services.values()):
             yield
             self._jobs.update({service.id: None for service in services if _is_move_service(service)})

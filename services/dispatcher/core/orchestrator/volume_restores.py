@@ -23,8 +23,9 @@ from msgspec.structs import replace
 
 from swarmbus.addons.volume_backups.snapshot_selection import SELECTION, SnapshotSelector
 from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
+from swarmbus.dispatcher.core.orchestrator.global_mode import FilteredServiceLoop
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan, is_node_up
-from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
+from swarmbus.dispatcher.core.planning.time_slicing import Slices
 from swarmbus.dispatcher.core.tasks import get_job_iteration, is_task_active
 from swarmbus.dispatcher.core.volume_affinity import (
     find_tasks_using_volume,
@@ -50,31 +51,22 @@ APPLIED_RETENTION_S = 30.0
 """How long an applied job is retained, so that its client can read the result."""
 
 
-class VolumeRestoreLoop:
+class VolumeRestoreLoop(FilteredServiceLoop):
     name = "volume restores"
     tables = frozenset({Table.NODE, Table.SERVICE, Table.TASK, Table.LOCAL_VOLUME})
 
     def __init__(self, pinning: VolumePinningLoop) -> None:
+        super().__init__(_is_finished_by_leader)
         self._pinning = pinning
-        self._jobs: dict[ServiceId, None] = {}
-
-    def load(self, view: PlannerView) -> Slices[list[Key]]:
-        self._jobs = {}
-        for services in iter_batches(view.services.values()):
-            yield
-            self._jobs.update({service.id: None for service in services if _is_finished_by_leader(service)})
-        return list(self._jobs)
 
     def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         """Return all restores, because any event may make a volume available."""
-        if isinstance(service := event.object, Service):
-            self._jobs.pop(service.id, None)
-            if event.new is not None and _is_finished_by_leader(service):
-                self._jobs[service.id] = None
-        return list(self._jobs)
+        if isinstance(event.object, Service):
+            super().on_store_event(view, event)
+        return list(self._services)
 
     def on_task_change(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
-        return (task.service_id,) if task.service_id in self._jobs else ()
+        return (task.service_id,) if task.service_id in self._services else ()
 
     def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[ReconcilePlan]:
         steps: list[AtomicWriteStep] = []

@@ -257,14 +257,14 @@ class NeighborNames:
 
 
 def find_dns_name_conflicts(
-    bounds: StackOwnership, neighbors: NeighborNames, spec: ServiceSpec, before: ServiceSpec | None
+    bounds: StackOwnership, neighbors: NeighborNames, spec: ServiceSpec, before: ServiceSpec
 ) -> Iterator[Problem]:
     """Yield a problem for each new DNS name of a service that could misdirect other stacks' traffic on a network."""
     network = neighbors.network
     if not neighbors.is_shared:
         return
     if _expand_hostname_template(spec) is None and not (
-        before is not None and _is_attached_to_network(before, network) and _is_hostname_unchanged(spec, before)
+        _is_attached_to_network(before, network) and _is_hostname_unchanged(spec, before)
     ):
         yield Problem(
             path="task.container.hostname",
@@ -272,9 +272,7 @@ def find_dns_name_conflicts(
             value=spec.task.container.hostname[:HOSTNAME_CHARACTERS_MAX],
             hint="use only {{.Service.Name}}, {{.Service.Labels.KEY}}, and {{.Task.Slot}} in it, or ask an admin",
         )
-    new = _get_dns_names_on_network(spec, network) - (
-        set() if before is None else _get_dns_names_on_network(before, network)
-    )
+    new = _get_dns_names_on_network(spec, network) - _get_dns_names_on_network(before, network)
     stack = spec.annotations.labels.get(STACK_LABEL, "")
     for name in sorted(new):
         hint = "rename the service, or change its alias or hostname"

@@ -49,15 +49,10 @@ class TableWithPendingChanges(Mapping[KeyT, ItemT], Generic[KeyT, ItemT]):
         """A cache of the base values. It is set only during work that makes no changes to the table."""
 
     def __getitem__(self, key: KeyT) -> ItemT:
-        found = self.find(key)
+        found = self.get(key)
         if found is None:
             raise KeyError(key)
         return found
-
-    def find(self, key: KeyT) -> ItemT | None:
-        if key in self.changes:
-            return self.changes[key]
-        return self.below.get(key)
 
     def get(self, key: KeyT, default: ItemT | None = None) -> ItemT | None:  # type: ignore[override]
         if self.changes and key in self.changes:
@@ -75,7 +70,7 @@ class TableWithPendingChanges(Mapping[KeyT, ItemT], Generic[KeyT, ItemT]):
         return super().items() if self.changes else self.below.items()
 
     def __contains__(self, key: object) -> bool:
-        return self.find(key) is not None  # type: ignore[arg-type]
+        return self.get(key) is not None  # type: ignore[arg-type]
 
     def __iter__(self) -> Iterator[KeyT]:
         """Yield the base keys first, then the added keys."""
@@ -152,7 +147,7 @@ class ViewWithPendingChanges:
 
     def find_service_by_name(self, name: str) -> Service | None:
         held = self.state.find_service_by_name(name)
-        return None if held is None else self.services.find(held.id)
+        return None if held is None else self.services.get(held.id)
 
     def find_pinned_volume(self, key: VolumeKey) -> LocalVolume | None:
         for changed in self.local_volumes.changes.values():

@@ -10,7 +10,7 @@ that index from the view in ``load`` and ``on_store_event``. A loop can therefor
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
@@ -21,6 +21,9 @@ from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.view import StoreView
+
+KeyT = TypeVar("KeyT")
+MemberT = TypeVar("MemberT")
 
 SlotKey = int | NodeId
 """Identifies a slot: its number or, for a global service, the ID of its node."""
@@ -46,6 +49,14 @@ def can_node_keep_tasks(node: Node | None) -> bool:
         and node.status.state is not NodeState.DOWN
         and node.spec.availability is not Availability.DRAIN
     )
+
+
+def remove_from_index(index: dict[KeyT, dict[MemberT, None]], key: KeyT, member: MemberT) -> None:
+    """Remove a member from one of an index's ordered sets, and remove the set if it is then empty."""
+    members = index.get(key, {})
+    members.pop(member, None)
+    if not members:
+        index.pop(key, None)
 
 
 class PlannerView(StoreView, Protocol):
@@ -108,7 +119,7 @@ class ControlLoop(Protocol):
         """The tables whose changes the loop is notified of."""
 
     def load(self, view: PlannerView) -> list[Key] | Slices[list[Key]]:
-        """Rebuild the loop's state from the view, and return all keys to process, in a list that the caller can modify.
+        """Build a new loop's state from the view, and return all keys to process, in a list that the caller can modify.
 
         If loading can take long, return a generator that yields between batches of work.
         """

@@ -168,7 +168,7 @@ class PendingState(ViewWithPendingChanges):
             self._fresh[id(group)] = group
             written.update(dict.fromkeys(id_batch, group))
         before = (
-            [self.tasks.find(task.id) for task in puts] if emit_events or not all(task.slot for task in puts) else []
+            [self.tasks.get(task.id) for task in puts] if emit_events or not all(task.slot for task in puts) else []
         )
         self.tasks.changes.update({task.id: task for task in puts})
         self._changed_by_node = None

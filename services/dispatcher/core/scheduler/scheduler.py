@@ -150,8 +150,9 @@ class Scheduler:
                 self.state.fleet.storage.remove_volume(VolumeId(event.object.id))
             case Volume():
                 self.state.fleet.improved |= self.state.fleet.storage.put(event.object) & self.state.fleet.known
-            case SpecVersion():
-                self._on_spec_version_change(event.object, gone=event.new is None)
+            case SpecVersion(service_id=service_id, version=version) if event.new is None:
+                self.state.groups.pop((service_id, version), None)
+                self.state.fleet.failures.remove_task_group((service_id, version))
             case _:
                 pass
         return self._get_pending_work_keys()
@@ -174,12 +175,6 @@ class Scheduler:
         for groups in self.state.queue.iter_blocked_groups():
             for group in groups:
                 self.state.queue.ready(group)
-
-    def _on_spec_version_change(self, spec: SpecVersion, *, gone: bool) -> None:
-        key = (spec.service_id, spec.version)
-        if gone:
-            self.state.groups.pop(key, None)
-            self.state.fleet.failures.remove_task_group(key)
 
     def on_task_change(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
         self._apply_task_change(view, task, old, new)

@@ -8,7 +8,7 @@ from msgspec import Struct, field
 
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.dispatcher.core.scheduler.node_index import task_group
-from swarmbus.dispatcher.core.scheduler.node_index.bitsets import Bits
+from swarmbus.dispatcher.core.scheduler.node_index.bitsets import Bits, indexes_to_bitset
 from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
 from swarmbus.dispatcher.core.scheduler.node_index.node_attributes import driver_capability_name, plugin_capability_name
 from swarmbus.dispatcher.core.scheduler.node_index.queue import SchedulingQueue
@@ -101,10 +101,7 @@ class ActivePreemptions:
 
     def nodes_being_freed(self) -> Bits:
         """Return the rows that have a preemption in progress."""
-        bits = 0
-        for row in self._preemptions:
-            bits |= 1 << row
-        return bits
+        return indexes_to_bitset(self._preemptions)
 
     def nodes_held_for_higher_priority(self, priority: int) -> Bits:
         """Return the nodes that are closed to groups of this priority, because they are being freed for a higher

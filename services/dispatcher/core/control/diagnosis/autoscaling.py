@@ -146,7 +146,7 @@ def _describe_maximum(view: PlannerView, service: Service, scaler: ServiceScaler
     remedy = f"run `swarmctl service scale {service.name}={minimum}..{suggested}`"
     try:
         larger = replace(service, spec=with_replica_range(service.spec, minimum, suggested))
-        check_object_within_quota(view, larger)
+        check_object_within_quota(view, view.services.get(service.id), larger)
     except FailedPrecondition:
         remedy = f"free up or raise the stack's quota (see `swarmctl quota ls`), and then {remedy}"
     state = f"is at its maximum of {format_count(maximum, 'replica')}"

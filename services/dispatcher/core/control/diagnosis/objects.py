@@ -42,15 +42,16 @@ from swarmbus.dispatcher.core.tasks import (
     CANARY_ENDED_REASON,
     IDLE_REASON,
     get_job_iteration,
+    is_global,
     is_job,
     is_standalone_container_task,
     is_task_active,
+    is_task_running,
 )
 from swarmbus.kit.messages.diagnosis import Finding, as_final
 from swarmbus.kit.messages.volumes import BACKUP_UNREACHABLE
 from swarmbus.kit.model.languages.cron import parse_cron, parse_zone
 from swarmbus.kit.model.objects import Node, Service, Task
-from swarmbus.kit.model.specs import Global, GlobalJob
 from swarmbus.kit.model.states import Availability, NodeState, Overlap, TaskState, UpdateState
 from swarmbus.kit.model.status.health_summary import format_update_message
 from swarmbus.kit.model.status.legacy_text import get_update_reason
@@ -224,9 +225,7 @@ def why_no_eligible_node(
     view: PlannerView, service: Service, name: str, placements: PlacementAnalyzer
 ) -> Iterator[Finding]:
     """Yield a finding if a global service has no tasks because no node is eligible."""
-    if not isinstance(service.spec.mode, Global | GlobalJob) or any(
-        map(is_task_active, _get_service_tasks(view, service))
-    ):
+    if not is_global(service.spec) or any(map(is_task_active, view.tasks_of_service(service.id).values())):
         return
     constraints = parse_constraints(service.spec.task.placement.constraints)
     if any(is_node_eligible(node, constraints) for node in view.nodes.values()):
@@ -256,7 +255,8 @@ def diagnose_mixed_images(view: PlannerView, service: Service, name: str) -> Ite
     """Yield a finding if tasks run different images while no update is in progress."""
     if service.update_status is not None and service.update_status.state in _UPDATE_IN_PROGRESS:
         return
-    images = describe_running_images(_get_service_tasks(view, service), view.get_spec_versions(service.id).values())
+    tasks = view.tasks_of_service(service.id).values()
+    images = describe_running_images(tasks, view.get_spec_versions(service.id).values())
     if images:
         yield Finding(
             about=name,
@@ -265,10 +265,6 @@ def diagnose_mixed_images(view: PlannerView, service: Service, name: str) -> Ite
             remedy="set the image again so that it is resolved once for all tasks: redeploy its stack, or run "
             f"`swarmctl service update --image {shlex.quote(service.spec.task.container.image)} {service.name}`",
         )
-
-
-def _get_service_tasks(view: PlannerView, service: Service) -> Iterable[Task]:
-    return view.tasks_of_service(service.id).values()
 
 
 def _diagnose_cron_schedule(view: PlannerView, service: Service, name: str, now: float) -> Iterator[Finding]:
@@ -297,8 +293,8 @@ def diagnose_overrunning_job(view: PlannerView, service: Service, now: float) ->
     schedule, run = get_cron_schedule(service), service.job_status
     if schedule is None or run is None or schedule.suspended or schedule.overlap is not Overlap.FORBID:
         return
-    tasks = (task for task in _get_service_tasks(view, service) if task.job_iteration == run.iteration)
-    running = [task for task in tasks if is_task_active(task) and task.status.state is TaskState.RUNNING]
+    tasks = view.tasks_of_service(service.id).values()
+    running = [task for task in tasks if task.job_iteration == run.iteration and is_task_running(task)]
     if not running:
         return
     cron, zone = parse_cron(schedule.cron), parse_zone(schedule.time_zone)

@@ -291,14 +291,14 @@ def _diagnose_terminated_task(view: PlannerView, service: Service, task: Task, n
         if (node := _node_down_at_exit(view, task)) is not None:
             ended = f"the task exited while node {node.name} was down"
             remedy = f"run {format_restart_command(service)} to restart it"
-        text = f"{ended}; {_explain_no_restart(view, service, task)}"
+        text = f"{ended}; {_explain_no_restart(view, task)}"
         found = as_final(_build_task_finding(view, task, text, since=since, remedy=remedy, failed=task))
         # In a service that runs once, the other tasks may be about to complete too.
         return replace(found, needs_user=task.status.state is not TaskState.COMPLETE or not runs_once(service.spec))
     return as_final(_build_task_finding(view, task, text, since=since))
 
 
-def _explain_no_restart(view: PlannerView, service: Service, task: Task) -> str:
+def _explain_no_restart(view: PlannerView, task: Task) -> str:
     policy = tasks.get_restart_policy(view, task)
     if policy.condition is RestartCondition.NONE:
         return "its restart policy is none"

@@ -42,7 +42,7 @@ LOW_SPACE_FRACTION, LOW_SPACE_BYTES = 0.1, 20 * GIB
 
 
 def find_node_issues(context: IssueContext, node: Node) -> Iterator[Issue]:
-    member, status, about = find_raft_member(context.raft, node.id), node.status, f"node {_node_display_name(node)}"
+    member, status, about = find_raft_member(context.raft, node.id), node.status, f"node {node.name or node.id}"
     if has_duplicate_identity(node):
         yield _build_node_issue("node", node, BAD, status.since, f"{about}: {status.message}", DUPLICATE_NODE_HINT)
     elif is_node_down(node):
@@ -85,7 +85,7 @@ def find_condition_issue(context: IssueContext, node_ids: Iterable[NodeId | None
 
 
 def _build_engine_issue(node: Node) -> Issue:
-    name = _node_display_name(node)
+    name = node.name or node.id
     text = f"node {name} can't run containers: Docker isn't running or doesn't respond"
     remedy = (
         f"start Docker on {name}, such as with `systemctl start docker`. If you uninstalled it, add the line docker "
@@ -115,7 +115,7 @@ def _suggest_down_node_fix(context: IssueContext, node: Node) -> str:
 
 def _find_disk_space_issues(context: IssueContext, node: Node) -> Iterator[Issue]:
     was_full = NodeCondition.DISK_FULL in get_node_conditions(node)
-    text = f"node {_node_display_name(node)} is low on disk space"
+    text = f"node {node.name or node.id} is low on disk space"
     remedy = (
         "free up disk space on the node: `swarmctl volume ls` shows volume sizes; if the node runs Docker, "
         "`docker system df` shows the engine's usage"
@@ -142,11 +142,7 @@ def describe_expiry(at: float, now: float) -> str:
     return f"{'expires' if at > now else 'expired'} on {datetime.fromtimestamp(at, UTC):%Y-%m-%d at %H:%M UTC}"
 
 
-def _node_display_name(node: Node) -> str:
-    return node.name or node.id
-
-
 def _build_node_issue(kind: str, node: Node, severity: str, since: float, text: str, remedy: str) -> Issue:
     return Issue(
-        kind=kind, id=node.id, name=_node_display_name(node), severity=severity, since=since, text=text, remedy=remedy
+        kind=kind, id=node.id, name=node.name or node.id, severity=severity, since=since, text=text, remedy=remedy
     )

@@ -52,6 +52,7 @@ from swarmbus.dispatcher.core.tasks import (
     is_job,
     is_stopped_for_sleep,
     is_task_active,
+    is_task_running,
     may_restart,
 )
 from swarmbus.dispatcher.core.volume_affinity import is_waiting_for_pinned_node
@@ -120,7 +121,7 @@ def find_task_issue(context: IssueContext, service: Service) -> Issue | None:
     task, _, why, severity, remedy, is_planned = max(common, key=lambda each: each.task.attempt)
     why += f" (and {format_count(len(causes) - 1, 'other reason')})" if len(causes) > 1 else ""
     status = compute_service_status(context.state, service)
-    running = max(0, status.running - len({each.task.id for each in found if _is_running(each.task)}))
+    running = max(0, status.running - len({each.task.id for each in found if is_task_running(each.task)}))
     # An abandoned slot of a global service isn't among its desired tasks.
     desired = status.desired + sum(is_global(service.spec) and not is_task_active(each.task) for each in found)
     how = f"runs {running} of {format_count(desired, 'task')}"
@@ -158,18 +159,16 @@ def _list_unsettled_tasks(context: IssueContext, service: Service) -> Iterator[T
     return chain(islice(stopped, INSPECTED_TASKS_MAX), newest)
 
 
-def _is_running(task: Task) -> bool:
-    return task.status.state is TaskState.RUNNING and is_task_active(task)
-
-
 def _find_tasks_on_failed_nodes(context: IssueContext, service: Service) -> Iterator[_Problem]:
     """Yield the tasks whose status is outdated: they were running when their node or its engine went down."""
     failed, tasks = context.failed_nodes, context.state.tasks.get_service_tasks(service.id).values()
     summaries = tasks.iter_task_summaries() if failed else ()
-    for node_id in dict.fromkeys(node_id for task, _, node_id in summaries if node_id in failed and _is_running(task)):
+    for node_id in dict.fromkeys(
+        node_id for task, _, node_id in summaries if node_id in failed and is_task_running(task)
+    ):
         node = failed[node_id]
         for task in context.state.tasks_of_node(node.id).values():
-            if task.service_id != service.id or not _is_running(task):
+            if task.service_id != service.id or not is_task_running(task):
                 continue
             if is_node_down(node):
                 text = f"node {node.name or node.id} is {format_node_state(node).lower()}"
@@ -233,7 +232,7 @@ def _find_unrouted_tasks(context: IssueContext, service: Service) -> Iterator[_P
     tasks = context.state.tasks.get_service_tasks(service.id).values()
     for task in tasks.filter_by_template(
         lambda each: (
-            _is_running(each) and not wanted <= {(port.target_port, port.protocol) for port in each.status.ports}
+            is_task_running(each) and not wanted <= {(port.target_port, port.protocol) for port in each.status.ports}
         )
     ):
         template = context.state.spec(service.id, task.spec_version)

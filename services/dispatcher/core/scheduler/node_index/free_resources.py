@@ -103,9 +103,6 @@ class FreeResourceIndex:
             self._move_between_size_classes(1 << row, old, new)
             self._floor[row] = size_class_minimum(new)
 
-    def reserve_same_amount(self, rows: Sequence[int], amount: int) -> None:
-        self.reserve_amounts(rows, [amount] * len(rows))
-
     def reserve_amounts(self, rows: Sequence[int], amounts: Sequence[int]) -> None:
         """Reserve an amount on each of many rows. Rows that change class are moved in bulk."""
         self.total_free -= sum(amounts)

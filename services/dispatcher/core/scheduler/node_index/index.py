@@ -318,17 +318,17 @@ class NodeIndex:
         self.increment_task_count(group, row, -1)
 
     def place_one_each(
-        self, group: SchedulingGroup, rows: list[int], bits: Bits, total: int | None, before: int | None
+        self, group: SchedulingGroup, rows: list[int], bits: Bits, total: int | None, before: int
     ) -> None:
         """Place one task on each node in ``rows``.
 
-        If all these nodes have the same total number of tasks, pass it as ``total``. If they have the same number of
-        the service's tasks, pass it as ``before``.
+        If all these nodes have the same total number of tasks, pass it as ``total``. Each must have ``before`` tasks of
+        the service.
         """
         for row in rows:
             self.holders[row] += 1
         for need in group.needs:
-            self.get_free_resource_index(need.resource).reserve_same_amount(rows, need.amount)
+            self.get_free_resource_index(need.resource).reserve_amounts(rows, [need.amount] * len(rows))
         if total is not None:
             self.totals.increment_node_levels(rows, bits, total)
         else:

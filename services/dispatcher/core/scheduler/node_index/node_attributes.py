@@ -91,12 +91,8 @@ def _iter_node_capabilities(node: Node) -> Iterator[str]:
     else:
         yield from (wildcard_plugin_capability(kind) for kind in ("Network", "Log") if kind not in kinds)
     for plugin in engine.plugins:
-        yield plugin_capability_name(*_split_plugin_reference(plugin))
-
-
-def _split_plugin_reference(plugin: str) -> tuple[str, str]:
-    kind, _, name = plugin.partition("/")
-    return kind, name.removesuffix(":latest")
+        kind, _, name = plugin.partition("/")
+        yield plugin_capability_name(kind, name)
 
 
 def driver_capability_name(driver: str) -> str:

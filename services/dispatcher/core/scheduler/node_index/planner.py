@@ -2,7 +2,6 @@
 
 This module is the entry point of the scheduler's placement logic.
 
-It chooses nodes for the tasks of one service version, and can undo the choice.
 """
 
 from __future__ import annotations

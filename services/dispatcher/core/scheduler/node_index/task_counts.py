@@ -102,12 +102,8 @@ class ServiceTaskCounts:
         if self.branches is not None:
             self.branches.add(row, tasks)
 
-    def add_one_each(self, rows: list[int], bits: Bits, before: int | None) -> None:
-        """Add one task to each row. ``before`` is the rows' current count, if they all have the same."""
-        if before is None:
-            for row in rows:
-                self.add(row, 1)
-            return
+    def add_one_each(self, rows: list[int], bits: Bits, before: int) -> None:
+        """Add one task to each row. Each must have ``before`` tasks."""
         self.tasks.update(dict.fromkeys(rows, before + 1))
         if self._levels is not None:
             self._move_nodes_between_counts(bits, before, before + 1)
