@@ -5,13 +5,14 @@ against real decisions.
 from __future__ import annotations
 
 import random
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from typing import cast
 
 from swarmbus.client.client import Client
-from swarmbus.dispatcher.core.planning.control_loop import Key, PlannerView
-from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite
+from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyzer
+from swarmbus.dispatcher.core.control.issues.context import IssueContext
+from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
 from swarmbus.dispatcher.shell.audit import AuditReader
 from swarmbus.dispatcher.shell.control import ControlApi
@@ -23,8 +24,6 @@ from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.messages.idempotency import Identity
-from swarmbus.kit.messages.routes import PortProblem
-from swarmbus.kit.messages.session import DiskUsage
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.state.state import ObjectChangeEvent
@@ -97,34 +96,18 @@ class _Leader:
     def planner_state(self) -> tuple[PlannerView, SchedulerState | None]:
         return self._swarm.planning.pending, None
 
-    def port_problems(self) -> Mapping[NodeId, Sequence[PortProblem]]:
-        """There are no gateways."""
-        return {}
-
     def outdated_gateways(self) -> tuple[NodeId, ...]:
         """There are no gateways."""
         return ()
-
-    def canaries(self) -> None:
-        return None
-
-    def autoscaler(self) -> None:
-        return None
-
-    def traffic(self) -> None:
-        """There are no gateways."""
-
-    def rejected_writes(self) -> Mapping[Key, RejectedWrite]:
-        """Return no rejections, because the store accepts every write."""
-        return {}
 
     def list_node_usage(self) -> tuple[NodeUsage, ...]:
         """Return no usage, because none is measured."""
         return ()
 
-    def disks(self) -> Mapping[NodeId, Sequence[DiskUsage]]:
-        """Return no disks, because none are measured."""
-        return {}
+    def build_issue_context(self) -> IssueContext:
+        """Return a context without reports, because there are no gateways and nothing is measured."""
+        state, view = self._swarm.state, self._swarm.planning.pending
+        return IssueContext(state=state, view=view, now=self._swarm.now, placements=PlacementAnalyzer(view))
 
 
 def methods_of(swarm: Swarm, bus: Bus) -> Table:

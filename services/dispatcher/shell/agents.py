@@ -73,7 +73,6 @@ class _SessionStream:
         self._node: Node | None = None
         self._managers: tuple[ManagerPeer, ...] = ()
         self._roots = b""
-        self._is_first = True
 
     def next_message(self, node: Node, managers: tuple[ManagerPeer, ...], roots: bytes) -> SessionMessage | None:
         """Return the changes since the last message, or None if there are none."""
@@ -81,7 +80,7 @@ class _SessionStream:
         node_changed = known is None or _agent_visible_fields(known) != _agent_visible_fields(node)
         managers_changed = bool(managers) and managers != self._managers
         pending_requests, self.pending_requests = self.pending_requests, []
-        if not (self._is_first or node_changed or managers_changed or roots != self._roots or pending_requests):
+        if not (node_changed or managers_changed or roots != self._roots or pending_requests):
             return None
         message = SessionMessage(
             session_id=self.session,
@@ -94,7 +93,6 @@ class _SessionStream:
             doomed_volumes=tuple(each for each in pending_requests if isinstance(each, HeldVolume)),
             volume_pins=tuple(each for each in pending_requests if isinstance(each, VolumePin)),
         )
-        self._is_first = False
         self._node, self._roots = node, roots
         self._managers = managers or self._managers
         return message

@@ -12,8 +12,9 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import gc
-from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection
 from contextlib import aclosing, suppress
 from typing import TypeVar
 
@@ -22,14 +23,14 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.config import DispatcherSettings
 from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
 from swarmbus.dispatcher.core.canary.loop import CanaryLoop
+from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyzer
+from swarmbus.dispatcher.core.control.issues.context import IssueContext
 from swarmbus.dispatcher.core.planning.changed_view import ViewWithPendingChanges
-from swarmbus.dispatcher.core.planning.control_loop import Key, PlannerView
-from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite
+from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.dispatcher.core.safe_mode import SafeModeStatus
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
 from swarmbus.dispatcher.core.sessions.leadership import DispatcherLeadership
-from swarmbus.dispatcher.core.sessions.traffic import TrafficHistory
 from swarmbus.dispatcher.shell.alerts import AlertsBridge
 from swarmbus.dispatcher.shell.audit import AuditReader
 from swarmbus.dispatcher.shell.control import ControlApi
@@ -51,7 +52,6 @@ from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages import exec as exec_messages
 from swarmbus.kit.messages import images, logs, metrics_history, overlay, routes, session
 from swarmbus.kit.messages.host_usage import NodeUsage
-from swarmbus.kit.messages.routes import PortProblem
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume
@@ -226,40 +226,35 @@ class DispatcherApp:
     def request_volume_removal(self, volume: LocalVolume) -> None:
         self._require_leader_term().agents.send_request(volume.node_id, volume.held)
 
-    def port_problems(self) -> Mapping[NodeId, Sequence[PortProblem]]:
-        """Return the port problems that gateways reported. Only the leader has them."""
-        return {} if self._term is None else self._term.routing.get_port_problems(self._runtime.node.facts.node_id)
-
     def outdated_gateways(self) -> Collection[NodeId]:
         return () if self._term is None else self._term.routing.outdated_gateways
 
-    def traffic(self) -> TrafficHistory | None:
-        """Return the services' recent HTTP responses. Only the leader has them."""
-        return None if self._term is None else self._term.intake.traffic
-
-    def autoscaler(self) -> AutoscaleLoop | None:
-        return None if self._term is None else self._term.planning.loop(AutoscaleLoop)
-
-    def canaries(self) -> CanaryLoop | None:
-        return None if self._term is None else self._term.planning.loop(CanaryLoop)
-
-    def rejected_writes(self) -> Mapping[Key, RejectedWrite]:
-        """Return the writes that the store rejected, with the reasons. Only the leader has them."""
-        return {} if self._term is None else self._term.planning.rejections.get_unexpired(self._clock.wall())
+    def build_issue_context(self) -> IssueContext:
+        """Return the input for detecting and explaining issues. Only the leader has the nodes' reports."""
+        view, scheduler = self.planner_state()
+        term, now, placements = self._term, self._clock.wall(), PlacementAnalyzer(view, scheduler)
+        context = IssueContext(state=self._replica.state, view=view, now=now, placements=placements, raft=self.raft)
+        if term is None:
+            return context
+        return dataclasses.replace(
+            context,
+            gateways=term.routing.get_port_problems(self._runtime.node.facts.node_id),
+            rejections=term.planning.rejections.get_unexpired(now),
+            disks=term.agents.disks,
+            traffic=term.intake.traffic,
+            autoscaler=term.planning.loop(AutoscaleLoop),
+            canaries=term.planning.loop(CanaryLoop),
+        )
 
     def list_node_usage(self) -> tuple[NodeUsage, ...]:
         """Return the CPU, memory, and disk usage of the nodes. Only the leader has it."""
         if self._term is None:
             return ()
-        hosts, tasks, disks = self._term.agents.host_usage, self._term.intake.task_usage, self.disks()
+        hosts, tasks, disks = self._term.agents.host_usage, self._term.intake.task_usage, self._term.agents.disks
         return tuple(
             NodeUsage(node_id=node, host=hosts[node], tasks=tasks.get(node), disks=tuple(disks.get(node, ())))
             for node in sorted(hosts)
         )
-
-    def disks(self) -> Mapping[NodeId, Sequence[session.DiskUsage]]:
-        """Return the nodes' disk space. Only the leader has it."""
-        return {} if self._term is None else self._term.agents.disks
 
     def _make_leader_handler(
         self, part: Callable[[LeaderTerm], Callable[[Context, RequestT], ReplyT]]

@@ -27,11 +27,9 @@ class AuditReader:
     def __init__(self, store: StoreClient) -> None:
         self._store = store
 
-    async def read_after(self, version: int, until: int) -> AsyncGenerator[AuditLogPage, None]:
+    def read_after(self, version: int, until: int) -> AsyncGenerator[AuditLogPage, None]:
         """Yield the transactions after ``version`` and up to ``until``, oldest first."""
-        async with aclosing(self._iter_pages(AuditRequest(after=version, until=until))) as pages:
-            async for page in pages:
-                yield page
+        return self._iter_pages(AuditRequest(after=version, until=until))
 
     async def read_before(self, until: int, search_terms: tuple[str, ...]) -> AsyncGenerator[AuditLogPage, None]:
         """Yield the transactions up to ``until`` that may mention these IDs or names, newest first."""

@@ -27,9 +27,7 @@ from swarmbus.dispatcher.core.control import (
 )
 from swarmbus.dispatcher.core.control import volumes as volume_rules
 from swarmbus.dispatcher.core.control.backup_status import find_backup_problems, list_with_backups
-from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyzer
 from swarmbus.dispatcher.core.control.diagnosis.volumes import find_volume_problems
-from swarmbus.dispatcher.core.control.issues.context import IssueContext
 from swarmbus.dispatcher.core.control.issues.listing import list_issues
 from swarmbus.dispatcher.core.control.port_policies import check_gateways_support
 from swarmbus.dispatcher.core.control.rebalance import rebalance
@@ -51,7 +49,7 @@ from swarmbus.kit.messages import quotas as quota_messages
 from swarmbus.kit.messages import rebalance as moves
 from swarmbus.kit.messages import secrets_configs as payload_messages
 from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT
-from swarmbus.kit.messages.host_usage import NODE_USAGE, NodeUsageList, NodeUsageRequest
+from swarmbus.kit.messages.host_usage import NODE_USAGE, NodeUsageList
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import (
@@ -94,7 +92,7 @@ class ControlApi:
         self._register_quota_methods()
         StandaloneContainerApi(self._requests, self._watches).serve()
         table = self._requests.table
-        table.on_feed(control.WATCH, self._handle_watch)
+        table.on_feed(control.WATCH, lambda _, request: self._watches.watch(request))
         table.on_feed(backup.BACKUP, self._stream_backup)
         table.on_call(backup.RESTORE, self._restore_backup)
         table.on_call(moves.REBALANCE, self._handle_rebalance)
@@ -102,7 +100,7 @@ class ControlApi:
         table.on_call(diagnosis.HISTORY, self._get_object_history)
         self._requests.read(diagnosis.WHY, self._diagnose_object)
         self._requests.list(issues.LIST_ISSUES, self._list_issues)
-        self._requests.read(NODE_USAGE, self._list_node_usage)
+        self._requests.read(NODE_USAGE, lambda _: NodeUsageList(nodes=self._requests.leader.list_node_usage()))
 
     def _register_cluster_methods(self) -> None:
         on, state, leader = self._requests, self._state, self._requests.leader
@@ -348,12 +346,6 @@ class ControlApi:
 
     # -- methods that need more than one read or write
 
-    async def _handle_watch(
-        self, context: Context, request: control.WatchObjects
-    ) -> AsyncIterator[control.ObjectEvents]:
-        async for item in self._watches.watch(request):
-            yield item
-
     async def _handle_node_leave(self, context: Context, request: control.DepartRequest) -> control.DepartReply:
         """Drain the calling node, or remove it after it has stopped."""
         requests, state = self._requests, self._state
@@ -476,32 +468,12 @@ class ControlApi:
             # dispatcher fail.
             reply = start_reply(self._state, find_service_task_or_node(self._state, request.ref))
             return replace(reply, findings=(safe_mode.as_finding(),))
-        return why(self._build_issue_context(), request.ref)
-
-    def _list_node_usage(self, request: NodeUsageRequest) -> NodeUsageList:
-        return NodeUsageList(nodes=self._requests.leader.list_node_usage())
+        return why(self._requests.leader.build_issue_context(), request.ref)
 
     def _list_issues(self, request: issues.IssuesRequest) -> Iterator[issues.IssuesReply]:
         if (safe_mode := self._requests.leader.safe_mode()) is not None:
             return iter((issues.IssuesReply(issues=(safe_mode.as_issue(),)),))
-        return list_issues(self._build_issue_context())
-
-    def _build_issue_context(self) -> IssueContext:
-        leader = self._requests.leader
-        view, scheduler = leader.planner_state()
-        return IssueContext(
-            state=self._state,
-            view=view,
-            now=self._requests.now(),
-            placements=PlacementAnalyzer(view, scheduler),
-            gateways=leader.port_problems(),
-            rejections=leader.rejected_writes(),
-            disks=leader.disks(),
-            traffic=leader.traffic(),
-            autoscaler=leader.autoscaler(),
-            canaries=leader.canaries(),
-            raft=leader.raft,
-        )
+        return list_issues(self._requests.leader.build_issue_context())
 
     async def _resolve_object_id(self, ref: str) -> str:
         """Return the ID of the object of any type that ``ref`` names. Deleted objects are looked up in the history."""

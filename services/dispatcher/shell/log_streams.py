@@ -104,12 +104,8 @@ class LogStreams:
         if self._outboxes:
             for event in events:
                 self._send_requests(self._broker.on_store_event(event))
-            self._wake_subscribers()
+            self.wake_ups.notify()
 
     def _send_requests(self, requests: Iterable[NodeLogRequest]) -> None:
         for node, request in requests:
             self._agents.send_request(node, request)
-
-    def _wake_subscribers(self) -> None:
-        for outbox in self._outboxes.values():
-            outbox.wake_up.notify()

@@ -30,12 +30,8 @@ class StoreMetrics:
         self._nodes: Counter[NodeState | None] = Counter()
         """Node counts by state. Archived nodes are counted under None."""
         self._others: Counter[Table] = Counter()
-        for state in TaskState:
-            metrics.MANAGER_TASKS.set(0, state.name.lower())
-        for node_state in NodeState:
-            metrics.MANAGER_NODES.set(0, node_state.name.lower())
-        for gauge in (*_TOTAL_GAUGES.values(), metrics.MANAGER_LEADER, metrics.NODES_ARCHIVED):
-            gauge.set(0)
+        self._update_gauges(set(Table))
+        metrics.MANAGER_LEADER.set(0)
 
     def on_store_changes(self, batch: ChangeBatch, *, is_leader: bool) -> None:
         """Process a batch of changes. The leader also measures how long tasks take to start running."""

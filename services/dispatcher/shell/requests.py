@@ -13,26 +13,24 @@ Two kinds of requests are serialized, because each could be valid alone but not 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any, Protocol, TypeVar, cast
 from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
-from swarmbus.dispatcher.core.canary.loop import CanaryLoop
 from swarmbus.dispatcher.core.control.filters import with_indexed_filters
+from swarmbus.dispatcher.core.control.issues.context import IssueContext
 from swarmbus.dispatcher.core.control.quotas import check_write_within_quota, is_subject_to_quota
 from swarmbus.dispatcher.core.control.results import RequestResult, conflict_to_user_error
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
 from swarmbus.dispatcher.core.permissions.users import find_user
-from swarmbus.dispatcher.core.planning.control_loop import Key, PlannerView
-from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite, why_too_large
+from swarmbus.dispatcher.core.planning.control_loop import PlannerView
+from swarmbus.dispatcher.core.planning.rejected_writes import why_too_large
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
 from swarmbus.dispatcher.core.safe_mode import SafeModeStatus
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
-from swarmbus.dispatcher.core.sessions.traffic import TrafficHistory
 from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
 from swarmbus.kit.bus.api import Caller, Context
 from swarmbus.kit.bus.rpc import Table
@@ -42,8 +40,6 @@ from swarmbus.kit.messages import backup, control, diagnosis, images, issues, re
 from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.messages.idempotency import ATTEMPTS_MAX, Identity, OutcomeReply, OutcomeRequest
 from swarmbus.kit.messages.method import Call, Empty
-from swarmbus.kit.messages.routes import PortProblem
-from swarmbus.kit.messages.session import DiskUsage
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume, Object
@@ -106,29 +102,14 @@ class LeaderStateProvider(Protocol):
     def request_volume_removal(self, volume: LocalVolume) -> None:
         """Request that a node remove a local volume. Raises Unavailable if this manager isn't the leader."""
 
-    def port_problems(self) -> Mapping[NodeId, Sequence[PortProblem]]:
-        """Return the port problems that gateways reported. Only the leader has them."""
-
     def outdated_gateways(self) -> Collection[NodeId]:
         """Return the nodes whose gateways don't support access controls. Only the leader knows them."""
-
-    def traffic(self) -> TrafficHistory | None:
-        """Return the services' recent HTTP responses. Only the leader has them."""
-
-    def autoscaler(self) -> AutoscaleLoop | None:
-        """Return the state of autoscaling. Only the leader has it."""
-
-    def canaries(self) -> CanaryLoop | None:
-        """Return the state of canary releases. Only the leader has it."""
-
-    def rejected_writes(self) -> Mapping[Key, RejectedWrite]:
-        """Return the writes that the store rejected, with the reasons. Only the leader has them."""
 
     def list_node_usage(self) -> tuple[NodeUsage, ...]:
         """Return the CPU and memory usage of the nodes. Only the leader has it."""
 
-    def disks(self) -> Mapping[NodeId, Sequence[DiskUsage]]:
-        """Return the nodes' disk space. Only the leader has it."""
+    def build_issue_context(self) -> IssueContext:
+        """Return the input for detecting and explaining issues."""
 
 
 def empty_reply(_: object) -> Empty:

@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import asyncio
 import gc
-from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from contextlib import aclosing, suppress
+from functools import partial
 from typing import TypeVar
 
 from swarmbus.dispatcher.config import DispatcherSettings
@@ -25,6 +26,7 @@ from swarmbus.dispatcher.core.metrics.intake import ReportIntake
 from swarmbus.dispatcher.core.orchestrator.one_off_tasks import OneOffCleanupLoop
 from swarmbus.dispatcher.core.orchestrator.roles import NodeRoleLoop
 from swarmbus.dispatcher.core.orchestrator.stack_expiry import StackExpiryLoop
+from swarmbus.dispatcher.core.planning.control_loop import ControlLoop, Key
 from swarmbus.dispatcher.core.planning.loop_runner import ControlLoopRunner
 from swarmbus.dispatcher.core.planning.pending_state import TransactionProposal
 from swarmbus.dispatcher.core.planning.rejected_writes import blame_largest_write
@@ -133,7 +135,7 @@ class LeaderTerm:
             self.roles,
             state,
             node_id,
-            self._schedule_role_reconciliation,
+            partial(self._enqueue_keys, self.roles),
         )
         self.sessions.period_s = get_heartbeat_period_s(state)
 
@@ -165,7 +167,7 @@ class LeaderTerm:
         self.sync_raft_members()
         self._tasks.spawn("passes", self._run_control_loops())
         self._tasks.spawn("members", self.members.run())
-        self._tasks.spawn("volumes", self._run_volume_operations())
+        self._tasks.spawn("volumes", self.volumes.run())
         self._tasks.spawn("history", self.history.record(run_cooperatively))
         failed = self._tasks.spawn("failed", self._tasks.failed())
         await asyncio.wait((failed, self._failure), return_when=asyncio.FIRST_COMPLETED)
@@ -225,8 +227,8 @@ class LeaderTerm:
             self.roles.set_raft_members(member.node_id for member in status.members)
             self.members.on_membership_change()
 
-    def _schedule_role_reconciliation(self, nodes: Sequence[NodeId]) -> None:
-        self.planning.enqueue_keys(self.roles, nodes)
+    def _enqueue_keys(self, loop: ControlLoop, keys: Iterable[Key]) -> None:
+        self.planning.enqueue_keys(loop, keys)
         self._wake.set()
 
     async def store_node_update(self, node: NodeId, node_update: NodeUpdate) -> None:
@@ -236,8 +238,7 @@ class LeaderTerm:
     def _apply_node_update(self, node: NodeId, node_update: NodeUpdate) -> bool:
         if not self.presence.queue_node_update(self.state, node, node_update):
             return False
-        self.planning.enqueue_keys(self.presence, (node,))
-        self._wake.set()
+        self._enqueue_keys(self.presence, (node,))
         return True
 
     # -- agent calls
@@ -251,8 +252,7 @@ class LeaderTerm:
         """Process a node's task statuses, and return when they are stored."""
         node = self._validate_node_session(context, request.session_id)
         tasks = self.statuses.queue_status_updates(self.planning.pending, node, request.updates)
-        self.planning.enqueue_keys(self.statuses, tasks)
-        self._wake.set()
+        self._enqueue_keys(self.statuses, tasks)
         await self._wait_until_stored(self._task_waiters, tasks)
         return Empty()
 
@@ -283,8 +283,7 @@ class LeaderTerm:
 
     def _count_command(self, service_id: ServiceId, change: int) -> None:
         cleanup = self.planning.loop(OneOffCleanupLoop)
-        self.planning.enqueue_keys(cleanup, cleanup.count_command(self.state, service_id, change))
-        self._wake.set()
+        self._enqueue_keys(cleanup, cleanup.count_command(self.state, service_id, change))
 
     # -- load reports
 
@@ -386,7 +385,9 @@ class LeaderTerm:
                     self._tasks.spawn(f"proposal-{proposal.number}", self._propose(proposal))
                 await asyncio.sleep(0)
                 continue
-            await self._sleep(self._compute_sleep_time(due, now, max(delay_s, 0.0), loop.time()))
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._compute_sleep_time(due, now, max(delay_s, 0.0), loop.time())):
+                    await self._wake.wait()
 
     def _compute_sleep_time(self, due: float | None, now: float, delay_s: float, loop_now: float) -> float:
         """Return the time to sleep, unless input arrives first."""
@@ -399,13 +400,6 @@ class LeaderTerm:
         waits += self.routing.iter_next_flush_delays(now, loop_now)
         return max(0.0, min(waits))
 
-    async def _sleep(self, seconds: float) -> None:
-        try:
-            async with asyncio.timeout(seconds):
-                await self._wake.wait()
-        except TimeoutError:
-            pass
-
     def _expire_agent_sessions(self, now: float) -> None:
         if self.sessions.detect_leader_pause(now):
             self._log.warning("leader was paused, resetting heartbeat timers")
@@ -417,10 +411,6 @@ class LeaderTerm:
             self.agents.on_session_closed(node)
             self.routing.remove_node(node)
             self.on_node_disconnected(node)
-
-    async def _run_volume_operations(self) -> None:
-        self.volumes.start()
-        raise await self.volumes.failed()
 
     async def _propose(self, proposal: TransactionProposal) -> None:
         """Propose a transaction and process its result.

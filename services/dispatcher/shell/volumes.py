@@ -65,15 +65,13 @@ class VolumeOperationRunner:
         self._busy: dict[VolumeId, asyncio.Event] = {}
         """The volumes that are being processed. Each event is set if its volume changes in the meantime."""
 
-    def start(self) -> None:
+    async def run(self) -> None:
+        """Resume the pending operations, and raise the first unexpected exception of any operation."""
         self._start_or_wake_operations(list(self._state.volumes))
+        raise await self._owner.failed()
 
     def on_store_events(self, events: Iterable[ObjectChangeEvent]) -> None:
         self._start_or_wake_operations([VolumeId(each.object.id) for each in events if each.table is Table.VOLUME])
-
-    async def failed(self) -> BaseException:
-        """Wait for an unexpected exception in a volume task, and return it."""
-        return await self._owner.failed()
 
     async def close(self) -> None:
         """Cancel all operations in progress and kill running drivers."""
