@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
+
+from msgspec.structs import replace
 
 from swarmbus.client.client import Client
 from swarmbus.kit.errors import AlreadyExists, NotFound, PermissionDenied
 from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.model.ids import ConfigId, SecretId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.releases.records import (
     PlanAction,
@@ -23,7 +27,6 @@ from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.spec_equivalence import with_secret_versions_of
 from swarmbus.operations.context import Context
-from swarmbus.spec.stack.secrets_configs import resolve_secret_and_config_ids
 
 PROGRESS_VERBS: dict[str, str] = {
     "rotate": "rotating",
@@ -105,3 +108,17 @@ async def list_stack_services(context: Context, stack: str, *, with_one_off: boo
     """Return a stack's services, by default without the temporary services of ``swarmctl run``."""
     services = await context.client.services.list(Filters(labels={STACK_LABEL: stack}))
     return tuple(each for each in services if with_one_off or not is_one_off(each.spec))
+
+
+def resolve_secret_and_config_ids(spec: ServiceSpec, ids: Mapping[tuple[str, str], str]) -> ServiceSpec:
+    """Replace secret and config names in a spec with IDs. An object that doesn't exist yet keeps its name."""
+    container = spec.task.container
+    secrets = tuple(
+        replace(use, secret_id=SecretId(ids.get(("secret", use.secret_name), use.secret_id)))
+        for use in container.secrets
+    )
+    configs = tuple(
+        replace(use, config_id=ConfigId(ids.get(("config", use.config_name), use.config_id)))
+        for use in container.configs
+    )
+    return replace(spec, task=replace(spec.task, container=replace(container, secrets=secrets, configs=configs)))

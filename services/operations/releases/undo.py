@@ -31,6 +31,7 @@ from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.service_size import is_same_except_size, with_size_of
 from swarmbus.kit.model.workloads.spec_equivalence import with_secret_versions_of
 from swarmbus.operations.context import Context
+from swarmbus.operations.releases.port_changes import describe_lost_controls, list_port_conflicts
 from swarmbus.operations.releases.service_waiter import ServiceWaiter, is_transient
 from swarmbus.operations.releases.startup_watch import HostRejected, ResponseFailed, StartupFailed
 from swarmbus.operations.releases.steps import (
@@ -40,8 +41,6 @@ from swarmbus.operations.releases.steps import (
     replace_spec,
     skip_canary,
 )
-from swarmbus.operations.stack.dropped_settings import describe_lost_controls
-from swarmbus.operations.stack.order import list_port_conflicts
 from swarmbus.operations.stack.variables_record import apply_changes, update_variables
 
 

@@ -14,11 +14,11 @@ from collections.abc import Collection, Container, Mapping, Sequence
 from msgspec.structs import replace
 
 from swarmbus.kit.model.languages.image_names import split_image
-from swarmbus.kit.model.networking.ingress import effective_port, find_port_sharing_conflict
 from swarmbus.kit.model.networking.port_policies import get_login_service_names
 from swarmbus.kit.model.releases.records import PlanAction, is_unscheduled_job
-from swarmbus.kit.model.specs import Dependency, GlobalJob, PortConfig, ReplicatedJob, ServiceSpec
+from swarmbus.kit.model.specs import Dependency, GlobalJob, ReplicatedJob, ServiceSpec
 from swarmbus.kit.model.states import DependencyCondition
+from swarmbus.operations.releases.port_changes import list_port_conflicts
 from swarmbus.operations.stack.plan import ServiceStep
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.procfile import RELEASE
@@ -145,16 +145,3 @@ def free_ports_first(steps: list[ServiceStep]) -> tuple[ServiceStep, ...]:
             steps.remove(removal)
             steps.insert(steps.index(taker), replace(removal, after=taker.after))
     return tuple(steps)
-
-
-def list_port_conflicts(holder: ServiceSpec | None, taker: ServiceSpec | None) -> list[tuple[PortConfig, PortConfig]]:
-    """Return the pairs of ports, with their options, that two services can't publish at the same time."""
-    if holder is None or taker is None:
-        return []
-    pairs = (
-        (effective_port(held, holder.annotations.labels), effective_port(wanted, taker.annotations.labels))
-        for held in holder.endpoint.ports
-        for wanted in taker.endpoint.ports
-        if held.published_port and (held.published_port, held.protocol) == (wanted.published_port, wanted.protocol)
-    )
-    return [pair for pair in pairs if find_port_sharing_conflict(*pair)]

@@ -44,10 +44,11 @@ from swarmbus.kit.model.workloads.isolation import with_default_isolation
 from swarmbus.kit.model.workloads.scaling import get_active_autoscale, get_desired_replicas
 from swarmbus.kit.model.workloads.scaling_text import describe_canary_plan
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, with_default_timings
+from swarmbus.operations.releases.steps import resolve_secret_and_config_ids
 from swarmbus.operations.stack.last_applied import compute_fingerprint, get_stored_fingerprint, with_fingerprint
 from swarmbus.operations.stack.versions import PROGRAM, build_version_labels, format_short_image
 from swarmbus.spec.stack.networks import DEFAULT, StackNetwork, with_network_ids
-from swarmbus.spec.stack.secrets_configs import ObjectDeployStep, resolve_secret_and_config_ids
+from swarmbus.spec.stack.secrets_configs import ObjectDeployStep
 
 # Detects when a list in a service spec differs only in order or spelling from the one of ``docker stack deploy``.
 # Migrating from Docker Swarm doesn't replace tasks: if a service's list is equivalent to the one in the file, it is

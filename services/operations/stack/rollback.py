@@ -21,14 +21,15 @@ from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import is_app_process, without_app_variables
 from swarmbus.kit.model.workloads.service_size import is_same_size, with_size_of
 from swarmbus.operations.context import Context
-from swarmbus.operations.releases.steps import list_stack_services
+from swarmbus.operations.releases.port_changes import find_dropped_controls, list_port_conflicts
+from swarmbus.operations.releases.steps import list_stack_services, resolve_secret_and_config_ids
 from swarmbus.operations.releases.undo import may_have_converted_data
 from swarmbus.operations.stack.admin_only import AdminOnly, describe_operator_access, fetch_admin_only
 from swarmbus.operations.stack.apply import list_secrets_and_configs, select_current_versions
 from swarmbus.operations.stack.deployment import Deployment, to_release_steps
-from swarmbus.operations.stack.dropped_settings import check_dropped_settings, find_dropped_controls
+from swarmbus.operations.stack.dropped_settings import check_dropped_settings
 from swarmbus.operations.stack.last_applied import file_settable_spec
-from swarmbus.operations.stack.order import free_ports_first, list_port_conflicts
+from swarmbus.operations.stack.order import free_ports_first
 from swarmbus.operations.stack.plan import DeploymentPlan, ServiceStep, plan_services
 from swarmbus.operations.stack.planner import admit_plan
 from swarmbus.operations.stack.variables_record import add_variables, fetch_variables
@@ -40,7 +41,6 @@ from swarmbus.operations.stack.versions import (
     rolled_back_spec,
 )
 from swarmbus.spec.stack.file import StackFile
-from swarmbus.spec.stack.secrets_configs import resolve_secret_and_config_ids
 
 
 async def roll_back_stack(deployment: Deployment, stack: str, to: str = "", *, is_app: bool = False) -> DeploymentPlan:

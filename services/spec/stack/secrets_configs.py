@@ -9,8 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Mapping
 
-from msgspec.structs import replace
-
 from swarmbus.kit.errors import FailedPrecondition, Problem
 from swarmbus.kit.model.ids import ConfigId, SecretId
 from swarmbus.kit.model.objects import Config, Secret
@@ -31,7 +29,6 @@ from swarmbus.kit.model.specs import (
     FileTarget,
     SecretReference,
     SecretSpec,
-    ServiceSpec,
 )
 from swarmbus.kit.model.validation.validate import validate_config_spec, validate_secret_spec
 from swarmbus.kit.model.value import Value
@@ -251,17 +248,3 @@ def build_config_spec(payload: StackSecretOrConfig) -> ConfigSpec:
     assert payload.data is not None, "external configs aren't created"
     annotations = Annotations(name=payload.name, labels=payload.labels)
     return ConfigSpec(annotations=annotations, data=payload.data, templating=payload.templating)
-
-
-def resolve_secret_and_config_ids(spec: ServiceSpec, ids: Mapping[tuple[str, str], str]) -> ServiceSpec:
-    """Replace secret and config names in a spec with IDs. An object that doesn't exist yet keeps its name."""
-    container = spec.task.container
-    secrets = tuple(
-        replace(use, secret_id=SecretId(ids.get(("secret", use.secret_name), use.secret_id)))
-        for use in container.secrets
-    )
-    configs = tuple(
-        replace(use, config_id=ConfigId(ids.get(("config", use.config_name), use.config_id)))
-        for use in container.configs
-    )
-    return replace(spec, task=replace(spec.task, container=replace(container, secrets=secrets, configs=configs)))

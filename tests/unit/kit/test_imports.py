@@ -22,9 +22,9 @@ def test_swarmctl_and_supervisor_do_not_import_pydantic_or_loguru() -> None:
         assert done.stdout.strip() == ""
 
 
-def test_idle_node_processes_do_not_import_the_docker_package() -> None:
+def test_idle_node_processes_do_not_import_docker_or_the_stack_file_parser() -> None:
     """The fork server imports these modules, so everything that they import stays in every node's memory."""
     modules = ", ".join(f"swarmbus.{name}.__main__" for name in ("agent", "ca", "dispatcher", "gateway", "raft"))
-    script = f"import sys, {modules}; print(*sorted(set(sys.modules) & {{'docker', 'requests'}}))"
+    script = f"import sys, {modules}; print(*sorted(set(sys.modules) & {{'docker', 'requests', 'yaml'}}))"
     done = subprocess.run([sys.executable, "-P", "-c", script], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == ""
