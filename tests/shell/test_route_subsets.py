@@ -6,6 +6,7 @@ import asyncio
 from contextlib import AsyncExitStack, aclosing
 from types import SimpleNamespace
 
+import pytest
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.sessions.backend_subsets import BACKENDS_PER_ROUTE, GROUPS
@@ -13,6 +14,7 @@ from swarmbus.dispatcher.shell import table_streams
 from swarmbus.dispatcher.shell.routing import RoutingTablePublisher
 from swarmbus.dispatcher.shell.stream_signals import TurnQueue
 from swarmbus.gateway.core.load_balancing.route_table import RouteTableChange, RouteTableReplica
+from swarmbus.gateway.shell.data_plane_routes import to_data_plane_route
 from swarmbus.kit.bus.api import Caller
 from swarmbus.kit.messages.routes import AckRoutes, Backend, Route, RouteTable, WatchRoutes
 from swarmbus.kit.model.networking.route_costs import MESH_PORT
@@ -24,6 +26,7 @@ from swarmbus.kit.wire.codec import decode, encode
 from tests.support.convergence import Swarm
 from tests.support.replay import ManualClock
 from tests.support.running import run_async
+from tests.support.stepped_plane import HTTP, stepped_plane
 from tests.support.waiting import eventually, scaled
 
 NODES, TASKS = GROUPS + 44, 100
@@ -78,13 +81,52 @@ def test_gateway_gets_a_subset_and_its_own_backends_until_it_is_busy():
         async with LargeCluster() as cluster:
             for task in cluster.tasks[:6]:
                 gateway = await cluster.connect(task.node_id)
-                ids = [each.task_id for each in await gateway.receive()]
+                ids = [each.task_id for each in await gateway.receive() if not each.is_standby]
                 assert task.id in ids
                 assert SUBSET <= len(set(ids)) == len(ids) <= SUBSET + 1
             assert cluster.routing.record_gateway_load(task.node_id, 5.0)
             assert len(await gateway.receive()) == TASKS
 
     run_async(scenario())
+
+
+def test_route_of_large_cluster_extends_wait_of_clients():
+    async def scenario():
+        async with LargeCluster() as cluster:
+            gateway = await cluster.connect("n1")
+            await gateway.receive()
+            [route] = gateway.table.routes.values()
+            assert to_data_plane_route(route, "n1", 1).scaling.update_delay_s == 3
+
+    run_async(scenario())
+
+
+@pytest.mark.parametrize(("update_delay_s", "status"), [(0.0, b"503"), (10.0, b"200")])
+def test_client_waits_for_paced_replacement_of_only_task(tmp_path, update_delay_s, status):
+    with stepped_plane(tmp_path) as plane:
+        old, new = plane.add_task("old"), plane.add_task("new")
+        plane.route(HTTP, old)
+        plane.route(HTTP, draining=[old], update_delay_s=update_delay_s)
+        clients = [plane.send()]
+        plane.advance(7.0)
+        clients.append(plane.send())
+        plane.advance(3.0)
+        plane.route(HTTP, new, update_delay_s=update_delay_s)
+        assert [plane.receive(each, 0.01)[9:12] for each in clients] == [status] * 2
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+def test_standby_serves_clients_only_while_subset_refuses_them(tmp_path, is_remote):
+    with stepped_plane(tmp_path) as plane:
+        subset = [plane.add_task(f"new{each}", listens=False, is_remote=is_remote) for each in range(4)]
+        standby = plane.add_task("old", is_remote=is_remote)
+        standby.is_standby = True
+        plane.route(HTTP, *subset, draining=[standby])
+        plane.advance(10.0)
+        assert {plane.fetch(body=body) for body in ("", "order") * 5} == {"200 old"}
+        for task in subset:
+            task.listen()
+        assert all(plane.fetch().startswith("200 new") for _ in range(10))
 
 
 def test_gateways_that_need_every_backend_get_them_in_their_first_table():

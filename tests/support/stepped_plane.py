@@ -45,7 +45,7 @@ class WebTask:
         self.reads_bodies = True
         self.accepted = 0
         self.options_index = 0
-        self.is_node_down = False
+        self.is_node_down = self.is_standby = False
         self.heads: list[bytes] = []
         self.hanging: list[socket.socket] = []
         self.connections: dict[socket.socket, bytes] = {}
@@ -133,6 +133,7 @@ class SteppedPlane:
                     via=self._via if task.is_remote and table is self.near else "",
                     is_canary=task.is_canary,
                     is_node_down=task.is_node_down,
+                    is_standby=task.is_standby,
                     options=settings.task_options[task.options_index] if settings.task_options else None,
                 )
                 for task in (*tasks, *draining)

@@ -46,6 +46,7 @@ class BackendEndpoint(NamedTuple):
     is_canary: bool = False
     options_index: int = 0
     is_node_down: bool = False
+    is_standby: bool = False
 
 
 class PortSettings(NamedTuple):
@@ -121,6 +122,7 @@ class RouteScaling(NamedTuple):
     no_wake: list[str] = []
     canary_header: str = ""
     is_watched: bool = False
+    update_delay_s: float = 0.0
 
 
 class PortRoute(NamedTuple):

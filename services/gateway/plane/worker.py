@@ -405,6 +405,7 @@ def _build_backend_target(end: BackendEndpoint, settings: PortSettings) -> Backe
         forwarded_port=end.entrance,
         is_canary=end.is_canary,
         is_node_down=end.is_node_down,
+        is_standby=end.is_standby,
         options=settings.task_options[end.options_index] if settings.task_options else None,
     )
 

@@ -61,6 +61,7 @@ def to_data_plane_route(route: Route, node_id: str, workers: int) -> messages.Po
         route.canary_version,
         route.canary_percent,
         is_watched=route.is_watched,
+        update_delay_s=route.update_delay_s,
     )
     if http is not None:
         scaling = scaling._replace(no_wake=list(http.no_wake), canary_header=http.canary_header)
@@ -126,4 +127,5 @@ def _build_backend_endpoint(backend: Backend, node_id: str) -> messages.BackendE
         backend.is_canary,
         backend.options_index,
         backend.is_node_down,
+        backend.is_standby,
     )

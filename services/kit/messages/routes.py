@@ -70,6 +70,10 @@ class Backend(Value, frozen=True, kw_only=True):
     """The task's entry in ``Route.task_options``."""
     is_node_down: bool = False
     """Whether the task's node is marked as down. The task stays listed, because it may still be running."""
+    created_at: int = 0
+    """The task's creation time in seconds since the epoch. Set only in a large cluster."""
+    is_standby: bool = False
+    """Whether the task is outside a gateway's subset, and gets a client's last attempt. ``draining`` is also set."""
 
 
 class Route(Value, frozen=True, kw_only=True):
@@ -116,6 +120,8 @@ class Route(Value, frozen=True, kw_only=True):
     """The service's stack, if the route has basic authentication."""
     task_options: tuple[IngressConfig, ...] = ()
     """The options that change what each version's tasks receive. Empty if ``ingress`` applies to all backends."""
+    update_delay_s: float = 0.0
+    """The time that a large cluster's paced updates add to a task's replacement. Clients wait that much longer."""
 
     @property
     def port_key(self) -> str:

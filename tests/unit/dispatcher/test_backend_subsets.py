@@ -47,7 +47,7 @@ def make_subsets(backends, nodes=5000, **fields):
 
 
 def get_subset(subsets, group):
-    return subsets.build_group_table(group).routes[0].backends
+    return tuple(each for each in subsets.build_group_table(group).routes[0].backends if not each.is_standby)
 
 
 @pytest.mark.parametrize("nodes", [257, 300, 700, 1000, 5000])
@@ -75,6 +75,17 @@ def test_subset_has_each_version_and_only_usable_backends():
         assert kinds == {"stable": SUBSET_MIN, "canary": 1}
     own = [each.task_id for more in subsets.get_own_backends("n7") for each in more.backends]
     assert own == ["down7", "draining7", "stable7"]
+
+
+@pytest.mark.parametrize(("old", "age_s"), [(1, 5), (3, 5), (20, 3600)])
+def test_every_gateway_keeps_an_old_backend_after_scaling_up(old, age_s):
+    subsets = make_subsets((*make_backends(old, "old"), *make_backends(200, "new", created_at=age_s)))
+    tables = [subsets.build_group_table(group).routes[0].backends for group in range(GROUPS)]
+    for backends in tables:
+        assert any(each.task_id.startswith("old") for each in backends)
+        assert len({each.task_id for each in backends}) == len(backends)
+        assert all(each.draining is each.is_standby for each in backends)
+    assert len({each.task_id for backends in tables for each in backends if each.is_standby}) == old
 
 
 def test_backends_on_nodes_that_are_down_are_the_last_resort():

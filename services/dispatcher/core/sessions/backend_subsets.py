@@ -8,9 +8,10 @@ Invariants:
 
 - Each backend that accepts connections is in about the same number of groups.
 - A subset has a backend of each version that has one.
+- A subset has one of the oldest backends, at least as a standby, because new tasks may not be listening yet.
 - A gateway receives every backend on its own node, because it relays the connections of other gateways to them.
 
-A subset has no draining backends. The data plane reports the open connections of a backend that has left its table as
+A subset has no stopping tasks. The data plane reports the open connections of a backend that has left its table as
 it does those of a draining backend, so the task still stops only after they have finished.
 """
 
@@ -35,6 +36,8 @@ BACKENDS_PER_ROUTE: Final = 8000
 """The number of backends of one route that all gateways together receive, unless a minimum requires more."""
 GROUPS_PER_BACKEND_MIN: Final = 6
 """Two backends' numbers of groups differ by at most one, so this limits the imbalance between them."""
+STANDBY_AGE_S: Final = 60
+"""A standby is at least this much older than the newest backend, or else it is among the very oldest."""
 
 BUSY_GATEWAYS_MAX: Final = 64
 RATE_HALF_LIFE_S: Final = 60.0
@@ -50,11 +53,13 @@ class BackendSubsets:
         self._table = table
         self._size = max(SUBSET_MIN, BACKENDS_PER_ROUTE // node_count)
         self._rings: dict[str, list[tuple[Backend, ...]]] = {}
+        self._standbys: dict[str, list[Backend]] = {}
         self._own: defaultdict[NodeId, list[tuple[str, Backend]]] = defaultdict(list)
         for route in table.routes:
             if len(route.backends) > self._size and not _needs_every_backend(route):
                 key = route.key
                 self._rings[key] = list(_iter_rings(route))
+                self._standbys[key] = _list_standbys(self._rings[key][0])
                 for backend in route.backends:
                     self._own[backend.node_id].append((key, backend))
                 for node in route.nodes if route.nodes and len(route.nodes) <= BUSY_GATEWAYS_MAX else ():
@@ -75,11 +80,16 @@ class BackendSubsets:
         key, backends = route.key, list[Backend]()
         if key not in self._rings:
             return route
+        # The offset varies which groups share backends, so that one failure affects different gateways per route.
+        position = (group + crc32(key.encode())) % GROUPS
         for ring in self._rings[key]:
             size = min(len(ring), max(self._size, -(-GROUPS_PER_BACKEND_MIN * len(ring) // GROUPS)))
-            # The offset varies which groups share backends, so that one failure affects different gateways per route.
-            start = (group + crc32(key.encode())) % GROUPS * len(ring) // GROUPS
+            start = position * len(ring) // GROUPS
             backends += ring[start : start + size] + ring[: max(0, start + size - len(ring))]
+        if standbys := self._standbys[key]:
+            standby = standbys[position * len(standbys) // GROUPS - 1]
+            if standby.task_id not in [each.task_id for each in backends]:
+                backends.append(standby)
         return replace(route, backends=tuple(backends))
 
 
@@ -98,6 +108,12 @@ def _iter_rings(route: Route) -> Iterator[tuple[Backend, ...]]:
     for is_canary in (False, True):
         ring = tuple(each for each in shuffled if each.is_canary is is_canary and not each.draining)
         yield tuple(each for each in ring if not each.is_node_down) or ring
+
+
+def _list_standbys(ring: tuple[Backend, ...]) -> list[Backend]:
+    times = [each.created_at for each in ring] or [0]
+    limit = max(min(times), max(times) - STANDBY_AGE_S)
+    return [replace(each, draining=True, is_standby=True) for each in ring if each.created_at <= limit]
 
 
 class GatewayGroups:

@@ -23,7 +23,7 @@ from swarmbus.dispatcher.core.planning.time_slicing import Slices, run_to_comple
 from swarmbus.dispatcher.core.sessions.addresses import is_routable_address
 from swarmbus.dispatcher.core.sessions.canary_traffic import CanaryTasks, find_canary_tasks
 from swarmbus.dispatcher.core.sessions.forwarded_ports import get_forwarded_port, overlay_namespace_address
-from swarmbus.dispatcher.core.sessions.pacing import LARGE_CLUSTER_NODES
+from swarmbus.dispatcher.core.sessions.pacing import ACKS_PER_S, LARGE_CLUSTER_NODES
 from swarmbus.dispatcher.core.sessions.route_policies import (
     find_version_port,
     find_version_spec,
@@ -443,6 +443,7 @@ class RouteTableBuilder:
                 canary_version=0 if canary is None else service.spec_version,
                 canary_percent=0.0 if canary is None else canary.percent,
                 task_options=tuple(options) if len(options) > 1 else (),
+                update_delay_s=float(len(view.nodes) // ACKS_PER_S),
             )
             yield with_policy_data(view, route)
 
@@ -488,6 +489,7 @@ class RouteTableBuilder:
                 is_discoverable=is_listed and not needs_gateway,
                 options_index=options_index,
                 is_node_down=node.status.state is NodeState.DOWN,
+                created_at=int(task.meta.created_at) if len(view.nodes) > LARGE_CLUSTER_NODES else 0,
             )
 
     def _get_gateway_mesh_address(self, node: objects.Node) -> str:

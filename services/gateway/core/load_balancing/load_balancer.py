@@ -5,7 +5,7 @@ is optimized for speed and avoids imports.
 
 Invariants:
 
-- A draining task gets no new connections.
+- A draining task gets no new connections, unless it is a standby (``BackendDialer``).
 - At most half of a port's tasks are ejected.
 - An ejected task is probed with one connection at a time until it recovers.
 - During a canary release, the version is selected first, and each version's tasks are balanced and ejected separately.
@@ -107,6 +107,7 @@ class BackendTarget:
         "idle",
         "is_canary",
         "is_node_down",
+        "is_standby",
         "level",
         "local",
         "loopback",
@@ -139,6 +140,7 @@ class BackendTarget:
         forwarded_port: str = "",
         is_canary: bool = False,
         is_node_down: bool = False,
+        is_standby: bool = False,
         options: Any = None,
     ) -> None:
         self.task_id, self.is_canary, self.is_node_down = task_id, is_canary, is_node_down
@@ -147,7 +149,7 @@ class BackendTarget:
         self.addr, self.port = addr, port
         self.port_key = ""
         """The published port, ``port/protocol``."""
-        self.draining, self.weight = draining, weight
+        self.draining, self.is_standby, self.weight = draining, is_standby, weight
         self.local = local
         self.node_id = node_id
         self.via = via
@@ -257,7 +259,7 @@ class BackendPool:
             if known is not None and (known.addr, known.port, known.via) == (target.addr, target.port, target.via):
                 known.draining, known.weight, known.local = target.draining, target.weight, target.local
                 known.is_canary, known.options = target.is_canary, target.options
-                known.is_node_down = target.is_node_down
+                known.is_node_down, known.is_standby = target.is_node_down, target.is_standby
                 if known.forwarded_port != target.forwarded_port:
                     known.forwarded_port, known.forwarded_port_after = target.forwarded_port, 0.0
                 target = known

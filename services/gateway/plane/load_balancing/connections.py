@@ -37,7 +37,8 @@ from swarmbus.kit.model.networking.ip_addresses import unmap_address
 # queue. Code that connects to tasks tries this queue before it drops a client. The clients of a service that can
 # scale to zero wait in ``held_clients`` instead.
 # Invariants:
-# - A client waits at most ``WAIT_S``. It isn't queued if the port's tasks haven't changed within the last ``WAIT_S``.
+# - A client waits at most ``WAIT_S`` plus the route's ``update_delay_s``. It isn't queued if the port's tasks haven't
+#   changed within that time.
 # - Only one waiting client per port retries at a time. When it connects, the other clients retry too.
 
 WAIT_S = 5.0
@@ -52,21 +53,18 @@ class BackendWaitQueue:
         """The waiting clients of each port, with their deadlines. A port has an entry while its timer is running."""
 
     def add(self, waiting: WaitingClient, since: float) -> bool:
-        """Queue a client that no task accepted, and return whether it was queued.
-
-        The client isn't queued if ``WAIT_S`` has passed since it started waiting or since the port's tasks last
-        changed.
-        """
+        """Queue a client that no task accepted, and return whether it was queued. ``since`` is when its wait started."""
         now, published = self._loop.now, waiting.published
         # A held client keeps its deadline if the service can no longer sleep, because its task is still starting.
         if published.scaling.hold_s or self.held.is_holding(waiting):
             return self.held.add(waiting, since)
-        if now >= since + WAIT_S or now >= published.pool.changed_at + WAIT_S:
+        wait_s = WAIT_S + published.scaling.update_delay_s
+        if now >= min(since, published.pool.changed_at) + wait_s:
             return False
         if published not in self._ports:
             self._ports[published] = {}
             self._loop.call_later(RETRY_INTERVAL_S, partial(self._retry_waiting_clients, published))
-        self._ports[published][waiting] = since + WAIT_S
+        self._ports[published][waiting] = since + wait_s
         return True
 
     def remove(self, waiting: WaitingClient) -> None:

@@ -162,7 +162,10 @@ class BackendDialer(ABC):
             self.published, self._source.host, self._tried, self._slow, selected=self._selected
         )
         if target is None:
-            target = next((slow for slow in self._slow if self.published.pool.is_eligible(slow)), None)
+            return next((slow for slow in self._slow if self.published.pool.is_eligible(slow)), None)
+        if len(self._tried) == ATTEMPTS_MAX - 1 and not self._selected:  # This gateway's whole subset may be failing.
+            tasks = self.published.pool.targets.values()
+            return next((each for each in tasks if each.is_standby and each.strikes <= target.strikes), target)
         return target
 
     def on_connect_event(self, events: int) -> None:
