@@ -65,6 +65,8 @@ class RouteTableReplica:
         removed = tuple(key for key in update.removed if self.routes.pop(key, None) is not None)
         routes = tuple(self._with_mesh_addresses(_without_invalid_backends(each)) for each in _with_all_tasks(update))
         self.routes.update((route.key, route) for route in routes)
+        for node in update.removed_nodes:
+            self._mesh_addresses.pop(node, None)
         self.epoch = update.epoch
         return RouteTableChange(
             epoch=update.epoch,
