@@ -16,7 +16,8 @@ from msgspec.structs import replace
 
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.operations.images.binaries import check_native_modules, select_binaries
-from swarmbus.operations.images.node.distributions import parse_version, satisfies_range
+from swarmbus.operations.images.node import language
+from swarmbus.operations.images.node.distributions import NodeInstallation, parse_version, satisfies_range
 from swarmbus.operations.images.node.language import choose_package_manager, prepare_node
 from swarmbus.operations.images.packaging import build_app_files
 from swarmbus.operations.images.source_files import walk_files
@@ -95,6 +96,28 @@ def test_requested_nodejs_version_is_bundled_for_each_architecture(
         "x86_64": f"node-{version}-linux-x64",
     }
     assert found.task_env["NODE_ENV"] == "production"
+
+
+@pytest.mark.parametrize(
+    ("files", "version"),
+    [
+        ({"package-lock.json": '{"engines": {\n"npm": ">=6",\n"node": "^20.19 || >=22.1"}}'}, "22.2.0"),
+        ({"pnpm-lock.yaml": "engines: {node: '>=8'}\nengines: {node: '>=23', npm: '>=6'}"}, "23.1.0"),
+        ({"package-lock.json": '[{"engines": {"node": "0.10.x"}}, {"engines": {"node": "any"}}]'}, "20.0.0"),
+        ({"package-lock.json": '{"engines": {"node": ">=22"}}', ".nvmrc": "20"}, "20.0.0"),
+    ],
+)
+@pytest.mark.usefixtures("mirror")
+def test_newer_nodejs_is_used_when_local_version_is_too_old_for_locked_package(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, files: dict[str, str], version: str
+) -> None:
+    prefix = write_files(
+        tmp_path / "local", {"bin/node": "", "lib/node_modules/npm/package.json": '{"version": "10.0.0"}'}
+    )
+    local = NodeInstallation(prefix, prefix / "bin/node", (20, 0, 0), "x86_64")
+    monkeypatch.setattr(language, "find_local_node", lambda _: local)
+    monkeypatch.setattr(language, "_install_tools", lambda *_: ())
+    assert f"Node.js {version}" in prepare_node(create_build_request(tmp_path, package() | files, "npm start")).summary
 
 
 def test_cached_nodejs_download_is_reused_when_mirror_is_unavailable(tmp_path: Path, mirror: Path) -> None:

@@ -181,6 +181,9 @@ _REPEATABLE_COMMAND: Final = re.compile(
 """Matches the commands of install scripts whose changes to node_modules depend only on ``_INSTALL_INPUTS``."""
 _LOCAL_PACKAGE: Final = re.compile(r'"file:|@(?:file:|link:|\.\.?/)')
 """Matches a lock file's entry for a local package, which can also be an override or an indirect dependency."""
+_LOCKED_ENGINE: Final = re.compile(r"""\bengines"?: \{[^}]*?\bnode"?: ["']?([^"',}]+)""")
+"""Matches the Node.js versions that a package supports, in a lock file of npm or pnpm."""
+_FUTURE_VERSION: Final = (999, 0, 0)
 _STANDALONE_TOKENS: Final = frozenset({"node", "npm", "run", "start", "exec", "HOST", "HOSTNAME", "0.0.0.0"})  # noqa: S104
 _COPY_NEXT_ASSETS: Final = (
     "if [ -d .next/standalone/.next ]; then [ ! -d .next/static ] || cp -R .next/static .next/standalone/.next/; "
@@ -351,6 +354,16 @@ def _read_required_version(request: BuildRequest, package: NodePackage) -> tuple
     return "", ""
 
 
+def _find_unmet_minimum(request: BuildRequest, version: Version) -> tuple[str, str]:
+    """Return the range of a locked package for which a Node.js version is too old, and its source, or empty strings."""
+    for lock in (name for name in LOCK_FILES if name in request.files):
+        for wanted in _LOCKED_ENGINE.findall(read_optional_text(request.directory / lock)):
+            with suppress(ValueError):
+                if not satisfies_range(version, wanted) and satisfies_range(_FUTURE_VERSION, wanted):
+                    return wanted, f"a package in {lock}"
+    return "", ""
+
+
 def _is_acceptable_release(wanted: str, version: Version, lts_name: str) -> bool:
     """Return whether a release matches a range or an alias of nvm. Raises ValueError."""
     if wanted.lower().startswith("lts"):
@@ -360,7 +373,11 @@ def _is_acceptable_release(wanted: str, version: Version, lts_name: str) -> bool
 
 def _choose_node(request: BuildRequest, package: NodePackage, warnings: list[str]) -> NodeInstallation:
     """Return the Node.js to build with: this host's if it is acceptable, and otherwise an official release."""
+    local = find_local_node(request.directory)
+    local = local if local is not None and local.npm_directory is not None else None
     wanted, source = _read_required_version(request, package)
+    if local is not None and not wanted:
+        wanted, source = _find_unmet_minimum(request, local.version)
     is_acceptable = partial(_is_acceptable_release, wanted)
     try:
         is_acceptable((0, 0, 0), "")
@@ -368,8 +385,6 @@ def _choose_node(request: BuildRequest, package: NodePackage, warnings: list[str
         raise InvalidArgument.at(
             source, "is not a valid Node.js version", wanted, "use a version such as 22.x"
         ) from None
-    local = find_local_node(request.directory)
-    local = local if local is not None and local.npm_directory is not None else None
     if local is not None and is_acceptable(local.version, local.lts_name):
         return local
     try:
