@@ -105,6 +105,13 @@ def test_workspace_member_is_deployed_with_members_that_it_depends_on(node: Swar
     assert fetch_start_page(node, output) == "hello"
 
 
+def test_deploy_shows_error_message_above_internal_stack_frames_of_nodejs(node: SwarmNode, tmp_path: Path) -> None:
+    trace = "TypeError: cause\n    at start (app.js:1:1)\n" + "    at Module.load (node:internal/loader:1:1)\n" * 12
+    directory = write_files(tmp_path / "trace", {"trace": trace, "Procfile": "web: cat trace; exit 1"})
+    assert "TypeError: cause\n        at start (app.js:1:1)\n" in deploy(node, directory, code=1)
+    node.swarmctl("stack", "rm", "trace")
+
+
 def test_deploy_warns_when_plain_port_redirects_to_https(node: SwarmNode, tmp_path: Path) -> None:
     server = """import os, wsgiref.simple_server
 def app(environ, start_response):

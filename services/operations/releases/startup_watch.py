@@ -37,6 +37,7 @@ UNRESPONSIVE_S: Final = 8.0
 """If an application doesn't respond within this time, it may be listening on the wrong port."""
 FAILURES_MAX: Final = 3
 _COLORS: Final = re.compile(r"\x1b\[[0-9;]*m")
+_INTERNAL_FRAME: Final = re.compile(r"\s+at (?:.* \()?node:.*[\d)]$")
 _LOG_HINTS: Final = {
     r"(?i)^(?=.*(?<!\w)\.env(?![\w.-])).*(?:not found|no such file|not exist|failed to find|error loading)": (
         ".env is never uploaded; start the application without that file, and set its variables with "
@@ -209,7 +210,9 @@ def _append_host(hosts: str, host: str) -> str:
 
 
 async def _fetch_log_lines(context: Context, task_id: str, count: int) -> list[str]:
-    return [_COLORS.sub("", line) for line in await context.client.last_log_lines(task_id, count)]
+    """Return a task's last lines, without Node.js's internal stack frames, which would displace the error message."""
+    lines = (_COLORS.sub("", line) for line in await context.client.last_log_lines(task_id, count + LINES))
+    return [line for line in lines if not _INTERNAL_FRAME.match(line)][-count:]
 
 
 def _add_log_lines(error: StartupFailed, lines: Sequence[str]) -> None:
