@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -34,16 +35,20 @@ def test_scaling_and_updating_lose_no_request_on_gateway_with_subsets(tmp_path: 
         worker = swarm.joining("n2")
         worker.remote_api = free_remote_api("127.0.0.2")
         worker.start()
-        port, stall = free_port(), tmp_path / "stall"
+        # Each port has its own subset, so it is unlikely that all of them contain the old task.
+        ports, stall = [free_port() for _ in range(4)], tmp_path / "stall"
         server = (sys.executable, str(ROOT / "tests/support/web_task.py"), "{{.Task.Port}}")
         command = ("--", "sh", "-c", f'test -e {stall} && exec sleep 600; exec "$@"', "sh", *server)
         options = ("--name", "web", "--driver", "process", "--update-monitor", "100ms")
-        manager.swarmctl("service", "create", *options, "-p", f"published={port},target=80,http", *command, "v1")
-        with HttpLoad(("127.0.0.1",), port, pause_s=0.02) as load:
+        published = [f"--publish=published={port},target=80,http" for port in ports]
+        manager.swarmctl("service", "create", *options, *published, *command, "v1")
+        with ExitStack() as stack:
+            loads = [stack.enter_context(HttpLoad(("127.0.0.1",), port, pause_s=0.05)) for port in ports]
             manager.swarmctl("service", "update", "web", *command, "v2")
-            wait_until(lambda: load.responses["v2"] > 50, "the new task serves requests")
+            wait_until(lambda: loads[0].responses["v2"] > 20, "the new task serves requests")
             stall.touch()  # Further tasks run, but never listen.
             manager.swarmctl("service", "scale", "web=20")
-            goal = load.response_count + 100
-            wait_until(lambda: load.response_count > goal, "the old task keeps serving requests")
-        assert (load.failures, set(load.responses) - {"v1"}) == ([], {"v2"})
+            goal = loads[0].response_count + 100
+            wait_until(lambda: loads[0].response_count > goal, "the old task keeps serving requests")
+        for load in loads:
+            assert (load.failures, set(load.responses) - {"v1"}) == ([], {"v2"})
