@@ -243,8 +243,11 @@ def _with_current_secrets(view: StoreView, service: Service, spec: ServiceSpec) 
 def _mark_updating_if_needed(old: Service, new: Service, now: float) -> Service:
     """Return the changed service, marked as updating if its tasks must be replaced.
 
-    The status is set in the same write, because it marks the previous spec as needed for a rollback.
+    The status is set in the same write, because it marks the previous spec as needed for a rollback. A service
+    that leaves standby starts like a new one, because it has no version to roll back to.
     """
+    if is_on_standby(old.spec) and not is_on_standby(new.spec):
+        return new
     if not is_being_updated(old) and not needs_task_update(old.spec, new.spec):
         return new
     new = replace(new, update_status=UpdateStatus(state=UpdateState.UPDATING, started_at=now, message=IN_PROGRESS))
