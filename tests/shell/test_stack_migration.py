@@ -22,11 +22,12 @@ from swarmbus.cli.subcommands.import_cutover import Cutover
 from swarmbus.cli.subcommands.import_docker import COMMANDS
 from swarmbus.cli.subcommands.import_stack import RECORD_LABEL
 from swarmbus.client.client import Client
+from swarmbus.client.convergence import ATTEMPTS_MAX
 from swarmbus.dispatcher.core.control.services import update_service
 from swarmbus.kit.errors import Conflict, SwarmError
 from swarmbus.kit.messages import control
-from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import Task
+from swarmbus.kit.model.ids import NodeId, TaskId
+from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.specs import Mount, Placement
 from swarmbus.kit.model.states import MountType, TaskState
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
@@ -136,13 +137,17 @@ class DockerNodes(Swarm):
     """A cluster of two nodes, on which the image ``broken`` fails to start."""
 
     def __init__(self) -> None:
+        self.failures_left = -1
         super().__init__(2)
         for node in list(self.state.nodes.values()):
             self.change_node(node.id, description=replace(node.description, drivers=("docker", "fake")))
 
     def _next_task_state(self, task: Task) -> TaskState | None:
         state = super()._next_task_state(task)
-        return TaskState.FAILED if state is TaskState.RUNNING and self.images([task]) == ["broken"] else state
+        if state is not TaskState.RUNNING or self.images([task]) != ["broken"] or not self.failures_left:
+            return state
+        self.failures_left -= 1
+        return TaskState.FAILED
 
 
 class Clusters:
@@ -299,7 +304,7 @@ def test_failed_migration_reports_error_and_service_that_stays(both: Clusters) -
     spec["TaskTemplate"]["ContainerSpec"]["Image"] = "broken"
     spec["UpdateConfig"] = {"FailureAction": "rollback"}
     assert not both.run(*APPLY)
-    assert "shop_agent: rolled back" in both.output
+    assert "shop_agent: failed" in both.output
     assert "not returned to Docker Swarm: shop_added" in both.output
     for text in "runs in Docker Swarm", "hint:   ", "0 of 0 tasks", "cannot roll back", "keep the version":
         assert text not in both.output
@@ -375,9 +380,45 @@ def test_anonymous_volume_is_ignored_once_named_volume_replaces_it(both: Cluster
     both.check_runs_in_swarmbus()
 
 
-def _finish_task(both: Clusters) -> None:
+def _finish_task(both: Clusters, state: str = "complete") -> None:
     both.docker.add("shop_seed")
-    both.docker.tasks[-1]["Status"]["State"] = "complete"
+    both.docker.tasks[-1]["Status"]["State"] = state
+
+
+def test_migration_after_return_accepts_missing_tasks_unless_service_runs_once(both: Clusters) -> None:
+    assert both.run(*APPLY), both.output
+    assert both.run(*ROLLBACK), both.output
+    both.docker.tasks[-1]["Status"]["State"] = "failed"
+    assert both.run(), both.output
+    both.docker.services["shop_web"]["Spec"]["TaskTemplate"]["RestartPolicy"] = {"Condition": "none"}
+    assert not both.run()
+
+
+@pytest.mark.parametrize("action", ["pause", "rollback"])
+def test_migration_accepts_tasks_that_fail_until_database_is_ready(both: Clusters, action: str) -> None:
+    both.docker.add("shop_app", Mode={"Global": {}}, UpdateConfig={"FailureAction": action})
+    both.docker.services["shop_app"]["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"] = "broken"
+    both.swarm.failures_left = 3
+    assert both.run(*APPLY), both.output
+    assert both.list_hosts("shop_app") == ["n1", "n2"]
+
+
+@pytest.mark.parametrize("crashes", [2, ATTEMPTS_MAX])
+def test_migration_verifies_again_after_crash(both: Clusters, monkeypatch: pytest.MonkeyPatch, crashes: int) -> None:
+    left = [None] * crashes
+
+    async def watch_for_crash(_: Context, watched: dict[TaskId, Service], __: object) -> tuple[Service, Task] | None:
+        found = [(key, each) for key, each in watched.items() if each.name == "shop_db"]
+        if not left or not found:
+            return None
+        left.pop()
+        task = both.swarm.state.tasks[found[0][0]]
+        return found[0][1], replace(task, status=replace(task.status, state=TaskState.FAILED))
+
+    monkeypatch.setattr("swarmbus.operations.releases.verification.watch_for_crash", watch_for_crash)
+    assert both.run(*APPLY) == (crashes < ATTEMPTS_MAX), both.output
+    assert not left
+    (both.check_runs_in_swarmbus if crashes < ATTEMPTS_MAX else both.check_runs_in_docker)()
 
 
 def _pause_update(both: Clusters) -> None:
@@ -451,6 +492,8 @@ def _add_slot_volumes(both: Clusters) -> None:
         (lambda both: both.docker.nodes[0].update(ID="n1"), "is a socket of this cluster"),
         (_add_slot_volumes, "could not return each replica"),
         (_finish_task, "has exited with code 0, and would run again"),
+        (lambda both: _finish_task(both, "failed"), "not all of its tasks are running"),
+        (lambda both: _finish_task(both, "pending"), "not all of its tasks are running"),
         (_pause_update, "its update is unfinished"),
         (_add_image_volume, "deletes the anonymous volumes at /var/lib/db"),
         (lambda both: both.docker.add("shop_far", {**VOLUME, "Source": ""}), "deletes the anonymous volumes at /data"),

@@ -30,7 +30,7 @@ from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.objects import Node, Service, SpecVersion, Task, get_stack_name
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.stacks import MIGRATED_LABEL_PREFIX, STACK_LABEL
-from swarmbus.kit.model.states import Availability, MountType, NodeState, TaskState
+from swarmbus.kit.model.states import Availability, MountType, NodeState, RestartCondition, TaskState
 from swarmbus.kit.model.storage.local_volumes import SLOT
 from swarmbus.kit.model.storage.mounted_data import DataLocation, locate_data
 from swarmbus.kit.model.workloads.constraints import (
@@ -157,15 +157,23 @@ def has_finished(docker: DockerSwarmState, old: OldService) -> bool:
     return not old.is_standby and "complete" in states and find_running_tasks(docker, old) is None
 
 
-def _describe_unrepeatable_start(docker: DockerSwarmState, old: OldService) -> str:
+def _describe_unrepeatable_start(docker: DockerSwarmState, cluster: Cluster, old: OldService) -> str:
     """Explain why starting a service's spec wouldn't reproduce its current tasks, or return an empty string."""
+    if old.is_standby:
+        return ""
     if has_finished(docker, old):
         return "a task has exited with code 0, and would run again; scale the service to 0, or remove it"
     update = next(each.get("UpdateStatus") or {} for each in docker.services if each["ID"] == old.id)
-    if not old.is_standby and update.get("State") in {"updating", "paused", "rollback_started", "rollback_paused"}:
+    if update.get("State") in {"updating", "paused", "rollback_started", "rollback_paused"}:
         for task, key in product(list_live_tasks(docker, old), ("ContainerSpec", "Resources")):
             if task["Spec"].get(key) != old.spec["TaskTemplate"].get(key):
                 return "its update is unfinished, and stopped tasks would lose their version; complete or roll back the update"
+    # After a failed return, another migration may be the only way to start the service.
+    is_returned = old.name in cluster.services and old.convert().task.restart.condition is not RestartCondition.NONE
+    if not is_returned and find_running_tasks(docker, old) is None:
+        return (
+            f"not all of its tasks are running; see `docker service ps {old.name}`, and fix, scale down, or remove it"
+        )
     return ""
 
 
@@ -244,7 +252,11 @@ def _plan_start(
         why = "each replica has its own data, and could start on another replica's host; use one service per replica"
     elif down := {each.get("NodeID", "") for each in list_live_tasks(docker, old)} & _list_down_nodes(docker):
         why = f"it may still run on a node that is down; start that node, or run `docker node rm {min(down)}`"
-    if why := _describe_writer(old, docker, cluster, migrated) or why or _describe_unrepeatable_start(docker, old):
+    if (
+        why := _describe_writer(old, docker, cluster, migrated)
+        or why
+        or _describe_unrepeatable_start(docker, cluster, old)
+    ):
         return replace(step, verb="miss", why=why)
     is_pinned = any(not is_volume_unpinned(cluster.view, spec, each) for each in volumes)
     added = [] if is_pinned else _restrict_to_hosts(service, hosts, eligible)

@@ -56,6 +56,10 @@ class StartupFailed(FailedPrecondition):
     """A task failed to start. The notes are formatted lines with its output and with hints."""
 
 
+class TaskCrashed(StartupFailed):
+    """A task failed soon after its service had converged."""
+
+
 class ResponseFailed(StartupFailed):
     """A task runs, but responds to HTTP with a server error or not at all."""
 
@@ -166,7 +170,8 @@ async def describe_crash(context: Context, service: Service, task: Task) -> Star
     lines = await _fetch_log_lines(context, task.id, LINES)
     reason = await _describe_task_exit(context, service.name, task, lines)
     outcome = "failed" if get_canary_status(service) is None else CANARY_FAILED
-    error = StartupFailed(f"{service.name}: {outcome} after {task.status.ran_s:.0f} s: {reason}")
+    kind = TaskCrashed if task.status.state is TaskState.FAILED else StartupFailed
+    error = kind(f"{service.name}: {outcome} after {task.status.ran_s:.0f} s: {reason}")
     _add_log_lines(error, lines)
     error.add_note(f"  hint: run `swarmctl logs {task.id}` for the full output")
     return error
