@@ -161,6 +161,8 @@ def _confirm_convergence(progress: Progress, reply: WhyReply, *, stalled_s: floa
             notes=(f"to fix: {root.remedy}",),
             is_timed_out=is_timed_out and not needs_user,
         )
+    if reply.is_access_change_pending:
+        return replace(progress, stage=Stage.WORKING, message="waiting for gateways to apply its access controls")
     # A port can be closed on only some nodes, and a leader of an earlier release reports only findings.
     waits = dict.fromkeys(describe_finding(finding) for finding in reply.findings if finding.port or finding.volume)
     if waits:

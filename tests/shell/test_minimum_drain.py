@@ -10,7 +10,7 @@ from typing import cast
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.sessions.connection_draining import LEADER_DISCOVERY_S, MINIMUM_DRAIN_S
+from swarmbus.dispatcher.core.sessions.connection_draining import ACK_TIMEOUT_S, LEADER_DISCOVERY_S, MINIMUM_DRAIN_S
 from swarmbus.dispatcher.core.tasks import CANARY_ENDED_REASON, IDLE_REASON, with_desired_state
 from swarmbus.dispatcher.shell.routing import RoutingTablePublisher
 from swarmbus.kit.bus.api import Caller, Context
@@ -148,6 +148,36 @@ def test_service_removal_is_not_delayed_by_requests(is_draining: bool) -> None:
         assert not cluster.is_released_after(1)
     cluster.swarm.remove_service("web")
     assert cluster.is_released_after(0)
+
+
+@pytest.mark.parametrize(("drain_s", "limit_s"), [(0.0, ACK_TIMEOUT_S), (20.0, 20.0)])
+def test_task_of_removed_service_is_held_after_its_route_is_gone(drain_s: float, limit_s: float) -> None:
+    cluster = BusyCluster(replace(PORT, ingress=IngressConfig(drain_s=drain_s)))
+    cluster.swarm.remove_service("web")
+    cluster.routing.flush(cluster.clock.wall(), cluster.clock.wall())
+    cluster.swarm.settle()
+    if drain_s:
+        assert not cluster.is_released_after(limit_s - 1)
+    assert (
+        cluster.routing.get_task_for_agent(cluster.swarm.state.tasks[cluster.task.id]).desired_state
+        is TaskState.RUNNING
+    )
+    assert cluster.is_released_after(limit_s)
+
+
+@pytest.mark.parametrize("is_new_leader", [False, True])
+def test_new_allow_list_is_pending_until_gateway_acknowledges_it(is_new_leader: bool) -> None:
+    cluster = BusyCluster()
+    service = cluster.swarm.service()
+    labels = replace(service.spec.annotations, labels={"swarmbus.ingress.80.allow": "192.0.2.0/24"})
+    cluster.swarm.write(build_update_op(replace(service, spec=replace(service.spec, annotations=labels))))
+    if is_new_leader:
+        cluster.start_term()
+        list(cluster.routing.load())
+    cluster.routing.flush(cluster.clock.wall(), cluster.clock.wall())
+    assert cluster.routing.is_access_change_pending(service.id)
+    cluster.is_released_after(0)
+    assert not cluster.routing.is_access_change_pending(service.id)
 
 
 def test_scaling_up_from_zero_does_not_wait_for_idle_connection() -> None:

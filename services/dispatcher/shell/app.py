@@ -239,6 +239,7 @@ class DispatcherApp:
         return dataclasses.replace(
             context,
             gateways=term.routing.get_port_problems(self._runtime.node.facts.node_id),
+            is_access_change_pending=term.routing.is_access_change_pending,
             rejections=term.planning.rejections.get_unexpired(now),
             disks=term.agents.disks,
             traffic=term.intake.traffic,

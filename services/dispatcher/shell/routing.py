@@ -17,6 +17,7 @@ from swarmbus.dispatcher.core.sessions.connection_draining import (
     get_minimum_drain_s,
 )
 from swarmbus.dispatcher.core.sessions.overlay_table import OverlayTableBuilder
+from swarmbus.dispatcher.core.sessions.route_policies import may_change_access
 from swarmbus.dispatcher.shell.table_streams import OverlayStreams, RouteStreams
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import SwarmError
@@ -28,7 +29,7 @@ from swarmbus.kit.messages.routes import (
     RouteTable,
     WatchRoutes,
 )
-from swarmbus.kit.model.ids import NodeId, TaskId
+from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Object, Service, Task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.node_status_messages import expected_by
@@ -79,6 +80,9 @@ class RoutingTablePublisher:
     def load(self) -> Slices[None]:
         yield from self._routes.builder.prepare(self._state)
         self._routes.builder.refresh(self._state)
+        for service in self._state.services.values():
+            self._track_access_change(None, service)
+            yield
 
     # -- inputs
 
@@ -100,11 +104,26 @@ class RoutingTablePublisher:
             event.old, self._state.services.get(event.old.id)
         ):
             drain_s = self._routes.builder.get_drain_timeout_s(event.old.id)
-            for task_id in self._state.tasks_of_service(event.old.id):
+            for task_id, task in self._state.tasks_of_service(event.old.id).items():
+                if event.new is None and self._routes.builder.routes_to(task):
+                    # The routes can leave the table before the task's desired state changes.
+                    self._gateways.defer_task_shutdown(task_id, self._clock.wall(), drain_s)
                 self._gateways.shorten_drain(task_id, drain_s)
                 self._overlay_nodes.shorten_drain(task_id, drain_s)
+        if isinstance(event.new, Service) and isinstance(event.old, Service):
+            self._track_access_change(event.old, event.new)
         self._routes.builder.on_store_event(self._state, event)
         self._overlays.builder.on_store_event(event)
+
+    def _track_access_change(self, old: Service | None, new: Service) -> None:
+        """Track the gateways' acknowledgments of changed access controls, with the service's ID as a placeholder."""
+        if may_change_access(old, new):
+            self._gateways.remove_task(TaskId(new.id))
+            self._gateways.defer_task_shutdown(TaskId(new.id), self._clock.wall())
+
+    def is_access_change_pending(self, service: ServiceId) -> bool:
+        """Return whether a gateway that hasn't timed out may still use a service's previous access controls."""
+        return self._gateways.is_shutdown_deferred(TaskId(service))
 
     def remove_node(self, node: NodeId) -> None:
         self.outdated_gateways.discard(node)
@@ -123,7 +142,7 @@ class RoutingTablePublisher:
                     if draining is self._overlay_nodes:  # Only a restarting node makes a task use this time.
                         drain_s = max(drain_s, minimum_s)
                     draining.defer_task_shutdown(new.id, self._clock.wall(), drain_s)
-            elif isinstance(old, Task):
+            elif isinstance(old, Task) and not (isinstance(new, Task) and new.status.state is TaskState.RUNNING):
                 draining.remove_task(old.id)
 
     # -- outputs

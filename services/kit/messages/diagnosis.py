@@ -120,6 +120,8 @@ class WhyReply(Value, frozen=True, kw_only=True):
     """Explanations that aren't problems, such as the reason for an autoscaled service's number of replicas."""
     issues: tuple[Issue, ...] = ()
     """The object's issues and their root causes, as in the list of all issues. A task has those of its service."""
+    is_access_change_pending: bool = False
+    """Whether some gateways have yet to apply the service's current access controls."""
 
     @property
     def failed_task(self) -> str:

@@ -35,6 +35,14 @@ def finish_wait(swarm: Swarm, stalled_s: float = 3600, **inputs: object):
     return _diagnose_stall(progress, reply.findings, is_timed_out=True)
 
 
+def test_service_does_not_converge_while_access_change_is_pending() -> None:
+    swarm = Swarm(1)
+    swarm.create_service()
+    swarm.settle()
+    assert finish_wait(swarm, is_access_change_pending=lambda _: True).stage is Stage.WORKING
+    assert finish_wait(swarm).stage is Stage.CONVERGED
+
+
 def test_running_container_does_not_converge_while_its_engine_is_down() -> None:
     swarm = docker_swarm(1)
     swarm.create_service(task=CONTAINER)

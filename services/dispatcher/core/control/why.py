@@ -79,6 +79,7 @@ def why(context: IssueContext, ref: str) -> WhyReply:
     ]
     notes: tuple[str, ...] = ()
     if isinstance(obj, Service):
+        reply = replace(reply, is_access_change_pending=context.is_access_change_pending(obj.id))
         notes = (
             *explain_canary(view, obj, context.canaries, now),
             *explain_scaling(view, obj, context.autoscaler, now),

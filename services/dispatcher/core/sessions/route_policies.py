@@ -17,6 +17,7 @@ from swarmbus.kit.model.networking.ingress import effective_port
 from swarmbus.kit.model.networking.port_policies import (
     PAYLOAD_BYTES_MAX,
     find_login_port,
+    is_restricted,
     list_access_controls,
     parse_forward_auth,
     parse_htpasswd,
@@ -67,6 +68,18 @@ def get_served_port(service: Service, port: PortConfig) -> PortConfig:
         return current
     before = effective_port(port, previous.annotations.labels)
     return before if set(list_access_controls(before.ingress)) - set(list_access_controls(current.ingress)) else current
+
+
+def may_change_access(old: Service | None, new: Service) -> bool:
+    """Return whether a service has a restricted port, and a change affects the settings of its ports."""
+    labels = new.spec.annotations.labels
+    if old and (old.spec.annotations.labels, old.spec.endpoint, old.endpoint) == (
+        labels,
+        new.spec.endpoint,
+        new.endpoint,
+    ):
+        return False
+    return any(is_restricted(effective_port(port, labels).ingress) for port in new.spec.endpoint.ports)
 
 
 def with_policy_data(view: StoreView, route: Route) -> Route:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 
@@ -20,7 +20,7 @@ from swarmbus.kit.messages.routes import PortProblem
 from swarmbus.kit.messages.session import DiskUsage
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.messages.volumes import VolumeProblem
-from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Node, Resource, Secret, Service, get_stack_name
 from swarmbus.kit.model.releases.records import get_release_stack
 from swarmbus.kit.model.states import NodeState
@@ -42,6 +42,8 @@ class IssueContext:
     placements: PlacementAnalyzer
     gateways: Mapping[NodeId, Sequence[PortProblem]] = field(default_factory=dict)
     """The port problems that each node's gateway reported. Only the leader has them."""
+    is_access_change_pending: Callable[[ServiceId], bool] = lambda _service: False
+    """Returns whether some gateways have yet to apply a service's access controls."""
     rejections: Mapping[Key, RejectedWrite] = field(default_factory=dict)
     """The writes that the store rejected. Only the leader has them."""
     disks: Mapping[NodeId, Sequence[DiskUsage]] = field(default_factory=dict)
