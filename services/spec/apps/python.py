@@ -245,6 +245,9 @@ def _format_app_command(directory: Path, app: _AppObject, tree: ast.Module, depe
     command = _format_server_command(
         f"{module}:{app.name}", dependencies, is_asgi=app.framework in _ASGI_FRAMEWORKS, is_factory=app.is_factory
     )
+    # A threaded worker hangs if its application patches the standard library for gevent.
+    if "gevent" in dependencies and "patch_all(" in read_optional_text(directory / app.file):
+        command = command.replace("--threads 4", "--worker-class gevent")
     if root.name == "src":
         return f"PYTHONPATH={shlex.quote(str(root))} {command}"
     return f"cd {shlex.quote(str(root))} && {command}" if root.name else command

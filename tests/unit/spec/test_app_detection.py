@@ -158,6 +158,10 @@ def package(*dependencies: str, **scripts: str) -> dict[str, str]:
             },
             f"gunicorn wsgi:app {BIND}",
         ),
+        (
+            {"app.py": f"monkey.patch_all()\n{FLASK}", "requirements.txt": "gevent"},
+            "gunicorn app:app --bind 0.0.0.0:$PORT --worker-class gevent",
+        ),
         (GO | {"main.go": MAIN, "cmd/tool/main.go": MAIN, "static/index.html": ""}, "bin/shop"),
         (GO | {"gen.go": f"//go:build ignore\n{MAIN}", "cmd/web/a.go": MAIN, "cmd/tool/a.go": MAIN}, "bin/web"),
     ],
