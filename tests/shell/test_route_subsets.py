@@ -127,6 +127,7 @@ def test_standby_serves_clients_only_while_subset_refuses_them(tmp_path, is_remo
         for task in subset:
             task.listen()
         assert all(plane.fetch().startswith("200 new") for _ in range(10))
+        assert plane.near.count_draining_connections() == {}, "idle standbys would inflate acknowledgments"
 
 
 def test_gateways_that_need_every_backend_get_them_in_their_first_table():

@@ -194,7 +194,7 @@ class PublishedPortTable:
         self._removed_targets = [target for target in self._removed_targets if target.open]
         counts: dict[str, int] = {}
         for target in self.list_backends():
-            if target.draining:
+            if target.draining and (target.open or not target.is_standby):
                 counts[target.task_id] = counts.get(target.task_id, 0) + target.open
         return counts
 
