@@ -380,8 +380,9 @@ def test_anonymous_volume_is_ignored_once_named_volume_replaces_it(both: Cluster
     both.check_runs_in_swarmbus()
 
 
-def _finish_task(both: Clusters, state: str = "complete") -> None:
+def _finish_task(both: Clusters, state: str = "complete", restart: str = "on-failure") -> None:
     both.docker.add("shop_seed")
+    both.docker.services["shop_seed"]["Spec"]["TaskTemplate"]["RestartPolicy"] = {"Condition": restart}
     both.docker.tasks[-1]["Status"]["State"] = state
 
 
@@ -492,6 +493,7 @@ def _add_slot_volumes(both: Clusters) -> None:
         (lambda both: both.docker.nodes[0].update(ID="n1"), "is a socket of this cluster"),
         (_add_slot_volumes, "could not return each replica"),
         (_finish_task, "has exited with code 0, and would run again"),
+        (lambda both: _finish_task(both, restart="any"), "not all of its tasks are running"),
         (lambda both: _finish_task(both, "failed"), "not all of its tasks are running"),
         (lambda both: _finish_task(both, "pending"), "not all of its tasks are running"),
         (_pause_update, "its update is unfinished"),

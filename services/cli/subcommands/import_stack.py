@@ -154,7 +154,9 @@ def find_running_tasks(docker: DockerSwarmState, old: OldService) -> set[str] | 
 def has_finished(docker: DockerSwarmState, old: OldService) -> bool:
     """Return whether a service lacks running tasks and has a task that exited with code 0, as a setup script does."""
     states = (each["Status"]["State"] for each in docker.tasks if each["ServiceID"] == old.id)
-    return not old.is_standby and "complete" in states and find_running_tasks(docker, old) is None
+    if old.is_standby or old.convert().task.restart.condition is RestartCondition.ANY:
+        return False
+    return "complete" in states and find_running_tasks(docker, old) is None
 
 
 def _describe_unrepeatable_start(docker: DockerSwarmState, cluster: Cluster, old: OldService) -> str:
