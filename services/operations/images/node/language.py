@@ -183,7 +183,7 @@ _LOCAL_PACKAGE: Final = re.compile(r'"file:|@(?:file:|link:|\.\.?/)')
 """Matches a lock file's entry for a local package, which can also be an override or an indirect dependency."""
 _LOCKED_ENGINE: Final = re.compile(r"""\bengines"?: \{[^}]*?\bnode"?: ["']?([^"',}]+)""")
 """Matches the Node.js versions that a package supports, in a lock file of npm or pnpm."""
-_FUTURE_VERSION: Final = (999, 0, 0)
+_NUMBER_MAX: Final = 99
 _STANDALONE_TOKENS: Final = frozenset({"node", "npm", "run", "start", "exec", "HOST", "HOSTNAME", "0.0.0.0"})  # noqa: S104
 _COPY_NEXT_ASSETS: Final = (
     "if [ -d .next/standalone/.next ]; then [ ! -d .next/static ] || cp -R .next/static .next/standalone/.next/; "
@@ -355,12 +355,17 @@ def _read_required_version(request: BuildRequest, package: NodePackage) -> tuple
 
 
 def _find_unmet_minimum(request: BuildRequest, version: Version) -> tuple[str, str]:
-    """Return the range of a locked package for which a Node.js version is too old, and its source, or empty strings."""
+    """Return the next major version that the locked packages need, and its source. Both are empty if none does."""
+    unmet, source = [], ""
     for lock in (name for name in LOCK_FILES if name in request.files):
-        for wanted in _LOCKED_ENGINE.findall(read_optional_text(request.directory / lock)):
+        for wanted in set(_LOCKED_ENGINE.findall(read_optional_text(request.directory / lock))):
             with suppress(ValueError):
-                if not satisfies_range(version, wanted) and satisfies_range(_FUTURE_VERSION, wanted):
-                    return wanted, f"a package in {lock}"
+                if not satisfies_range(version, wanted) and satisfies_range((_NUMBER_MAX, 0, 0), wanted):
+                    unmet.append(wanted)
+                    source = f"a package in {lock}"
+    for major in range(version[0] + 1, _NUMBER_MAX) if unmet else ():
+        if all(satisfies_range((major, _NUMBER_MAX, 0), wanted) for wanted in unmet):
+            return f"{major}.x || {major + 1}.x" if major % 2 else f"{major}.x", source  # Even versions are LTS.
     return "", ""
 
 
