@@ -93,7 +93,8 @@ def detect_app_definition(directory: Path, no_docker: str) -> AppDefinition:
     found = [] if processes else list_start_commands(directory)
     if not any(each.is_certain for each in found) and (other := find_other_language(directory)):
         raise _build_other_language_error(directory, *other, no_docker if has_dockerfile else "")
-    if not found and not (directory / GO_MOD).exists() and any(directory.glob("*.go")):
+    is_in_module = any((each / GO_MOD).exists() for each in (directory, *directory.absolute().parents))
+    if not found and not is_in_module and any(directory.glob("*.go")):
         hint = f"run `go mod init {default_stack_name(directory) or 'app'} && go mod tidy`"
         raise InvalidArgument.at(GO_MOD, "is required to build a Go application", hint=hint)
     if has_dockerfile and not found:
