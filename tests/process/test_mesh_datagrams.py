@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import msgspec
@@ -15,7 +16,7 @@ from tests.process.test_plane_ports import UdpTask, udp_tasks, udp_visitors
 from tests.support.plane_home import backend, route
 from tests.support.ports import free_port
 from tests.support.running import run_async
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, scaled
 
 pytestmark = pytest.mark.process
 
@@ -59,6 +60,20 @@ def test_udp_clients_fail_over_when_remote_task_is_dead(tmp_path: Path) -> None:
             await show(nodes, port, *far_backends(nodes, dead, well))
             async with udp_visitors(port, 10) as visitors:
                 assert {await visitor.request() for visitor in visitors} == {"well"}
+
+    run_async(scenario())
+
+
+def test_first_datagram_is_retried_when_remote_gateway_does_not_know_new_task(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        port, loop = free_port(), asyncio.get_running_loop()
+        async with two_nodes(tmp_path) as nodes, udp_tasks("new", "well") as (new, well):
+            await show(nodes, port, *far_backends(nodes, well))
+            await nodes.near.show(route(port, *far_backends(nodes, new, well), protocol=Protocol.UDP))
+            async with udp_visitors(port, 30) as visitors:
+                for visitor in visitors:
+                    await loop.sock_sendall(visitor.sock, b"x")
+                    assert await asyncio.wait_for(loop.sock_recv(visitor.sock, 100), scaled(10)) == b"well:x"
 
     run_async(scenario())
 

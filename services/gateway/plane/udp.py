@@ -7,6 +7,7 @@ Invariants:
 
 - A client's datagrams go to the same task while that task accepts new traffic. If the task is draining or removed, the
   next datagram goes to another task.
+- A session's only datagram is sent to another task if the first is unreachable. No datagram is delivered twice.
 - A port tracks at most ``CLIENTS_MAX`` clients, and evicts the least recently active one first.
 """
 
@@ -29,6 +30,8 @@ from swarmbus.gateway.plane.transport.udp_socket import DATAGRAM_BYTES_MAX, Data
 IDLE_S = 60.0
 CLIENTS_MAX = 10_000
 DATAGRAMS_PER_TURN = 64
+RETRIES_MAX = 3
+RETRY_BYTES_MAX = 1500
 
 
 class DatagramPath(Protocol):
@@ -100,6 +103,10 @@ class UdpListener:
             del self._sessions[session.source]
         if self._is_ending and not self._sessions:
             self.sock.close()
+        elif session.was_unreachable and session.retry is not None and not self._is_ending:
+            # A new task may not listen yet, or its node's gateway may not have it in its route table yet.
+            data, retries_left = session.retry
+            self._forward_datagram(data, session.source, retries_left)
 
     def end(self) -> None:
         """Forward the queued datagrams and stop receiving new ones.
@@ -122,7 +129,7 @@ class UdpListener:
         for session in list(self._sessions.values()):
             session.close()
 
-    def _forward_datagram(self, data: bytes, source: DatagramSource) -> None:
+    def _forward_datagram(self, data: bytes, source: DatagramSource, retries_left: int = RETRIES_MAX) -> None:
         if self.published.settings.allow and not self.published.is_client_allowed(source.client[0]):
             self._connections.rejected += 1
             return
@@ -135,7 +142,10 @@ class UdpListener:
             session = self._open_session(source)
             if session is None:
                 return
+            if retries_left and len(data) <= RETRY_BYTES_MAX:
+                session.retry = data, retries_left - 1
         else:
+            session.retry = None
             sessions.move_to_end(source)
         session.send(data)
 
@@ -250,6 +260,7 @@ class UdpSession:
         "is_counted",
         "path",
         "published",
+        "retry",
         "source",
         "target",
         "was_unreachable",
@@ -275,6 +286,8 @@ class UdpSession:
         self.idle_since = 0.0
         self.was_unreachable = False
         """Whether the task's port was unreachable."""
+        self.retry: tuple[bytes, int] | None = None
+        """The session's only datagram and its remaining retries, until another datagram flows in either direction."""
         self._owner = owner
         self._connections = connections
         self._has_reply = False
@@ -309,7 +322,7 @@ class UdpSession:
     def send_reply(self, data: bytes) -> None:
         """Send the task's datagram to the client."""
         if not self._has_reply:
-            self._has_reply = True
+            self._has_reply, self.retry = True, None
             self.published.pool.record_success(self.target)
             self.published.unserved = ""
         self.bytes_transferred += len(data)
