@@ -67,9 +67,9 @@ def test_udp_clients_fail_over_when_remote_task_is_dead(tmp_path: Path) -> None:
 def test_first_datagram_is_retried_when_remote_gateway_does_not_know_new_task(tmp_path: Path) -> None:
     async def scenario() -> None:
         port, loop = free_port(), asyncio.get_running_loop()
-        async with two_nodes(tmp_path) as nodes, udp_tasks("new", "well") as (new, well):
+        async with two_nodes(tmp_path) as nodes, udp_tasks("new", "newer", "well") as (new, newer, well):
             await show(nodes, port, *far_backends(nodes, well))
-            await nodes.near.show(route(port, *far_backends(nodes, new, well), protocol=Protocol.UDP))
+            await nodes.near.show(route(port, *far_backends(nodes, new, newer, well), protocol=Protocol.UDP))
             async with udp_visitors(port, 30) as visitors:
                 for visitor in visitors:
                     await loop.sock_sendall(visitor.sock, b"x")

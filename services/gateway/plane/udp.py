@@ -105,8 +105,8 @@ class UdpListener:
             self.sock.close()
         elif session.was_unreachable and session.retry is not None and not self._is_ending:
             # A new task may not listen yet, or its node's gateway may not have it in its route table yet.
-            data, retries_left = session.retry
-            self._forward_datagram(data, session.source, retries_left)
+            data, tried = session.retry
+            self._forward_datagram(data, session.source, (*tried, session.target))
 
     def end(self) -> None:
         """Forward the queued datagrams and stop receiving new ones.
@@ -129,7 +129,7 @@ class UdpListener:
         for session in list(self._sessions.values()):
             session.close()
 
-    def _forward_datagram(self, data: bytes, source: DatagramSource, retries_left: int = RETRIES_MAX) -> None:
+    def _forward_datagram(self, data: bytes, source: DatagramSource, tried: tuple[BackendTarget, ...] = ()) -> None:
         if self.published.settings.allow and not self.published.is_client_allowed(source.client[0]):
             self._connections.rejected += 1
             return
@@ -139,22 +139,22 @@ class UdpListener:
             session.close()
             session = None
         if session is None:
-            session = self._open_session(source)
+            session = self._open_session(source, tried)
             if session is None:
                 return
-            if retries_left and len(data) <= RETRY_BYTES_MAX:
-                session.retry = data, retries_left - 1
+            if len(tried) < RETRIES_MAX and len(data) <= RETRY_BYTES_MAX:
+                session.retry = data, tried
         else:
             session.retry = None
             sessions.move_to_end(source)
         session.send(data)
 
-    def _open_session(self, source: DatagramSource) -> UdpSession | None:
+    def _open_session(self, source: DatagramSource, tried: tuple[BackendTarget, ...]) -> UdpSession | None:
         connections, published = self._connections, self.published
         client = Address(*source.client[:2])
-        target = connections.choose_backend(published, client.host)
+        target = connections.choose_backend(published, client.host, tried)
         if target is None:
-            connections.rejected += 1
+            connections.rejected += 0 if tried else 1
             return None
         if len(self._sessions) >= CLIENTS_MAX or connections.is_full:
             if not self._sessions:
@@ -286,8 +286,8 @@ class UdpSession:
         self.idle_since = 0.0
         self.was_unreachable = False
         """Whether the task's port was unreachable."""
-        self.retry: tuple[bytes, int] | None = None
-        """The session's only datagram and its remaining retries, until another datagram flows in either direction."""
+        self.retry: tuple[bytes, tuple[BackendTarget, ...]] | None = None
+        """The session's only datagram and the tasks that it failed to reach, until another datagram flows."""
         self._owner = owner
         self._connections = connections
         self._has_reply = False
