@@ -180,6 +180,18 @@ def test_new_allow_list_is_pending_until_gateway_acknowledges_it(is_new_leader: 
     assert not cluster.routing.is_access_change_pending(service.id)
 
 
+def test_allow_list_in_port_is_pending_until_the_port_is_allocated() -> None:
+    cluster = BusyCluster()
+    service = cluster.swarm.service()
+    endpoint = replace(service.spec.endpoint, ports=(replace(PORT, ingress=IngressConfig(allow=("192.0.2.0/24",))),))
+    cluster.swarm.write(build_update_op(replace(service, spec=replace(service.spec, endpoint=endpoint))))
+    cluster.routing._gateways.record_route_table_ack(GATEWAY, AckRoutes(epoch=99))
+    cluster.routing.flush(cluster.clock.wall(), cluster.clock.wall())
+    assert cluster.routing.is_access_change_pending(service.id)
+    cluster.is_released_after(0)
+    assert not cluster.routing.is_access_change_pending(service.id)
+
+
 def test_scaling_up_from_zero_does_not_wait_for_idle_connection() -> None:
     cluster = BusyCluster()
     cluster.swarm.scale("web", 0)

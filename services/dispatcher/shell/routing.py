@@ -18,6 +18,7 @@ from swarmbus.dispatcher.core.sessions.connection_draining import (
 )
 from swarmbus.dispatcher.core.sessions.overlay_table import OverlayTableBuilder
 from swarmbus.dispatcher.core.sessions.route_policies import may_change_access
+from swarmbus.dispatcher.core.tasks import is_endpoint_allocated
 from swarmbus.dispatcher.shell.table_streams import OverlayStreams, RouteStreams
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import SwarmError
@@ -123,6 +124,9 @@ class RoutingTablePublisher:
 
     def is_access_change_pending(self, service: ServiceId) -> bool:
         """Return whether a gateway that hasn't timed out may still use a service's previous access controls."""
+        current = self._state.services.get(service)
+        if current is not None and not is_endpoint_allocated(current) and may_change_access(None, current):
+            return True  # The routes change only after the allocator has copied the ports.
         return self._gateways.is_shutdown_deferred(TaskId(service))
 
     def remove_node(self, node: NodeId) -> None:

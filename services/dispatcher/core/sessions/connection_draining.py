@@ -198,7 +198,14 @@ class ConnectionDraining:
         if not self._held:
             return ()
         min_epoch = self._min_acknowledged_epoch(now)
-        free = tuple(task for task, held in self._held.items() if self._can_release(task, held, min_epoch, now))
+        gateways = self._gateways.values()
+        is_any_restarting = any(gateway.is_restarting for gateway in gateways)
+        in_use = {task for gateway in gateways for task, count in gateway.connections.items() if count}
+        free = tuple(
+            task
+            for task, held in self._held.items()
+            if self._can_release(held, min_epoch, now, is_in_use=is_any_restarting or task in in_use)
+        )
         for task in free:
             del self._held[task]
         return free
@@ -231,11 +238,11 @@ class ConnectionDraining:
             del self._gateways[node]
         return min((gateway.epoch for gateway in self._gateways.values()), default=float("inf"))
 
-    def _can_release(self, task: TaskId, held: _DeferredShutdown, min_epoch: float, now: float) -> bool:
+    def _can_release(self, held: _DeferredShutdown, min_epoch: float, now: float, *, is_in_use: bool) -> bool:
         if held.acknowledged_at is None:
             acknowledged = held.epoch is not None and held.epoch <= min_epoch
             if not acknowledged and now < self._ack_deadline(held):
                 return False
             held.acknowledged_at = now
         is_overdue = now >= held.acknowledged_at + held.drain_s
-        return is_overdue or not any(g.is_restarting or g.connections.get(task) for g in self._gateways.values())
+        return is_overdue or not is_in_use
