@@ -154,7 +154,7 @@ def find_running_tasks(docker: DockerSwarmState, old: OldService) -> set[str] | 
 def has_finished(docker: DockerSwarmState, old: OldService) -> bool:
     """Return whether a service lacks running tasks and has a task that exited with code 0, as a setup script does."""
     states = (each["Status"]["State"] for each in docker.tasks if each["ServiceID"] == old.id)
-    if old.is_standby or old.convert().task.restart.condition is RestartCondition.ANY:
+    if old.is_standby or (old.spec["TaskTemplate"].get("RestartPolicy") or {}).get("Condition", "any") == "any":
         return False
     return "complete" in states and find_running_tasks(docker, old) is None
 
