@@ -104,7 +104,7 @@ def test_requested_nodejs_version_is_bundled_for_each_architecture(
         ({"package-lock.json": '{"engines": {\n"npm": ">=6",\n"node": "^20.19 || >=22.1"}}'}, "22.2.0"),
         ({"pnpm-lock.yaml": "engines: {node: '>=8'}\nengines: {node: '>=23', npm: '>=6'}"}, "23.1.0"),
         ({"package-lock.json": '[{"engines": {"node": "0.10.x"}}, {"engines": {"node": "any"}}]'}, "20.0.0"),
-        ({"pnpm-lock.yaml": "engines: {node: '>=21'}\nengines: {node: '>=23'}"}, "23.1.0"),
+        ({"pnpm-lock.yaml": "engines: {node: '>=21'}\nengines: {node: '^20 || >=23'}"}, "23.1.0"),
         ({"package-lock.json": '{"engines": {"node": ">=22"}}', ".nvmrc": "20"}, "20.0.0"),
     ],
 )

@@ -356,15 +356,15 @@ def _read_required_version(request: BuildRequest, package: NodePackage) -> tuple
 
 def _find_unmet_minimum(request: BuildRequest, version: Version) -> tuple[str, str]:
     """Return the next major version that the locked packages need, and its source. Both are empty if none does."""
-    unmet, source = [], ""
+    minimums, source = [], ""
     for lock in (name for name in LOCK_FILES if name in request.files):
         for wanted in set(_LOCKED_ENGINE.findall(read_optional_text(request.directory / lock))):
             with suppress(ValueError):
-                if not satisfies_range(version, wanted) and satisfies_range((_NUMBER_MAX, 0, 0), wanted):
-                    unmet.append(wanted)
-                    source = f"a package in {lock}"
-    for major in range(version[0] + 1, _NUMBER_MAX) if unmet else ():
-        if all(satisfies_range((major, _NUMBER_MAX, 0), wanted) for wanted in unmet):
+                if satisfies_range((_NUMBER_MAX, 0, 0), wanted):
+                    minimums.append(wanted)
+                    source = source if satisfies_range(version, wanted) else f"a package in {lock}"
+    for major in range(version[0] + 1, _NUMBER_MAX) if source else ():
+        if all(satisfies_range((major, _NUMBER_MAX, 0), wanted) for wanted in minimums):
             return f"{major}.x || {major + 1}.x" if major % 2 else f"{major}.x", source  # Even versions are LTS.
     return "", ""
 
