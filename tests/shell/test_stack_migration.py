@@ -138,6 +138,7 @@ class DockerNodes(Swarm):
 
     def __init__(self) -> None:
         self.failures_left = -1
+        self.exit_state = TaskState.FAILED
         super().__init__(2)
         for node in list(self.state.nodes.values()):
             self.change_node(node.id, description=replace(node.description, drivers=("docker", "fake")))
@@ -147,7 +148,7 @@ class DockerNodes(Swarm):
         if state is not TaskState.RUNNING or self.images([task]) != ["broken"] or not self.failures_left:
             return state
         self.failures_left -= 1
-        return TaskState.FAILED
+        return self.exit_state
 
 
 class Clusters:
@@ -402,6 +403,16 @@ def test_migration_accepts_tasks_that_fail_until_database_is_ready(both: Cluster
     both.swarm.failures_left = 3
     assert both.run(*APPLY), both.output
     assert both.list_hosts("shop_app") == ["n1", "n2"]
+
+
+@pytest.mark.parametrize("condition", ["none", "on-failure"])
+def test_migration_fails_when_task_exits_with_code_0_and_is_not_replaced(both: Clusters, condition: str) -> None:
+    template = both.docker.add("shop_app")["TaskTemplate"]
+    template["ContainerSpec"]["Image"], template["RestartPolicy"] = "broken", {"Condition": condition}
+    both.swarm.exit_state = TaskState.COMPLETE
+    assert not both.run(*APPLY)
+    assert "shop_app: failed" in both.output
+    both.check_runs_in_docker()
 
 
 @pytest.mark.parametrize("crashes", [2, ATTEMPTS_MAX])

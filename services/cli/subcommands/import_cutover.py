@@ -30,12 +30,13 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.releases.records import PlanAction, ReleasePlan, ReleaseStatus, ReleaseStep
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.status.health_summary import runs_once
 from swarmbus.kit.model.status.progress import Progress
 from swarmbus.kit.model.workloads.constraints import is_on_standby
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.operations.releases.rollout import Rollout
 from swarmbus.operations.releases.service_waiter import DeploymentObserver, decode_error
-from swarmbus.operations.releases.startup_watch import TaskCrashed
+from swarmbus.operations.releases.startup_watch import TaskCrashed, describe_crash
 from swarmbus.operations.releases.verification import WATCH_S
 from swarmbus.spec.json import Json
 
@@ -127,6 +128,7 @@ class Cutover(DeploymentObserver):
         )
         try:
             await self._start_and_verify(steps)
+            await self._check_not_finished(services)
             await self._check_writers_after_start(olds)
         except SwarmError:
             # The return that follows stops only the services that Docker Swarm still has, and it can be rejected.
@@ -149,6 +151,14 @@ class Cutover(DeploymentObserver):
                 steps = tuple(replace(each, verb=PlanAction.LEAVE, old=each.spec) for each in steps)
             else:
                 return
+
+    async def _check_not_finished(self, names: Collection[str]) -> None:
+        """Raise an error if a task has exited with code 0. A release accepts that if the service may run only once."""
+        services = self._context.client.services
+        for service in (each for each in await services.list() if each.name in names and runs_once(each.spec)):
+            for task in await services.tasks(service.id):
+                if task.status.state is TaskState.COMPLETE and task.spec_version == service.spec_version:
+                    raise await describe_crash(self._context, service, task)
 
     async def _save(self, status: ReleaseStatus) -> None:
         """Raise a rollout's first error, before it tries to roll back the services to their standby specs."""
