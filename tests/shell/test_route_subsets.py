@@ -13,7 +13,9 @@ from swarmbus.dispatcher.core.sessions.backend_subsets import BACKENDS_PER_ROUTE
 from swarmbus.dispatcher.shell import table_streams
 from swarmbus.dispatcher.shell.routing import RoutingTablePublisher
 from swarmbus.dispatcher.shell.stream_signals import TurnQueue
+from swarmbus.gateway.core.http.policy_settings import HttpPolicySettings
 from swarmbus.gateway.core.load_balancing.route_table import RouteTableChange, RouteTableReplica
+from swarmbus.gateway.plane.messages import RouteScaling
 from swarmbus.gateway.shell.data_plane_routes import to_data_plane_route
 from swarmbus.kit.bus.api import Caller
 from swarmbus.kit.messages.routes import AckRoutes, Backend, Route, RouteTable, WatchRoutes
@@ -128,6 +130,45 @@ def test_standby_serves_clients_only_while_subset_refuses_them(tmp_path, is_remo
             task.listen()
         assert all(plane.fetch().startswith("200 new") for _ in range(10))
         assert plane.near.count_draining_connections() == {}, "idle standbys would inflate acknowledgments"
+
+
+def test_standby_on_failed_node_is_skipped(tmp_path):
+    with stepped_plane(tmp_path) as plane:
+        subset = [plane.add_task(f"lost{each}", is_remote=True) for each in range(4)]
+        standbys = [plane.add_task("lost", is_remote=True), plane.add_task("spare")]
+        for task in standbys:
+            task.is_standby = True
+        plane.route(HTTP, *subset, draining=standbys)
+        plane.advance(10.0)
+        plane.far.end(listening=True)
+        assert {plane.fetch() for _ in range(10)} == {"200 spare"}
+
+
+@pytest.mark.parametrize(("elapsed_s", "status"), [(9.0, b"200"), (11.0, b"503")])
+@pytest.mark.parametrize("is_taken_over", [False, True])
+def test_removed_route_is_relayed_until_other_gateways_have_its_removal(tmp_path, is_taken_over, elapsed_s, status):
+    with stepped_plane(tmp_path) as plane:
+        plane.route(HTTP, plane.add_task("old", is_remote=True), update_delay_s=10.0)
+        plane.advance(20.0)
+        if is_taken_over:
+            plane.far.route("1/tcp/web", [], HTTP, RouteScaling("renamed"))
+        else:
+            plane.far.unroute("1/tcp/web")
+        plane.advance(elapsed_s)
+        assert plane.receive(plane.send())[9:12] == status
+
+
+def test_forward_auth_waits_for_paced_replacement_of_login_task(tmp_path):
+    with stepped_plane(tmp_path) as plane:
+        policy = HttpPolicySettings(forward_auth_path="/", forward_auth_route="2/tcp")
+        login = {"key": "2/tcp", "service_id": "login", "update_delay_s": 10.0}
+        plane.route(HTTP._replace(policy=policy), plane.add_task("web"))
+        plane.route(HTTP, draining=[plane.add_task("old")], **login)
+        client = plane.send()
+        plane.advance(8.0)
+        plane.route(HTTP, plane.add_task("new"), **login)
+        plane.advance(0.5)
+        assert plane.receive(client).endswith(b"\r\n\r\nweb")
 
 
 def test_gateways_that_need_every_backend_get_them_in_their_first_table():

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable, Container
+from copy import copy
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -40,6 +41,11 @@ ROUTE_WITHIN_S = 0.5
 
 This is half of the time that the relaying gateway waits for a response.
 """
+RELAY_GRACE_S = 3.0
+"""How long a removed route's tasks stay reachable for gateways that still have it. It is longer in a large cluster.
+
+The leader waits equally long for those gateways before it stops a task, so no other task has the port by then.
+"""
 CHECK_LOST_S = 2.0
 AWAITING_MAX = 1024
 GONE_MAX = 4096
@@ -55,6 +61,8 @@ class PublishedPortTable:
         self._dice = dice
         self._removed_targets: list[BackendTarget] = []
         """Tasks that were removed from their routes but still have connections."""
+        self._unrouted: dict[tuple[str, str], tuple[PublishedPort, BackendTarget]] = {}
+        """The local tasks of routes that were removed within ``RELAY_GRACE_S``, by route key and task ID."""
         self._traffic: dict[str, TrafficCounters] = {}
         """The counters of each service that has a route or unreported traffic, by its ID."""
         self._closes_lost = False
@@ -108,7 +116,7 @@ class PublishedPortTable:
         published = self._ports.get(key)
         if published is None:
             return
-        self.connections.awaiting_tasks.abandon_all(published)
+        self._release_service(published)
         published.configure_scaling(_NO_SCALING, TrafficCounters())
         removed = published.pool.replace([], self._loop.now, published.load_balancing_policy)
         for target in removed:
@@ -122,9 +130,21 @@ class PublishedPortTable:
             del self._ports[key]
             self._remove_port_if_unused(self._ports[route_key_to_port_key(key)])
 
+    def _release_service(self, published: PublishedPort) -> None:
+        """Drop the waiting clients of a service that loses a route, and retain its local tasks for other gateways."""
+        self.connections.awaiting_tasks.abandon_all(published)
+        grace_s, previous = max(RELAY_GRACE_S, published.scaling.update_delay_s), copy(published)
+        for target in published.pool.targets.values():
+            if target.local:
+                self._unrouted[published.key, target.task_id] = previous, target
+                self._loop.call_later(grace_s, partial(self._expire_unrouted, published.key, target.task_id))
+
+    def _expire_unrouted(self, key: str, task_id: str) -> None:
+        self._unrouted.pop((key, task_id), None)
+
     def _apply_scaling(self, published: PublishedPort, scaling: RouteScaling, *, is_redirect: bool) -> None:
         if scaling.service_id != published.scaling.service_id:
-            self.connections.awaiting_tasks.abandon_all(published)
+            self._release_service(published)
         traffic = self._traffic.setdefault(scaling.service_id, TrafficCounters())
         if not is_redirect:  # A route that only redirects has no part in its service's release.
             traffic.set_canary_step(scaling.canary_version, scaling.canary_percent)
@@ -333,7 +353,9 @@ class PublishedPortTable:
         """Return the task that a relayed connection requests, on any node, or None if it isn't in the route table."""
         published = self._ports.get(preface.key)
         target = None if published is None else published.pool.targets.get(preface.task_id)
-        return None if published is None or target is None else (published, target)
+        if published is None or target is None:
+            return self._unrouted.get((preface.key, preface.task_id))
+        return published, target
 
     def _open_udp_tunnel_channel(self, exchange: UdpSession, preface: RelayHeader) -> DatagramPath:
         """Return a datagram path to a task through the gateway on its node. Raises OSError if there is none."""

@@ -32,7 +32,7 @@ from swarmbus.gateway.plane.resources.password_checker import PasswordChecker
 # Sends one authorization request to a task of a login service, and reads its response.
 # Invariant: unless the request is canceled, ``on_done`` is called exactly once, and never before ``start`` has
 # returned.
-# The call happens within ``TIMEOUT_S``, plus the time that a login service takes to wake if it was scaled to zero.
+# The call happens within ``TIMEOUT_S``, plus the time to wake the login service or, in a large cluster, to replace it.
 
 TIMEOUT_S = 5.0
 RESPONSE_BYTES_MAX = 256 << 10
@@ -54,7 +54,8 @@ class ForwardAuthRequest(BackendDialer):
         self._response: Response | None = None
         self._body = b""
         self._reads = 0
-        self._timer = connections.loop.call_later(TIMEOUT_S + login.scaling.hold_s, self._time_out_response)
+        self._wait_s = login.scaling.hold_s or login.scaling.update_delay_s
+        self._timer = connections.loop.call_later(TIMEOUT_S + self._wait_s, self._time_out_response)
 
     def start(self) -> None:
         self._meter.start(self.published.traffic)
@@ -98,7 +99,7 @@ class ForwardAuthRequest(BackendDialer):
         assert self._target is not None, "an attempt has a task"
         self._record_connect_success(self._target)
         self._meter.record_sent(self._target)
-        if self.published.scaling.hold_s:
+        if self._wait_s:
             self._timer.cancel()
             self._timer = self._connections.loop.call_later(TIMEOUT_S, self._time_out_response)
         parser = HttpMessageParser(RESPONSE_HEAD_BYTES_MAX)

@@ -252,6 +252,13 @@ class ConnectionTracker:
 
     # -- connecting to tasks
 
+    def find_lost_targets(
+        self, tasks: Collection[BackendTarget], slow: Collection[BackendTarget]
+    ) -> set[BackendTarget]:
+        """Return the tasks whose nodes may have failed, such as the nodes of the tasks in ``slow``, which timed out."""
+        nodes = {target.node_id for target in slow if not target.local}
+        return self.mesh.unreachable_targets(tasks) | {target for target in tasks if target.node_id in nodes}
+
     def choose_backend(
         self,
         published: PublishedPort,
@@ -278,9 +285,7 @@ class ConnectionTracker:
         else:
             return pool.choose_target(now, tried, client)
         if slow or self.mesh.unresponsive:
-            tasks = pool.targets.values()
-            nodes = {target.node_id for target in slow if not target.local}
-            lost = self.mesh.unreachable_targets(tasks) | {target for target in tasks if target.node_id in nodes}
+            lost = self.find_lost_targets(pool.targets.values(), slow)
             for each in pools:
                 if (target := each.choose_target(now, lost.union(tried), client)) is not None:
                     return target

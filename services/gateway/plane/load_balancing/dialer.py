@@ -165,7 +165,9 @@ class BackendDialer(ABC):
             return next((slow for slow in self._slow if self.published.pool.is_eligible(slow)), None)
         if len(self._tried) == ATTEMPTS_MAX - 1 and not self._selected:  # This gateway's whole subset may be failing.
             tasks = self.published.pool.targets.values()
-            return next((each for each in tasks if each.is_standby and each.strikes <= target.strikes), target)
+            standbys = [each for each in tasks if each.is_standby and each.strikes <= target.strikes]
+            lost = self._connections.find_lost_targets((*standbys, target), self._slow)
+            return min((*standbys, target), key=lost.__contains__)
         return target
 
     def on_connect_event(self, events: int) -> None:
