@@ -88,6 +88,13 @@ def test_every_gateway_keeps_an_old_backend_after_scaling_up(old, age_s):
     assert len({each.task_id for backends in tables for each in backends if each.is_standby}) == old
 
 
+def test_subset_spans_two_nodes_when_one_node_has_most_tasks():
+    crowded = tuple(replace(each, node_id="big") for each in make_backends(20, "old"))
+    subsets = make_subsets((*crowded, *make_backends(1, "new", created_at=1000)))
+    for group in range(GROUPS):
+        assert {each.node_id for each in subsets.build_group_table(group).routes[0].backends} == {"big", "n0"}
+
+
 def test_backends_on_nodes_that_are_down_are_the_last_resort():
     assert len(get_subset(make_subsets(make_backends(100, is_node_down=True)), 0)) == SUBSET_MIN
 

@@ -9,6 +9,7 @@ Invariants:
 - Each backend that accepts connections is in about the same number of groups.
 - A subset has a backend of each version that has one.
 - A subset has one of the oldest backends, at least as a standby, because new tasks may not be listening yet.
+- A subset spans two nodes if the service does, at least with a standby, because one node can fail.
 - A gateway receives every backend on its own node, because it relays the connections of other gateways to them.
 
 A subset has no stopping tasks. The data plane reports the open connections of a backend that has left its table as
@@ -90,6 +91,10 @@ class BackendSubsets:
             standby = standbys[position * len(standbys) // GROUPS - 1]
             if standby.task_id not in [each.task_id for each in backends]:
                 backends.append(standby)
+        if len(nodes := {each.node_id for each in backends}) == 1:
+            others = [each for each in self._rings[key][0] if each.node_id not in nodes]
+            if others:
+                backends.append(replace(others[position % len(others)], draining=True, is_standby=True))
         return replace(route, backends=tuple(backends))
 
 
