@@ -171,6 +171,24 @@ def test_forward_auth_waits_for_paced_replacement_of_login_task(tmp_path):
         assert plane.receive(client).endswith(b"\r\n\r\nweb")
 
 
+def test_renamed_service_takes_over_port_in_one_table():
+    async def scenario():
+        async with LargeCluster() as cluster:
+            gateway = await cluster.connect("n1")
+            await gateway.receive()
+            endpoint = cluster.swarm.service().spec.endpoint
+            cluster.swarm.remove_service("web")
+            cluster.flush()
+            cluster.swarm.create_service(name="renamed", endpoint=endpoint)
+            cluster.swarm.settle()
+            for _ in range(table_streams.HANDOVER_WAITS_MAX):
+                cluster.flush()
+            await gateway.receive()
+            assert [each.service_name for each in gateway.table.routes.values()] == ["renamed"]
+
+    run_async(scenario())
+
+
 def test_gateways_that_need_every_backend_get_them_in_their_first_table():
     async def scenario():
         async with LargeCluster() as cluster:

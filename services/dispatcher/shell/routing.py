@@ -111,8 +111,12 @@ class RoutingTablePublisher:
                     self._gateways.defer_task_shutdown(task_id, self._clock.wall(), drain_s)
                 self._gateways.shorten_drain(task_id, drain_s)
                 self._overlay_nodes.shorten_drain(task_id, drain_s)
-        if isinstance(event.new, Service) and isinstance(event.old, Service):
-            self._track_access_change(event.old, event.new)
+        if isinstance(event.old, Service):
+            new = event.new if isinstance(event.new, Service) else None
+            if event.old.spec.endpoint.ports and (new is None or new.endpoint != event.old.endpoint):
+                self._routes.has_port_changes = True
+            if new is not None:
+                self._track_access_change(event.old, new)
         self._routes.builder.on_store_event(self._state, event)
         self._overlays.builder.on_store_event(event)
 

@@ -34,6 +34,8 @@ from swarmbus.kit.wire.codec import encode
 BuilderT = TypeVar("BuilderT", RouteTableBuilder, OverlayTableBuilder)
 CHANGES_MAX = 64
 """A reader that falls this many changes behind gets the full table again."""
+HANDOVER_S, HANDOVER_WAITS_MAX = 0.5, 3
+"""A large cluster's next table waits this long after a service's ports change, because another may take them over."""
 
 
 class _SharedRoutes:
@@ -135,6 +137,9 @@ class RouteStreams(_TableStreams[RouteTableBuilder]):
         super().__init__(RouteTableBuilder(view, is_deferred=is_deferred), interval_s)
         self.busy_gateways = BusyGateways()
         self.turns = TurnQueue()
+        self.has_port_changes = False
+        """Whether a service has changed or lost its ports since the last table or wait."""
+        self._handover_waits = 0
         self._view = view
         self._groups = GatewayGroups()
         self._watchers: dict[NodeId, dict[StreamSignal, _RouteSubscriber]] = {}
@@ -177,6 +182,18 @@ class RouteStreams(_TableStreams[RouteTableBuilder]):
             del self._watchers[node][wake_up]
             if not self._watchers[node]:
                 del self._watchers[node]
+
+    def _start_flush(self, loop_now: float) -> bool:
+        if self.seconds_until_flush(loop_now) != 0:
+            return False
+        has_changes, self.has_port_changes = self.has_port_changes, False
+        may_wait = len(self._view.nodes) > LARGE_CLUSTER_NODES and self._handover_waits < HANDOVER_WAITS_MAX
+        if has_changes and may_wait and not self.is_urgent:
+            self._handover_waits += 1
+            self.delivered_at = loop_now + HANDOVER_S
+            return False
+        self._handover_waits = 0
+        return super()._start_flush(loop_now)
 
     def flush(self, loop_now: float) -> None:
         if not self._start_flush(loop_now) or (table := self.builder.refresh(self._view)) is None:
