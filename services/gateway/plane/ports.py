@@ -294,7 +294,8 @@ class PublishedPortTable:
 
     def _remove_port_if_unused(self, published: PublishedPort) -> None:
         is_used = published.listeners or published.pool.targets or published.members or published.scaling.hold_s
-        if not is_used and self._ports.get(published.key) is published:
+        # An open HTTP connection must find the routes of a service that publishes the port later.
+        if not (is_used or published.open) and self._ports.get(published.key) is published:
             del self._ports[published.key]
 
     def _get_or_create_port(self, key: str) -> PublishedPort:
