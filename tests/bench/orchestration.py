@@ -8,9 +8,7 @@ sockets, CURVE, and one manager that syncs to disk.
 PROCESS, there are three managers, and that process of the leader is killed halfway. "node" kills the leader's whole
 node, as a power failure would.
 
-The agents are minimal (see tests/support/fake_agents.py), as they were for SwarmKit's result of 1,500–2,760 tasks/s.
-With its own agent and a no-op driver, SwarmKit reached 625–662. Both results are for 10,000 tasks on 100 agents with
-one manager, on a similar host. The output is tasks per second and each process's CPU time.
+The agents are minimal (see tests/support/fake_agents.py). The output is tasks per second and each process's CPU time.
 """
 
 from __future__ import annotations
@@ -232,7 +230,6 @@ def main(tasks: int = 10_000, agents: int = 100, rounds: int = 3) -> None:
     created = statistics.median(each for each, _ in seconds)
     removed = statistics.median(each for _, each in seconds)
     print(f"{tasks} tasks on {agents} agents: {tasks / created:,.0f} tasks/s to RUNNING, removed in {removed:.1f} s")
-    print("SwarmKit: 1,500–2,760 tasks/s with bare agents, 625–662 with its own; removal 12–22 s")
 
 
 if __name__ == "__main__":

@@ -2,8 +2,7 @@
 
     python -m tests.bench.worker_death [rounds]
 
-It uses real nodes and tasks, with the default heartbeat of 5 s and with 0.5 s. For comparison, Docker's swarm mode with
-its default of 5 s reports DOWN after 10.6–15.1 s, and runs all tasks after 16.7–22.7 s (four nodes, twelve replicas).
+It uses real nodes and tasks, with the default heartbeat of 5 s and with 0.5 s.
 """
 
 from __future__ import annotations
@@ -95,7 +94,6 @@ def main(rounds: int = 3) -> None:
                     f"heartbeat {period_s:g} s: DOWN after {down:.2f} s, all tasks RUNNING after {moved:.2f} s ({spread}),"
                     f" READY {back:.2f} s after its start"
                 )
-    print("Docker swarm mode, 5 s: DOWN 10.6–15.1 s, tasks 16.7–22.7 s, return 0.2–3.5 s")
 
 
 if __name__ == "__main__":
