@@ -49,7 +49,9 @@ def test_uninstall_of_last_manager_needs_confirmation_and_keeps_volumes(host: Ss
     table = f"cat {STATE}/worker/volumes/data/table"
     wait_until(lambda: host.run(f"{table} || true") == "row\n", "the task has written its volume")
 
-    assert "confirm with --destroy-cluster" in swarmctl(host, "uninstall", "--force", "m1", fails=True)
+    rejection = swarmctl(host, "uninstall", "--force", "m1", fails=True)
+    assert "confirm with --destroy-cluster" in rejection
+    assert "`swarmctl volume key`" in rejection
     assert f"the node in {STATE} uses" in swarmctl(host, "uninstall", "--state-dir", "/run/other", "m1", fails=True)
     assert "db" in swarmctl(host, "service", "ls")
     output = swarmctl(host, "uninstall", "--destroy-cluster", "m1")

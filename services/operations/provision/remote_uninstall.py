@@ -140,7 +140,8 @@ def leave_cluster(home: Path, state: Path, settings: dict[str, str], request: di
         advice = f". Docker Swarm has {standby} on standby: see `swarmctl import docker --stack NAME --rollback`"
         sys.exit(
             "this is the last manager, so uninstalling it permanently deletes the cluster with its services and "
-            "secrets: promote another node first, or confirm with --destroy-cluster" + (advice if standby else "")
+            "secrets: promote another node first, or confirm with --destroy-cluster. If you have volume backups, first "
+            "save the output of `swarmctl volume key`, which you need to restore them" + (advice if standby else "")
         )
     if is_manager and not is_last and request["force"]:
         sys.exit(
