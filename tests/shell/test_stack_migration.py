@@ -64,6 +64,7 @@ class Manager(ScriptedEngine):
         self.containers: list[Json] = []
         self.lists: dict[str, object] = {}
         self.is_reachable = True
+        self.is_pruned = False
         self.crashes: dict[str, int] = {}
         """For each service, the number of task listings after which its tasks still get replaced."""
         self._ids = (f"task{number}" for number in itertools.count())
@@ -103,6 +104,8 @@ class Manager(ScriptedEngine):
                 return 200, self.lists[kind]
             case ["containers", "json"]:
                 return 200, self.containers
+            case ["images", "app:1", "json"] if self.is_pruned:
+                return 404, {"message": "no such image"}
             case ["services"]:
                 return 200, list(self.services.values())
             case ["services", name]:
@@ -840,3 +843,30 @@ def test_rollback_rejects_slot_template_when_slots_have_gap(both: Clusters) -> N
     assert both.swarm.write(build_update_op(replace(task, slot=2))).conflict is None
     assert not both.run("--rollback")
     assert "would start slot 1 (slots in use: 2)" in both.output
+
+
+def test_return_is_rejected_when_replaced_image_was_pruned(both: Clusters) -> None:
+    assert both.run(*APPLY), both.output
+    both.docker.is_pruned = True
+    assert both.run("--rollback"), both.output
+    service = both.swarm.service("shop_web")
+    task = replace(service.spec.task, container=replace(service.spec.task.container, image="app:2"))
+    both.swarm.write(build_update_op(replace(service, spec=replace(service.spec, task=task))))
+    assert not both.run(*ROLLBACK)
+    assert "its old image app:1 is not on this host" in both.output
+    both.check_runs_in_swarmbus()
+    both.docker.is_pruned = False
+    assert both.run(*ROLLBACK), both.output
+
+
+@pytest.mark.parametrize("is_return", [True, False])
+def test_move_is_rejected_when_pinned_volume_is_missing(both: Clusters, is_return: bool) -> None:
+    assert both.run(*APPLY), both.output
+    assert is_return or both.run(*ROLLBACK), both.output
+    pinned = both.swarm.state.find_pinned_volume(DATA)
+    assert pinned is not None
+    both.swarm.held[NodeId("n2")].clear()
+    both.swarm.write(build_update_op(replace(pinned, missing=True)))
+    assert not both.run(*(ROLLBACK if is_return else APPLY))
+    assert "volume data is missing from node n2" in both.output
+    assert "stopping" not in both.output

@@ -151,7 +151,7 @@ async def _migrate_stack(context: Context, flags: argparse.Namespace, source: Do
     docker, cluster = await _fetch_both_clusters(context, source)
     trusted: Collection[tuple[str, str]] = ()
     if flags.rollback:
-        steps = import_stack.plan_rollback(docker, cluster, stack)
+        steps = [_check_old_image(each, source, cluster) for each in import_stack.plan_rollback(docker, cluster, stack)]
     else:
         olds = {each.name: each for each in import_stack.list_old_services(docker, stack)}
         steps = import_stack.plan_migration(_with_secret_values(source, docker, cluster, olds), cluster, stack)
@@ -265,6 +265,23 @@ def _check_plan(steps: Sequence[import_plan.ImportStep]) -> None:
         error = FailedPrecondition(f"the stack cannot be moved, because of {', '.join(missed)}")
         error.add_note("fix the problems above, and run the command again")
         raise error
+
+
+def _check_old_image(
+    step: import_plan.ImportStep, source: DockerSwarm, cluster: import_stack.Cluster
+) -> import_plan.ImportStep:
+    """Reject a return to a replaced image that may have been pruned. An image with a digest can be pulled again."""
+    if step.verb != "restore" or (new := cluster.services.get(step.name)) is None:
+        return step
+    image, current = step.service["TaskTemplate"]["ContainerSpec"]["Image"], new.spec.task.container.image
+    if image == current or "@" in image:
+        return step
+    try:
+        source.get(f"/images/{image}/json")
+    except FailedPrecondition:
+        command = f"docker service update --detach --image {current} {step.name}"
+        return replace(step, verb="miss", why=f"its old image {image} is not on this host; pull it, or run `{command}`")
+    return step
 
 
 def _check_anonymous_volumes(

@@ -23,7 +23,7 @@ from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.networking.network_rules import ENGINE_BUILTIN_NETWORKS
-from swarmbus.kit.model.objects import Node
+from swarmbus.kit.model.objects import LocalVolume, Node
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.states import UpdateOrder
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL, get_volume_key
@@ -355,6 +355,14 @@ def _check_unused_volume(view: StoreView, mounted: DataMount) -> VolumeCheck:
     )
 
 
+def describe_missing_volume(view: StoreView, pinned: LocalVolume) -> str:
+    node = get_node_name(view, pinned.node_id)
+    return (
+        f"volume {pinned.name} is missing from node {node}; restore it, or run "
+        f"`swarmctl volume pin --force docker/{pinned.name} {node}` to accept an empty or recreated volume"
+    )
+
+
 def _check_pinned_volume(
     view: StoreView, spec: ServiceSpec, mounted: DataMount, host: str, *, is_writing: bool
 ) -> Iterator[VolumeCheck]:
@@ -364,7 +372,9 @@ def _check_pinned_volume(
     copies = _list_copy_nodes(view, mounted)
     where = f"the data of volume {volume} is on host {host}"
     scale = f"waits until you run `docker service scale {spec.annotations.name}=0`"
-    if not nodes and pinned is not None:
+    if pinned is not None and pinned.missing:
+        yield VolumeCheck(text=describe_missing_volume(view, pinned), rejects=True)
+    elif not nodes and pinned is not None:
         text = f"{where}, but this cluster uses its copy on {get_node_name(view, pinned.node_id)}"
         effect = f"; if that is the same host, the imported service {scale}, and otherwise it starts on that copy now"
         yield VolumeCheck(text=text + effect if is_writing else text, blocks=is_writing)

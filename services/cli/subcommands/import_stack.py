@@ -295,7 +295,7 @@ def _plan_restore(old: OldService, docker: DockerSwarmState, cluster: Cluster, s
     current = spec if new is None else new.spec
     names: dict[str | None, str] = {node.id: node.description.hostname for node in view.nodes.values()}
     volumes = [each for slot, _ in old.record.slots or [(1, "")] for each in list_slot_volume_mounts(spec, "", slot)]
-    pins = (view.find_pinned_volume(each.key) for each in volumes if not is_volume_unpinned(view, spec, each))
+    pins = [view.find_pinned_volume(each.key) for each in volumes if not is_volume_unpinned(view, spec, each)]
     pinned = {names.get(each.node_id, each.node_id) for each in pins if each}
     hosts = set() if is_global(spec) else pinned or _list_recorded_hosts(old, docker)
     live = [each for each in cluster.tasks if not each.status.state.terminal and each.node_id]
@@ -305,6 +305,8 @@ def _plan_restore(old: OldService, docker: DockerSwarmState, cluster: Cluster, s
         why = f"its image has changed, and the old one may not be able to read the data; run `{command}`"
     elif {*map(str, list_written(current))} != {*map(str, list_written(spec))}:
         why = "its mounts have changed; give it the same ones with `docker service update --detach`"
+    elif lost := next((each for each in pins if each and each.missing), None):
+        why = import_plan.describe_missing_volume(view, lost)  # Docker Swarm would create an empty one.
     elif problem := _describe_other_data(spec, new, cluster) or _describe_successor(old, cluster, stopped):
         why = problem
     elif list_written(spec) and used & {
