@@ -189,15 +189,17 @@ def test_renamed_service_takes_over_port_in_one_table():
     run_async(scenario())
 
 
-def test_open_connection_is_served_after_its_port_is_published_again(tmp_path):
+@pytest.mark.parametrize("change", [None, {"is_tls": True}, {"proxy_from": ["10.0.0.0/8"]}])
+def test_open_connection_is_closed_when_its_port_is_removed_or_accepts_clients_differently(tmp_path, change):
     with stepped_plane(tmp_path) as plane:
         plane.route(HTTP, plane.add_task("old"))
         client = plane.connect()
         assert plane.fetch(client=client) == "200 old"
         plane.near.unroute("1/tcp/web")
-        plane.near.unlisten(*plane.near.listeners)
-        plane.route(HTTP, plane.add_task("new"), key="1/tcp/renamed", service_id="renamed")
-        assert plane.fetch(client=client) == "200 new"
+        if change is None:
+            plane.near.unlisten(*plane.near.listeners)
+        plane.route(HTTP._replace(**change or {}), plane.add_task("new"), key="1/tcp/other", service_id="other")
+        assert plane.receive(client) == b""
 
 
 def test_gateways_that_need_every_backend_get_them_in_their_first_table():

@@ -91,7 +91,7 @@ class PublishedPortTable:
             # Create a new TLS context only if necessary, because a new context invalidates all session tickets.
             if published.certificate is None or _get_tls_settings(before) != _get_tls_settings(settings):
                 published.certificate = self._get_tls_context(published, settings)
-            published.join_shared_port(self._get_or_create_port(route_key_to_port_key(key)))
+            self._join_shared_port(published)
         for target in targets:
             target.port_key = route_key_to_port_key(key)
         removed = published.pool.replace(
@@ -107,6 +107,12 @@ class PublishedPortTable:
         self.connections.awaiting_tasks.held.on_route_changed(published)
         for client, preface in self._awaiting_route.pop_routable(key, published.pool.targets):
             self._handle_relayed_connection(client, preface)
+
+    def _join_shared_port(self, published: PublishedPort) -> None:
+        port, settings = self._get_or_create_port(route_key_to_port_key(published.key)), published.settings
+        if (port.settings.is_tls, port.settings.proxy_from) != (settings.is_tls, settings.proxy_from):
+            self._close_http_connections(port)
+        published.join_shared_port(port)
 
     def unroute(self, key: str) -> None:
         """Remove a port's route, if it exists.
@@ -294,9 +300,20 @@ class PublishedPortTable:
 
     def _remove_port_if_unused(self, published: PublishedPort) -> None:
         is_used = published.listeners or published.pool.targets or published.members or published.scaling.hold_s
-        # An open HTTP connection must find the routes of a service that publishes the port later.
-        if not (is_used or published.open) and self._ports.get(published.key) is published:
+        if not is_used and self._ports.get(published.key) is published:
             del self._ports[published.key]
+            self._close_http_connections(published)
+
+    def _close_http_connections(self, port: PublishedPort) -> None:
+        """Make a port's HTTP clients reconnect after their requests, because they were accepted with obsolete settings."""
+        if not (port.open and (port.settings.http_head_bytes_max or port.settings.is_tls)):
+            return
+        from swarmbus.gateway.plane.http.http1_flow import Http1Flow  # noqa: PLC0415 - only HTTP ports load the HTTP parser
+        from swarmbus.gateway.plane.http.http2_flow import Http2Flow  # noqa: PLC0415
+
+        for flow in list(self.connections.flows):
+            if flow.published is port and isinstance(flow, Http1Flow | Http2Flow):
+                self._loop.run_catching_errors(flow.close)
 
     def _get_or_create_port(self, key: str) -> PublishedPort:
         """Return the port with this key, creating one without tasks if necessary."""
