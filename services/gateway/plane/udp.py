@@ -153,8 +153,10 @@ class UdpListener:
         connections, published = self._connections, self.published
         client = Address(*source.client[:2])
         target = connections.choose_backend(published, client.host, tried)
+        if target is None and tried:
+            target = connections.choose_backend(published, client.host)
         if target is None:
-            connections.rejected += 0 if tried else 1
+            connections.rejected += 1
             return None
         if len(self._sessions) >= CLIENTS_MAX or connections.is_full:
             if not self._sessions:
