@@ -149,7 +149,7 @@ class ConnectionDraining:
         gateway = self._gateways.get(node)
         if gateway is not None:
             gateway.epoch, gateway.is_restarting = max(gateway.epoch, ack.epoch), False
-            gateway.connections = ack.connections
+            gateway.connections = {task: count for task, count in ack.connections.items() if count}
             gateway.problems = ack.problems[:PROBLEMS_MAX]
 
     def get_port_problems(self) -> dict[NodeId, Sequence[PortProblem]]:
@@ -200,7 +200,7 @@ class ConnectionDraining:
         min_epoch = self._min_acknowledged_epoch(now)
         gateways = self._gateways.values()
         is_any_restarting = any(gateway.is_restarting for gateway in gateways)
-        in_use = {task for gateway in gateways for task, count in gateway.connections.items() if count}
+        in_use = {task for gateway in gateways for task in gateway.connections}
         free = tuple(
             task
             for task, held in self._held.items()
