@@ -29,6 +29,8 @@ IDLE_S = 60.0
 
 This gives new nodes time to join, and other tasks time to free capacity.
 """
+ACCESS_CHANGE_S = 360.0
+"""This is longer than the leader of the largest cluster waits for gateways that don't respond."""
 UNAVAILABLE_S = STEADY_S + 5.0
 """How long a service whose tasks all run can remain unavailable before waiting for it fails.
 
@@ -162,7 +164,12 @@ def _confirm_convergence(progress: Progress, reply: WhyReply, *, stalled_s: floa
             is_timed_out=is_timed_out and not needs_user,
         )
     if reply.is_access_change_pending:
-        return replace(progress, stage=Stage.WORKING, message="waiting for gateways to apply its access controls")
+        is_timed_out = idle_s is not None and stalled_s >= max(idle_s, ACCESS_CHANGE_S)
+        stage, message = (
+            Stage.FAILED if is_timed_out else Stage.WORKING,
+            "its access controls aren't on every gateway yet",
+        )
+        return replace(progress, stage=stage, message=message, is_timed_out=is_timed_out)
     # A port can be closed on only some nodes, and a leader of an earlier release reports only findings.
     waits = dict.fromkeys(describe_finding(finding) for finding in reply.findings if finding.port or finding.volume)
     if waits:

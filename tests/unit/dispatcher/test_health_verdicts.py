@@ -39,7 +39,8 @@ def test_service_does_not_converge_while_access_change_is_pending() -> None:
     swarm = Swarm(1)
     swarm.create_service()
     swarm.settle()
-    assert finish_wait(swarm, is_access_change_pending=lambda _: True).stage is Stage.WORKING
+    assert finish_wait(swarm, 300, is_access_change_pending=lambda _: True).stage is Stage.WORKING
+    assert finish_wait(swarm, is_access_change_pending=lambda _: True).is_timed_out
     assert finish_wait(swarm).stage is Stage.CONVERGED
 
 
