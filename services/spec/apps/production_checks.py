@@ -9,7 +9,7 @@ from typing import Final
 
 from swarmbus.spec.apps.command_tokens import list_command_tokens
 from swarmbus.spec.apps.dockerfile import DOCKERFILE
-from swarmbus.spec.apps.python import SETTINGS_MODULE, find_unstarted_bot, read_dependency_names
+from swarmbus.spec.apps.python import SETTINGS_MODULE, find_unstarted_bot, read_code, read_dependency_names
 from swarmbus.spec.apps.source_tree import find_source_files, read_optional_text
 
 _TASK_QUEUES: Final = frozenset({"celery", "rq", "django-rq", "dramatiq", "huey", "arq", "django-q2"})
@@ -51,7 +51,7 @@ def warn_about_debug_mode(directory: Path, tokens: Collection[str], env: Mapping
     for _ in range(_IMPORTS_MAX):
         path = module.replace(".", "/")
         file = next((each for each in files if f"/{each}".endswith((f"/{path}.py", f"/{path}/__init__.py"))), None)
-        text = read_optional_text(directory / file) if file else ""
+        text = read_code(directory / file) if file else ""
         if values := _DEBUG_SETTING.findall(text):
             if values[-1].strip() == "True" and not re.search(r"(?m)^[ \t]+DEBUG\s*=", text):
                 yield (

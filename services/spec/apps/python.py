@@ -48,6 +48,7 @@ _FLASK_APP: Final = re.compile(
 )
 _EXTERNAL_DATABASE: Final = re.compile(r"(?i)postgres|mysql|oracle|mssql|database_url|env\.db|environ|getenv|config\(")
 _DATABASES: Final = re.compile(r"(?ms)^[ \t]*DATABASES\b.*?(?=^[A-Z]|\Z)")
+_COMMENT_OR_LONG_STRING: Final = re.compile(r"""(?m)^[ \t]*#.*|("{3}|'{3})(?s:.*?)\1""")
 
 
 class _AppObject(NamedTuple):
@@ -94,9 +95,7 @@ def _detect_django(directory: Path, files: list[Path]) -> list[StartCommand]:
         named = SETTINGS_MODULE.search(read_optional_text(directory / script))
         package = named[1].partition(".")[0] if named else ""
         modules = [each for each in inside if each.name == "wsgi.py"] or [e for e in inside if e.name == "asgi.py"]
-        settings = "\n".join(
-            read_optional_text(directory / root / each) for each in inside if "settings" in each.as_posix()
-        )
+        settings = "\n".join(read_code(directory / root / each) for each in inside if "settings" in each.as_posix())
         modules = [each for each in modules if each.parts[0] == package] or modules
         found += [_build_django_command(directory, root, module, settings) for module in modules]
     if scripts and not found:
@@ -116,7 +115,7 @@ def _build_django_command(directory: Path, root: Path, module: Path, settings: s
     target = ".".join((asgi if is_asgi else module).with_suffix("").parts)
     steps = [f"cd {shlex.quote(str(root))}"] if root.name else []
     notes = []
-    databases = "".join(_DATABASES.findall(re.sub(r"(?m)^\s*#.*", "", settings)))
+    databases = "".join(_DATABASES.findall(settings))
     # Only a SQLite database is migrated automatically. It belongs to one task, so no shared data is at risk.
     if "sqlite3" in databases and not _EXTERNAL_DATABASE.search(databases):
         steps.append("python manage.py migrate --noinput")
@@ -357,6 +356,11 @@ def read_dependency_names(directory: Path) -> frozenset[str]:
     """Return the identifiers in the dependency files, which include the names of all listed packages."""
     text = "\n".join(_read_lowercase(directory / name) for name in DEPENDENCY_FILES if "lock" not in name)
     return frozenset(re.findall(r"[a-z][\w-]*", re.sub(r"#.*", "", text)))
+
+
+def read_code(path: Path) -> str:
+    """Return a module's text without comment lines and triple-quoted strings, which often contain disabled code."""
+    return _COMMENT_OR_LONG_STRING.sub("", read_optional_text(path))
 
 
 def _read_lowercase(path: Path) -> str:

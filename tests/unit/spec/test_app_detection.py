@@ -63,6 +63,10 @@ def package(*dependencies: str, **scripts: str) -> dict[str, str]:
             f"python manage.py migrate --noinput && gunicorn shop.wsgi:application {BIND}",
         ),
         (
+            DJANGO | {"shop/settings.py": "'''\nDATABASES = {'default': {'ENGINE': 'sqlite3'}}\n'''"},
+            f"gunicorn shop.wsgi:application {BIND}",
+        ),
+        (
             DJANGO | {"shop/settings.py": SQLITE + "if URL:\n    DATABASES['default'] = dj_database_url.config()\n"},
             f"gunicorn shop.wsgi:application {BIND}",
         ),
