@@ -15,7 +15,7 @@ from swarmbus.dispatcher.shell.routing import RoutingTablePublisher
 from swarmbus.dispatcher.shell.stream_signals import TurnQueue
 from swarmbus.gateway.core.http.policy_settings import HttpPolicySettings
 from swarmbus.gateway.core.load_balancing.route_table import RouteTableChange, RouteTableReplica
-from swarmbus.gateway.plane.messages import RouteScaling
+from swarmbus.gateway.plane.messages import PortSettings, RouteScaling
 from swarmbus.gateway.shell.data_plane_routes import to_data_plane_route
 from swarmbus.kit.bus.api import Caller
 from swarmbus.kit.messages.routes import AckRoutes, Backend, Route, RouteTable, WatchRoutes
@@ -189,16 +189,33 @@ def test_renamed_service_takes_over_port_in_one_table():
     run_async(scenario())
 
 
-@pytest.mark.parametrize("change", [None, {"is_tls": True}, {"proxy_from": ["10.0.0.0/8"]}])
-def test_open_connection_is_closed_when_its_port_is_removed_or_accepts_clients_differently(tmp_path, change):
+@pytest.mark.parametrize(
+    ("key", "settings", "stays_open"),
+    [
+        ("1/tcp/other", HTTP, True),
+        ("1/tcp/other", HTTP._replace(is_tls=True), False),
+        ("1/tcp/other", HTTP._replace(proxy_from=["10.0.0.0/8"]), False),
+        ("1/tcp", PortSettings(), False),
+        ("2/tcp/other", HTTP, False),
+    ],
+)
+def test_http_connection_stays_open_only_if_its_port_still_accepts_clients_alike(tmp_path, key, settings, stays_open):
     with stepped_plane(tmp_path) as plane:
         plane.route(HTTP, plane.add_task("old"))
         client = plane.connect()
         assert plane.fetch(client=client) == "200 old"
-        plane.near.unroute("1/tcp/web")
-        if change is None:
-            plane.near.unlisten(*plane.near.listeners)
-        plane.route(HTTP._replace(**change or {}), plane.add_task("new"), key="1/tcp/other", service_id="other")
+        with plane.near.updating_routes():
+            plane.near.unroute("1/tcp/web")
+            plane.route(settings, plane.add_task("new"), key=key, service_id="other")
+        assert plane.fetch(client=client) == "200 new" if stays_open else plane.receive(client) == b""
+
+
+def test_http_connection_is_closed_when_its_address_is_no_longer_published(tmp_path):
+    with stepped_plane(tmp_path) as plane:
+        plane.route(HTTP, plane.add_task("web"))
+        client = plane.connect()
+        assert plane.fetch(client=client) == "200 web"
+        plane.near.unlisten(*plane.near.listeners)
         assert plane.receive(client) == b""
 
 

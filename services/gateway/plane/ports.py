@@ -8,7 +8,8 @@ Invariants:
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterator
+from contextlib import contextmanager
 from copy import copy
 from functools import partial
 from typing import TYPE_CHECKING
@@ -91,7 +92,7 @@ class PublishedPortTable:
             # Create a new TLS context only if necessary, because a new context invalidates all session tickets.
             if published.certificate is None or _get_tls_settings(before) != _get_tls_settings(settings):
                 published.certificate = self._get_tls_context(published, settings)
-            self._join_shared_port(published)
+            published.join_shared_port(self._get_or_create_port(route_key_to_port_key(key)))
         for target in targets:
             target.port_key = route_key_to_port_key(key)
         removed = published.pool.replace(
@@ -108,11 +109,14 @@ class PublishedPortTable:
         for client, preface in self._awaiting_route.pop_routable(key, published.pool.targets):
             self._handle_relayed_connection(client, preface)
 
-    def _join_shared_port(self, published: PublishedPort) -> None:
-        port, settings = self._get_or_create_port(route_key_to_port_key(published.key)), published.settings
-        if (port.settings.is_tls, port.settings.proxy_from) != (settings.is_tls, settings.proxy_from):
-            self._close_http_connections(port)
-        published.join_shared_port(port)
+    @contextmanager
+    def updating_routes(self) -> Iterator[None]:
+        """Enclose the changes of one route table, and then close the HTTP connections that they made obsolete."""
+        before = [(port, _describe_http_entry(port)) for port in self._ports.values() if port.open]
+        yield
+        for port, entry in before:
+            if entry is not None and entry != _describe_http_entry(port):
+                self._close_http_connections(port)
 
     def unroute(self, key: str) -> None:
         """Remove a port's route, if it exists.
@@ -185,7 +189,8 @@ class PublishedPortTable:
 
     def listen(self, name: str, sock: socket.socket) -> None:
         """Accept connections on this socket, replacing any listener with the same name."""
-        self.unlisten(name)
+        if (replaced := self.listeners.pop(name, None)) is not None:
+            replaced.close()
         key = parse_listener_port_key(name)
         published, connections = self._get_or_create_port(key), self.connections
         if key == MESH:
@@ -196,11 +201,13 @@ class PublishedPortTable:
             self.listeners[name] = Listener(connections, published, sock, self._handle_client_connection)
 
     def unlisten(self, name: str) -> None:
-        """Stop accepting on a socket. Its existing connections stay open."""
+        """Stop accepting on a socket. Its existing connections stay open, but HTTP clients must reconnect."""
         listener = self.listeners.pop(name, None)
         if listener is None:
             return
         listener.close()
+        if _describe_http_entry(listener.published) is not None:
+            self._close_http_connections(listener.published)
         self._remove_port_if_unused(listener.published)
 
     def end(self, *, listening: bool) -> None:
@@ -302,12 +309,9 @@ class PublishedPortTable:
         is_used = published.listeners or published.pool.targets or published.members or published.scaling.hold_s
         if not is_used and self._ports.get(published.key) is published:
             del self._ports[published.key]
-            self._close_http_connections(published)
 
     def _close_http_connections(self, port: PublishedPort) -> None:
         """Make a port's HTTP clients reconnect after their requests, because they were accepted with obsolete settings."""
-        if not (port.open and (port.settings.http_head_bytes_max or port.settings.is_tls)):
-            return
         from swarmbus.gateway.plane.http.http1_flow import Http1Flow  # noqa: PLC0415 - only HTTP ports load the HTTP parser
         from swarmbus.gateway.plane.http.http2_flow import Http2Flow  # noqa: PLC0415
 
@@ -436,3 +440,9 @@ class RouteWaitQueue:
     def _expire(self, client: FramedTlsSocket) -> None:
         del self._waiting[client]
         self._reject(client)
+
+
+def _describe_http_entry(port: PublishedPort) -> object:
+    """Return the settings that a port applies when it accepts an HTTP connection, or None if it serves no HTTP."""
+    others = [key for key, member in port.members.items() if not member.settings.http_head_bytes_max]
+    return None if len(others) == len(port.members) else (port.settings.is_tls, port.settings.proxy_from, others)

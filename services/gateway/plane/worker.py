@@ -218,11 +218,12 @@ class DataPlaneWorker:
         ports = self._ports
         named = {route.key for route in table.routes}
         gone = [key for key in ports.list_route_keys() if key not in named] if table.full else table.removed
-        for key in gone:
-            self._loop.run_catching_errors(ports.unroute, key)
-        for route in table.routes:
-            targets = [_build_backend_target(end, route.settings) for end in route.endpoints]
-            self._loop.run_catching_errors(ports.route, route.key, targets, route.settings, route.scaling)
+        with ports.updating_routes():
+            for key in gone:
+                self._loop.run_catching_errors(ports.unroute, key)
+            for route in table.routes:
+                targets = [_build_backend_target(end, route.settings) for end in route.endpoints]
+                self._loop.run_catching_errors(ports.route, route.key, targets, route.settings, route.scaling)
         if table.full or table.removed_nodes:
             for transport in (self._connections.mesh, self._connections.namespaces):
                 transport.cut_off(frozenset(table.removed_nodes))
