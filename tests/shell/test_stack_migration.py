@@ -870,3 +870,13 @@ def test_move_is_rejected_when_pinned_volume_is_missing(both: Clusters, is_retur
     assert not both.run(*(ROLLBACK if is_return else APPLY))
     assert "volume data is missing from node n2" in both.output
     assert "stopping" not in both.output
+
+
+def test_return_is_rejected_when_engine_lacks_volume_that_its_node_still_reports(both: Clusters) -> None:
+    assert both.run(*APPLY), both.output
+    both.docker.lists["info"] = {"Name": "n2"}
+    assert not both.run(*ROLLBACK)
+    assert "no host has its volume data" in both.output
+    both.check_runs_in_swarmbus()
+    both.docker.lists["volumes"] = {"Volumes": [{"Name": "data"}]}
+    assert both.run(*ROLLBACK), both.output

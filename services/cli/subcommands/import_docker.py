@@ -150,10 +150,12 @@ async def _migrate_stack(context: Context, flags: argparse.Namespace, source: Do
     cutover = Cutover(context, source, plan, partial(_fetch_both_clusters, context, source))
     docker, cluster = await _fetch_both_clusters(context, source)
     trusted: Collection[tuple[str, str]] = ()
+    olds = {each.name: each for each in import_stack.list_old_services(docker, stack)}
     if flags.rollback:
         steps = [_check_old_image(each, source, cluster) for each in import_stack.plan_rollback(docker, cluster, stack)]
+        host = dict(source.get("/info")).get("Name", "")
+        steps = [import_stack.check_volumes_exist(each, olds.get(each.name), cluster, host) for each in steps]
     else:
-        olds = {each.name: each for each in import_stack.list_old_services(docker, stack)}
         steps = import_stack.plan_migration(_with_secret_values(source, docker, cluster, olds), cluster, stack)
         containers, discard = source.get("/containers/json?all=1"), flags.discard_anonymous_volumes
         steps = [_check_anonymous_volumes(each, olds.get(each.name), containers, discard=discard) for each in steps]

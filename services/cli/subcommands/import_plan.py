@@ -37,6 +37,7 @@ VXLAN_IDS = "com.docker.network.driver.overlay.vxlanid_list"
 """A network option that Docker uses internally."""
 SIGNS = {"create": "+", "label": "~", "leave": "=", "miss": "!", "migrate": ">", "restore": "<"}
 
+_EXISTING_REASON = "it exists here and keeps its content, which may differ from Docker Swarm's"
 JOBS = frozenset({"ReplicatedJob", "GlobalJob"})
 _SKIPPED_JOB_REASON = "this job would run again; to import it, specify its name"
 
@@ -203,7 +204,7 @@ def _plan_network_import(found: Json, existing: Ids, nodes: Collection[Node]) ->
 def _plan_config_import(found: Json, existing: Ids) -> ImportStep:
     name = found["Name"]
     if ("config", name) in existing:
-        return ImportStep(verb="leave", noun="config", name=name)
+        return ImportStep(verb="leave", noun="config", name=name, why=_EXISTING_REASON)
     return ImportStep(verb="create", noun="config", name=name, spec=parse_config_spec(found))
 
 
@@ -219,7 +220,7 @@ def parse_config_spec(found: Json) -> ConfigSpec:
 def _plan_secret_import(found: Json, existing: Ids, values: Mapping[str, bytes]) -> ImportStep:
     name = found["Name"]
     if ("secret", name) in existing:
-        return ImportStep(verb="leave", noun="secret", name=name)
+        return ImportStep(verb="leave", noun="secret", name=name, why=_EXISTING_REASON)
     if name in values:
         spec = SecretSpec(annotations=Annotations(name=name, labels=found.get("Labels") or {}), data=values[name])
         return ImportStep(verb="create", noun="secret", name=name, why="read from a running container", spec=spec)

@@ -31,7 +31,7 @@ from swarmbus.kit.model.objects import Node, Service, SpecVersion, Task, get_sta
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.stacks import MIGRATED_LABEL_PREFIX, STACK_LABEL
 from swarmbus.kit.model.states import Availability, MountType, NodeState, RestartCondition, TaskState
-from swarmbus.kit.model.storage.local_volumes import SLOT
+from swarmbus.kit.model.storage.local_volumes import SLOT, get_volume_key
 from swarmbus.kit.model.storage.mounted_data import DataLocation, locate_data
 from swarmbus.kit.model.workloads.constraints import (
     STANDBY,
@@ -322,6 +322,24 @@ def _plan_restore(old: OldService, docker: DockerSwarmState, cluster: Cluster, s
         added = _restrict_to_hosts(step.service, hosts, {*docker.hosts.values()})
         return replace(step, warnings=(*added, f"{shared}, unless they can share it") if shared else tuple(added))
     return replace(step, verb="miss", why=why)
+
+
+def check_volumes_exist(step: ImportStep, old: OldService | None, cluster: Cluster, manager_host: str) -> ImportStep:
+    """Reject a return for which Docker Swarm would create an empty volume.
+
+    The manager's engine is asked directly, because nodes report a deleted volume only after their next scan.
+    """
+    if step.verb != "restore" or old is None:
+        return step
+    view, spec = cluster.view, old.convert()
+    others = {node.id for node in view.nodes.values() if node.description.hostname != manager_host}
+    elsewhere = {get_volume_key(each.held) for each in view.local_volumes.values() if each.node_id in others}
+    for each in (each for slot, _ in old.record.slots for each in list_slot_volume_mounts(spec, "", slot)):
+        name = each.key.name
+        if not (name in cluster.volume_options or each.key in elsewhere or each.mount.volume_driver_options):
+            why = f"no host has its volume {name}; restore it, or run `docker volume create {name}` for an empty one"
+            return replace(step, verb="miss", why=why)
+    return step
 
 
 def _describe_other_data(spec: ServiceSpec, new: Service | None, cluster: Cluster) -> str:
