@@ -48,7 +48,6 @@ _FLASK_APP: Final = re.compile(
 )
 _EXTERNAL_DATABASE: Final = re.compile(r"(?i)postgres|mysql|oracle|mssql|database_url|env\.db|environ|getenv|config\(")
 _DATABASES: Final = re.compile(r"(?ms)^[ \t]*DATABASES\b.*?(?=^[A-Z]|\Z)")
-_COMMENT_OR_LONG_STRING: Final = re.compile(r"""(?m)^[ \t]*#.*|("{3}|'{3})(?s:.*?)\1""")
 
 
 class _AppObject(NamedTuple):
@@ -126,7 +125,10 @@ def _build_django_command(directory: Path, root: Path, module: Path, settings: s
             f"migrations are not run; to run them, create a Procfile with the web line and `release: {release}`"
         )
     if "django.contrib.staticfiles" in settings and "whitenoise" not in settings.lower():
-        notes.append("Django doesn't serve static files in production; add WhiteNoise to serve them")
+        notes.append(
+            "Django doesn't serve static files in production; add whitenoise to the dependencies, and "
+            "whitenoise.middleware.WhiteNoiseMiddleware to MIDDLEWARE, and set STATIC_ROOT"
+        )
     steps.append(_format_server_command(f"{target}:application", dependencies, is_asgi=is_asgi))
     return StartCommand("Django", " && ".join(steps), tuple(notes))
 
@@ -359,8 +361,14 @@ def read_dependency_names(directory: Path) -> frozenset[str]:
 
 
 def read_code(path: Path) -> str:
-    """Return a module's text without comment lines and triple-quoted strings, which often contain disabled code."""
-    return _COMMENT_OR_LONG_STRING.sub("", read_optional_text(path))
+    """Return a module's text without comment lines and unused strings, which often contain disabled code."""
+    text = read_optional_text(path)
+    lines = text.split("\n")
+    for node in tree.body if (tree := _parse_statements(text)) else ():
+        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
+            for number in range(node.lineno - 1, min(node.end_lineno or 0, len(lines))):
+                lines[number] = ""
+    return "\n".join(line for line in lines if not line.lstrip().startswith("#"))
 
 
 def _read_lowercase(path: Path) -> str:

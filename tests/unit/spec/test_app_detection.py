@@ -67,6 +67,10 @@ def package(*dependencies: str, **scripts: str) -> dict[str, str]:
             f"gunicorn shop.wsgi:application {BIND}",
         ),
         (
+            DJANGO | {"shop/settings.py": f"A = 1  # '''\n{SQLITE}B = 2  # '''"},
+            f"python manage.py migrate --noinput && gunicorn shop.wsgi:application {BIND}",
+        ),
+        (
             DJANGO | {"shop/settings.py": SQLITE + "if URL:\n    DATABASES['default'] = dj_database_url.config()\n"},
             f"gunicorn shop.wsgi:application {BIND}",
         ),
