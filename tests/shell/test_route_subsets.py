@@ -210,6 +210,35 @@ def test_http_connection_stays_open_only_if_its_port_still_accepts_clients_alike
         assert plane.fetch(client=client) == "200 new" if stays_open else plane.receive(client) == b""
 
 
+@pytest.mark.parametrize("name", ["a.test", "other.test"])
+def test_http_connection_is_closed_only_if_its_name_moves_to_a_service_without_http(tmp_path, name):
+    with stepped_plane(tmp_path) as plane:
+        plane.route(HTTP._replace(hosts=["a.test"]), plane.add_task("named"), key="1/tcp/named", service_id="named")
+        plane.route(HTTP, plane.add_task("web"))
+        client = plane.connect()
+        assert plane.fetch(client=client).startswith("200")
+        with plane.near.updating_routes():
+            plane.near.unroute("1/tcp/named")
+            plane.route(PortSettings(hosts=[name]), plane.add_task("tcp"), key="1/tcp/x", service_id="x")
+        assert plane.receive(client) == b"" if name == "a.test" else plane.fetch(client=client) == "200 web"
+
+
+def test_obsolete_http_connection_is_closed_after_the_response_that_has_started(tmp_path):
+    with stepped_plane(tmp_path) as plane:
+        task = plane.add_task("web")
+        backends = []
+        task.respond = lambda sock, status=200: (
+            backends.append(sock),
+            sock.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\na"),
+        )
+        plane.route(HTTP, task)
+        client = plane.send()
+        assert plane.receive(client).endswith(b"a")
+        plane.near.unlisten(*plane.near.listeners)
+        backends[0].sendall(b"b")
+        assert [plane.receive(client), plane.receive(client)] == [b"b", b""]
+
+
 def test_http_connection_is_closed_when_its_address_is_no_longer_published(tmp_path):
     with stepped_plane(tmp_path) as plane:
         plane.route(HTTP, plane.add_task("web"))

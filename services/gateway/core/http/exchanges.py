@@ -512,6 +512,8 @@ class HttpProxyStateMachine:
 
     def close(self) -> None:
         """Close gracefully: immediately if no request is in progress, otherwise after the response is sent."""
+        # After an announced shutdown, a further request is still served, and its response announces the close.
+        self._is_last |= not self._is_stopping
         self._is_stopping = True
         if self.request is None and self.client.outbox and self.state not in TERMINAL_STATES:
             self.state = CLOSING
