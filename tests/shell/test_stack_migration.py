@@ -807,6 +807,7 @@ def test_hostname_template_keeps_service_on_its_host(both: Clusters) -> None:
     both.docker.add("shop_files", {**VOLUME, "Source": "{{.Service.Name}}-{{.Node.Hostname}}"})
     assert both.run(*APPLY), both.output
     assert "node.hostname==n2" in both.swarm.service("shop_files").spec.task.placement.constraints
+    both.docker.lists["volumes"] = {"Volumes": [{"Name": "shop_files-n2"}]}
     assert both.run(*ROLLBACK), both.output
     assert both.docker.list_hosts("shop_files") == ["n2"]
 
@@ -872,11 +873,13 @@ def test_move_is_rejected_when_pinned_volume_is_missing(both: Clusters, is_retur
     assert "stopping" not in both.output
 
 
-def test_return_is_rejected_when_engine_lacks_volume_that_its_node_still_reports(both: Clusters) -> None:
+@pytest.mark.parametrize(("source", "name"), [("data", "data"), ("h-{{.Node.Hostname}}", "h-n2")])
+def test_return_is_rejected_when_engine_lacks_volume(both: Clusters, source: str, name: str) -> None:
+    both.docker.services["shop_db"]["Spec"]["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["Source"] = source
     assert both.run(*APPLY), both.output
     both.docker.lists["info"] = {"Name": "n2"}
     assert not both.run(*ROLLBACK)
-    assert "no host has its volume data" in both.output
+    assert f"no host has its volume {name}" in both.output
     both.check_runs_in_swarmbus()
-    both.docker.lists["volumes"] = {"Volumes": [{"Name": "data"}]}
+    both.docker.lists["volumes"] = {"Volumes": [{"Name": name}]}
     assert both.run(*ROLLBACK), both.output

@@ -154,7 +154,7 @@ async def _migrate_stack(context: Context, flags: argparse.Namespace, source: Do
     if flags.rollback:
         steps = [_check_old_image(each, source, cluster) for each in import_stack.plan_rollback(docker, cluster, stack)]
         host = dict(source.get("/info")).get("Name", "")
-        steps = [import_stack.check_volumes_exist(each, olds.get(each.name), cluster, host) for each in steps]
+        steps = [import_stack.check_volumes_exist(each, olds.get(each.name), docker, cluster, host) for each in steps]
     else:
         steps = import_stack.plan_migration(_with_secret_values(source, docker, cluster, olds), cluster, stack)
         containers, discard = source.get("/containers/json?all=1"), flags.discard_anonymous_volumes

@@ -324,7 +324,9 @@ def _plan_restore(old: OldService, docker: DockerSwarmState, cluster: Cluster, s
     return replace(step, verb="miss", why=why)
 
 
-def check_volumes_exist(step: ImportStep, old: OldService | None, cluster: Cluster, manager_host: str) -> ImportStep:
+def check_volumes_exist(
+    step: ImportStep, old: OldService | None, docker: DockerSwarmState, cluster: Cluster, manager_host: str
+) -> ImportStep:
     """Reject a return for which Docker Swarm would create an empty volume.
 
     The manager's engine is asked directly, because nodes report a deleted volume only after their next scan.
@@ -334,7 +336,12 @@ def check_volumes_exist(step: ImportStep, old: OldService | None, cluster: Clust
     view, spec = cluster.view, old.convert()
     others = {node.id for node in view.nodes.values() if node.description.hostname != manager_host}
     elsewhere = {get_volume_key(each.held) for each in view.local_volumes.values() if each.node_id in others}
-    for each in (each for slot, _ in old.record.slots for each in list_slot_volume_mounts(spec, "", slot)):
+    # After a return whose tasks never started, no slot is recorded.
+    slots = old.record.slots or [(slot + 1, "") for slot in range(old.record.replicas or 0)]
+    fields = (
+        (slot, {import_templates.HOSTNAME: docker.hosts[node]} if node in docker.hosts else {}) for slot, node in slots
+    )
+    for each in (each for slot, more in fields for each in list_slot_volume_mounts(spec, "", slot, more)):
         name = each.key.name
         if not (name in cluster.volume_options or each.key in elsewhere or each.mount.volume_driver_options):
             why = f"no host has its volume {name}; restore it, or run `docker volume create {name}` for an empty one"
