@@ -210,17 +210,17 @@ def test_http_connection_stays_open_only_if_its_port_still_accepts_clients_alike
         assert plane.fetch(client=client) == "200 new" if stays_open else plane.receive(client) == b""
 
 
-@pytest.mark.parametrize("name", ["a.test", "other.test"])
-def test_http_connection_is_closed_only_if_its_name_moves_to_a_service_without_http(tmp_path, name):
+@pytest.mark.parametrize("name", ["a.test", "*.test", "other.test"])
+def test_http_connection_is_closed_only_if_it_requests_the_name_of_a_service_without_http(tmp_path, name):
     with stepped_plane(tmp_path) as plane:
-        plane.route(HTTP._replace(hosts=["a.test"]), plane.add_task("named"), key="1/tcp/named", service_id="named")
         plane.route(HTTP, plane.add_task("web"))
         client = plane.connect()
-        assert plane.fetch(client=client).startswith("200")
+        assert plane.fetch(client=client) == "200 web"
         with plane.near.updating_routes():
-            plane.near.unroute("1/tcp/named")
             plane.route(PortSettings(hosts=[name]), plane.add_task("tcp"), key="1/tcp/x", service_id="x")
-        assert plane.receive(client) == b"" if name == "a.test" else plane.fetch(client=client) == "200 web"
+        client.sendall(b"GET / HTTP/1.1\r\nHost: a.test\r\n\r\n")
+        assert plane.receive(client)[9:12] == (b"200" if name == "other.test" else b"404")
+        assert plane.fetch(client=client) == "200 web" if name == "other.test" else plane.receive(client) == b""
 
 
 def test_obsolete_http_connection_is_closed_after_the_response_that_has_started(tmp_path):

@@ -112,10 +112,10 @@ class PublishedPortTable:
     @contextmanager
     def updating_routes(self) -> Iterator[None]:
         """Enclose the changes of one route table, and then close the HTTP connections that they made obsolete."""
-        before = [(port, port.settings, _list_http_settings(port)) for port in self._ports.values() if port.open]
+        before = [(port, _describe_http_entry(port)) for port in self._ports.values() if port.open]
         yield
-        for port, settings, services in before:
-            if services and not _still_serves_http(port, settings, services):
+        for port, entry in before:
+            if entry is not None and entry != _describe_http_entry(port):
                 self._close_http_connections(port)
 
     def unroute(self, key: str) -> None:
@@ -206,7 +206,7 @@ class PublishedPortTable:
         if listener is None:
             return
         listener.close()
-        if _list_http_settings(listener.published):
+        if _describe_http_entry(listener.published) is not None:
             self._close_http_connections(listener.published)
         self._remove_port_if_unused(listener.published)
 
@@ -442,14 +442,7 @@ class RouteWaitQueue:
         self._reject(client)
 
 
-def _list_http_settings(port: PublishedPort) -> list[PortSettings]:
-    return [each.settings for each in port.members.values() if each.settings.http_head_bytes_max]
-
-
-def _still_serves_http(port: PublishedPort, before: PortSettings, services: list[PortSettings]) -> bool:
-    """Return whether a port accepts clients as ``before``, and serves the names of its former HTTP services as HTTP."""
-    if (port.settings.is_tls, port.settings.proxy_from) != (before.is_tls, before.proxy_from):
-        return False
-    others = [each.settings for each in port.members.values() if not each.settings.http_head_bytes_max]
-    names = {name for each in others for name in each.hosts}
-    return len(others) < len(port.members) and all(names.isdisjoint(each.hosts) for each in services)
+def _describe_http_entry(port: PublishedPort) -> object:
+    """Return the settings that a port applies when it accepts an HTTP connection, or None if it serves no HTTP."""
+    serves_http = any(each.settings.http_head_bytes_max for each in port.members.values())
+    return (port.settings.is_tls, port.settings.proxy_from) if serves_http else None

@@ -245,7 +245,9 @@ class HttpProxyStateMachine:
             self._finish_connection()
             return
         request, client = self.request, self.client
-        is_routine = self.state in {ADMITTING, DEFERRED} and response.status not in _CLOSING_STATUSES
+        is_routine = self.state in {ADMITTING, DEFERRED} and not (
+            response.closes or response.status in _CLOSING_STATUSES
+        )
         closes = (
             request is None or request.is_last or self._is_stopping or not (is_routine and client.reader.is_complete)
         )

@@ -88,6 +88,8 @@ class GatewayResponse(Exception):
 
     http2_frames = b""
     """The response as HTTP/2 frames, for a client that only supports HTTP/2."""
+    closes = False
+    """Whether an HTTP/1 client must reconnect afterward."""
 
     def __init__(
         self,

@@ -85,7 +85,9 @@ def find_service(
         # connection for every name in its certificate.
         raise BadRequest(421, "this host needs its own connection")
     if service is None or not is_served:
-        raise BadRequest(404, "no service matches this host and path")
+        error = BadRequest(404, "no service matches this host and path")
+        error.closes = service is not None  # A new connection can reach that service by its TLS server name.
+        raise error
     has_capacity = len(published.services_by_host) < CACHED_HOSTS_MAX and len(host) < CACHED_HOST_BYTES_MAX
     if has_capacity and not published.virtual_hosts.has_paths(name):
         published.services_by_host[host] = service
