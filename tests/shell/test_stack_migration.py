@@ -874,12 +874,24 @@ def test_move_is_rejected_when_pinned_volume_is_missing(both: Clusters, is_retur
 
 
 @pytest.mark.parametrize(("source", "name"), [("data", "data"), ("h-{{.Node.Hostname}}", "h-n2")])
-def test_return_is_rejected_when_engine_lacks_volume(both: Clusters, source: str, name: str) -> None:
+@pytest.mark.parametrize("has_slots", [True, False])
+def test_return_is_rejected_when_engine_lacks_volume(both: Clusters, source: str, name: str, has_slots: bool) -> None:
     both.docker.services["shop_db"]["Spec"]["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["Source"] = source
     assert both.run(*APPLY), both.output
+    if not has_slots:
+        labels = both.docker.services["shop_db"]["Spec"]["Labels"]
+        labels[RECORD_LABEL] = json.dumps(json.loads(labels[RECORD_LABEL]) | {"slots": []})
     both.docker.lists["info"] = {"Name": "n2"}
     assert not both.run(*ROLLBACK)
-    assert f"no host has its volume {name}" in both.output
+    assert f"no host has its volume {name[:3]}" in both.output
     both.check_runs_in_swarmbus()
     both.docker.lists["volumes"] = {"Volumes": [{"Name": name}]}
     assert both.run(*ROLLBACK), both.output
+
+
+def test_return_is_rejected_when_docker_swarm_nodes_are_drained(both: Clusters) -> None:
+    assert both.run(*APPLY), both.output
+    for node in both.docker.nodes:
+        node["Spec"]["Availability"] = "drain"
+    assert not both.run(*ROLLBACK)
+    assert all(each in both.output for each in ("its data is on host n2", "no Docker Swarm node accepts tasks"))

@@ -26,7 +26,7 @@ from swarmbus.cli.subcommands.import_plan import DockerSwarmState, Ids, ImportSt
 from swarmbus.dispatcher.core.tasks import is_global
 from swarmbus.dispatcher.core.volume_affinity import is_volume_unpinned
 from swarmbus.kit.errors import FailedPrecondition, NotFound
-from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
+from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
 from swarmbus.kit.model.objects import Node, Service, SpecVersion, Task, get_stack_name
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.stacks import MIGRATED_LABEL_PREFIX, STACK_LABEL
@@ -313,8 +313,8 @@ def _plan_restore(old: OldService, docker: DockerSwarmState, cluster: Cluster, s
         names[each.id] for each in view.nodes.values() if each.status.state is NodeState.DOWN
     }:
         why = "it may still run on a node that is down; start that node, or remove it from this cluster"
-    elif missing := hosts - {host for each, host in docker.hosts.items() if each not in _list_down_nodes(docker)}:
-        why = f"its data is on host {min(missing)}, which is not a ready Docker Swarm node"
+    elif problem := _describe_unusable_hosts(docker, hosts):
+        why = problem
     elif len(pinned) > 1 or (hosts and used - hosts):
         why = f"its data is on several hosts ({', '.join(sorted(hosts | used))}), which Docker Swarm cannot track"
     else:
@@ -336,16 +336,23 @@ def check_volumes_exist(
     view, spec = cluster.view, old.convert()
     others = {node.id for node in view.nodes.values() if node.description.hostname != manager_host}
     elsewhere = {get_volume_key(each.held) for each in view.local_volumes.values() if each.node_id in others}
-    # After a return whose tasks never started, no slot is recorded.
-    slots = old.record.slots or [(slot + 1, "") for slot in range(old.record.replicas or 0)]
-    fields = (
-        (slot, {import_templates.HOSTNAME: docker.hosts[node]} if node in docker.hosts else {}) for slot, node in slots
-    )
-    for each in (each for slot, more in fields for each in list_slot_volume_mounts(spec, "", slot, more)):
-        name = each.key.name
-        if not (name in cluster.volume_options or each.key in elsewhere or each.mount.volume_driver_options):
-            why = f"no host has its volume {name}; restore it, or run `docker volume create {name}` for an empty one"
-            return replace(step, verb="miss", why=why)
+
+    def exists(each: DataMount) -> bool:
+        return (
+            each.key.name in cluster.volume_options or each.key in elsewhere or bool(each.mount.volume_driver_options)
+        )
+
+    # After a return whose tasks never started, no slot is recorded, so any host can have the volumes.
+    for slot, node in old.record.slots or [(slot + 1, "") for slot in range(old.record.replicas or 0)]:
+        hosts = [docker.hosts[node]] if node in docker.hosts else docker.hosts.values()
+        by_host = (list_slot_volume_mounts(spec, "", slot, {import_templates.HOSTNAME: host}) for host in hosts)
+        for candidates in zip(*by_host, strict=False):
+            if not any(map(exists, candidates)):
+                name = candidates[0].key.name
+                why = (
+                    f"no host has its volume {name}; restore it, or run `docker volume create {name}` for an empty one"
+                )
+                return replace(step, verb="miss", why=why)
     return step
 
 
@@ -493,6 +500,17 @@ def _list_recorded_hosts(old: OldService, docker: DockerSwarmState) -> set[str]:
 
 def _list_down_nodes(docker: DockerSwarmState) -> set[str]:
     return {each["ID"] for each in docker.nodes if each["Status"]["State"] != "ready"}
+
+
+def _describe_unusable_hosts(docker: DockerSwarmState, hosts: set[str]) -> str:
+    """Explain why Docker Swarm can't start a service whose data is on ``hosts``, or return an empty string."""
+    active = {each["ID"] for each in docker.nodes if each["Spec"].get("Availability", "active") == "active"}
+    usable = {docker.hosts[each] for each in active - _list_down_nodes(docker)}
+    if missing := hosts - usable:
+        return (
+            f"its data is on host {min(missing)}, which is not a ready Docker Swarm node with the availability active"
+        )
+    return "" if usable else "no Docker Swarm node accepts tasks; run `docker node update --availability active NODE`"
 
 
 def _is_live(task: Json, ignored_nodes: Collection[str] = ()) -> bool:
