@@ -328,6 +328,7 @@ def test_node_drain_timeout_applies_to_each_node() -> None:
                 )
             context = Mock(client=client, clock=VirtualClock(loop))
             context.apply_to_each = partial(Context.apply_to_each, context)
+            context.run_for_each = partial(Context.run_for_each, context)
             nodes = [task.node_id for task in tasks]
             flags = Namespace(nodes=nodes, timeout="60s", move_volumes=False, force=False, detach=False, quiet=True)
             assert await _drain_nodes(context, flags) == CommandExitCode.OK
@@ -393,6 +394,7 @@ def test_node_drain_succeeds_only_when_service_runs_elsewhere_or_waits_for_its_v
                 loop.call_later(5, replace_task)
             context = Mock(client=client, clock=VirtualClock(loop))
             context.apply_to_each = partial(Context.apply_to_each, context)
+            context.run_for_each = partial(Context.run_for_each, context)
             flags = Namespace(
                 nodes=[task.node_id], timeout=None, move_volumes=False, force=force, detach=False, quiet=True
             )
