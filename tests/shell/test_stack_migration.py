@@ -889,9 +889,10 @@ def test_return_is_rejected_when_engine_lacks_volume(both: Clusters, source: str
     assert both.run(*ROLLBACK), both.output
 
 
-def test_return_is_rejected_when_docker_swarm_nodes_are_drained(both: Clusters) -> None:
-    assert both.run(*APPLY), both.output
+def test_return_is_rejected_when_docker_swarm_nodes_accept_no_tasks(both: Clusters) -> None:
     for node in both.docker.nodes:
-        node["Spec"]["Availability"] = "drain"
+        node["Spec"]["Availability"] = "pause"
+    assert both.run(*APPLY), both.output
+    assert "it cannot return to Docker Swarm if its verification fails" in both.output
     assert not both.run(*ROLLBACK)
     assert all(each in both.output for each in ("its data is on host n2", "no Docker Swarm node accepts tasks"))

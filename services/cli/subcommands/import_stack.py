@@ -265,6 +265,8 @@ def _plan_start(
     written = list_written(spec, cluster) & _list_volumes(old, cluster)
     if shared := _describe_other_writer(cluster, spec, migrated, written):
         added.append(f"{shared}, or the stack cannot return to Docker Swarm")
+    if unusable := _describe_unusable_hosts(docker, hosts):
+        added.append(f"it cannot return to Docker Swarm if its verification fails: {unusable}")
     if field := list_written(spec) and import_templates.find_identity_field(spec, old.record.slots):
         added.append(f"{{{{{field}}}}} gets another value; if the application finds its data by it, use a fixed value")
     return replace(step, verb="migrate", service=service, warnings=(*step.warnings, *added))
