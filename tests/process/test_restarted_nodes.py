@@ -77,12 +77,12 @@ def test_rolling_node_restart_loses_no_request_or_task(swarm: Swarm) -> None:
 
 
 def test_only_task_stays_reachable_while_its_node_restarts_and_the_leader_changes(swarm: Swarm) -> None:
-    """The new leader has never heard from the stopped node's gateway, so it doesn't know that gateway's port."""
+    """The stopped node's gateway never connected to the new leader, which therefore doesn't know its port."""
     leader, port = swarm.leader(), free_port()
     survivor = next(node for node in swarm.nodes.values() if node is not leader)
     create = ("service", "create", "--name", "web", "--publish", f"{port}:80", "--driver", "process")
-    place = ("--constraint", f"node.hostname=={leader.name}")
-    leader.swarmctl(*create, *place, "--", sys.executable, str(TASK), "{{.Task.Port}}", "v1")
+    constraint = ("--constraint", f"node.hostname=={leader.name}")
+    leader.swarmctl(*create, *constraint, "--", sys.executable, str(TASK), "{{.Task.Port}}", "v1")
     with HttpLoad(ADDRESSES, port) as load:
         wait_for_responses(load)
         leader.stop()

@@ -425,7 +425,7 @@ def test_workspace_member_starts_in_its_directory_unless_it_has_own_lock_file(tm
     assert find_procfile_command(write_files(member, {"yarn.lock": ""}), "web")[-1] == "npm start"
 
 
-def test_package_inside_go_module_is_not_told_to_create_a_module(tmp_path: Path) -> None:
+def test_package_inside_go_module_gets_no_hint_to_create_a_module(tmp_path: Path) -> None:
     write_files(tmp_path, {"go.mod": "module shop", "cmd/main.go": MAIN})
     with pytest.raises(InvalidArgument) as caught:
         detect_app_definition(tmp_path / "cmd", NO_DOCKER)
