@@ -883,7 +883,7 @@ def test_return_is_rejected_when_engine_lacks_volume(both: Clusters, source: str
         labels[RECORD_LABEL] = json.dumps(json.loads(labels[RECORD_LABEL]) | {"slots": []})
     both.docker.lists["info"] = {"Name": "n2"}
     assert not both.run(*ROLLBACK)
-    assert f"no host has its volume {name[:3]}" in both.output
+    assert f"no host has its volume {name if has_slots else name.replace('n2', 'n1')};" in both.output
     both.check_runs_in_swarmbus()
     both.docker.lists["volumes"] = {"Volumes": [{"Name": name}]}
     assert both.run(*ROLLBACK), both.output
