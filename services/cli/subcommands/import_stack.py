@@ -331,7 +331,7 @@ def check_volumes_exist(
 ) -> ImportStep:
     """Reject a return for which Docker Swarm would create an empty volume.
 
-    The manager's engine is asked directly, because nodes report a deleted volume only after their next scan.
+    The manager's engine is queried directly, because nodes report a deleted volume only after their next scan.
     """
     if step.verb != "restore" or old is None:
         return step
