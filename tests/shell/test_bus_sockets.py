@@ -6,15 +6,16 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import math
 import socket
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import pytest
 import zmq
 
-from swarmbus.kit.bus import handshake, zmq_dialer
+from swarmbus.kit.bus import handshake, zmq_descriptors, zmq_dialer
 from swarmbus.kit.bus.api import Limits, RemoteAddress
 from swarmbus.kit.bus.identity import Identity
 from swarmbus.kit.bus.ports import HostPort, parse_address
@@ -163,6 +164,28 @@ def test_handshake_timeout_does_not_close_new_connection_that_reuses_descriptor(
         pending.clear()
         near.close()
         far.close()
+
+    run_async(check())
+
+
+def test_peer_that_is_blocked_in_a_write_notices_that_it_was_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(zmq_descriptors, "INPUT_BYTES_MAX", 1)
+
+    async def check() -> None:
+        with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as peer:
+            peer.setblocking(False)
+            with server.accept()[0] as accepted:
+                with suppress(BlockingIOError):
+                    while True:
+                        peer.send(bytes(1 << 20))
+                pending = PendingConnections(lambda: None, timeout_s=math.inf, limit=10)
+                pending.add(accepted.fileno())
+                await eventually(lambda: not pending)
+                while accepted.recv(1 << 20):  # Like libzmq, read until EOF. Closing with unread input would reset.
+                    pass
+            peer.settimeout(scaled(5))
+            with pytest.raises(ConnectionError):
+                peer.sendall(bytes(32 << 20))
 
     run_async(check())
 

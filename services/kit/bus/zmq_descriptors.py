@@ -70,10 +70,11 @@ def _count_received_bytes(descriptor: int) -> int:
     return 0
 
 
-def disconnect(descriptor: int, inode: int | None) -> None:
+def disconnect(descriptor: int, inode: int | None, *, resets: bool = False) -> None:
     """Close one connection of a listener, unless the descriptor now refers to a different inode.
 
     libzmq has no API for this, so the function calls ``shutdown(2)``. libzmq then reads EOF and removes the connection.
+    Set ``resets`` if the peer may be blocked in a write, which an orderly close interrupts only after a minute or more.
     """
     with suppress(OSError), ExitStack() as opened:
         # Check a duplicate of the descriptor, because libzmq could close the original and its number could be reused
@@ -81,7 +82,10 @@ def disconnect(descriptor: int, inode: int | None) -> None:
         duplicate = os.dup(descriptor)
         opened.callback(os.close, duplicate)
         if get_inode(duplicate) == inode:
-            opened.enter_context(_wrap_fd_as_socket(duplicate)).shutdown(socket.SHUT_RDWR)
+            connection = opened.enter_context(_wrap_fd_as_socket(duplicate))
+            if resets:
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            connection.shutdown(socket.SHUT_RDWR)
 
 
 @contextmanager
@@ -169,7 +173,7 @@ class PendingConnections:
             is_open = get_inode(descriptor) == self._known[descriptor][0]
             total += size if is_open else 0
             if not is_open or total > INPUT_BYTES_MAX:
-                self._evict(descriptor)
+                self._evict(descriptor, resets=True)
         self._schedule_input_check()
 
     def _warn_of_file_limit(self, files_max: int) -> None:
@@ -183,6 +187,6 @@ class PendingConnections:
         if self._known.get(descriptor) is entry:
             self._evict(descriptor)
 
-    def _evict(self, descriptor: int) -> None:
-        disconnect(descriptor, self._known[descriptor][0])
+    def _evict(self, descriptor: int, *, resets: bool = False) -> None:
+        disconnect(descriptor, self._known[descriptor][0], resets=resets)
         self.remove(descriptor)
