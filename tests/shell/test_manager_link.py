@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
+from itertools import pairwise
 
 import pytest
 from msgspec.structs import replace
@@ -382,3 +383,51 @@ def test_manager_that_is_down_does_not_cost_a_worker_another_turn(monkeypatch: p
             managers.leader = (managers.leader + 1) % 3
 
     run_scenario(scenario)
+
+
+def test_failed_attempts_do_not_raise_the_rate_of_reconnections(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(AcceptedConnections, "_choose_pause_s", lambda _: 40.0)
+
+    async def scenario(managers: Managers) -> None:
+        await managers.start(0)
+        connection = await managers.link.wait_for_connection()
+        await asyncio.sleep(60)
+        times = []
+        for _ in range(12):
+            await managers.link.report(connection, Unavailable("the cluster currently has no leader"))
+            connection = await managers.link.wait_for_connection()
+            times.append(now())
+        assert all(155 < later - earlier < 161 for earlier, later in pairwise(times[1:]))
+
+    run_scenario(scenario, count=1)
+
+
+@pytest.mark.parametrize(("connected_s", "takes_turns"), [(20, True), (400, False)])
+def test_worker_remembers_the_size_of_the_cluster_while_other_workers_reconnect(
+    monkeypatch: pytest.MonkeyPatch, connected_s: float, takes_turns: bool
+) -> None:
+    """A new leader that has few workers yet requests no pause, and can fail too."""
+    pause_s = 0.0
+    monkeypatch.setattr(AcceptedConnections, "_choose_pause_s", lambda _: pause_s)
+
+    async def reconnect(managers: Managers) -> float:
+        await managers.link.report(await managers.link.wait_for_connection(), Unavailable("the leader has failed"))
+        lost_at = now()
+        await managers.call_until_success()
+        return now() - lost_at
+
+    async def scenario(managers: Managers) -> None:
+        nonlocal pause_s
+        await managers.start(0)
+        await managers.call_until_success()
+        delays = []
+        for _ in range(10):
+            pause_s = 40.0
+            await asyncio.sleep(60)
+            pause_s = 0.0
+            await reconnect(managers)
+            await asyncio.sleep(connected_s)
+            delays.append(await reconnect(managers))
+        assert (max(delays) > BACK_OFF_MAX_S) is takes_turns
+
+    run_scenario(scenario, count=1)

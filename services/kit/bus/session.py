@@ -9,6 +9,7 @@ Invariants:
 - There is at most one connection at a time.
 - There is a delay between two consecutive attempts, unless the second one follows a redirect from the first.
 - The nodes of a large cluster reconnect at random times, so that their handshakes don't overload a new leader.
+  Failed attempts don't raise their rate.
 """
 
 from __future__ import annotations
@@ -116,7 +117,7 @@ class ManagerLink:
         self._failures = 0
         self._failed_at = 0.0
         self._pause_s = 0.0
-        """The longest ping pause since the last success. It grows with the number of nodes that may be reconnecting."""
+        """The longest recent ping pause. It grows with the number of nodes that may be reconnecting."""
         self._is_second_chance = False
         self._turn_at = 0.0
         """The earliest time for the next attempt, which is random in a large cluster."""
@@ -152,7 +153,7 @@ class ManagerLink:
 
     def record_success(self) -> None:
         """Record a successful call, which raises the manager's weight and resets the backoff."""
-        self._failures, self._pause_s = 0, 0.0
+        self._failures = 0
         self._skipped_backoff = False
         self._unresponsive.clear()
         self.problem = None
@@ -261,13 +262,19 @@ class ManagerLink:
     def _choose_turn(self, own_pause_s: float) -> None:
         """Choose the time of the next attempt. A turn includes a redirect, and the managers that can't be reached."""
         is_unreachable = self._connection is None and len(self._unresponsive) + 1 < len(self.managers)
-        is_redirect, was_second_chance = self._leader is not None, self._is_second_chance
-        self._is_second_chance = bool(own_pause_s) and not self._pause_s and not is_redirect
+        is_first, is_redirect = self._failures == 1, self._leader is not None
+        if is_first and self._failed_at > self._turn_at + 2 * PAUSES_PER_FAILOVER * self._pause_s:
+            self._pause_s = 0.0  # Until all nodes have reconnected, a new leader requests too short a pause.
+        is_new_pause = is_first or own_pause_s > self._pause_s + 1
         self._pause_s = max(self._pause_s, own_pause_s)
+        round_s, was_second_chance = PAUSES_PER_FAILOVER * self._pause_s, self._is_second_chance
+        self._is_second_chance = is_first and bool(round_s) and not is_redirect
         if self._is_second_chance:  # Only this connection may have failed, so try the same manager again, and sooner.
-            self._leader, self._turn_at = self._peer, self._failed_at + self._rng.uniform(0, own_pause_s)
-        elif self._pause_s and (own_pause_s or was_second_chance or not (is_redirect or is_unreachable)):
-            self._turn_at = self._failed_at + self._rng.uniform(0, PAUSES_PER_FAILOVER * self._pause_s)
+            self._leader, self._turn_at = self._peer, self._failed_at + self._rng.uniform(0, self._pause_s)
+        elif is_new_pause or was_second_chance:
+            self._turn_at = self._failed_at + self._rng.uniform(0, round_s)
+        elif own_pause_s or not (is_redirect or is_unreachable):
+            self._turn_at = self._failed_at + round_s  # A random delay would be half as long, and double the load.
 
     async def _wait_for_backoff(self) -> None:
         """Wait for the backoff delay since the last failure, or until the set of managers changes.
