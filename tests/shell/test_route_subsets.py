@@ -346,3 +346,13 @@ def test_many_streams_of_one_node_do_not_delay_route_updates():
             assert streams.seconds_until_flush(0.1) == 0
 
     run_async(scenario())
+
+
+@pytest.mark.parametrize(("backends", "long_turns"), [(TASKS, 2), (SUBSET, 1)])
+def test_only_the_gateway_for_which_a_variant_is_built_takes_a_long_turn(backends, long_turns):
+    """Otherwise, building every group's table would keep a new leader from storing anything for many seconds."""
+    tasks = tuple(Backend(task_id=f"t{each}", node_id=f"n{each}", addr="10.0.0.1", port=80) for each in range(backends))
+    routes = tuple(Route(service_id=f"s{each}", published_port=each, backends=tasks) for each in range(1, 200))
+    shared, groups = table_streams._SharedRoutes(RouteTable(epoch=1, full=True, routes=routes), NODES), set()
+    turns = [shared.get_turn_s(group, groups) for group in (0, 1, 0, 1)]
+    assert [each > 4 * turns[-1] for each in turns] == [each < long_turns for each in range(4)]

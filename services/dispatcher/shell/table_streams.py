@@ -46,22 +46,30 @@ class _SharedRoutes:
         self.node_count = node_count
         self._serving_nodes = tuple(map(frozenset, {route.nodes for route in table.routes if route.nodes is not None}))
         self._variants: dict[object, tuple[RouteTable, ...]] = {}
-        self._turns: dict[bool, float] = {}
+        self._sizes: dict[bool, int] = {}
+        self.queued_groups: set[int | None] = set()
 
     @cached_property
     def _subsets(self) -> BackendSubsets:
         return BackendSubsets(self.table, max(self.node_count, LARGE_CLUSTER_NODES))
 
-    def get_turn_s(self, *, has_subsets: bool) -> float:
-        """Return the length of one gateway's turn to receive this. The gateways of a small cluster take no turns."""
-        if has_subsets not in self._turns and self.node_count > LARGE_CLUSTER_NODES:
-            sample = self._subsets.build_group_table(0) if has_subsets else self.table
-            self._turns[has_subsets] = get_table_turn_s(len(encode(sample)))
-        return self._turns.get(has_subsets, 0.0)
+    def get_turn_s(self, group: int | None, earlier_groups: set[int | None]) -> float:
+        """Return the length of a gateway's turn, and add its group to the set. Small clusters have no turns."""
+        if self.node_count <= LARGE_CLUSTER_NODES:
+            return 0.0
+        group = self._choose_variant(group)
+        if (is_whole := group is None) not in self._sizes:
+            self._sizes[is_whole] = len(encode(self.table if is_whole else self._subsets.build_group_table(0)))
+        is_built = group in earlier_groups
+        earlier_groups.add(group)
+        return get_table_turn_s(self._sizes[is_whole], is_built=is_built)
+
+    def _choose_variant(self, group: int | None) -> int | None:
+        return group if group is not None and self._subsets.has_large_routes else None
 
     def get_parts(self, node: NodeId, request: WatchRoutes, group: int | None) -> tuple[RouteTable, ...]:
         """Return a gateway's messages. Without a group, they have every backend."""
-        served = tuple(node in each for each in self._serving_nodes)
+        group, served = self._choose_variant(group), tuple(node in each for each in self._serving_nodes)
         key = group, served, request.in_parts, request.has_policies, request.reports_traffic or node
         if key not in self._variants:
             table = filter_table_for_node(
@@ -127,7 +135,8 @@ class _RouteSubscriber(Struct):
     node: NodeId
     wake_up: StreamSignal
     queue: deque[_SharedRoutes]
-    has_subsets: bool = False
+    group: int | None = None
+    """None if the gateway gets every backend."""
 
 
 class RouteStreams(_TableStreams[RouteTableBuilder]):
@@ -164,17 +173,17 @@ class RouteStreams(_TableStreams[RouteTableBuilder]):
             while True:
                 is_large = len(self._view.nodes) > LARGE_CLUSTER_NODES
                 has_subsets = accepts_subsets and is_large and node not in self.busy_gateways
-                if watcher.has_subsets and not has_subsets:
+                if watcher.group is not None and not has_subsets:
                     self._restart_queue(watcher)
-                watcher.has_subsets = has_subsets
+                watcher.group = group if has_subsets else None
                 if not queue:
                     await wake_up.wait()
                     continue
-                if turn_s := sum(each.get_turn_s(has_subsets=has_subsets) for each in queue):
+                if turn_s := sum(each.get_turn_s(watcher.group, each.queued_groups) for each in queue):
                     await self.turns.wait(node, turn_s)
                     wake_up.raise_if_failed()
                 while queue:
-                    for part in queue.popleft().get_parts(node, request, group if has_subsets else None):
+                    for part in queue.popleft().get_parts(node, request, watcher.group):
                         yield part
         finally:
             self.wake_ups.remove(wake_up)
@@ -202,13 +211,14 @@ class RouteStreams(_TableStreams[RouteTableBuilder]):
         shared = _SharedRoutes(table, len(self._view.nodes))
         watchers = [each for streams in self._watchers.values() for each in streams.values()]
         # A gateway rejects connections that are relayed to a task that it doesn't know yet. Busy gateways come next.
-        watchers.sort(key=lambda each: (each.node not in self.builder.nodes_with_new_backends, each.has_subsets))
+        first_nodes, groups = self.builder.nodes_with_new_backends, set[int | None]()
+        watchers.sort(key=lambda each: (each.node not in first_nodes, each.group is not None))
         for watcher in watchers:
             watcher.queue.append(shared)
             if len(watcher.queue) > CHANGES_MAX:
                 self._restart_queue(watcher)
             watcher.wake_up.notify()
-        turns = {each.node: shared.get_turn_s(has_subsets=each.has_subsets) for each in watchers}
+        turns = {each.node: shared.get_turn_s(each.group, groups) for each in watchers}
         if round_s := sum(turns.values()):
             self.delivered_at = loop_now + round_s
 

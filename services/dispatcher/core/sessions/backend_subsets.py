@@ -66,6 +66,11 @@ class BackendSubsets:
                 for node in route.nodes if route.nodes and len(route.nodes) <= BUSY_GATEWAYS_MAX else ():
                     self._own[node] += ((key, backend) for backend in route.backends)
 
+    @property
+    def has_large_routes(self) -> bool:
+        """Whether the groups' tables differ from the whole table."""
+        return bool(self._rings)
+
     def build_group_table(self, group: int) -> RouteTable:
         """Return the table that a group's gateways share. Each of them also needs ``get_own_backends``."""
         return replace(self._table, routes=tuple(self._build_route(each, group) for each in self._table.routes))

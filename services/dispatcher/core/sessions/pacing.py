@@ -23,6 +23,8 @@ URGENT_INTERVAL_MAX_S: Final = 1.5
 """ACME validation, a node's shutdown, and a task's start wait only a few seconds for the next table."""
 TABLE_BYTES_PER_S: Final = 40 << 20
 """The rate at which a large cluster is sent route tables. Heartbeats share their connection to the leader's gateway."""
+BUILT_BYTES_PER_S: Final = 8 << 20
+"""The rate at which the variants of a route table are built. Each blocks the control loops while it is built."""
 ACKS_PER_S: Final = 100
 """The rate at which a busy leader is assumed to deliver a table and receive its acknowledgments."""
 RECONNECTS_PER_S: Final = 16
@@ -45,6 +47,6 @@ def get_table_interval_s(readers: int, *, is_urgent: bool) -> float:
     return interval_s if is_urgent else max(interval_s, (readers - LARGE_CLUSTER_NODES) / MESSAGES_PER_S)
 
 
-def get_table_turn_s(size: int) -> float:
+def get_table_turn_s(size: int, *, is_built: bool) -> float:
     """Return the time between sending a table of this many bytes to one node of a large cluster and to the next."""
-    return max(1 / TABLE_UPDATES_PER_S, size / TABLE_BYTES_PER_S)
+    return max(1 / TABLE_UPDATES_PER_S, size / (TABLE_BYTES_PER_S if is_built else BUILT_BYTES_PER_S))
