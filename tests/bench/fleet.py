@@ -7,6 +7,7 @@ host's cores with the managers, so compare CPU time instead of durations.
 from __future__ import annotations
 
 import argparse
+import re
 import sys
 import tempfile
 import threading
@@ -66,6 +67,13 @@ def poll(is_done) -> None:
 
 def is_leader(manager: SwarmNode) -> bool:
     return manager.running and any("dispatcher started acting as leader" in line for line in manager.lines)
+
+
+def count_warnings(swarm: Swarm) -> Counter[str]:
+    found = (
+        re.search(r" (?:WARNING|ERROR) +(.*?)(?: \w+=|$)", line) for each in swarm.nodes.values() for line in each.lines
+    )
+    return Counter(each[1] for each in found if each)
 
 
 def wait_for_routes(client: BlockingClient, service_id: str) -> None:
@@ -129,6 +137,7 @@ def main() -> None:
                 running_fleet(leader, swarm.token("worker"), flags.nodes, Path(directory), has_overlay=flags.overlay)
             )
         stack.callback(lambda: print("errors of stubs:", fleet.count_errors().most_common(10)))
+        stack.callback(lambda: print("warnings of managers:", count_warnings(swarm).most_common(10)))
         with measure(f"deployment of {flags.services * flags.replicas} tasks", leader), connect(leader) as client:
             ports = [None if flags.no_ports else 0] * flags.services
             ids = create_services(client, ports, flags.replicas, has_overlay=flags.overlay)

@@ -86,6 +86,8 @@ class StubNode(FakeAgent):
                 await role(connection, link)
             except SwarmError as error:
                 sys.stderr.write(f"{role.__name__}: {error}\n")
+                if isinstance(error, DeadlineExceeded):  # An agent reconnects after a timeout.
+                    error = Unavailable(error.message)
                 await link.report(connection, error)
                 if not isinstance(error, Unavailable):
                     await BackOff().wait()
@@ -102,7 +104,7 @@ class StubNode(FakeAgent):
             try:
                 first = await asyncio.wait_for(anext(messages), REGISTER_TIMEOUT_S)
             except TimeoutError:
-                raise DeadlineExceeded("the registration timed out") from None
+                raise Unavailable("the registration timed out") from None
             self._session_id = first.session_id
             link.record_success()
             self.registered.set()
