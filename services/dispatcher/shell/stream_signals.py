@@ -13,8 +13,8 @@ from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import Details, ResourceExhausted, SwarmError
 
 BACKPRESSURE_TIMEOUT_S = 5.0
-CATCH_UP_S = 0.05
-"""Turns that a busy event loop has missed within this time are made up."""
+CATCH_UP_S = 0.1
+"""Missed turns within this time are made up. Those within half of it start together, so their messages are batched."""
 
 
 class StreamSignal:
@@ -127,4 +127,4 @@ class TurnQueue:
                 turn.set_result(None)
                 self._free_at = max(self._free_at, now - CATCH_UP_S) + turn_s
         if self._waiting:
-            loop.call_at(self._free_at, self._start_turns)
+            loop.call_at(self._free_at + CATCH_UP_S / 2, self._start_turns)

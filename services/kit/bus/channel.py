@@ -17,6 +17,7 @@ from typing import Protocol
 from swarmbus.kit.bus.call_types import Caller, Limits
 from swarmbus.kit.bus.heartbeat_timer import HeartbeatSchedule
 from swarmbus.kit.errors import InvalidArgument, ResourceExhausted, SwarmError, Unavailable, from_wire
+from swarmbus.kit.model.backoff import align_delay_s
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.wire import frames
 from swarmbus.kit.wire.codec import decode, decode_frame, encode, encode_frame
@@ -227,7 +228,8 @@ class Channel:
 
     def _dispatch(self, frame: frames.Frame | frames.Unknown) -> None:
         if isinstance(frame, frames.Ping):
-            self._pause_heartbeats(self.choose_pause_s())
+            due_at = self._loop.time() + self._heartbeat_s
+            self._pause_heartbeats(align_delay_s(min(self.choose_pause_s(), PAUSE_MAX_S), due_at))
             self._send(frames.Pong(int(self.pause_s * 1000)))
         elif isinstance(frame, frames.Pong):
             self._pause_heartbeats(frame.pause_ms / 1000 if self._pings else 0.0)

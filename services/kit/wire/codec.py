@@ -150,9 +150,10 @@ def _decode_frame_by_field(data: bytes) -> frames.Frame | frames.Unknown:
             fields.append(decode(Details, data[start : reader.tell()]))
         else:
             fields.append(reader.unpack())
-    whole = _create_unpacker(data)
-    whole.skip()
-    if whole.tell() != len(data):
+    if length > len(fields):
+        reader = _create_unpacker(data)
+        reader.skip()
+    if reader.tell() != len(data):
         raise ValueError("the encoded message is followed by extra bytes")
     return msgspec.convert(fields, _FRAMES[kind], builtin_types=_BINARY)
 

@@ -93,6 +93,14 @@ def test_heartbeat_period_has_ten_percent_jitter(period_s: float) -> None:
     assert len({round(period, 4) for period in periods}) > 100
 
 
+def test_heartbeats_of_a_large_cluster_arrive_in_bursts() -> None:
+    registry = make_sessions(50.0)
+    registry.reconnection_delay_s = 180.0
+    registry.register(N, NO_SESSION, SessionId("a"), 0)
+    due = [at / 100 + registry.record_heartbeat(N, SessionId("a"), at / 100) for at in range(200)]
+    assert 30 < len({round(each, 3) for each in due}) < 50
+
+
 @pytest.mark.parametrize("period_s", [5.0, 0.5])
 def test_session_expires_after_three_missed_periods(period_s: float) -> None:
     registry = make_sessions(period_s)

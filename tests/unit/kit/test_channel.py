@@ -155,7 +155,7 @@ def test_listener_with_many_workers_lengthens_only_the_wait_before_the_next_ping
             ends[role] = end, pipe
         for end, _ in ends.values():
             end.feed(PING)
-        assert [decode_frame(pipe.sent[0]).pause_ms for _, pipe in ends.values()] == [15_000, 0]
+        assert [decode_frame(pipe.sent[0]).pause_ms for _, pipe in ends.values()] == [pytest.approx(14_875, abs=126), 0]
 
         client = Channel(Pipe(), peer=Caller(), limits=limits, heartbeat_s=5.0, pings=True)
         client.feed(ends[WORKER][1].sent[0])

@@ -22,6 +22,7 @@ from msgspec import Struct
 
 from swarmbus.dispatcher.core.sessions.pacing import LARGE_CLUSTER_NODES
 from swarmbus.kit.errors import Details, ErrorReason, FailedPrecondition, InvalidArgument, NotFound, Unavailable
+from swarmbus.kit.model.backoff import align_delay_s
 from swarmbus.kit.model.cluster_specs import DispatcherConfig
 from swarmbus.kit.model.ids import NodeId, SessionId
 from swarmbus.kit.model.objects import Node
@@ -140,6 +141,8 @@ class AgentSessions:
         """Record a heartbeat and return the time within which the next one is expected."""
         self.check_session(node, session)
         period_s = self.period_s * self._rng.uniform(1 - JITTER, 1 + JITTER)
+        if self.reconnection_delay_s:
+            period_s = align_delay_s(period_s, now)
         self._set_heartbeat_deadline(node, self._agents[node], now, period_s * GRACE + self.reconnection_delay_s)
         return period_s
 
