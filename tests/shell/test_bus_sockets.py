@@ -181,8 +181,9 @@ def test_peer_that_is_blocked_in_a_write_notices_that_it_was_disconnected(monkey
                 pending = PendingConnections(lambda: None, timeout_s=math.inf, limit=10)
                 pending.add(accepted.fileno())
                 await eventually(lambda: not pending)
-                while accepted.recv(1 << 20):  # Like libzmq, read until EOF. Closing with unread input would reset.
-                    pass
+                with suppress(ConnectionError):
+                    while accepted.recv(1 << 20):  # Like libzmq, read until EOF. Closing with unread input would reset.
+                        pass
             peer.settimeout(scaled(5))
             with pytest.raises(ConnectionError):
                 peer.sendall(bytes(32 << 20))

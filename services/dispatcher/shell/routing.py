@@ -222,8 +222,8 @@ class RoutingTablePublisher:
 
         From now on, connection draining waits for this gateway's acknowledgments.
         """
-        node = NodeId(context.caller.node_id)
-        self._gateways.on_gateway_connected(node)
+        node, backlog_s = NodeId(context.caller.node_id), self._routes.turns.backlog_s
+        self._gateways.on_gateway_connected(node, self._clock.wall() + backlog_s if backlog_s > 0.001 else None)
         if request.has_policies:
             self.outdated_gateways.discard(node)
         else:

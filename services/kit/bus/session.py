@@ -2,14 +2,13 @@
 
 ``ManagerLink`` selects a manager by weight, follows redirects to the leader, and backs off while attempts fail. Only
 the results of calls show whether a manager is usable, so the caller must report them. Get a connection with
-``await link.connection()``. Then call ``link.succeeded()`` after a successful call, or
-``await link.report(connection, error)`` after a SwarmError.
+``wait_for_connection``. Then call ``record_success`` after a successful call, or ``report`` after a SwarmError.
 
 Invariants:
 - There is at most one connection at a time.
 - There is a delay between two consecutive attempts, unless the second one follows a redirect from the first.
 - The nodes of a large cluster reconnect at random times, so that their handshakes don't overload a new leader.
-  Failed attempts don't raise their rate.
+  Attempts that fail after the handshake don't raise their rate.
 """
 
 from __future__ import annotations
@@ -120,7 +119,7 @@ class ManagerLink:
         """The longest recent ping pause. It grows with the number of nodes that may be reconnecting."""
         self._is_second_chance = False
         self._turn_at = 0.0
-        """The earliest time for the next attempt, which is random in a large cluster."""
+        """The earliest time for the next attempt in a large cluster."""
         self._skipped_backoff = False
         """Whether the last attempt followed a redirect without a delay."""
         self._changed = asyncio.Event()
@@ -271,7 +270,7 @@ class ManagerLink:
         self._is_second_chance = is_first and bool(round_s) and not is_redirect
         if self._is_second_chance:  # Only this connection may have failed, so try the same manager again, and sooner.
             self._leader, self._turn_at = self._peer, self._failed_at + self._rng.uniform(0, self._pause_s)
-        elif is_new_pause or was_second_chance:
+        elif is_new_pause or was_second_chance or (self._connection is None and not is_unreachable):
             self._turn_at = self._failed_at + self._rng.uniform(0, round_s)
         elif own_pause_s or not (is_redirect or is_unreachable):
             self._turn_at = self._failed_at + round_s  # A random delay would be half as long, and double the load.

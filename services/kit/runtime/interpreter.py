@@ -20,7 +20,7 @@ import threading
 STORE = (2_000, 10, 10_000)
 GATEWAY = (2_000, 10, 20)
 PLANNER = (1_000, 1, 80_000)
-"""Garbage collector thresholds: frequent young-generation passes, which take microseconds, and very rare full passes."""
+"""Garbage collector thresholds: frequent young-generation passes, which take microseconds, and rare full passes."""
 _SWITCH_S = 0.0005
 _PAUSE_S = 0.0005
 

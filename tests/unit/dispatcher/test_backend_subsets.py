@@ -168,4 +168,12 @@ def test_deadline_of_a_large_clusters_node_covers_its_longest_wait_to_reconnect(
     sessions.reconnection_delay_s = delays[1]
     sessions.record_heartbeat("n", sessions.register("n", "", "session", 0.0), 0.0)
     sessions.register("only registered", "", "session", 0.0)
-    assert [len(sessions.close_expired_sessions(at)) for at in (310.0, 350.0)] == [0, 2]
+    assert [len(sessions.close_expired_sessions(at)) for at in (310.0, 350.0, 500.0, 520.0)] == [0, 1, 0, 1]
+
+
+def test_new_leader_waits_for_the_next_turn_of_a_node_whose_last_attempt_failed():
+    sessions = AgentSessions(random.Random(1), period_s=50.0)
+    sessions.reconnection_delay_s = round_s = PAUSES_PER_FAILOVER * PAUSE_MAX_S
+    sessions.start_heartbeat_deadlines([a_node(f"n{each}") for each in range(GROUPS + 1)], 0.0)
+    sessions.register("n0", "", "session", round_s)
+    assert [len(sessions.close_expired_sessions(at)) for at in (2 * round_s + 10, 2 * round_s + 60)] == [0, GROUPS]

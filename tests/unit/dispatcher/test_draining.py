@@ -131,6 +131,16 @@ def test_new_leader_waits_for_gateways_of_known_nodes() -> None:
     assert draining.release_drained_tasks(10.0 + ACK_TIMEOUT_S) == (TASK,)
 
 
+def test_new_leader_waits_for_the_first_turn_of_each_gateway() -> None:
+    draining = ConnectionDraining()
+    draining.expect_gateways((ONE,), 10.0)
+    draining.defer_task_shutdown(TASK, 10.0)
+    draining.on_route_table_published(0)
+    for turn_at in (60.0, 90.0):  # A gateway can't hold tasks for longer by reconnecting.
+        draining.on_gateway_connected(ONE, turn_at)
+    assert [draining.release_drained_tasks(at) for at in (60.0, 60.0 + ACK_TIMEOUT_S)] == [(), (TASK,)]
+
+
 def test_new_leader_stops_waiting_for_gateway_that_never_connects() -> None:
     draining = ConnectionDraining()
     draining.defer_task_shutdown(TASK, 10.0)  # a leader loads tasks before nodes

@@ -74,6 +74,8 @@ class _GatewayDrainState(Struct):
     """When to stop waiting for this gateway's acknowledgments if it doesn't reconnect. None while it is connected."""
     is_restarting: bool = False
     """True from when the node is seen restarting until its gateway acknowledges a table."""
+    is_expected: bool = False
+    """Whether the gateway has yet to connect to this leader."""
     connections: dict[str, int] = field(default_factory=dict)
     problems: tuple[PortProblem, ...] = ()
 
@@ -100,7 +102,7 @@ class ConnectionDraining:
         self.delivered_at = float("-inf")
         """When a large cluster's gateways will have been sent the last table. Their time to acknowledge starts then."""
         self._discovery_deadline = 0.0
-        """The time by which every gateway should have connected to this leader."""
+        """The time by which every gateway should have connected to this leader, and applied its first table."""
 
     @property
     def _ack_timeout_s(self) -> float:
@@ -112,14 +114,18 @@ class ConnectionDraining:
         """Wait for these nodes' gateways to connect, because they may still use an earlier leader's table."""
         if nodes:
             self._discovery_deadline = now + max(LEADER_DISCOVERY_S, len(nodes) / RECONNECTS_PER_S)
-        self._gateways.update({node: _GatewayDrainState(expires_at=self._discovery_deadline) for node in nodes})
+        for node in nodes:
+            self._gateways[node] = _GatewayDrainState(expires_at=self._discovery_deadline, is_expected=True)
 
-    def on_gateway_connected(self, node: NodeId) -> None:
-        """Record that a gateway opened a route stream.
+    def on_gateway_connected(self, node: NodeId, turn_at: float | None = None) -> None:
+        """Record that a gateway opened a route stream. ``turn_at`` is when it gets its table, if it has to wait.
 
         Which route table it uses is unknown until it acknowledges one from this leader.
         """
         gateway = self._gateways.setdefault(node, _GatewayDrainState(streams=self._silent_streams.pop(node, 0)))
+        if gateway.is_expected and turn_at is not None:
+            self._discovery_deadline = max(self._discovery_deadline, turn_at + self._ack_timeout_s)
+        gateway.is_expected = False
         gateway.streams += 1
         gateway.epoch = NO_EPOCH
         gateway.expires_at = None

@@ -126,15 +126,16 @@ class AgentSessions:
         if node in self._awaited and len(self._agents) > LARGE_CLUSTER_NODES:
             self._arrived_at = now
         self._awaited.discard(node)
+        grace_s = self.period_s * GRACE + 2 * self.reconnection_delay_s  # The node may have given up on this attempt.
         if offered and offered == agent.session:
-            self._set_heartbeat_deadline(node, agent, now, self.period_s * GRACE + self.reconnection_delay_s)
+            self._set_heartbeat_deadline(node, agent, now, grace_s)
             return offered
         self._check_registration_rate(agent, now)
         if run != agent.run:
             earlier = (each for each in (*agent.earlier_runs, agent.run) if each not in {"", run})
             agent.run, agent.earlier_runs = run, tuple(earlier)[-RUNS_MAX:]
         agent.session = fresh
-        self._set_heartbeat_deadline(node, agent, now, self.period_s * GRACE + self.reconnection_delay_s)
+        self._set_heartbeat_deadline(node, agent, now, grace_s)
         return fresh
 
     def record_heartbeat(self, node: NodeId, session: SessionId, now: float) -> float:
@@ -207,10 +208,11 @@ class AgentSessions:
     def close_expired_sessions(self, now: float) -> list[NodeId]:
         """Close the sessions of nodes whose heartbeats have expired, and return those nodes."""
         expired_nodes: list[NodeId] = []
+        quiet_s = max(self.period_s * GRACE, self.period_s + self.reconnection_delay_s)
         while (at := self.next_heartbeat_deadline()) is not None and at <= now:
             _, node = heapq.heappop(self._expiries)
             agent = self._agents[node]
-            if node in self._awaited and (left_s := self._arrived_at + self.period_s * GRACE - now) > 0:
+            if node in self._awaited and (left_s := self._arrived_at + quiet_s - now) > 0:
                 agent.queued_at = float("inf")
                 self._set_heartbeat_deadline(node, agent, now, max(left_s, 1.0))
                 continue
