@@ -38,7 +38,7 @@ SUBSET = BACKENDS_PER_ROUTE // NODES
 class Gateway:
     def __init__(self, routing, node, **fields):
         self.context, self.table = SimpleNamespace(caller=Caller(node_id=node)), RouteTableReplica()
-        features = dict.fromkeys(("in_parts", "has_policies", "reports_traffic", "accepts_subsets"), True)
+        features = dict.fromkeys(("in_parts", "has_policies", "reports_traffic", "accepts_packed_subsets"), True)
         self.parts = routing.watch_routes(self.context, WatchRoutes(**{"mesh_port": MESH_PORT, **features, **fields}))
         self.decoded = (decode(RouteTable, encode(part)) async for part in self.parts)
         self.updates = join_stream_parts(self.decoded)
@@ -251,7 +251,7 @@ def test_http_connection_is_closed_when_its_address_is_no_longer_published(tmp_p
 def test_gateways_that_need_every_backend_get_them_in_their_first_table():
     async def scenario():
         async with LargeCluster() as cluster:
-            cases = ({"accepts_subsets": False}, {"serves_discovery": True}, {"was_busy": True})
+            cases = ({"accepts_packed_subsets": False}, {"serves_discovery": True}, {"was_busy": True})
             for task, fields in zip(cluster.tasks, cases, strict=False):
                 assert len(await (await cluster.connect(task.node_id, **fields)).receive()) == TASKS
 
@@ -356,3 +356,16 @@ def test_only_the_gateway_for_which_a_variant_is_built_takes_a_long_turn(backend
     shared, groups = table_streams._SharedRoutes(RouteTable(epoch=1, full=True, routes=routes), NODES), set()
     turns = [shared.get_turn_s(group, groups) for group in (0, 1, 0, 1)]
     assert [each > 4 * turns[-1] for each in turns] == [each < long_turns for each in range(4)]
+
+
+def test_only_the_backends_of_a_subset_are_compressed():
+    """Compressing a key together with text that users choose would let the size of a message reveal the key."""
+    tasks = tuple(Backend(task_id=f"t{each}", node_id=f"n{each}", addr="10.0.0.1", port=80) for each in range(TASKS))
+    routes = tuple(Route(service_id=f"s{each}", published_port=each, backends=tasks) for each in range(1, 200))
+    routes = (replace(routes[0], certificate=b"private key"), *routes[1:], Route(service_id="s", published_port=200))
+    shared = table_streams._SharedRoutes(RouteTable(epoch=1, full=True, routes=routes), NODES)
+    parts = [encode(each) for each in shared.get_parts("other", WatchRoutes(in_parts=True, reports_traffic=True), 3)]
+    expected = shared._subsets.build_group_table(3)
+    assert RouteTableReplica().apply(join_parts(decode(RouteTable, each) for each in parts)).routes == expected.routes
+    assert b"private key" in parts[0]
+    assert sum(map(len, parts)) < len(encode(expected)) / 3

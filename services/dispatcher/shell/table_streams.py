@@ -25,7 +25,7 @@ from swarmbus.dispatcher.core.sessions.routes import (
 )
 from swarmbus.dispatcher.shell.stream_signals import StreamSignal, StreamSignalGroup, TurnQueue
 from swarmbus.kit.messages.overlay import OverlayTable, WatchOverlays
-from swarmbus.kit.messages.routes import RouteTable, WatchRoutes
+from swarmbus.kit.messages.routes import RouteTable, WatchRoutes, pack_backends
 from swarmbus.kit.model.ids import NetworkId, NodeId
 from swarmbus.kit.state.view import StoreView
 from swarmbus.kit.wire.chunking import split_stream_message
@@ -78,8 +78,8 @@ class _SharedRoutes:
                 has_policies=request.has_policies,
                 reports_traffic=request.reports_traffic,
             )
-            parts = split_stream_message(split_large_routes(table)) if request.in_parts else (table,)
-            self._variants[key] = tuple(parts)
+            shrink = split_large_routes if group is None else pack_backends
+            self._variants[key] = tuple(split_stream_message(shrink(table))) if request.in_parts else (table,)
         if group is None or not (own := self._subsets.get_own_backends(node)):
             return self._variants[key]
         *first, last = self._variants[key]
@@ -168,7 +168,7 @@ class RouteStreams(_TableStreams[RouteTableBuilder]):
         """Yield the parts of the route table and its changes for as long as this manager is the leader."""
         wake_up, group, queue = self.wake_ups.add(), self._groups.join(), deque([self._get_full_table()])
         watcher = self._watchers.setdefault(node, {})[wake_up] = _RouteSubscriber(node, wake_up, queue)
-        accepts_subsets = request.accepts_subsets and request.in_parts and not request.serves_discovery
+        accepts_subsets = request.accepts_packed_subsets and request.in_parts and not request.serves_discovery
         try:
             while True:
                 is_large = len(self._view.nodes) > LARGE_CLUSTER_NODES

@@ -205,7 +205,7 @@ class IngressController:
                 has_policies=True,
                 reports_traffic=True,
                 serves_discovery=self._serves_discovery,
-                accepts_subsets=True,
+                accepts_packed_subsets=True,
                 was_busy=self._traffic.is_busy,
             )
             async with connection.open(routes.WATCH, request) as parts, aclosing(join_stream_parts(parts)) as updates:

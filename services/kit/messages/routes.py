@@ -5,6 +5,11 @@ Each version of the table has a sequence number, called its epoch.
 
 from __future__ import annotations
 
+import zlib
+
+import msgspec
+from msgspec.structs import replace
+
 from swarmbus.kit.messages.method import (
     MANAGERS,
     NODES,
@@ -22,6 +27,7 @@ from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.value import Value
 
 PROBLEMS_MAX = 64
+_PIECE_BYTES = 16 << 10
 REPORT_INTERVAL_S = 10.0
 CAUSE_CHARACTERS_MAX = 300
 DIRECT_ACCESS_MARK = 0x5B001000
@@ -157,8 +163,8 @@ class WatchRoutes(Value, frozen=True, kw_only=True):
     """Whether the gateway reports load, wakes services, and splits traffic. If not, it can't select canary tasks."""
     serves_discovery: bool = False
     """Whether the gateway lists the addresses of tasks for external clients, over HTTP or DNS."""
-    accepts_subsets: bool = False
-    """Whether a route can have only some of its backends, and ``more_backends`` can repeat one of them."""
+    accepts_packed_subsets: bool = False
+    """Whether a route can have only some of its backends, in ``packed_backends``. ``more_backends`` can repeat them."""
     was_busy: bool = False
     """The previous leader's last ``TrafficReportReply.is_busy``."""
 
@@ -183,12 +189,29 @@ class RouteTable(Part, frozen=True, kw_only=True):
     """The IDs of the nodes in ``revoked``, for listeners that identify a node by ID instead of by key."""
     more_backends: tuple[MoreBackends, ...] = ()
     """The remaining backends of large routes. Used only for gateways that accept tables in parts."""
+    packed_backends: tuple[bytes, ...] = ()
+    """The pieces of a zlib stream with a list of backends for each route. The routes then have no backends."""
     answers: dict[str, str] | None = None
     """The ACME challenge responses that gateways serve directly. None leaves them unchanged.
 
     Entries keyed by path are served on every plain HTTP port. Entries keyed by hostname are served on every TLS port,
     to clients that request ``acme-tls/1``.
     """
+
+
+def pack_backends(table: RouteTable) -> RouteTable:
+    """Compress a table's backends. Its routes stay uncompressed, because their size could then reveal a TLS key."""
+    data = zlib.compress(msgspec.msgpack.encode([route.backends for route in table.routes]), 1)
+    pieces = tuple(data[at : at + _PIECE_BYTES] for at in range(0, len(data), _PIECE_BYTES))
+    return replace(table, routes=tuple(replace(route, backends=()) for route in table.routes), packed_backends=pieces)
+
+
+def unpack_backends(table: RouteTable) -> RouteTable:
+    if not table.packed_backends:
+        return table
+    lists = msgspec.msgpack.decode(zlib.decompress(b"".join(table.packed_backends)), type=list[tuple[Backend, ...]])
+    routes = tuple(replace(route, backends=each) for route, each in zip(table.routes, lists, strict=True))
+    return replace(table, routes=routes, packed_backends=())
 
 
 class PortProblem(Value, frozen=True, kw_only=True):

@@ -19,7 +19,7 @@ from collections.abc import Mapping
 import msgspec
 from msgspec import Struct
 
-from swarmbus.kit.messages.routes import Backend, Route, RouteTable
+from swarmbus.kit.messages.routes import Backend, Route, RouteTable, unpack_backends
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.validation.validate_ingress import is_ip_address
 
@@ -91,6 +91,7 @@ class RouteTableReplica:
 
 def _with_all_tasks(update: RouteTable) -> tuple[Route, ...]:
     """Return an update's routes, merging backends that were split across several entries."""
+    update = unpack_backends(update)
     if not update.more_backends:
         return update.routes
     tasks = {route.key: {each.task_id: each for each in route.backends} for route in update.routes}
