@@ -426,6 +426,7 @@ def test_worker_remembers_the_size_of_the_cluster_while_other_workers_reconnect(
             await asyncio.sleep(60)
             pause_s = 0.0
             await reconnect(managers)
+            assert managers.link.pause_s == pytest.approx(40, abs=1)
             await asyncio.sleep(connected_s)
             delays.append(await reconnect(managers))
         assert (max(delays) > BACK_OFF_MAX_S) is takes_turns

@@ -102,7 +102,7 @@ class StubNode(FakeAgent):
         request = session.SessionRequest(description=description, session_id=self._session_id, run=self.name)
         async with connection.open(session.SESSION, request) as messages:
             try:
-                first = await asyncio.wait_for(anext(messages), REGISTER_TIMEOUT_S)
+                first = await asyncio.wait_for(anext(messages), REGISTER_TIMEOUT_S + link.pause_s)
             except TimeoutError:
                 raise Unavailable("the registration timed out") from None
             self._session_id = first.session_id
@@ -113,20 +113,20 @@ class StubNode(FakeAgent):
                 async for _ in messages:
                     pass
 
-            await _run_until_one_ends(listen(), self._follow(connection, first), self._beat(connection, first))
+            await _run_until_one_ends(listen(), self._follow(connection, first), self._beat(connection, first, link))
 
-    async def _beat(self, connection: Connection, first: session.SessionMessage) -> None:
+    async def _beat(self, connection: Connection, first: session.SessionMessage, link: ManagerLink) -> None:
         while True:
             counts = Counter(task.service_id for task in self.tasks.values()).items()
             usage = [
                 ServiceUsage(service_id=each, tasks=count, cpu_cores=0.1, memory_bytes=1e8) for each, count in counts
             ]
             heartbeat = session.Heartbeat(session_id=first.session_id, usage=pack_rows(usage))
-            reply = await connection.call(session.HEARTBEAT, heartbeat, timeout_s=get_heartbeat_timeout_s(connection))
+            reply = await connection.call(session.HEARTBEAT, heartbeat, timeout_s=get_heartbeat_timeout_s(link))
             await asyncio.sleep(reply.period_s)
 
     async def _run_gateway(self, connection: Connection, link: ManagerLink) -> None:
-        features = dict.fromkeys(("in_parts", "has_policies", "reports_traffic", "accepts_subsets"), True)
+        features = dict.fromkeys(("in_parts", "has_policies", "reports_traffic", "accepts_packed_subsets"), True)
         request = routes.WatchRoutes(mesh_port=MESH_PORT, was_busy=self._is_busy, **features)
         acknowledge = lambda epoch: connection.call(routes.ACK, routes.AckRoutes(epoch=epoch))  # noqa: E731
         await _run_until_one_ends(

@@ -58,6 +58,9 @@ class StartSession(Struct, frozen=True):
 class Connected(Struct, frozen=True):
     """A manager was found, and the registration request was sent."""
 
+    extra_s: float = 0.0
+    """The time that a large cluster's leader gets in addition to ``REGISTER_TIMEOUT_S``."""
+
 
 class Registered(Struct, frozen=True):
     """The dispatcher sent the first message of the session, which confirms the registration."""
@@ -185,10 +188,10 @@ class SessionStateMachine:
             case StartSession():
                 assert self.stage is Stage.IDLE, "the state machine must be started only once"
                 return self._open_session()
-            case Connected():
+            case Connected(extra_s):
                 if self.stage is Stage.SEARCHING:
                     self.stage = Stage.REGISTERING
-                    self._register_deadline = now + REGISTER_TIMEOUT_S
+                    self._register_deadline = now + REGISTER_TIMEOUT_S + extra_s
                 return []
             case Registered(session_id):
                 return self._on_registered(now, session_id)

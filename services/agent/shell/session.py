@@ -79,9 +79,9 @@ It is short because the whole cluster may be stopping, but not zero because a ne
 _SessionPart = Callable[[SessionId], Coroutine[None, None, None]]
 
 
-def get_heartbeat_timeout_s(connection: Connection) -> float:
+def get_heartbeat_timeout_s(link: ManagerLink) -> float:
     """A leader with many nodes gets more time, because its load grows further if they all reconnect."""
-    return HEARTBEAT_TIMEOUT_S + connection.pause_s / 3
+    return HEARTBEAT_TIMEOUT_S + link.pause_s / 3
 
 
 class DispatcherSession:
@@ -335,7 +335,7 @@ class _SessionAttempt:
     async def _receive_session_messages(self, session_id: SessionId) -> None:
         session = self._session
         connection = self._connection = await session._link.wait_for_connection(timeout_s=CONNECT_TIMEOUT_S)
-        self._enqueue_event(Connected())
+        self._enqueue_event(Connected(session._link.pause_s))
         request = messages.SessionRequest(
             description=session._described,
             session_id=session_id,
@@ -419,7 +419,7 @@ class _SessionAttempt:
         assert self._connection is not None, "a registered session has a connection"
         request = messages.Heartbeat(session_id=session_id)
         send_heartbeat = partial(
-            self._connection.call, messages.HEARTBEAT, request, timeout_s=get_heartbeat_timeout_s(self._connection)
+            self._connection.call, messages.HEARTBEAT, request, timeout_s=get_heartbeat_timeout_s(self._session._link)
         )
         await self._session._tasks.start_confirmation.run(send_heartbeat)
 
@@ -436,7 +436,7 @@ class _SessionAttempt:
             wants_retained_images=session._retained_images.is_list_due(),
         )
         reply = await self._connection.call(
-            messages.HEARTBEAT, request, timeout_s=get_heartbeat_timeout_s(self._connection)
+            messages.HEARTBEAT, request, timeout_s=get_heartbeat_timeout_s(self._session._link)
         )
         session._usage.schedule_pass(reply.period_s)
         session._metrics.set_commands(reply.metrics)

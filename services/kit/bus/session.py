@@ -133,6 +133,11 @@ class ManagerLink:
     def peer(self) -> ManagerPeer | None:
         return self._peer if self._connection is not None else None
 
+    @property
+    def pause_s(self) -> float:
+        """The pause between pings, which grows with the cluster's size. It is known while nodes reconnect too."""
+        return max(self._pause_s, 0.0 if self._connection is None else self._connection.pause_s)
+
     def set_managers(self, managers: Iterable[ManagerPeer]) -> None:
         """Replace the set of known managers. An open connection isn't affected."""
         self._remotes.replace(managers)

@@ -95,12 +95,13 @@ def test_next_heartbeat_is_sent_one_period_after_acknowledgment() -> None:
     assert runner.machine.deadline() is None, "the next heartbeat must wait for the response"
 
 
-def test_slow_registration_times_out() -> None:
+@pytest.mark.parametrize("extra_s", [0.0, 45.0])
+def test_slow_registration_times_out(extra_s: float) -> None:
     runner = SessionRunner()
     runner.step(StartSession())
     assert runner.machine.deadline() is None, "the search for a manager must have no deadline"
-    runner.step(Connected())
-    assert runner.machine.deadline() == runner.time + REGISTER_TIMEOUT_S
+    runner.step(Connected(extra_s))
+    assert runner.machine.deadline() == runner.time + REGISTER_TIMEOUT_S + extra_s
     assert runner.until_due() == [CloseSession("session initiation timed out")]
 
 
