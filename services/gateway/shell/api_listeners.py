@@ -12,7 +12,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractContextManager, aclosing
+from contextlib import AbstractContextManager, aclosing, nullcontext
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
@@ -199,6 +199,8 @@ class ApiRequestAuthorizer:
         return handle
 
     def _hold_share(self, method: AnyForwarded, request: ProxiedApiRequest) -> AbstractContextManager[None]:
+        if request.origin is RequestOrigin.NODE:
+            return nullcontext()
         assert request.meta.caller is not None, "an authorized request has a caller"
         users = (self._policy().users or {}).values() if request.meta.forwarded else filter(None, (request.user,))
         return self._proxy.shares.hold(method, request.meta.caller.addr, users)
