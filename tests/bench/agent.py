@@ -337,7 +337,7 @@ def measure_usage() -> None:
     for label, metrics in (("no metric", {}), ("one metric", {"jobs": "echo 1"})):
         swarm.update_service("web", replace(swarm.service().spec, metrics=metrics))
         swarm.advance_time(1)
-        choose = partial(choose_metric_commands, swarm.state, next(iter(swarm.state.nodes)))
+        choose = partial(choose_metric_commands, swarm.state, next(iter(swarm.state.nodes)), swarm.state.services)
         times = timeit.repeat(choose, timer=time.process_time, number=1, repeat=7)
         show(f"leader, heartbeat of 1000 tasks, {label}", [each * 1000 for each in times], "ms of CPU")
 

@@ -8,9 +8,10 @@ import pytest
 
 from swarmbus.dispatcher.core.sessions.pacing import LARGE_CLUSTER_NODES
 from swarmbus.dispatcher.shell.stream_signals import TurnQueue
+from swarmbus.dispatcher.shell.term import LeaderTerm
 from tests.sim.loop import run_virtual
 from tests.support.convergence import a_service_spec
-from tests.support.dispatching import house
+from tests.support.dispatching import house, wait_for_leader
 from tests.support.running import run_async
 from tests.support.waiting import eventually
 
@@ -54,3 +55,24 @@ def test_node_cannot_hold_up_others_with_many_or_canceled_waits():
         assert loop.time() - started < 12
 
     run_virtual(scenario)
+
+
+def test_new_leader_allows_for_a_large_clusters_slow_reconnections_before_its_first_write(tmp_path, monkeypatch):
+    delays, load = [], LeaderTerm.load
+
+    async def record_delay(term):
+        delays.append(term.sessions.reconnection_delay_s)
+        await load(term)
+
+    monkeypatch.setattr(LeaderTerm, "load", record_delay)
+
+    async def scenario():
+        async with house(tmp_path) as swarm:
+            for number in range(1000):
+                swarm.add_node(f"n{number}")
+            await wait_for_leader(swarm)
+        async with house(tmp_path, store=swarm.store) as swarm:
+            await wait_for_leader(swarm)
+        assert delays[-1] == 20
+
+    run_async(scenario())

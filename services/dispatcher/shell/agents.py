@@ -37,7 +37,7 @@ from swarmbus.kit.messages.session import (
     SessionRequest,
     VolumePin,
 )
-from swarmbus.kit.model.ids import NodeId, SessionId
+from swarmbus.kit.model.ids import NodeId, ServiceId, SessionId
 from swarmbus.kit.model.objects import ManagerPeer, Node, Service, Task
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import NodeState, TaskState
@@ -115,6 +115,9 @@ class AgentStreamCallbacks(Protocol):
 
     def record_node_load(self, node: NodeId, heartbeat: Heartbeat, now: float) -> None:
         """Record the resource usage and metric values in a node's heartbeat."""
+
+    def get_node_services(self, node: NodeId) -> Iterable[ServiceId]:
+        """Return the services that have an unfinished task on a node."""
 
     def get_task_for_agent(self, task: Task) -> Task:
         """Return the version of a task to send to its node. Connection draining can withhold the task's shutdown."""
@@ -228,7 +231,7 @@ class AgentStreams:
             await self._watcher.store_node_update(node, NodeUpdate(state=NodeState.READY))
         return HeartbeatReply(
             period_s=period_s,
-            metrics=choose_metric_commands(self._state, node),
+            metrics=choose_metric_commands(self._state, node, self._watcher.get_node_services(node)),
             retained_images=list_retained_images(self._state) if request.wants_retained_images else (),
         )
 

@@ -33,7 +33,6 @@ from swarmbus.dispatcher.core.planning.rejected_writes import blame_largest_writ
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.sessions.leadership import DispatcherLeadership
 from swarmbus.dispatcher.core.sessions.node_status import LEADER_CHANGED, NodeStatusLoop, NodeUpdate
-from swarmbus.dispatcher.core.sessions.pacing import get_heartbeat_period_s, get_reconnection_delay_s
 from swarmbus.dispatcher.core.sessions.sessions import HEARTBEAT_FAILURE, AgentSessions
 from swarmbus.dispatcher.core.sessions.task_status import TaskStatusLoop
 from swarmbus.dispatcher.core.sessions.volume_pins import list_changed_pins, list_pins_for_node
@@ -137,7 +136,7 @@ class LeaderTerm:
             node_id,
             partial(self._enqueue_keys, self.roles),
         )
-        self.sessions.period_s = get_heartbeat_period_s(state)
+        self.sessions.adapt_to_cluster(state)
 
     # -- lifecycle
 
@@ -200,8 +199,7 @@ class LeaderTerm:
         """Process changes that the store applied."""
         now = self.runtime.clock.wall()
         self.planning.on_events_applied(batch.events, now)
-        self.sessions.period_s = get_heartbeat_period_s(self.state)
-        self.sessions.reconnection_delay_s = get_reconnection_delay_s(self.state)
+        self.sessions.adapt_to_cluster(self.state)
         for event in batch.events:
             if event.table is Table.TASK:
                 self._notify_write_waiters(self._task_waiters, self.statuses.on_task_stored(event))
@@ -330,6 +328,9 @@ class LeaderTerm:
 
     def record_clock_skew(self, node: NodeId, ahead_s: float) -> None:
         self.planning.loop(StackExpiryLoop).record_node_clock_offset(node, ahead_s)
+
+    def get_node_services(self, node: NodeId) -> Iterable[ServiceId]:
+        return self.intake.get_node_services(node)
 
     def get_task_for_agent(self, task: Task) -> Task:
         return self.routing.get_task_for_agent(task)

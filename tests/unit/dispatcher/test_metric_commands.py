@@ -21,7 +21,7 @@ def list_commands(swarm: Swarm) -> list[tuple[int, str]]:
     """Return the slot and the command of each metric on all nodes."""
     found = []
     for node in swarm.state.nodes:
-        for each in choose_metric_commands(swarm.state, node):
+        for each in choose_metric_commands(swarm.state, node, swarm.state.services):
             assert swarm.state.tasks[each.task_id].node_id == node
             found.append((swarm.state.tasks[each.task_id].slot, each.command))
     return sorted(found)
@@ -97,7 +97,7 @@ def test_long_metric_commands_neither_overflow_heartbeat_reply_nor_displace_othe
     swarm.create_service(a_service_spec("queue", metrics={"jobs": "echo 1"}))
     swarm.settle()
     (node,) = swarm.state.nodes
-    commands = choose_metric_commands(swarm.state, node)
+    commands = choose_metric_commands(swarm.state, node, swarm.state.services)
     assert len(msgspec.msgpack.encode(commands)) < BYTES_MAX // 3
     assert len({each.task_id for each in commands}) == 18
 

@@ -91,7 +91,7 @@ class ReportIntake:
         """Takes a gateway's requests per second plus its requests in flight, and returns whether it is busy."""
         history = history or MetricsHistory()
         self._canaries.get_baseline_error_ratio = partial(compute_baseline_error_ratio, history)
-        self.recorder = HistoryRecorder(state, history, self._get_node_services)
+        self.recorder = HistoryRecorder(state, history, self.get_node_services)
         self.traffic = TrafficHistory()
         self.task_usage: dict[NodeId, TaskUsage] = {}
         self._node_services: dict[NodeId, frozenset[ServiceId]] = {}
@@ -182,7 +182,7 @@ class ReportIntake:
             return None
         if not rows:
             return rows
-        running, services = self._get_node_services(node), self._state.services
+        running, services = self.get_node_services(node), self._state.services
         valid = {
             row.service_id: row
             for row in rows
@@ -190,7 +190,7 @@ class ReportIntake:
         }
         return list(valid.values())
 
-    def _get_node_services(self, node: NodeId) -> frozenset[ServiceId]:
+    def get_node_services(self, node: NodeId) -> frozenset[ServiceId]:
         found = self._node_services.get(node)
         if found is None:
             tasks = self._state.tasks.get_node_tasks(node).values().iter_task_summaries()

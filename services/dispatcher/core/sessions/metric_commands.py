@@ -10,7 +10,7 @@ to run commands with those.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from itertools import chain, zip_longest
 
 from swarmbus.kit.messages.service_load import METRIC_COMMANDS_MAX, MetricCommand
@@ -26,15 +26,13 @@ COMMANDS_BYTES_MAX = 1 << 20
 """The maximum total size of a node's commands. A heartbeat whose reply is too large would end the node's session."""
 
 
-def choose_metric_commands(view: StoreState, node: NodeId) -> tuple[MetricCommand, ...]:
-    """Return a node's commands. Only the services that have a task on the node are checked."""
-    services, local_tasks = view.services, view.tasks.get_node_tasks(node).values()
+def choose_metric_commands(view: StoreState, node: NodeId, local: Iterable[ServiceId]) -> tuple[MetricCommand, ...]:
+    """Return a node's commands. ``local`` has the services with an unfinished task on the node."""
+    services = view.services
     candidates: dict[ServiceId, list[Task]] = {
-        each: []
-        for each in dict.fromkeys(service_id for _, service_id, _ in local_tasks.iter_task_summaries())
-        if (service := services.get(each)) is not None and service.spec.metrics
+        each: [] for each in sorted(local) if (service := services.get(each)) is not None and service.spec.metrics
     }
-    for task in local_tasks if candidates else ():
+    for task in view.tasks.get_node_tasks(node).values() if candidates else ():
         if task.service_id in candidates:
             candidates[task.service_id].append(task)
     return _limit_commands([_choose_commands(view, services[service], tasks) for service, tasks in candidates.items()])

@@ -20,7 +20,11 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
-from swarmbus.dispatcher.core.sessions.pacing import LARGE_CLUSTER_NODES
+from swarmbus.dispatcher.core.sessions.pacing import (
+    LARGE_CLUSTER_NODES,
+    get_heartbeat_period_s,
+    get_reconnection_delay_s,
+)
 from swarmbus.kit.errors import Details, ErrorReason, FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from swarmbus.kit.model.backoff import align_delay_s
 from swarmbus.kit.model.cluster_specs import DispatcherConfig
@@ -28,6 +32,7 @@ from swarmbus.kit.model.ids import NodeId, SessionId
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.model.status.node_status_messages import RESTART_GRACE_S_MAX, TWO_MACHINES, expected_by
+from swarmbus.kit.state.view import StoreView
 
 GRACE = 3
 """The number of missed heartbeat periods after which a node is down."""
@@ -87,6 +92,9 @@ class AgentSessions:
         """The nodes that haven't registered with this leader yet."""
         self._arrived_at = float("-inf")
         """When one of those nodes last registered."""
+
+    def adapt_to_cluster(self, view: StoreView) -> None:
+        self.period_s, self.reconnection_delay_s = get_heartbeat_period_s(view), get_reconnection_delay_s(view)
 
     @property
     def sleep_max_s(self) -> float:
