@@ -35,7 +35,7 @@ def main(managers: int = 3, workers: int = 2) -> int:
             sys.executable,
             str(TASK),
             "{{.Task.Port}}",
-            "",
+            "v1",
         )
         swarm.swarmctl("service", "create", "--name", "web", "--replicas", str(2 * count), *arguments)
         before = set(swarm.swarmctl("service", "ps", "-q", "web").split())
