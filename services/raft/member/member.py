@@ -278,12 +278,13 @@ class Member(MemberContext):
         """Send a Hello to each peer that hasn't been sent any message recently, so that a lack of messages indicates a
         failure.
 
-        Every peer gets a Hello if this member's applied state has changed or a handshake is due.
+        Every peer gets a Hello if this member's applied state has changed or a handshake is due. Followers always greet each
+        other, because the gap after a skipped Hello can exceed the timeout when no other messages follow.
         """
         reached, now = (self.machine.applied_index, self.machine.state.version), self.clock.monotonic()
         has_update = reached != self._greeted_with or now - self._greeted_all_at >= HANDSHAKE_INTERVAL_S
         for peer in peers:
-            if has_update or peer not in self._addressed:
+            if has_update or peer not in self._addressed or self.leader not in {self.me, peer}:
                 self.send_hello(peer)
         if has_update:
             self._greeted_with, self._greeted_all_at = reached, now

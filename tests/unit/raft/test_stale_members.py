@@ -211,6 +211,22 @@ def test_disk_that_lost_synced_writes_is_detected(tmp_path: Path, clock: ManualC
     assert group.members["b"].state_name == "older"
 
 
+def test_followers_greet_each_other_even_after_another_message(
+    tmp_path: Path, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise, the Hello of a new link suppresses the next one, and idle followers keep reopening their link."""
+    group = group_of("abc", tmp_path, clock)
+    leader = group.leader()
+    follower, other = (each for each in group.members.values() if each is not leader)
+    follower.keep_in_touch([leader.me, other.me])
+    follower.send_hello(leader.me)
+    follower.send_hello(other.me)
+    greeted: list[NodeId] = []
+    monkeypatch.setattr(follower, "send_hello", greeted.append)
+    follower.keep_in_touch([leader.me, other.me])
+    assert greeted == [other.me]
+
+
 def hello_with_higher_counter(member: str, by: str) -> bytes:
     """Return a Hello from a peer whose handshake counter is ahead of the member's."""
     me, them = record(member).incarnation, record(by).incarnation
