@@ -273,6 +273,8 @@ class ManagerLink:
         self._pause_s = max(self._pause_s, own_pause_s)
         round_s, was_second_chance = PAUSES_PER_FAILOVER * self._pause_s, self._is_second_chance
         self._is_second_chance = is_first and bool(round_s) and not is_redirect
+        if not round_s:
+            return
         if self._is_second_chance:  # Only this connection may have failed, so try the same manager again, and sooner.
             self._leader, self._turn_at = self._peer, self._failed_at + self._rng.uniform(0, self._pause_s)
         elif is_new_pause or was_second_chance or (self._connection is None and not is_unreachable):
