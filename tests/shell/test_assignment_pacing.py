@@ -9,9 +9,13 @@ import pytest
 from swarmbus.dispatcher.core.sessions.pacing import LARGE_CLUSTER_NODES
 from swarmbus.dispatcher.shell.stream_signals import TurnQueue
 from swarmbus.dispatcher.shell.term import LeaderTerm
+from swarmbus.kit.messages import routes
+from swarmbus.kit.messages.session import StatusUpdate
+from swarmbus.kit.model.objects import PortStatus, TaskStatus
+from swarmbus.kit.model.states import TaskState
 from tests.sim.loop import run_virtual
 from tests.support.convergence import a_service_spec
-from tests.support.dispatching import house, wait_for_leader
+from tests.support.dispatching import Agent, house, wait_for_leader
 from tests.support.running import run_async
 from tests.support.waiting import eventually
 
@@ -74,5 +78,36 @@ def test_new_leader_allows_for_a_large_clusters_slow_reconnections_before_its_fi
         async with house(tmp_path, store=swarm.store) as swarm:
             await wait_for_leader(swarm)
         assert delays[-1] == 20
+
+    run_async(scenario())
+
+
+@pytest.mark.parametrize("nodes", [LARGE_CLUSTER_NODES, LARGE_CLUSTER_NODES + 1])
+def test_new_task_of_a_large_cluster_counts_as_running_only_after_its_gateway_has_reconnected(tmp_path, nodes):
+    async def scenario():
+        async with house(tmp_path) as swarm:
+            agent = await swarm.start_agent("n0")
+            agent.auto_report = False
+            await swarm.create(a_service_spec("web", replicas=1))
+            await eventually(lambda: agent.tasks)
+            for number in range(len(swarm.store.state.nodes), nodes):
+                swarm.add_node(f"idle{number}")
+        [task_id] = agent.tasks
+        async with house(tmp_path, store=swarm.store) as swarm:
+            await wait_for_leader(swarm)
+            agent = Agent(swarm, "n0")
+            agent.auto_report = False
+            swarm.tasks.spawn("agent", agent.run())
+            await eventually(lambda: agent.tasks)
+            status = TaskStatus(state=TaskState.RUNNING, ports=(PortStatus(target_port=80, port=20000),))
+            report = swarm.tasks.spawn("report", agent.report(StatusUpdate(task_id=task_id, status=status)))
+            if nodes > LARGE_CLUSTER_NODES:
+                await swarm.create(a_service_spec("other", replicas=1))
+                await eventually(lambda: len(agent.tasks) == 2)
+                assert (report.done(), swarm.running()) == (False, [])
+                async with swarm.connection.open(routes.WATCH, routes.WatchRoutes(), meta=agent.meta) as tables:
+                    await anext(tables)
+            await report
+            assert len(swarm.running()) == 1
 
     run_async(scenario())

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
 from swarmbus.dispatcher.core.sessions.connection_draining import (
@@ -17,6 +17,7 @@ from swarmbus.dispatcher.core.sessions.connection_draining import (
     get_minimum_drain_s,
 )
 from swarmbus.dispatcher.core.sessions.overlay_table import OverlayTableBuilder
+from swarmbus.dispatcher.core.sessions.pacing import LARGE_CLUSTER_NODES
 from swarmbus.dispatcher.core.sessions.route_policies import may_change_access
 from swarmbus.dispatcher.core.tasks import is_endpoint_allocated
 from swarmbus.dispatcher.shell.table_streams import OverlayStreams, RouteStreams
@@ -69,6 +70,7 @@ class RoutingTablePublisher:
         """The nodes whose gateway, when it last connected, didn't report load. Control loops hold this same set."""
         self._gateways = ConnectionDraining(self._is_restarting)
         self._overlay_nodes = ConnectionDraining(self._is_restarting)
+        self._arrivals: dict[NodeId, asyncio.Event] = {}
         self._gateway_waiters: dict[TaskId, asyncio.Event] = {}
         """The calls that are waiting for gateways to apply the newest route table.
 
@@ -188,6 +190,13 @@ class RoutingTablePublisher:
         self._wake()
         await done.wait()
 
+    async def wait_for_own_gateway(self, node: NodeId) -> None:
+        """Wait until the gateway of a large cluster's node has connected to this leader, or has timed out."""
+        left_s = self._gateways.get_expected_until(node) - self._clock.wall()
+        if left_s > 0 and len(self._state.nodes) > LARGE_CLUSTER_NODES:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._arrivals.setdefault(node, asyncio.Event()).wait(), left_s)
+
     def iter_next_flush_delays(self, now: float, loop_now: float) -> Iterator[float]:
         """Yield the delays in seconds until ``flush`` has work, assuming no further input."""
         for draining in (self._gateways, self._overlay_nodes):
@@ -224,6 +233,8 @@ class RoutingTablePublisher:
         """
         node, backlog_s = NodeId(context.caller.node_id), self._routes.turns.backlog_s
         self._gateways.on_gateway_connected(node, self._clock.wall() + backlog_s if backlog_s > 0.001 else None)
+        if node in self._arrivals:
+            self._arrivals.pop(node).set()
         if request.has_policies:
             self.outdated_gateways.discard(node)
         else:

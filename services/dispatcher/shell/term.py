@@ -34,7 +34,7 @@ from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.sessions.leadership import DispatcherLeadership
 from swarmbus.dispatcher.core.sessions.node_status import LEADER_CHANGED, NodeStatusLoop, NodeUpdate
 from swarmbus.dispatcher.core.sessions.sessions import HEARTBEAT_FAILURE, AgentSessions
-from swarmbus.dispatcher.core.sessions.task_status import TaskStatusLoop
+from swarmbus.dispatcher.core.sessions.task_status import TaskStatusLoop, adds_backend
 from swarmbus.dispatcher.core.sessions.volume_pins import list_changed_pins, list_pins_for_node
 from swarmbus.dispatcher.shell.agents import AgentStreams, NodeRequest
 from swarmbus.dispatcher.shell.exec_streams import ExecStreams
@@ -248,6 +248,9 @@ class LeaderTerm:
 
     async def handle_task_statuses(self, context: Context, request: UpdateTaskStatus) -> Empty:
         """Process a node's task statuses, and return when they are stored."""
+        if any(adds_backend(self.state, each) for each in request.updates):
+            # A gateway with the previous leader's routes would reject the connections that are relayed to the task.
+            await self.routing.wait_for_own_gateway(self._validate_node_session(context, request.session_id))
         node = self._validate_node_session(context, request.session_id)
         tasks = self.statuses.queue_status_updates(self.planning.pending, node, request.updates)
         self._enqueue_keys(self.statuses, tasks)

@@ -117,6 +117,11 @@ class ConnectionDraining:
         for node in nodes:
             self._gateways[node] = _GatewayDrainState(expires_at=self._discovery_deadline, is_expected=True)
 
+    def get_expected_until(self, node: NodeId) -> float:
+        """Return until when this leader waits for a gateway's first connection, or 0 if it doesn't."""
+        gateway = self._gateways.get(node)
+        return (gateway.expires_at or 0.0) if gateway is not None and gateway.is_expected else 0.0
+
     def on_gateway_connected(self, node: NodeId, turn_at: float | None = None) -> None:
         """Record that a gateway opened a route stream. ``turn_at`` is when it gets its table, if it has to wait.
 

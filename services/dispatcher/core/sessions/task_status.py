@@ -116,3 +116,11 @@ def _is_newer_status(old: TaskStatus, new: TaskStatus) -> bool:
         return new.state > old.state
     blank = replace(new, applied_by=old.applied_by, applied_at=old.applied_at, ran_s=old.ran_s)
     return blank != old
+
+
+def adds_backend(view: StoreView, update: StatusUpdate) -> bool:
+    """Return whether an update is the first to report a task with ports as running."""
+    if update.status.state is not TaskState.RUNNING or not update.status.ports:
+        return False
+    task = view.tasks.get(update.task_id)
+    return task is not None and task.status.state < TaskState.RUNNING
