@@ -104,6 +104,10 @@ def test_new_task_of_a_large_cluster_counts_as_running_only_after_its_gateway_ha
             if nodes > LARGE_CLUSTER_NODES:
                 await swarm.create(a_service_spec("other", replicas=1))
                 await eventually(lambda: len(agent.tasks) == 2)
+                [other] = agent.tasks.keys() - {task_id}
+                failure = StatusUpdate(task_id=other, status=TaskStatus(state=TaskState.FAILED))
+                swarm.tasks.spawn("retry", agent.report(StatusUpdate(task_id=task_id, status=status), failure))
+                await eventually(lambda: swarm.store.state.tasks[other].status.state is TaskState.FAILED)
                 assert (report.done(), swarm.running()) == (False, [])
                 async with swarm.connection.open(routes.WATCH, routes.WatchRoutes(), meta=agent.meta) as tables:
                     await anext(tables)

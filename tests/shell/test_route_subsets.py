@@ -369,3 +369,22 @@ def test_only_the_backends_of_a_subset_are_compressed():
     assert RouteTableReplica().apply(join_parts(decode(RouteTable, each) for each in parts)).routes == expected.routes
     assert b"private key" in parts[0]
     assert sum(map(len, parts)) < len(encode(expected)) / 3
+
+
+@pytest.mark.parametrize("has_reconnected", [False, True])
+@pytest.mark.parametrize("replicas", [1, TASKS - 10])
+def test_stopping_task_is_a_standby_while_the_other_tasks_gateways_have_an_earlier_table(replicas, has_reconnected):
+    async def scenario():
+        async with LargeCluster() as cluster:
+            cluster.swarm.scale("web", replicas)
+            cluster.swarm.settle()
+            stopping = {each.id for each in cluster.swarm.tasks() if each.desired_state > TaskState.RUNNING}
+            if has_reconnected:
+                node = next(each.node_id for each in cluster.tasks if each.id not in stopping)
+                cluster.routing._routes.builder.record_gateway_mesh_port(cluster.swarm.state, node, MESH_PORT)
+            cluster.flush()
+            gateway = await cluster.connect("other", accepts_packed_subsets=replicas > 1)
+            standbys = {each.task_id for each in await gateway.receive() if each.is_standby and each.draining}
+            assert bool(standbys & stopping) is not has_reconnected
+
+    run_async(scenario())

@@ -190,10 +190,13 @@ class RoutingTablePublisher:
         self._wake()
         await done.wait()
 
+    def get_gateway_wait_s(self, node: NodeId) -> float:
+        """Return the time that a large cluster's gateway has left to connect to this leader, unless it already has."""
+        is_large = len(self._state.nodes) > LARGE_CLUSTER_NODES
+        return self._gateways.get_expected_until(node) - self._clock.wall() if is_large else 0.0
+
     async def wait_for_own_gateway(self, node: NodeId) -> None:
-        """Wait until the gateway of a large cluster's node has connected to this leader, or has timed out."""
-        left_s = self._gateways.get_expected_until(node) - self._clock.wall()
-        if left_s > 0 and len(self._state.nodes) > LARGE_CLUSTER_NODES:
+        if (left_s := self.get_gateway_wait_s(node)) > 0:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._arrivals.setdefault(node, asyncio.Event()).wait(), left_s)
 

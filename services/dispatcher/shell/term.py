@@ -51,7 +51,14 @@ from swarmbus.kit.errors import DeadlineExceeded, ResourceExhausted, SwarmError,
 from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.messages.routes import RouteTable, TrafficReport, TrafficReportReply, WakeServices, WatchRoutes
-from swarmbus.kit.messages.session import AwayNotice, Heartbeat, ReportVolumes, UpdateTaskStatus, UpdateVolumes
+from swarmbus.kit.messages.session import (
+    AwayNotice,
+    Heartbeat,
+    ReportVolumes,
+    StatusUpdate,
+    UpdateTaskStatus,
+    UpdateVolumes,
+)
 from swarmbus.kit.model.ids import NodeId, ServiceId, SessionId, TaskId
 from swarmbus.kit.model.objects import Node, Task
 from swarmbus.kit.model.states import NodeState
@@ -248,14 +255,18 @@ class LeaderTerm:
 
     async def handle_task_statuses(self, context: Context, request: UpdateTaskStatus) -> Empty:
         """Process a node's task statuses, and return when they are stored."""
-        if any(adds_backend(self.state, each) for each in request.updates):
-            # A gateway with the previous leader's routes would reject the connections that are relayed to the task.
-            await self.routing.wait_for_own_gateway(self._validate_node_session(context, request.session_id))
         node = self._validate_node_session(context, request.session_id)
-        tasks = self.statuses.queue_status_updates(self.planning.pending, node, request.updates)
+        if self.routing.get_gateway_wait_s(node) > 0 and any(adds_backend(self.state, u) for u in request.updates):
+            await self._store_task_statuses(node, [u for u in request.updates if not adds_backend(self.state, u)])
+            # A gateway with the previous leader's routes would reject the connections that are relayed to a new task.
+            await self.routing.wait_for_own_gateway(node)
+        await self._store_task_statuses(self._validate_node_session(context, request.session_id), request.updates)
+        return Empty()
+
+    async def _store_task_statuses(self, node: NodeId, updates: Sequence[StatusUpdate]) -> None:
+        tasks = self.statuses.queue_status_updates(self.planning.pending, node, updates)
         self._enqueue_keys(self.statuses, tasks)
         await self._wait_until_stored(self._task_waiters, tasks)
-        return Empty()
 
     async def handle_node_shutdown_notice(self, context: Context, notice: AwayNotice) -> Empty:
         """Process a node's shutdown notice. Return when gateways have switched to other backends, where any exist."""

@@ -79,7 +79,7 @@ class Backend(Value, frozen=True, kw_only=True):
     created_at: int = 0
     """The task's creation time in seconds since the epoch. Set only in a large cluster."""
     is_standby: bool = False
-    """Whether the task is outside a gateway's subset, and gets a client's last attempt. ``draining`` is also set."""
+    """Whether the task gets only a client's last attempt, in a large cluster. ``draining`` is also set."""
 
 
 class Route(Value, frozen=True, kw_only=True):

@@ -12,8 +12,8 @@ Invariants:
 - A subset spans two nodes if the service does, at least with a standby, because one node can fail.
 - A gateway receives every backend on its own node, because it relays the connections of other gateways to them.
 
-A subset has no stopping tasks. The data plane reports the open connections of a backend that has left its table as
-it does those of a draining backend, so the task still stops only after they have finished.
+A subset has no stopping tasks, unless they are standbys. The data plane reports the open connections of a backend that
+has left its table as it does those of a draining backend, so the task still stops only after they have finished.
 """
 
 from __future__ import annotations
@@ -60,7 +60,8 @@ class BackendSubsets:
             if len(route.backends) > self._size and not _needs_every_backend(route):
                 key = route.key
                 self._rings[key] = list(_iter_rings(route))
-                self._standbys[key] = _list_standbys(self._rings[key][0])
+                stopping = [each for each in route.backends if each.is_standby]
+                self._standbys[key] = stopping or _list_standbys(self._rings[key][0])
                 for backend in route.backends:
                     self._own[backend.node_id].append((key, backend))
                 for node in route.nodes if route.nodes and len(route.nodes) <= BUSY_GATEWAYS_MAX else ():

@@ -423,7 +423,7 @@ class RouteTableBuilder:
                 own = find_version_port(spec, service, port)
                 index = options.setdefault(get_task_options(self._resolve_ingress_config(own.ingress)), len(options))
                 versions[version] = own.target_port, index
-            backends = list(build_backends(port, indexed, canary_tasks, versions))
+            backends = self._add_standbys(list(build_backends(port, indexed, canary_tasks, versions)), canary_tasks)
             route = Route(
                 service_id=service.id,
                 service_name=service.spec.annotations.name,
@@ -446,6 +446,19 @@ class RouteTableBuilder:
                 update_delay_s=float(len(view.nodes) // ACKS_PER_S),
             )
             yield with_policy_data(view, route)
+
+    def _add_standbys(self, backends: list[Backend], canary_tasks: CanaryTasks) -> list[Backend]:
+        """Make the stopping tasks standbys if no other task's gateway has connected to a large cluster's new leader.
+
+        Those gateways may not know their tasks yet. The stopping tasks keep running until they do.
+        """
+        live = [each for each in backends if not each.draining] if self._assumed_mesh_port else ()
+        if not live or any(not each.is_private or each.node_id in self._mesh_ports for each in live):
+            return backends
+        return [
+            replace(each, is_standby=True) if each.draining and each.task_id not in canary_tasks.withdrawn else each
+            for each in backends
+        ]
 
     def _resolve_ingress_config(self, ingress: IngressConfig) -> IngressConfig:
         """Return a port's settings, with the cluster-wide settings applied."""
