@@ -118,9 +118,10 @@ def test_client_waits_for_paced_replacement_of_only_task(tmp_path, update_delay_
 
 
 @pytest.mark.parametrize("is_remote", [False, True])
-def test_standby_serves_clients_only_while_subset_rejects_them(tmp_path, is_remote):
+@pytest.mark.parametrize("tasks", [1, 2, 4])
+def test_standby_serves_clients_only_while_subset_rejects_them(tmp_path, is_remote, tasks):
     with stepped_plane(tmp_path) as plane:
-        subset = [plane.add_task(f"new{each}", listens=False, is_remote=is_remote) for each in range(4)]
+        subset = [plane.add_task(f"new{each}", listens=False, is_remote=is_remote) for each in range(tasks)]
         standby = plane.add_task("old", is_remote=is_remote)
         standby.is_standby = True
         plane.route(HTTP, *subset, draining=[standby])

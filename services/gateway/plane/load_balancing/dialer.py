@@ -162,7 +162,9 @@ class BackendDialer(ABC):
             self.published, self._source.host, self._tried, self._slow, selected=self._selected
         )
         if target is None:
-            return next((slow for slow in self._slow if self.published.pool.is_eligible(slow)), None)
+            others = self.published.pool.targets.values() if self._tried and not self._selected else ()
+            standby = next((each for each in others if each.is_standby and each not in self._tried), None)
+            return standby or next((slow for slow in self._slow if self.published.pool.is_eligible(slow)), None)
         if len(self._tried) == ATTEMPTS_MAX - 1 and not self._selected:  # This gateway's whole subset may be failing.
             tasks = self.published.pool.targets.values()
             standbys = [each for each in tasks if each.is_standby and each.strikes <= target.strikes]
