@@ -78,6 +78,22 @@ def test_first_datagram_is_retried_when_remote_gateway_does_not_know_new_task(tm
     run_async(scenario())
 
 
+def test_standby_gets_datagrams_while_remote_gateway_does_not_know_the_only_other_task(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        port, loop = free_port(), asyncio.get_running_loop()
+        async with two_nodes(tmp_path) as nodes, udp_tasks("new", "old") as (new, old):
+            [known] = far_backends(nodes, old)
+            await show(nodes, port, known)
+            standby = msgspec.structs.replace(known, draining=True, is_standby=True)
+            await nodes.near.show(route(port, *far_backends(nodes, new), standby, protocol=Protocol.UDP))
+            async with udp_visitors(port, 5) as visitors:
+                for visitor in (*visitors, *visitors):
+                    await loop.sock_sendall(visitor.sock, b"x")
+                    assert await asyncio.wait_for(loop.sock_recv(visitor.sock, 100), scaled(10)) == b"old:x"
+
+    run_async(scenario())
+
+
 def test_udp_clients_fail_over_when_remote_node_is_gone(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()

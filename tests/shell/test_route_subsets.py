@@ -381,6 +381,7 @@ def test_stopping_task_is_a_standby_while_the_other_tasks_gateways_have_an_earli
             cluster.swarm.settle()
             stopping = {each.id for each in cluster.swarm.tasks() if each.desired_state > TaskState.RUNNING}
             if has_reconnected:
+                cluster.routing._routes.builder.refresh(cluster.swarm.state)
                 node = next(each.node_id for each in cluster.tasks if each.id not in stopping)
                 cluster.routing._routes.builder.record_gateway_mesh_port(cluster.swarm.state, node, MESH_PORT)
             cluster.flush()

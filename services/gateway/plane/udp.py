@@ -155,6 +155,9 @@ class UdpListener:
         target = connections.choose_backend(published, client.host, tried)
         if target is None and tried:
             target = connections.choose_backend(published, client.host)
+        if target is not None and target.strikes:  # The gateway on the task's node may not know the task yet.
+            standbys = (each for each in published.pool.targets.values() if each.is_standby and not each.strikes)
+            target = next(standbys, target)
         if target is None:
             connections.rejected += 1
             return None
@@ -307,7 +310,8 @@ class UdpSession:
     def is_backend_eligible(self) -> bool:
         """Whether the task still accepts new traffic. If not, the client's next datagram goes to another task."""
         target = self.target
-        return not target.draining and self.published.pool.targets.get(target.task_id) is target
+        is_open = target.is_standby or not target.draining
+        return is_open and self.published.pool.targets.get(target.task_id) is target
 
     def send(self, data: bytes) -> None:
         """Send a client's datagram to the task."""

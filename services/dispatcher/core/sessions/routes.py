@@ -188,6 +188,8 @@ class RouteTableBuilder:
         self.is_urgent = False
         """Whether an ACME server, a node that is stopping, or the client of a sleeping service waits for a change."""
         self._mesh_ports: dict[NodeId, int] = {}
+        self._services_with_standbys: dict[NodeId, dict[ServiceId, None]] = {}
+        """The services whose stopping tasks are standbys until a node's gateway connects."""
         self._mesh_port_counts = Counter[int]()
         self._assumed_mesh_port = MESH_PORT if len(view.nodes) > LARGE_CLUSTER_NODES else 0
         """The port of a large cluster's gateways that haven't connected yet. It is the most common one of the others.
@@ -336,6 +338,7 @@ class RouteTableBuilder:
         """
         if not 0 < port <= PORT_MAX:
             return
+        self._stale |= self._services_with_standbys.pop(node, {})
         counts = self._mesh_port_counts
         counts[port] += node not in self._mesh_ports
         if self._assumed_mesh_port and counts[port] > counts[self._assumed_mesh_port] + 1:
@@ -423,7 +426,8 @@ class RouteTableBuilder:
                 own = find_version_port(spec, service, port)
                 index = options.setdefault(get_task_options(self._resolve_ingress_config(own.ingress)), len(options))
                 versions[version] = own.target_port, index
-            backends = self._add_standbys(list(build_backends(port, indexed, canary_tasks, versions)), canary_tasks)
+            backends = list(build_backends(port, indexed, canary_tasks, versions))
+            backends = self._add_standbys(service.id, backends, canary_tasks)
             route = Route(
                 service_id=service.id,
                 service_name=service.spec.annotations.name,
@@ -447,14 +451,17 @@ class RouteTableBuilder:
             )
             yield with_policy_data(view, route)
 
-    def _add_standbys(self, backends: list[Backend], canary_tasks: CanaryTasks) -> list[Backend]:
+    def _add_standbys(self, service: ServiceId, backends: list[Backend], canary_tasks: CanaryTasks) -> list[Backend]:
         """Make the stopping tasks standbys if no other task's gateway has connected to a large cluster's new leader.
 
         Those gateways may not know their tasks yet. The stopping tasks keep running until they do.
         """
         live = [each for each in backends if not each.draining] if self._assumed_mesh_port else ()
-        if not live or any(not each.is_private or each.node_id in self._mesh_ports for each in live):
+        is_reachable = any(not each.is_private or each.node_id in self._mesh_ports for each in live)
+        if is_reachable or len(live) in {0, len(backends)}:
             return backends
+        for each in live:
+            self._services_with_standbys.setdefault(each.node_id, {})[service] = None
         return [
             replace(each, is_standby=True) if each.draining and each.task_id not in canary_tasks.withdrawn else each
             for each in backends
