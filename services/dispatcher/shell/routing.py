@@ -70,7 +70,8 @@ class RoutingTablePublisher:
         """The nodes whose gateway, when it last connected, didn't report load. Control loops hold this same set."""
         self._gateways = ConnectionDraining(self._is_restarting)
         self._overlay_nodes = ConnectionDraining(self._is_restarting)
-        self._arrivals: dict[NodeId, asyncio.Event] = {}
+        self._connect_events: dict[NodeId, asyncio.Event] = {}
+        """The events that wake a node's status reports when its gateway connects."""
         self._gateway_waiters: dict[TaskId, asyncio.Event] = {}
         """The calls that are waiting for gateways to apply the newest route table.
 
@@ -198,7 +199,7 @@ class RoutingTablePublisher:
     async def wait_for_own_gateway(self, node: NodeId) -> None:
         if (left_s := self.get_gateway_wait_s(node)) > 0:
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._arrivals.setdefault(node, asyncio.Event()).wait(), left_s)
+                await asyncio.wait_for(self._connect_events.setdefault(node, asyncio.Event()).wait(), left_s)
 
     def iter_next_flush_delays(self, now: float, loop_now: float) -> Iterator[float]:
         """Yield the delays in seconds until ``flush`` has work, assuming no further input."""
@@ -236,8 +237,8 @@ class RoutingTablePublisher:
         """
         node, backlog_s = NodeId(context.caller.node_id), self._routes.turns.backlog_s
         self._gateways.on_gateway_connected(node, self._clock.wall() + backlog_s if backlog_s > 0.001 else None)
-        if node in self._arrivals:
-            self._arrivals.pop(node).set()
+        if node in self._connect_events:
+            self._connect_events.pop(node).set()
         if request.has_policies:
             self.outdated_gateways.discard(node)
         else:

@@ -27,7 +27,7 @@ from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.value import Value
 
 PROBLEMS_MAX = 64
-_PIECE_BYTES = 16 << 10
+_CHUNK_BYTES = 16 << 10
 REPORT_INTERVAL_S = 10.0
 CAUSE_CHARACTERS_MAX = 300
 DIRECT_ACCESS_MARK = 0x5B001000
@@ -79,7 +79,7 @@ class Backend(Value, frozen=True, kw_only=True):
     created_at: int = 0
     """The task's creation time in seconds since the epoch. Set only in a large cluster."""
     is_standby: bool = False
-    """Whether the task gets only a client's last attempt, in a large cluster. ``draining`` is also set."""
+    """Whether the task gets clients only when the other tasks fail, in a large cluster. ``draining`` is also set."""
 
 
 class Route(Value, frozen=True, kw_only=True):
@@ -190,7 +190,7 @@ class RouteTable(Part, frozen=True, kw_only=True):
     more_backends: tuple[MoreBackends, ...] = ()
     """The remaining backends of large routes. Used only for gateways that accept tables in parts."""
     packed_backends: tuple[bytes, ...] = ()
-    """The pieces of a zlib stream with a list of backends for each route. The routes then have no backends."""
+    """The chunks of a zlib stream with a list of backends for each route. The routes then have no backends."""
     answers: dict[str, str] | None = None
     """The ACME challenge responses that gateways serve directly. None leaves them unchanged.
 
@@ -202,8 +202,8 @@ class RouteTable(Part, frozen=True, kw_only=True):
 def pack_backends(table: RouteTable) -> RouteTable:
     """Compress a table's backends. Its routes stay uncompressed, because their size could then reveal a TLS key."""
     data = zlib.compress(msgspec.msgpack.encode([route.backends for route in table.routes]), 1)
-    pieces = tuple(data[at : at + _PIECE_BYTES] for at in range(0, len(data), _PIECE_BYTES))
-    return replace(table, routes=tuple(replace(route, backends=()) for route in table.routes), packed_backends=pieces)
+    chunks = tuple(data[at : at + _CHUNK_BYTES] for at in range(0, len(data), _CHUNK_BYTES))
+    return replace(table, routes=tuple(replace(route, backends=()) for route in table.routes), packed_backends=chunks)
 
 
 def unpack_backends(table: RouteTable) -> RouteTable:

@@ -278,8 +278,8 @@ class Member(MemberContext):
         """Send a Hello to each peer that hasn't been sent any message recently, so that a lack of messages indicates a
         failure.
 
-        Every peer gets a Hello if this member's applied state has changed or a handshake is due. Followers always greet each
-        other, because the gap after a skipped Hello can exceed the timeout when no other messages follow.
+        Every peer gets a Hello if this member's applied state has changed or a handshake is due. Followers always send
+        each other a Hello, because the gap after a skipped one can exceed the timeout when no other messages follow.
         """
         reached, now = (self.machine.applied_index, self.machine.state.version), self.clock.monotonic()
         has_update = reached != self._greeted_with or now - self._greeted_all_at >= HANDSHAKE_INTERVAL_S

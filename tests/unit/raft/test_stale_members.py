@@ -211,7 +211,7 @@ def test_disk_that_lost_synced_writes_is_detected(tmp_path: Path, clock: ManualC
     assert group.members["b"].state_name == "older"
 
 
-def test_followers_greet_each_other_even_after_another_message(
+def test_followers_send_each_other_a_hello_even_after_another_message(
     tmp_path: Path, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise, the Hello of a new link suppresses the next one, and idle followers keep reopening their link."""

@@ -134,7 +134,7 @@ class AgentSessions:
         if node in self._awaited and len(self._agents) > LARGE_CLUSTER_NODES:
             self._arrived_at = now
         self._awaited.discard(node)
-        grace_s = self.period_s * GRACE + 2 * self.reconnection_delay_s  # The node may have given up on this attempt.
+        grace_s = self.period_s * GRACE + 2 * self.reconnection_delay_s  # The node may have abandoned this attempt.
         if offered and offered == agent.session:
             self._set_heartbeat_deadline(node, agent, now, grace_s)
             return offered
