@@ -214,7 +214,7 @@ class Channel:
 
     def _pause_heartbeats(self, pause_s: float) -> None:
         """Delay the next heartbeat. If that one gets no response, the following ones have the usual interval."""
-        self.pause_s = min(pause_s, PAUSE_MAX_S)
+        self.pause_s = pause_s
         if pause_s and self._gone is None:
             self._beat_timer.cancel()
             self._beat_timer = self._loop.call_later(self._heartbeat_s + self.pause_s, self._on_heartbeat_timer)
@@ -232,7 +232,7 @@ class Channel:
             self._pause_heartbeats(align_delay_s(min(self.choose_pause_s(), PAUSE_MAX_S), due_at))
             self._send(frames.Pong(int(self.pause_s * 1000)))
         elif isinstance(frame, frames.Pong):
-            self._pause_heartbeats(frame.pause_ms / 1000 if self._pings else 0.0)
+            self._pause_heartbeats(min(frame.pause_ms / 1000, PAUSE_MAX_S) if self._pings else 0.0)
         elif isinstance(frame, frames.Goaway):
             self._on_goaway(frame)
         elif isinstance(frame, frames.Unknown):
