@@ -21,15 +21,19 @@ from swarmbus.ca.core.issuance import RootCaMaterial
 from swarmbus.ca.shell.crypto import create_root_ca
 from swarmbus.gateway.core.load_balancing.proxy_protocol import Address, parse
 from swarmbus.gateway.plane.mesh.connector import ACCEPTED, REJECTED, RelayHeader, encode_relay_header
+from swarmbus.gateway.plane.messages import RetireWorkerCommand
 from swarmbus.gateway.plane.transport.framed_tls import FramedTlsSocket
+from swarmbus.gateway.shell import worker_link
 from swarmbus.kit.messages.routes import Backend
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.specs import IngressConfig
 from swarmbus.kit.model.states import ProxyVersion
 from swarmbus.kit.runtime.clock import SystemClock
+from swarmbus.kit.runtime.host.processes import wait_for_exit
 from tests.support.plane_home import (
     CLUSTER,
     HOST,
+    NextBuild,
     Plane,
     PlaneClient,
     backend,
@@ -369,6 +373,76 @@ def test_connections_from_removed_node_are_closed_immediately(tmp_path: Path) ->
     run_async(scenario())
 
 
+@pytest.mark.parametrize("first", ["routes", "certificate"])
+@pytest.mark.parametrize("side", ["near", "far"])
+def test_upgraded_gateway_serves_clients_before_it_has_routes_and_certificate(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, side: str, first: str
+) -> None:
+    monkeypatch.setattr("swarmbus.gateway.shell.data_plane_workers.IDENTITY_WAIT_S", scaled(60))
+    number = "1" if side == "near" else "2"
+
+    async def scenario() -> None:
+        port = free_port()
+        async with two_nodes(tmp_path) as nodes, tasks("a") as (task,):
+            remote = nodes.far_backend("a", task.port)
+            await nodes.show(port, remote)
+            old = getattr(nodes, side)
+            await old.plane.detach()
+            monkeypatch.setattr(worker_link, "BUILD", NextBuild())
+            async with plane(old.plane._links[0].path.parent, node=f"n{number}") as new:
+                certificate = identity(tmp_path / "renewed", nodes.root, f"n{number}")
+                routes = new.show(route(port, remote, nodes=(NodeId("n1"),)))
+                if first == "certificate":
+                    new.plane.set_mesh_identity(certificate)
+                else:
+                    routes = asyncio.gather(routes)
+                async with asyncio.timeout(scaled(10)):
+                    assert [await request_once(port) for _ in range(5)] == ["a"] * 5
+                assert new.pids == old.pids
+                new.plane.set_mesh_identity(certificate)
+                await routes
+                assert await request_once(port) == "a"
+                assert await wait_for_exit(old.pids[0], timeout_s=scaled(30))
+
+    run_async(scenario())
+
+
+def test_worker_from_other_release_is_stopped_by_gateway_that_never_had_routes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("swarmbus.gateway.shell.data_plane_process.kill_worker", lambda *_: None)
+
+    async def scenario() -> None:
+        old, new = Plane(tmp_path, orphan_s=scaled(60)), Plane(tmp_path)
+        await old.plane.start()
+        await old.show(route(free_port()))
+        await old.plane.detach()
+        monkeypatch.setattr(worker_link, "BUILD", NextBuild())
+        await new.plane.start()
+        await new.plane.drain(0.2)
+        assert await wait_for_exit(old.pids[0], timeout_s=scaled(10))
+
+    run_async(scenario())
+
+
+def test_retired_worker_serves_gateway_that_had_only_connected(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        port = free_port()
+        async with two_nodes(tmp_path) as nodes, tasks("a") as (task,):
+            await nodes.show(port, nodes.far_backend("a", task.port))
+            visitor = await PlaneClient.connect(port)
+            assert await visitor.send_line() == "a"
+            link, mesh_port = nodes.far.plane._links[0], nodes.far.plane.mesh_port
+            with connect_to_gateway(tmp_path / "id1", mesh_port) as tls:
+                link.send(RetireWorkerCommand(60.0))
+                assert (await nodes.far.plane.collect_counters())[0].worker["listeners"] == 0
+                request_task(tls, f"{port}/tcp", "a")
+                assert await asyncio.to_thread(read_response, tls) == ACCEPTED
+            await visitor.disconnect()
+
+    run_async(scenario())
+
+
 def call_gateway(files: Path, port: int, key: str, task: str, *, node: str = "n2") -> bytes:
     """Request a task from a gateway as a peer gateway would, and return the first byte of the response."""
     with peer_connection(files, port, key, task, node=node) as tls:
@@ -378,11 +452,21 @@ def call_gateway(files: Path, port: int, key: str, task: str, *, node: str = "n2
 @contextmanager
 def peer_connection(files: Path, port: int, key: str, task: str, *, node: str = "n2") -> Iterator[FramedTlsSocket]:
     """Request a task from a gateway as a peer gateway would, and yield the connection."""
+    with connect_to_gateway(files, port, node=node) as tls:
+        request_task(tls, key, task)
+        yield tls
+
+
+def request_task(tls: FramedTlsSocket, key: str, task: str) -> None:
+    tls.send(encode_relay_header(RelayHeader(key, task, Address("192.0.2.1", 1), Address("192.0.2.2", 2))))
+
+
+@contextmanager
+def connect_to_gateway(files: Path, port: int, *, node: str = "n2") -> Iterator[FramedTlsSocket]:
     context = ssl.create_default_context(cafile=str(files / "roots"))
     context.load_cert_chain(files / "certificate", files / "key")
     with socket.create_connection((HOST, port), timeout=scaled(30)) as sock:
         tls = FramedTlsSocket(context.wrap_socket(sock, server_hostname=node))
-        tls.send(encode_relay_header(RelayHeader(key, task, Address("192.0.2.1", 1), Address("192.0.2.2", 2))))
         yield tls
         tls.close()
 

@@ -499,8 +499,11 @@ def test_no_descriptors_leak_after_many_connections(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_proxy_worker_from_other_release_hands_over_its_listeners_and_exits(tmp_path: Path) -> None:
+def test_proxy_worker_from_other_release_hands_over_its_listeners_and_exits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The test acts as the old worker: it serves plane.sock and holds a port's listener."""
+    monkeypatch.setattr("swarmbus.gateway.shell.data_plane_workers.IDENTITY_WAIT_S", 0.0)
 
     async def scenario() -> None:
         port = free_port()
@@ -518,16 +521,17 @@ def test_proxy_worker_from_other_release_hands_over_its_listeners_and_exits(tmp_
             channel.send(WorkerHello(0, os.getpid(), 0))
             channel.send(ListenerHandoff(f"{port}/tcp@{HOST}"), listener)
             channel.send(ListenerHandoffComplete())
+            await starting
+            showing = asyncio.gather(running.show(route(port, task.backend())))
             received: list[Message] = []
             await eventually(lambda: _receive_messages(channel, received))
             assert isinstance(received[0], RetireWorkerCommand)
             listener.close()
             control_socket.close()
-            await starting
+            await showing
             assert await running.plane.collect_traffic() is not None
             assert channel.receive() == [], "a release that doesn't count traffic must get no request"
             channel.close()
-            await running.show(route(port, task.backend()))
             assert list(await early) == ["a"], "the new worker must serve a client that the old worker left queued"
             pid = running.pids[0]
             await running.plane.drain(0.2)

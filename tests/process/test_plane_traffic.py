@@ -12,9 +12,9 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.gateway.plane.messages import RetireWorkerCommand, WorkerHealthReport, decode, encode
-from swarmbus.gateway.shell import worker_link
+from swarmbus.gateway.shell import data_plane_workers, worker_link
 from swarmbus.kit.runtime.host.processes import wait_for_exit
-from tests.support.plane_home import Plane, PlaneClient, halted, plane, route, tasks
+from tests.support.plane_home import NextBuild, Plane, PlaneClient, halted, plane, route, tasks
 from tests.support.ports import free_port
 from tests.support.running import run_async
 from tests.support.waiting import eventually, scaled
@@ -62,15 +62,6 @@ def test_held_clients_are_counted_once_across_workers_and_not_after_their_worker
 def test_connections_of_retired_worker_are_counted_until_it_exits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    class NextBuild:
-        """Differs from the first worker's build only."""
-
-        is_first = True
-
-        def __ne__(self, other: object) -> bool:
-            was_first, self.is_first = self.is_first, False
-            return was_first
-
     async def scenario() -> None:
         port = free_port()
         async with tasks("a") as (task,):
@@ -81,6 +72,7 @@ def test_connections_of_retired_worker_are_counted_until_it_exits(
             assert await client.send_line() == "a"
             await old.plane.detach()
             monkeypatch.setattr(worker_link, "BUILD", NextBuild())
+            monkeypatch.setattr(data_plane_workers, "IDENTITY_WAIT_S", 0.0)
             async with plane(tmp_path) as running:
                 await running.show(route(port, task.backend()))
                 assert running.pids != [pid]

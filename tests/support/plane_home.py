@@ -146,6 +146,16 @@ async def tasks(*names: str) -> AsyncIterator[list[NamedTask]]:
             await task.close()
 
 
+class NextBuild:
+    """A replacement for ``worker_link.BUILD`` that differs from the build of the next worker only."""
+
+    is_first = True
+
+    def __ne__(self, other: object) -> bool:
+        was_first, self.is_first = self.is_first, False
+        return was_first
+
+
 class Plane:
     """The data plane workers and their confirmations."""
 

@@ -58,9 +58,10 @@ class MeshListener(Listener):
         self._shut_down_shared_socket()
 
     def close(self) -> None:
+        """Stop accepting, and close the idle connections. A new one is still served, because a client waits for it."""
         super().close()
-        for pending in [*self._pending, *self._idle]:
-            pending.close()
+        for idle in list(self._idle):
+            idle.close()
 
     def release(self, tls: FramedTlsSocket) -> bool:
         """Keep a connection open for the peer gateway's next client."""

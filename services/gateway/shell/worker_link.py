@@ -6,7 +6,8 @@ owns one link per worker.
 Invariants:
 
 - A worker is always running or starting, and an unresponsive one is replaced.
-- A worker from another release is replaced only after the gateway has received its listening sockets.
+- A worker from another release keeps serving until the gateway has its listening sockets and can configure a
+  replacement.
 """
 
 from __future__ import annotations
@@ -20,7 +21,9 @@ from typing import Protocol
 from swarmbus.gateway.plane.channel import ChannelLost, WorkerControlChannel
 from swarmbus.gateway.plane.messages import (
     BUILD,
+    DrainCommand,
     HealthRequest,
+    KeepRunningCommand,
     ListenerHandoff,
     ListenerHandoffComplete,
     Message,
@@ -64,6 +67,9 @@ class WorkerLinkCallbacks(Protocol):
     def on_worker_message(self, number: int, message: Message) -> None:
         """Handle a message from a worker."""
 
+    async def wait_for_configuration(self) -> None:
+        """Return when a new worker would get what it needs to serve clients."""
+
     def on_worker_retired(self, channel: WorkerControlChannel) -> None:
         """Take over the channel of a worker from another release, which is finishing its open connections."""
 
@@ -78,7 +84,10 @@ class WorkerLink:
         self.path = run_dir / ("plane.sock" if number == 0 else f"plane-{number}.sock")
         self.pid = 0
         """The worker's PID. A worker that was already running reports it in ``WorkerHello``."""
+        self.has_listeners = asyncio.Event()
+        """Set when the first worker has handed over its listening sockets, whichever release it runs."""
         self.up = asyncio.Event()
+        self._is_other_release = False
         self._number = number
         self._owner = owner
         self._orphan_s = orphan_s
@@ -118,9 +127,12 @@ class WorkerLink:
             await back_off.wait()
 
     def send(self, message: Message, listener: socket.socket | None = None) -> None:
-        """Send a message to the worker. If the worker is lost, the owner resends its state to the replacement."""
+        """Send a message to the worker. If the worker is lost, the owner resends its state to the replacement.
+
+        A worker from another release gets only the commands for a stopping gateway, because it may not decode others.
+        """
         channel = self._channel
-        if channel is None:
+        if channel is None or (self._is_other_release and not isinstance(message, DrainCommand | KeepRunningCommand)):
             return
         try:
             channel.send(message, listener)
@@ -149,7 +161,7 @@ class WorkerLink:
         Return False if the worker is from another release, in which case it has been sent ``RetireWorkerCommand``.
         """
         self._channel = channel
-        self._missed_checks = 0
+        self._missed_checks, self._is_other_release = 0, False
         self._next_check_at = asyncio.get_running_loop().time() + HELLO_S
         asyncio.get_running_loop().add_reader(channel.sock.fileno(), self._arrived.set)
         held: set[str] = set()
@@ -161,20 +173,15 @@ class WorkerLink:
                     match message:
                         case WorkerHello():
                             self.pid, version = message.pid, message.version
-                            self._next_check_at = 0.0
+                            self._next_check_at, self._is_other_release = 0.0, version != BUILD
                         case ListenerHandoff(name=name):
                             assert listener is not None, "the channel guarantees a socket"
                             held.add(name)
                             self._owner.on_listener_received(self._number, name, listener)
                         case ListenerHandoffComplete():
-                            if version != BUILD:
-                                self._log.info(
-                                    "draining proxy worker process that runs a different swarmbus release",
-                                    version=version,
-                                )
-                                channel.send(RetireWorkerCommand(RETIREMENT_S))
-                                self._detach_channel()
-                                self._owner.on_worker_retired(channel)
+                            self.has_listeners.set()
+                            if self._is_other_release:
+                                await self._retire_worker(channel, version)
                                 return False
                             self.up.set()
                             self._log.info("data plane worker is ready", plane_pid=self.pid, listeners=len(held))
@@ -183,6 +190,15 @@ class WorkerLink:
                             self._owner.on_worker_message(self._number, message)
         finally:
             self.close()
+
+    async def _retire_worker(self, channel: WorkerControlChannel, version: int) -> None:
+        """Retire a worker from another release. Without a leader, that waits, and the worker serves its last routes."""
+        asyncio.get_running_loop().remove_reader(channel.sock.fileno())
+        await self._owner.wait_for_configuration()
+        self._log.info("draining proxy worker process that runs a different swarmbus release", version=version)
+        channel.send(RetireWorkerCommand(RETIREMENT_S))
+        self._detach_channel()
+        self._owner.on_worker_retired(channel)
 
     async def _wait_for_message(self, channel: WorkerControlChannel) -> None:
         """Wait for a message from the worker, sending periodic health checks.
