@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import functools
 import hashlib
+import os
 import random
+import signal
 import socket
 import ssl
 import struct
@@ -20,7 +22,7 @@ import pytest
 from swarmbus.ca.core.issuance import RootCaMaterial
 from swarmbus.ca.shell.crypto import create_root_ca
 from swarmbus.gateway.core.load_balancing.proxy_protocol import Address, parse
-from swarmbus.gateway.plane.mesh.connector import ACCEPTED, REJECTED, RelayHeader, encode_relay_header
+from swarmbus.gateway.plane.mesh.connector import ACCEPTED, DATAGRAMS, REJECTED, RelayHeader, encode_relay_header
 from swarmbus.gateway.plane.messages import RetireWorkerCommand
 from swarmbus.gateway.plane.transport.framed_tls import FramedTlsSocket
 from swarmbus.gateway.shell import worker_link
@@ -373,12 +375,10 @@ def test_connections_from_removed_node_are_closed_immediately(tmp_path: Path) ->
     run_async(scenario())
 
 
-@pytest.mark.parametrize("first", ["routes", "certificate"])
 @pytest.mark.parametrize("side", ["near", "far"])
-def test_upgraded_gateway_serves_clients_before_it_has_routes_and_certificate(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, side: str, first: str
+def test_upgraded_gateway_serves_clients_before_it_has_routes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, side: str
 ) -> None:
-    monkeypatch.setattr("swarmbus.gateway.shell.data_plane_workers.IDENTITY_WAIT_S", scaled(60))
     number = "1" if side == "near" else "2"
 
     async def scenario() -> None:
@@ -390,42 +390,40 @@ def test_upgraded_gateway_serves_clients_before_it_has_routes_and_certificate(
             await old.plane.detach()
             monkeypatch.setattr(worker_link, "BUILD", NextBuild())
             async with plane(old.plane._links[0].path.parent, node=f"n{number}") as new:
-                certificate = identity(tmp_path / "renewed", nodes.root, f"n{number}")
-                routes = new.show(route(port, remote, nodes=(NodeId("n1"),)))
-                if first == "certificate":
-                    new.plane.set_mesh_identity(certificate)
-                else:
-                    routes = asyncio.gather(routes)
+                new.plane.set_mesh_identity(identity(tmp_path / "renewed", nodes.root, f"n{number}"))
                 async with asyncio.timeout(scaled(10)):
                     assert [await request_once(port) for _ in range(5)] == ["a"] * 5
                 assert new.pids == old.pids
-                new.plane.set_mesh_identity(certificate)
-                await routes
+                await new.show(route(port, remote, nodes=(NodeId("n1"),)))
                 assert await request_once(port) == "a"
                 assert await wait_for_exit(old.pids[0], timeout_s=scaled(30))
 
     run_async(scenario())
 
 
-def test_worker_from_other_release_is_stopped_by_gateway_that_never_had_routes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("ending", ["drain", "crash"])
+def test_gateway_without_routes_supervises_worker_from_other_release(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ending: str
 ) -> None:
     monkeypatch.setattr("swarmbus.gateway.shell.data_plane_process.kill_worker", lambda *_: None)
 
     async def scenario() -> None:
-        old, new = Plane(tmp_path, orphan_s=scaled(60)), Plane(tmp_path)
+        old = Plane(tmp_path, orphan_s=scaled(60))
         await old.plane.start()
         await old.show(route(free_port()))
         await old.plane.detach()
         monkeypatch.setattr(worker_link, "BUILD", NextBuild())
-        await new.plane.start()
-        await new.plane.drain(0.2)
+        async with plane(tmp_path) as new:
+            if ending == "crash":
+                os.kill(old.pids[0], signal.SIGKILL)
+                await eventually(lambda: new.plane.problems.workers_lost and new.plane._links[0].up.is_set())
         assert await wait_for_exit(old.pids[0], timeout_s=scaled(10))
 
     run_async(scenario())
 
 
-def test_retired_worker_serves_gateway_that_had_only_connected(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_udp", [False, True])
+def test_retired_worker_serves_gateway_that_had_only_connected_except_for_udp(tmp_path: Path, is_udp: bool) -> None:
     async def scenario() -> None:
         port = free_port()
         async with two_nodes(tmp_path) as nodes, tasks("a") as (task,):
@@ -435,9 +433,14 @@ def test_retired_worker_serves_gateway_that_had_only_connected(tmp_path: Path) -
             link, mesh_port = nodes.far.plane._links[0], nodes.far.plane.mesh_port
             with connect_to_gateway(tmp_path / "id1", mesh_port) as tls:
                 link.send(RetireWorkerCommand(60.0))
-                assert (await nodes.far.plane.collect_counters())[0].worker["listeners"] == 0
-                request_task(tls, f"{port}/tcp", "a")
-                assert await asyncio.to_thread(read_response, tls) == ACCEPTED
+                while not await nodes.far.plane.collect_counters():  # The reply shows that the worker has retired.
+                    continue
+                request_task(tls, DATAGRAMS if is_udp else f"{port}/tcp", "a")
+                try:
+                    response = await asyncio.to_thread(read_response, tls)
+                except OSError:
+                    response = NO_RESPONSE
+                assert response == (NO_RESPONSE if is_udp else ACCEPTED)
             await visitor.disconnect()
 
     run_async(scenario())

@@ -499,11 +499,8 @@ def test_no_descriptors_leak_after_many_connections(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_proxy_worker_from_other_release_hands_over_its_listeners_and_exits(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_proxy_worker_from_other_release_hands_over_its_listeners_and_exits(tmp_path: Path) -> None:
     """The test acts as the old worker: it serves plane.sock and holds a port's listener."""
-    monkeypatch.setattr("swarmbus.gateway.shell.data_plane_workers.IDENTITY_WAIT_S", 0.0)
 
     async def scenario() -> None:
         port = free_port()

@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.gateway.plane.messages import RetireWorkerCommand, WorkerHealthReport, decode, encode
-from swarmbus.gateway.shell import data_plane_workers, worker_link
+from swarmbus.gateway.shell import worker_link
 from swarmbus.kit.runtime.host.processes import wait_for_exit
 from tests.support.plane_home import NextBuild, Plane, PlaneClient, halted, plane, route, tasks
 from tests.support.ports import free_port
@@ -72,7 +72,6 @@ def test_connections_of_retired_worker_are_counted_until_it_exits(
             assert await client.send_line() == "a"
             await old.plane.detach()
             monkeypatch.setattr(worker_link, "BUILD", NextBuild())
-            monkeypatch.setattr(data_plane_workers, "IDENTITY_WAIT_S", 0.0)
             async with plane(tmp_path) as running:
                 await running.show(route(port, task.backend()))
                 assert running.pids != [pid]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 
 from swarmbus.gateway.shell.discovery import DiscoveryServer
@@ -24,11 +24,11 @@ ROUTE = Route(
 
 
 @asynccontextmanager
-async def server() -> AsyncIterator[DiscoveryServer]:
+async def server(routes: Sequence[Route] | None = (ROUTE,)) -> AsyncIterator[DiscoveryServer]:
     async def status() -> IngressStatus:
         return IngressStatus(epoch=3, workers=1)
 
-    running = DiscoveryServer(lambda: [ROUTE], status)
+    running = DiscoveryServer(lambda: routes, status)
     await running.open(HOST, 0)
     try:
         yield running
@@ -113,5 +113,19 @@ def test_discovery_rejects_dns_rebinding() -> None:
             request = b"GET /metrics HTTP/1.1\r\nHost: evil.example:%d\r\nConnection: close\r\n\r\n" % running.port
             head, _, body = (await send_request(running.port, request)).partition(b"\r\n\r\n")
             assert (head.split()[1], body) == (b"403", b"")
+
+    run_async(scenario())
+
+
+def test_discovery_is_unavailable_before_first_route_table() -> None:
+    async def scenario() -> None:
+        for routes, discovery_status in ((None, 503), ((), 200)):
+            expected = {"/metrics": 200} | {
+                f"/v1/discovery/{name}": discovery_status for name in ("prometheus", "traefik")
+            }
+            async with server(routes) as running:
+                for path, status in expected.items():
+                    request = f"GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
+                    assert (await send_request(running.port, request.encode())).startswith(b"HTTP/1.1 %d " % status)
 
     run_async(scenario())

@@ -23,7 +23,7 @@ from tests.support.waiting import scaled
 
 HOST = "127.0.0.1"
 A, SOA, AAAA, SRV = 1, 6, 28, 33
-NOERROR, FORMERR, NXDOMAIN, NOTIMP, REFUSED = 0, 1, 3, 4, 5
+NOERROR, FORMERR, SERVFAIL, NXDOMAIN, NOTIMP, REFUSED = range(6)
 
 
 def backend(name: str, addr: str, *, slot: int = 0, draining: bool = False) -> Backend:
@@ -165,7 +165,7 @@ def test_arbitrary_bytes_get_response_or_are_ignored(data: bytes) -> None:
 
 
 @asynccontextmanager
-async def server(routes: list[Route], host: str = HOST) -> AsyncIterator[DnsServer]:
+async def server(routes: list[Route] | None, host: str = HOST) -> AsyncIterator[DnsServer]:
     running = DnsServer(lambda: routes, random.Random(1))
     await running.open(host, 0)
     try:
@@ -209,5 +209,14 @@ def test_response_source_is_queried_address() -> None:
     async def scenario() -> None:
         async with server([WEB], "0.0.0.0") as running:
             assert (await query_over_udp(running.port, query("web.swarm"), "127.0.0.2")).code == NOERROR
+
+    run_async(scenario())
+
+
+def test_names_are_not_denied_before_first_route_table() -> None:
+    async def scenario() -> None:
+        for routes, code in ((None, SERVFAIL), ([], NXDOMAIN)):
+            async with server(routes) as running:
+                assert (await query_over_udp(running.port, query("web.swarm"))).code == code
 
     run_async(scenario())

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+from swarmbus.gateway.plane.messages import MeshIdentity
 from swarmbus.gateway.shell.mesh_certificate import MeshCertificate
+from swarmbus.kit.errors import Unavailable
 from swarmbus.kit.messages.identity import IssuedTls
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -55,5 +57,27 @@ def test_mesh_certificate_renewal_is_rate_limited_when_clock_is_ahead(tmp_path: 
             for _ in range(100):
                 await asyncio.sleep(0)
             assert ca.request_count == 1
+
+    run_async(scenario(), timeout_s=20.0)
+
+
+def test_certificate_of_earlier_gateway_is_used_while_ca_is_unavailable(tmp_path: Path) -> None:
+    class UnavailableCa(Ca):
+        async def call(self, *request: object) -> IssuedTls:
+            self.requested.set()
+            raise Unavailable("no leader")
+
+    async def run_gateway(ca: Ca) -> list[MeshIdentity]:
+        installed: list[MeshIdentity] = []
+        mesh = MeshCertificate(tmp_path, "cluster", SystemClock(), installed.append)
+        async with TaskOwner("test") as owner:
+            owner.spawn("mesh", mesh.run_renewal_loop(ca))
+            await ca.requested.wait()
+        return installed
+
+    async def scenario() -> None:
+        assert await run_gateway(UnavailableCa()) == []
+        (issued,) = await run_gateway(Ca())
+        assert await run_gateway(UnavailableCa()) == [issued]
 
     run_async(scenario(), timeout_s=20.0)

@@ -27,6 +27,7 @@ from swarmbus.kit.messages.dns import (
     NOERROR,
     NXDOMAIN,
     REFUSED,
+    SERVFAIL,
     SRV,
     A,
     MalformedQuery,
@@ -41,8 +42,8 @@ ZONE = ("swarm",)
 Shuffle = Callable[[list[Backend]], None]
 
 
-def build_dns_response(query: bytes, zone: Zone, shuffle: Shuffle, *, is_stream: bool = False) -> bytes | None:
-    """Return the response to a query, or None if the query should be ignored."""
+def build_dns_response(query: bytes, zone: Zone | None, shuffle: Shuffle, *, is_stream: bool = False) -> bytes | None:
+    """Return the response to a query, or None if the query should be ignored. ``zone`` is None while it is unknown."""
     if not dns.is_query(query):
         return None
     try:
@@ -53,6 +54,8 @@ def build_dns_response(query: bytes, zone: Zone, shuffle: Shuffle, *, is_stream:
         return dns.reply(question, question.error_code)
     if question.klass not in {IN, ANY} or question.name[-len(ZONE) :] != ZONE:
         return dns.reply(question, REFUSED)
+    if zone is None:
+        return dns.reply(question, SERVFAIL)
     found = zone.find(question.name[: -len(ZONE)])
     if found is None:
         return dns.reply(question, NXDOMAIN, zone=ZONE)

@@ -93,8 +93,13 @@ class GatewayApp:
         self._mesh = MeshCertificate(settings.run_dir, facts.cluster_id, runtime.clock, plane.set_mesh_identity)
         return plane
 
-    def _list_published_routes(self) -> list[Route]:
-        """Return the routes of the ports that services publish, excluding ports that only redirect to HTTPS."""
+    def _list_published_routes(self) -> list[Route] | None:
+        """Return the routes of the ports that services publish, excluding ports that only redirect to HTTPS.
+
+        Return None until the first route table arrives. An empty list would tell clients that all services are gone.
+        """
+        if self._ingress.table.epoch is None:
+            return None
         return [route for route in self._ingress.table.routes.values() if not route.redirect_port]
 
     def _mesh_port(self) -> int:

@@ -131,8 +131,6 @@ TAKEN = "another program listens there"
 OWN = "the port is reserved for the node itself"
 ASSIGNED = "the port is assigned to a task on this node: publish a port outside 20000-29999"
 TOO_MANY_PORTS = "the node has reached its limit of published ports: publish fewer ports, or raise its open file limit"
-IDENTITY_WAIT_S = 10.0
-"""How long a worker from another release keeps its outdated routes while the mesh certificate is being issued."""
 KILL_GRACE_S = 5.0
 """The extra time after the drain period before a worker that hasn't exited is killed."""
 
@@ -175,7 +173,6 @@ class DataPlaneWorkerPool:
         self._shared = ShareablePortCache(cluster_id)
         self._reserved_ports, self._task_ports = reserved_ports, frozenset[str]()
         self._identity: messages.MeshIdentity | None = None
-        self._has_identity, self._has_routes = asyncio.Event(), asyncio.Event()
         self.mesh_port = mesh_port
         """The port that other gateways connect to. 0 selects a free port, which is known once all workers are ready."""
         self._links = [
@@ -206,7 +203,7 @@ class DataPlaneWorkerPool:
         self._applied: dict[int, messages.RouteTableApplied] = {}
         self._counts: dict[int, asyncio.Future[messages.WorkerCounters]] = {}
         self._traffic = TrafficCollector(self._links)
-        self._owner, self._log = TaskOwner("plane"), Log("plane")
+        self._owner = TaskOwner("plane")
         self._kernel = NftablesDataPlane(node_id, self._acknowledge_table_if_applied)
         self._names = TransparentProxyRules(node_id, self._send_firewall_mark)
         self._has_mesh = False
@@ -218,6 +215,7 @@ class DataPlaneWorkerPool:
         """Whether the workers were started, which the first published port or connection from a gateway triggers."""
         self._bind_retry: asyncio.TimerHandle | None = None
         self._bind_retry_s = BIND_RETRY_S
+        self._log = Log("plane")
         self.closed_ports: dict[str, str] = {}
         self.problems = PortProblemTracker(clock, on_problems_changed, node_id)
 
@@ -257,7 +255,6 @@ class DataPlaneWorkerPool:
         self._routes.update((route.key, route) for route in change.routes)
         if change.full or change.removed_nodes:
             self._removed_nodes = list(change.removed_nodes)
-        self._has_routes.set()
         self._epoch = change.epoch
         self._serial += 1
         self._task_ports = get_local_task_ports(self._routes.values(), self._node_id)
@@ -284,7 +281,6 @@ class DataPlaneWorkerPool:
     def set_mesh_identity(self, identity: messages.MeshIdentity) -> None:
         """Set the certificates that authenticate this node to other gateways."""
         self._identity = identity
-        self._has_identity.set()
         for link in self._links:
             link.send(identity)
 
@@ -360,11 +356,8 @@ class DataPlaneWorkerPool:
         if self._has_mesh:
             self._open_mesh_listeners()
 
-    async def wait_for_configuration(self) -> None:
-        await self._has_routes.wait()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(IDENTITY_WAIT_S):
-                await self._has_identity.wait()
+    def has_routes(self) -> bool:
+        return self._routes is not None
 
     def on_worker_message(self, number: int, message: messages.Message) -> None:
         match message:

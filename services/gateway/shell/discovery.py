@@ -7,6 +7,7 @@ The app starts it if ``listen_discovery`` is set. It serves ``/metrics``, ``/v1/
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
+from http import HTTPStatus
 
 from swarmbus.gateway.core import discovery
 from swarmbus.kit.messages.routes import IngressStatus, Route
@@ -17,7 +18,9 @@ JSON = "application/json"
 
 
 class DiscoveryServer:
-    def __init__(self, routes: Callable[[], Iterable[Route]], status: Callable[[], Awaitable[IngressStatus]]) -> None:
+    def __init__(
+        self, routes: Callable[[], Iterable[Route] | None], status: Callable[[], Awaitable[IngressStatus]]
+    ) -> None:
         self._routes = routes
         self._status = status
         self._http = HttpListener("discovery", self.render_page, keep_alive=True)
@@ -35,13 +38,18 @@ class DiscoveryServer:
         await self._http.close()
 
     async def render_page(self, path: str) -> PageResponse:
+        routes = self._routes()
         match path:
             case "/metrics":
-                families = discovery.build_metric_families(await self._status(), self._routes())
+                families = discovery.build_metric_families(await self._status(), routes or ())
                 return PageResponse(format_prometheus_metrics(families), "text/plain; version=0.0.4")
-            case "/v1/discovery/prometheus":
-                return PageResponse(discovery.render_prometheus_targets(self._routes()).decode(), JSON)
-            case "/v1/discovery/traefik":
-                return PageResponse(discovery.render_traefik_config(self._routes()).decode(), JSON)
+            case "/v1/discovery/prometheus" if routes is not None:
+                return PageResponse(discovery.render_prometheus_targets(routes).decode(), JSON)
+            case "/v1/discovery/traefik" if routes is not None:
+                return PageResponse(discovery.render_traefik_config(routes).decode(), JSON)
+            case "/v1/discovery/prometheus" | "/v1/discovery/traefik":
+                return PageResponse(
+                    "this node has no routes from the leader yet\n", status=HTTPStatus.SERVICE_UNAVAILABLE
+                )
             case _:
-                return PageResponse("", is_found=False)
+                return PageResponse("", status=HTTPStatus.NOT_FOUND)

@@ -27,10 +27,10 @@ DATAGRAMS_PER_TURN = 64
 
 
 class DnsServer:
-    def __init__(self, routes: Callable[[], Iterable[Route]], rng: random.Random) -> None:
+    def __init__(self, routes: Callable[[], Iterable[Route] | None], rng: random.Random) -> None:
         self._routes = routes
         self._rng = rng
-        self._zone = Zone(())
+        self._zone: Zone | None = None
         self._datagrams: UdpSocket | None = None
         self._server: asyncio.Server | None = None
         self._streams: set[asyncio.StreamWriter] = set()
@@ -52,8 +52,8 @@ class DnsServer:
         return int(self._server.sockets[0].getsockname()[1])
 
     def rebuild_zone(self) -> None:
-        if self._server is not None:
-            self._zone = Zone(self._routes())
+        if self._server is not None and (routes := self._routes()) is not None:
+            self._zone = Zone(routes)
 
     def respond(self, query: bytes, *, is_stream: bool) -> bytes | None:
         return build_dns_response(query, self._zone, self._rng.shuffle, is_stream=is_stream)

@@ -6,7 +6,8 @@ gateway process, unless the data plane is replaced by a substitute.
 Invariants:
 
 - The private key never leaves the node, and only its owner can read the file.
-- An unavailable CA has no effect while the current certificate is valid.
+- An unavailable CA has no effect while the current certificate is valid. That includes the certificate of an earlier
+  gateway, which a new data plane worker uses until it is renewed.
 """
 
 from __future__ import annotations
@@ -43,8 +44,9 @@ class MeshCertificate:
         self, run_dir: Path, cluster_id: str, clock: Clock, set_identity: Callable[[MeshIdentity], None]
     ) -> None:
         """``set_identity`` is called with each new certificate."""
-        self._run_dir = run_dir
-        self._cluster_id = cluster_id
+        self._files = tuple(run_dir / name for name in ("mesh-roots.crt", "mesh.crt", "mesh.key"))
+        roots, certificate, key = map(str, self._files)
+        self._identity = MeshIdentity(roots, certificate, key, cluster_id)
         self._clock = clock
         self._set_identity = set_identity
         self._renewal_requested = asyncio.Event()
@@ -55,6 +57,8 @@ class MeshCertificate:
         self._renewal_requested.set()
 
     async def run_renewal_loop(self, link: ManagerLink) -> None:
+        if all(file.exists() for file in self._files):
+            self._set_identity(self._identity)
         back_off = BackOff()
         while True:
             self._renewal_requested.clear()
@@ -76,10 +80,8 @@ class MeshCertificate:
         connection = await link.wait_for_connection()
         issued = await connection.call(identity.ISSUE_TLS, identity.IssueTlsRequest(public_key=public))
         private = encode_private_key_pem(key)
-        roots, certificate, key_file = (self._run_dir / name for name in ("mesh-roots.crt", "mesh.crt", "mesh.key"))
-        write_atomic(roots, issued.roots, mode=0o600)
-        write_atomic(certificate, issued.certificate, mode=0o600)
-        write_atomic(key_file, private, mode=0o600)
-        self._set_identity(MeshIdentity(str(roots), str(certificate), str(key_file), self._cluster_id))
+        for file, content in zip(self._files, (issued.roots, issued.certificate, private), strict=True):
+            write_atomic(file, content, mode=0o600)
+        self._set_identity(self._identity)
         self._log.info("routing mesh certificate issued", not_after=issued.not_after)
         return issued.not_after - self._clock.wall()

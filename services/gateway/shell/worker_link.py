@@ -5,9 +5,8 @@ owns one link per worker.
 
 Invariants:
 
-- A worker is always running or starting, and an unresponsive one is replaced.
-- A worker from another release keeps serving until the gateway has its listening sockets and can configure a
-  replacement.
+- A worker is always running or starting, and an unresponsive one of this release is replaced.
+- A worker from another release keeps serving until the gateway has its listening sockets and a route table.
 """
 
 from __future__ import annotations
@@ -67,8 +66,8 @@ class WorkerLinkCallbacks(Protocol):
     def on_worker_message(self, number: int, message: Message) -> None:
         """Handle a message from a worker."""
 
-    async def wait_for_configuration(self) -> None:
-        """Return when a new worker would get what it needs to serve clients."""
+    def has_routes(self) -> bool:
+        """Return whether the leader has sent a route table, without which a new worker can't serve clients."""
 
     def on_worker_retired(self, channel: WorkerControlChannel) -> None:
         """Take over the channel of a worker from another release, which is finishing its open connections."""
@@ -132,7 +131,10 @@ class WorkerLink:
         A worker from another release gets only the commands for a stopping gateway, because it may not decode others.
         """
         channel = self._channel
-        if channel is None or (self._is_other_release and not isinstance(message, DrainCommand | KeepRunningCommand)):
+        if channel is None:
+            return
+        if self._is_other_release and not isinstance(message, DrainCommand | KeepRunningCommand):
+            self._arrived.set()  # The message may be the route table that its retirement waits for.
             return
         try:
             channel.send(message, listener)
@@ -193,8 +195,10 @@ class WorkerLink:
 
     async def _retire_worker(self, channel: WorkerControlChannel, version: int) -> None:
         """Retire a worker from another release. Without a leader, that waits, and the worker serves its last routes."""
-        asyncio.get_running_loop().remove_reader(channel.sock.fileno())
-        await self._owner.wait_for_configuration()
+        while not self._owner.has_routes():
+            await self._arrived.wait()
+            self._arrived.clear()
+            channel.receive()  # Discard its reports, but detect its exit.
         self._log.info("draining proxy worker process that runs a different swarmbus release", version=version)
         channel.send(RetireWorkerCommand(RETIREMENT_S))
         self._detach_channel()

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import closing
+from http import HTTPStatus
 from pathlib import Path
 
 from swarmbus.kit.bus.ports import parse_address
@@ -47,7 +48,7 @@ class DebugServer:
             return PageResponse(self._render_overview(pids))
         names = [name for name in pids if wanted in {"", name}]
         if report_name not in debug_dump.DUMPS or not names:
-            return PageResponse("page not found: / lists all pages\n", is_found=False)
+            return PageResponse("page not found: / lists all pages\n", status=HTTPStatus.NOT_FOUND)
         reports = await asyncio.gather(*(self._fetch_debug_report(name, report_name) for name in names))
         return PageResponse(
             "".join(f"== {name} {pids[name]}\n{text}\n" for name, text in zip(names, reports, strict=True))

@@ -8,6 +8,7 @@ Invariant: the metrics of a process that has exited expire after a few report in
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from http import HTTPStatus
 
 from msgspec.structs import replace
 
@@ -59,7 +60,7 @@ class MetricsServer:
         return (
             PageResponse(self.text(), CONTENT_TYPE)
             if path == "/metrics"
-            else PageResponse("metrics are at /metrics\n", is_found=False)
+            else PageResponse("metrics are at /metrics\n", status=HTTPStatus.NOT_FOUND)
         )
 
 

@@ -34,7 +34,7 @@ PLAIN_TEXT = "text/plain; charset=utf-8"
 class PageResponse(NamedTuple):
     text: str
     kind: str = PLAIN_TEXT
-    is_found: bool = True
+    status: HTTPStatus = HTTPStatus.OK
 
 
 class HttpListener:
@@ -115,7 +115,7 @@ class HttpListener:
             status = HTTPStatus.FORBIDDEN
         elif method in {"GET", "HEAD"}:
             page = await self._show(request.target.decode("latin-1").partition("?")[0])
-            status = HTTPStatus.OK if page.is_found else HTTPStatus.NOT_FOUND
+            status = page.status
         body = page.text.encode()
         headers = [("Content-Type", page.kind), ("Content-Length", str(len(body)))]
         if not self._keep_alive:
