@@ -113,9 +113,7 @@ def _print_warnings(warnings: Iterable[str]) -> None:
 def build_argument_parser() -> argparse.ArgumentParser:
     parser = _Parser(prog="supervisor", description="Run this host's node of a cluster.")
     parser.add_argument("-v", "--version", action="version", version=f"swarmbus {VERSION}")
-    subcommands = parser.add_subparsers(
-        title="commands", required=True, metavar="up|down|status|doctor|unlock|leave|raft"
-    )
+    subcommands = parser.add_subparsers(title="commands", required=True, metavar="COMMAND")
     up = subcommands.add_parser(
         "up",
         help="run a node: create a cluster, join one, or restart the node in the state directory",

@@ -63,7 +63,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def build_parser() -> argparse.ArgumentParser:
     parser = CheckingParser(prog="supervisor raft", description="Inspect this manager's Raft log and snapshots.")
-    subparsers = parser.add_subparsers(title="commands", required=True)
+    subparsers = parser.add_subparsers(title="commands", required=True, metavar="COMMAND")
     for name, handler, help_text in (
         (
             "status",

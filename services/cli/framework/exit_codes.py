@@ -27,6 +27,6 @@ MEANINGS = {
     CommandExitCode.UNAVAILABLE: "the control socket is unavailable, or the cluster has no leader",
     CommandExitCode.TIMED_OUT: "timed out waiting for a response or for convergence; the change may have been applied",
     CommandExitCode.DENIED: "permission denied",
-    CommandExitCode.CHANGES: "`stack plan --exit-code` found changes",
+    CommandExitCode.CHANGES: "`--exit-code` found changes",
     CommandExitCode.INTERRUPTED: "interrupted; operations that already started continue in the cluster",
 }

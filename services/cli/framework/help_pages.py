@@ -246,7 +246,7 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
     ),
     "swarmctl top": (
         "swarmctl top",
-        "swarmctl top --once",
+        "swarmctl top --no-stream",
     ),
     "swarmctl rebalance": (
         "swarmctl rebalance --dry-run",

@@ -66,13 +66,12 @@ def _add_update_arguments(parser: CommandParser) -> None:
     _add_name_argument(parser)
     parser.add_argument(
         "--task-history-limit",
-        "--taskhistory",
         metavar="NUMBER",
         help="number of tasks to keep in the history of each replica; a negative number keeps all",
     )
-    parser.add_argument(
-        "--dispatcher-heartbeat", "--heartbeatperiod", metavar="DURATION", help="interval between agent heartbeats"
-    )
+    add_hidden_flag_alias(parser, "--taskhistory", "--task-history-limit")
+    parser.add_argument("--dispatcher-heartbeat", metavar="DURATION", help="interval between agent heartbeats")
+    add_hidden_flag_alias(parser, "--heartbeatperiod", "--dispatcher-heartbeat")
     parser.add_argument(
         "--archive-nodes-after",
         metavar="DURATION",
@@ -84,9 +83,8 @@ def _add_update_arguments(parser: CommandParser) -> None:
         help="permanently remove workers that have been down this long (0 disables)",
     )
     add_hidden_flag_alias(parser, "--forget-nodes-after", "--remove-nodes-after")
-    parser.add_argument(
-        "--cert-expiry", "--certexpiry", metavar="DURATION", help="validity period of node certificates"
-    )
+    parser.add_argument("--cert-expiry", metavar="DURATION", help="validity period of node certificates")
+    add_hidden_flag_alias(parser, "--certexpiry", "--cert-expiry")
     add_repeatable_flag(
         parser,
         "--rotate-join-token",

@@ -291,7 +291,8 @@ def add_create_arguments(parser: CommandParser) -> None:
         metavar="SHARING",
         help="how tasks can share the volume: none (default), readonly, onewriter, or all",
     )
-    parser.add_argument("--required-bytes", "--size", metavar="SIZE", help="minimum size of the volume, such as 10GiB")
+    parser.add_argument("--required-bytes", metavar="SIZE", help="minimum size of the volume, such as 10GiB")
+    add_hidden_flag_alias(parser, "--size", "--required-bytes")
     parser.add_argument("--limit-bytes", metavar="SIZE", help="maximum size of the volume")
     parser.add_argument(
         "--type", metavar="TYPE", help="access type: 'mount' for a file system (default), or 'block' for a block device"

@@ -47,7 +47,7 @@ def run_uv(
     program = find_uv()
     if not program:
         missing = FailedPrecondition("cannot install Python requirements: uv not found")
-        missing.add_note("pip install uv")
+        missing.add_note("install uv, or reinstall swarmbus with its `deploy` extra")
         raise missing
     environment = {name: value for name, value in (env or os.environ).items() if name != "VIRTUAL_ENV"} | _ENVIRONMENT
     # In offline mode, drop the --refresh flags, because uv rejects the combination.

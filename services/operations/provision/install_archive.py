@@ -98,7 +98,7 @@ def find_unsupported_reason(system: TargetPlatform) -> str:
         return f"the host has {system}, but swarmbus requires glibc {GLIBC_MIN[0]}.{GLIBC_MIN[1]} or newer: use a newer distribution"
     if not find_uv():
         return (
-            f"the host has {system}, but the local host has {detect_local_platform()}: run `pip install uv` locally, so that "
+            f"the host has {system}, but the local host has {detect_local_platform()}: install uv locally, so that "
             "matching packages can be downloaded"
         )
     return ""

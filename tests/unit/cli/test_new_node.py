@@ -102,4 +102,4 @@ def test_node_setup_requires_uv_when_remote_architecture_or_python_differs(monke
     assert find_join_blocker(other, "ours") == ""
     monkeypatch.setattr("shutil.which", lambda name: None)
     monkeypatch.setattr("sys.executable", "/nowhere/python3")
-    assert "`pip install uv` locally, so that matching packages" in find_join_blocker(other, "ours")
+    assert "install uv locally, so that matching packages" in find_join_blocker(other, "ours")

@@ -128,7 +128,7 @@ def find_scaling_problems(
             state = f"stays at {format_count(scaler.replicas, 'replica')}" if scaler.replicas else "stays asleep"
             remedy = (
                 f"make sure that {source} runs, or set the command with "
-                f"`swarmctl service update --metric {name}=COMMAND {source}`"
+                f"`swarmctl service update --metric-add {name}=COMMAND {source}`"
             )
             waits_for = f"a value: metric {metric} {reading.problem}"
             yield ScalingProblem(
