@@ -26,6 +26,7 @@ from swarmbus.gateway.plane.mesh.connector import ACCEPTED, DATAGRAMS, REJECTED,
 from swarmbus.gateway.plane.messages import RetireWorkerCommand
 from swarmbus.gateway.plane.transport.framed_tls import FramedTlsSocket
 from swarmbus.gateway.shell import worker_link
+from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.routes import Backend
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.specs import IngressConfig
@@ -418,6 +419,27 @@ def test_gateway_without_routes_supervises_worker_from_other_release(
                 os.kill(old.pids[0], signal.SIGKILL)
                 await eventually(lambda: new.plane.problems.workers_lost and new.plane._links[0].up.is_set())
         assert await wait_for_exit(old.pids[0], timeout_s=scaled(10))
+
+    run_async(scenario())
+
+
+def test_release_whose_worker_cannot_start_fails_and_leaves_old_worker_serving(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        port, old, broken = free_port(), Plane(tmp_path), Plane(tmp_path)
+        async with tasks("a") as (task,):
+            await old.plane.start()
+            await old.show(route(port, task.backend()))
+            await old.plane.detach()
+            monkeypatch.setattr(worker_link, "BUILD", NextBuild())
+            monkeypatch.setattr("swarmbus.gateway.shell.data_plane_process._SOURCE", str(tmp_path))
+            with pytest.raises(FailedPrecondition, match="worker cannot start: ModuleNotFoundError"):
+                await broken.plane.start()
+            await broken.plane.detach()
+            assert await request_once(port) == "a"
+            async with plane(tmp_path) as rolled_back:
+                assert rolled_back.pids == old.pids
 
     run_async(scenario())
 

@@ -20,10 +20,13 @@ from pathlib import Path
 
 from swarmbus.gateway.plane.resources.optional_packages import PACKAGE_PATH_VARIABLE
 from swarmbus.kit import portable
+from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.portable import get_peer_credentials
 from swarmbus.kit.runtime.host.processes import watch_exit
+from swarmbus.kit.runtime.host.system_commands import run_program
 
 _SOURCE = str(Path(__file__).parents[3])
+_PYTHON = (sys.executable, "-P", "-S", "-s")
 _REPORT_BYTES_MAX = 4000
 
 
@@ -53,15 +56,11 @@ def start_worker(path: Path, number: int, *, orphan_s: float) -> int:
         with crash_log_path(path).open("wb") as report:
             process = subprocess.Popen(
                 [
-                    sys.executable, "-P", "-S", "-s", "-m", "swarmbus.gateway.plane",
+                    *_PYTHON, "-m", "swarmbus.gateway.plane",
                     str(control_socket.fileno()), str(path), str(number), str(orphan_s),
                 ],
                 cwd=path.parent,
-                env={
-                    "PYTHONPATH": _SOURCE,
-                    "PATH": os.environ.get("PATH", ""),
-                    PACKAGE_PATH_VARIABLE: os.pathsep.join(filter(os.path.isabs, sys.path)),
-                },
+                env=_build_environment(),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=report,
@@ -70,6 +69,23 @@ def start_worker(path: Path, number: int, *, orphan_s: float) -> int:
             )  # fmt: skip
     watch_exit(process.pid, lambda: _reap(process))
     return process.pid
+
+
+async def check_worker_imports(timeout_s: float) -> None:
+    """Raise FailedPrecondition if this release's worker would crash at its start."""
+    command = (*_PYTHON, "-c", "import swarmbus.gateway.plane.__main__")
+    done = await run_program(command, timeout_s, env=_build_environment())
+    if done.returncode:
+        cause = done.stderr.strip().rpartition("\n")[2] or f"exit code {done.returncode}"
+        raise FailedPrecondition(f"this release's data plane worker cannot start: {cause}")
+
+
+def _build_environment() -> dict[str, str]:
+    return {
+        "PYTHONPATH": _SOURCE,
+        "PATH": os.environ.get("PATH", ""),
+        PACKAGE_PATH_VARIABLE: os.pathsep.join(filter(os.path.isabs, sys.path)),
+    }
 
 
 def peer_pid(sock: socket.socket) -> int:

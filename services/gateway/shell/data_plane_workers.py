@@ -229,6 +229,8 @@ class DataPlaneWorkerPool:
             self._start_workers()
             async with asyncio.timeout(timeout_s):
                 await asyncio.gather(*(link.has_listeners.wait() for link in self._links))
+            if not all(link.up.is_set() for link in self._links):  # Fail now, so that the upgrade is rolled back.
+                await data_plane_process.check_worker_imports(timeout_s)
         self._open_mesh_listeners()
         if not self._is_running:
             for listener in self._listeners.values():

@@ -62,7 +62,7 @@ class DataPlaneInterface(Protocol):
     """The ports in the route table that aren't open on this node, with the reason for each."""
 
     async def start(self) -> None:
-        """Return when all workers are ready."""
+        """Return when the workers that are already running have handed over their listeners."""
 
     async def wait_for_failure(self) -> BaseException:
         """Wait for a fatal error and return it."""

@@ -43,7 +43,7 @@ class MeshCertificate:
     def __init__(
         self, run_dir: Path, cluster_id: str, clock: Clock, set_identity: Callable[[MeshIdentity], None]
     ) -> None:
-        """``set_identity`` is called with each new certificate."""
+        """``set_identity`` is called with the stored certificate, if any, and with each new one."""
         self._files = tuple(run_dir / name for name in ("mesh-roots.crt", "mesh.crt", "mesh.key"))
         roots, certificate, key = map(str, self._files)
         self._identity = MeshIdentity(roots, certificate, key, cluster_id)
