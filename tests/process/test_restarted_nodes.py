@@ -97,3 +97,29 @@ def test_only_task_stays_reachable_while_its_node_restarts_and_the_leader_change
         leader.start()
         wait_for_responses(load)
     assert load.failures == []
+
+
+def test_restarted_only_manager_reaches_task_whose_gateway_has_not_reconnected(tmp_path: Path) -> None:
+    with Swarm(tmp_path) as swarm:
+        manager, port = swarm.start("n1"), free_port()
+        worker = swarm.joining("n2")
+        worker.remote_api = free_remote_api(ADDRESSES[1])
+        worker.start()
+
+        def create(name: str, published: int, node: SwarmNode) -> None:
+            options = ("--publish", f"{published}:80", "--constraint", f"node.hostname=={node.name}")
+            command = ("--driver", "process", "--", sys.executable, str(TASK), "{{.Task.Port}}", "v1")
+            manager.swarmctl("service", "create", "--name", name, *options, *command)
+
+        create("web", port, worker)
+        with HttpLoad(ADDRESSES[:1], port) as load:
+            wait_for_responses(load)
+            worker.stop()
+            manager.stop()
+            manager.start()
+            create("other", other_port := free_port(), manager)
+            with HttpLoad(ADDRESSES[:1], other_port) as new_routes:
+                wait_for_responses(new_routes)
+            wait_for_responses(load, 500)
+            worker.start()
+        assert load.failures == []

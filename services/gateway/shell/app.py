@@ -24,6 +24,7 @@ from swarmbus.gateway.shell.api_listeners import open_to_users, reject_manager_m
 from swarmbus.gateway.shell.data_plane_workers import ACCESS_LOG, Confirmed, DataPlaneWorkerPool
 from swarmbus.gateway.shell.dns import DnsServer
 from swarmbus.gateway.shell.manager_listeners import ManagerListeners
+from swarmbus.gateway.shell.mesh_addresses import MeshAddressFile
 from swarmbus.gateway.shell.mesh_certificate import MeshCertificate
 from swarmbus.kit.bus.api import Context, Listener
 from swarmbus.kit.bus.ports import parse_address
@@ -63,6 +64,7 @@ class GatewayApp:
             serves_discovery=bool(settings.listen_discovery or settings.listen_dns),
         )
         self._mesh: MeshCertificate | None = None
+        self._mesh_addresses: MeshAddressFile | None = None
         self._discovery: DiscoveryServer | None = None
         self._plane = (make_plane or self._create_data_plane)(self._ingress.on_route_table_applied)
         self._ingress.set_data_plane(self._plane)
@@ -91,6 +93,8 @@ class GatewayApp:
             access_log=settings.state_dir / ACCESS_LOG,
         )
         self._mesh = MeshCertificate(settings.run_dir, facts.cluster_id, runtime.clock, plane.set_mesh_identity)
+        self._mesh_addresses = MeshAddressFile(settings.run_dir)
+        self._ingress.table.mesh_addresses = self._mesh_addresses.load()
         return plane
 
     def _list_published_routes(self) -> list[Route] | None:
@@ -228,6 +232,8 @@ class GatewayApp:
     def _on_route_table_change(self, keys: frozenset[bytes]) -> None:
         """Handle a route table change. ``keys`` are the public keys of removed nodes."""
         self._dns.rebuild_zone()
+        if self._mesh_addresses is not None:
+            self._mesh_addresses.save_if_changed(self._ingress.table.mesh_addresses)
         if self._manager is not None:
             self._manager.revoke_public_keys(keys)
 

@@ -52,7 +52,7 @@ class RouteTableReplica:
         """The sequence number of the last applied update, or None until the first full table arrives."""
         self.routes: dict[str, Route] = {}
         self.revoked: frozenset[bytes] = frozenset()
-        self._mesh_addresses: dict[NodeId, str] = {}
+        self.mesh_addresses: dict[NodeId, str] = {}
 
     def apply(self, update: RouteTable) -> RouteTableChange | MissedRouteUpdate:
         if update.full:
@@ -66,7 +66,7 @@ class RouteTableReplica:
         routes = tuple(self._with_mesh_addresses(_without_invalid_backends(each)) for each in _with_all_tasks(update))
         self.routes.update((route.key, route) for route in routes)
         for node in update.removed_nodes:
-            self._mesh_addresses.pop(node, None)
+            self.mesh_addresses.pop(node, None)
         self.epoch = update.epoch
         return RouteTableChange(
             epoch=update.epoch,
@@ -78,7 +78,7 @@ class RouteTableReplica:
         )
 
     def _with_mesh_addresses(self, route: Route) -> Route:
-        known = self._mesh_addresses
+        known = self.mesh_addresses
         known.update((each.node_id, each.via) for each in route.backends if each.via)
         if all(each.via or not each.is_private for each in route.backends):
             return route

@@ -1,0 +1,32 @@
+"""Stores the last known mesh addresses of other nodes for this node's next gateway.
+
+If the only manager restarts, its route table lacks each node's address until that node's gateway has reconnected.
+The file is only a cache. An outdated address is harmless, because a gateway authenticates the node that it reaches.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.runtime.files import write_atomic
+
+
+class MeshAddressFile:
+    def __init__(self, run_dir: Path) -> None:
+        self._path = run_dir / "mesh-addresses.json"
+        self._saved: dict[NodeId, str] = {}
+
+    def load(self) -> dict[NodeId, str]:
+        with suppress(OSError, ValueError, msgspec.DecodeError):
+            self._saved = msgspec.json.decode(self._path.read_bytes(), type=dict[NodeId, str])
+        return dict(self._saved)
+
+    def save_if_changed(self, addresses: dict[NodeId, str]) -> None:
+        if addresses != self._saved:
+            with suppress(OSError):  # The disk may be full. The next route table update tries again.
+                write_atomic(self._path, msgspec.json.encode(addresses))
+                self._saved = dict(addresses)
