@@ -26,7 +26,6 @@ from swarmbus.gateway.plane.mesh.connector import ACCEPTED, DATAGRAMS, REJECTED,
 from swarmbus.gateway.plane.messages import RetireWorkerCommand
 from swarmbus.gateway.plane.transport.framed_tls import FramedTlsSocket
 from swarmbus.gateway.shell import worker_link
-from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.routes import Backend
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.specs import IngressConfig
@@ -434,7 +433,7 @@ def test_release_whose_worker_cannot_start_fails_and_leaves_old_worker_serving(
             await old.plane.detach()
             monkeypatch.setattr(worker_link, "BUILD", NextBuild())
             monkeypatch.setattr("swarmbus.gateway.shell.data_plane_process._SOURCE", str(tmp_path))
-            with pytest.raises(FailedPrecondition, match="worker cannot start: ModuleNotFoundError"):
+            with pytest.raises(RuntimeError, match="worker cannot start: ModuleNotFoundError"):
                 await broken.plane.start()
             await broken.plane.detach()
             assert await request_once(port) == "a"

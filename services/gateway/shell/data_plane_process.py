@@ -20,7 +20,6 @@ from pathlib import Path
 
 from swarmbus.gateway.plane.resources.optional_packages import PACKAGE_PATH_VARIABLE
 from swarmbus.kit import portable
-from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.portable import get_peer_credentials
 from swarmbus.kit.runtime.host.processes import watch_exit
 from swarmbus.kit.runtime.host.system_commands import run_program
@@ -72,12 +71,12 @@ def start_worker(path: Path, number: int, *, orphan_s: float) -> int:
 
 
 async def check_worker_imports(timeout_s: float) -> None:
-    """Raise FailedPrecondition if this release's worker would crash at its start."""
+    """Raise RuntimeError if this release's worker would crash at its start. The supervisor then restarts the gateway."""
     command = (*_PYTHON, "-c", "import swarmbus.gateway.plane.__main__")
     done = await run_program(command, timeout_s, env=_build_environment())
     if done.returncode:
         cause = done.stderr.strip().rpartition("\n")[2] or f"exit code {done.returncode}"
-        raise FailedPrecondition(f"this release's data plane worker cannot start: {cause}")
+        raise RuntimeError(f"this release's data plane worker cannot start: {cause}")
 
 
 def _build_environment() -> dict[str, str]:

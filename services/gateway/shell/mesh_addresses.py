@@ -1,7 +1,8 @@
 """Stores the last known mesh addresses of other nodes for this node's next gateway.
 
 If the only manager restarts, its route table lacks each node's address until that node's gateway has reconnected.
-The file is only a cache. An outdated address is harmless, because a gateway authenticates the node that it reaches.
+The file is only a cache, so it isn't synced, and a damaged one is ignored. An outdated address is harmless, because a
+gateway authenticates the node that it reaches.
 """
 
 from __future__ import annotations
@@ -12,7 +13,6 @@ from pathlib import Path
 import msgspec
 
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.runtime.files import write_atomic
 
 
 class MeshAddressFile:
@@ -28,5 +28,5 @@ class MeshAddressFile:
     def save_if_changed(self, addresses: dict[NodeId, str]) -> None:
         if addresses != self._saved:
             with suppress(OSError):  # The disk may be full. The next route table update tries again.
-                write_atomic(self._path, msgspec.json.encode(addresses))
+                self._path.write_bytes(msgspec.json.encode(addresses))
                 self._saved = dict(addresses)
