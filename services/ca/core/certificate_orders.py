@@ -27,7 +27,12 @@ from msgspec import Struct
 from swarmbus.kit.model.backoff import back_off_s
 from swarmbus.kit.model.networking.ingress import WILDCARD, effective_port, get_acme_hosts_by_secret, is_tls
 from swarmbus.kit.model.objects import CertificateOrder, Secret
-from swarmbus.kit.model.security.certificates import ORDERED_FROM, ORDERS_BYTES_MAX, max_acme_order_bytes
+from swarmbus.kit.model.security.certificates import (
+    CERTIFICATE_ERRORS,
+    ORDERED_FROM,
+    ORDERS_BYTES_MAX,
+    max_acme_order_bytes,
+)
 from swarmbus.kit.model.specs import IngressConfig
 from swarmbus.kit.model.states import NameProof, Protocol, PublishMode
 from swarmbus.kit.model.validation.cluster_size_limits import bytes_available_for_orders
@@ -175,7 +180,7 @@ def compute_certificate_renewal_time(pem: bytes, names: tuple[str, ...]) -> floa
     try:
         leaf = x509.load_pem_x509_certificate(pem)
         certified = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (ValueError, x509.ExtensionNotFound):
+    except (x509.ExtensionNotFound, *CERTIFICATE_ERRORS):
         return 0.0
     if not set(names) <= {name.lower() for name in certified.get_values_for_type(x509.DNSName)}:
         return 0.0

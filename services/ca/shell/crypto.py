@@ -24,7 +24,7 @@ from swarmbus.ca.core.issuance import RootCaMaterial, SignedNodeCertificate
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, InvalidArgument, Unavailable
 from swarmbus.kit.messages.method import MANAGER, WORKER
 from swarmbus.kit.model.ids import ClusterId, NodeId
-from swarmbus.kit.model.security.certificates import encode_private_key_pem, encode_public_key_der
+from swarmbus.kit.model.security.certificates import CERTIFICATE_ERRORS, encode_private_key_pem, encode_public_key_der
 from swarmbus.kit.model.states import Role
 
 ROOT_NAME = "swarm-ca"
@@ -99,7 +99,7 @@ def get_issuer_certificate(root: RootCaMaterial) -> x509.Certificate:
     try:
         anchor = x509.load_pem_x509_certificate(root.certificate)
         others = x509.load_pem_x509_certificates(root.intermediates) if root.intermediates else []
-    except ValueError as error:
+    except CERTIFICATE_ERRORS as error:
         raise DataLoss(f"the root certificate cannot be read: {error}") from None
     found = next((each for each in (anchor, *others) if encode_public_key_der(each) == key), None)
     if found is None:

@@ -17,7 +17,7 @@ from hashlib import sha256
 from pathlib import Path
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
 from cryptography.x509.oid import ExtensionOID, NameOID
@@ -26,6 +26,7 @@ from msgspec import Struct
 from swarmbus.kit.bus.call_types import Caller
 from swarmbus.kit.bus.node_key import KEY_FILE, NodeKey, derive_key_pair, generate_key, load_key, save_key
 from swarmbus.kit.errors import DataLoss, NotFound, PermissionDenied, SwarmError, Unauthenticated, Unavailable
+from swarmbus.kit.model.security.certificates import CERTIFICATE_ERRORS
 from swarmbus.kit.runtime.files import make_directory, write_atomic
 
 ROOTS_FILE = "swarm-root-ca.crt"
@@ -48,15 +49,6 @@ _KNOWN_EXTENSIONS = frozenset(
         ExtensionOID.SUBJECT_ALTERNATIVE_NAME,
     }
 )
-_PARSE_ERRORS = (
-    ValueError,
-    TypeError,
-    UnsupportedAlgorithm,
-    x509.InvalidVersion,
-    x509.DuplicateExtension,
-    x509.UnsupportedGeneralNameType,
-)
-"""The exceptions that the cryptography library raises for malformed certificates."""
 
 
 class _VerifiedCertificate(Struct, frozen=True, kw_only=True):
@@ -140,7 +132,7 @@ class Identity:
         leaf = _parse_peer_chain(certificate)[0]
         try:
             return _extract_x25519_key(leaf)
-        except _PARSE_ERRORS as error:
+        except CERTIFICATE_ERRORS as error:
             raise Unauthenticated(f"the node certificate cannot be read: {error}") from None
 
     @staticmethod
@@ -245,7 +237,7 @@ def _read_required_file(path: Path) -> bytes:
 def _parse_pem_certificates(pem: bytes, description: str) -> list[x509.Certificate]:
     try:
         return x509.load_pem_x509_certificates(pem)
-    except _PARSE_ERRORS:
+    except CERTIFICATE_ERRORS:
         raise DataLoss(f"{description} is not a list of PEM certificates") from None
 
 
@@ -254,7 +246,7 @@ def _parse_peer_chain(pem: bytes) -> list[x509.Certificate]:
         with warnings.catch_warnings():
             warnings.simplefilter("error")  # Also reject a certificate whose parsing only causes a warning.
             certificates = x509.load_pem_x509_certificates(pem)
-    except (*_PARSE_ERRORS, Warning):
+    except (*CERTIFICATE_ERRORS, Warning):
         raise Unauthenticated("the node certificate cannot be read") from None
     if len(certificates) > CERTIFICATES_MAX:
         raise Unauthenticated("the node's certificate chain has too many certificates")
@@ -278,7 +270,7 @@ def _verify_chain(chain: list[x509.Certificate], roots: Sequence[x509.Certificat
             public_key=_extract_x25519_key(leaf),
             certified_at=leaf.not_valid_before_utc.timestamp(),
         )
-    except _PARSE_ERRORS as error:
+    except CERTIFICATE_ERRORS as error:
         raise Unauthenticated(f"the node certificate cannot be read: {error}") from None
     if not caller.node_id or not caller.role or not caller.cluster_id:
         raise Unauthenticated("the certificate must specify a node, role, and cluster")
@@ -324,7 +316,7 @@ def _is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate, *, be
         return False
     try:
         certificate.verify_directly_issued_by(issuer)
-    except (*_PARSE_ERRORS, InvalidSignature):
+    except (*CERTIFICATE_ERRORS, InvalidSignature):
         return False
     return True
 

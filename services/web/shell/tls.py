@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
+from swarmbus.kit.model.security.certificates import CERTIFICATE_ERRORS
 from swarmbus.kit.runtime.files import write_atomic
 from swarmbus.kit.runtime.log import Log
 
@@ -84,7 +85,7 @@ def _create_context(certificate: Path, key: Path, client_ca: Path | None) -> ssl
 def _read_certificate(path: Path) -> x509.Certificate | None:
     try:
         return x509.load_pem_x509_certificate(path.read_bytes())
-    except (FileNotFoundError, ValueError):
+    except (FileNotFoundError, *CERTIFICATE_ERRORS):
         return None
 
 

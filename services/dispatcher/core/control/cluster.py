@@ -17,7 +17,7 @@ from swarmbus.kit.errors import FailedPrecondition, Problem, reject
 from swarmbus.kit.messages.control import UpdateClusterRequest
 from swarmbus.kit.model.cluster_specs import ExternalCa
 from swarmbus.kit.model.objects import Cluster, TokenLimits
-from swarmbus.kit.model.security.certificates import RSA_BITS_MIN, encode_public_key_der
+from swarmbus.kit.model.security.certificates import CERTIFICATE_ERRORS, RSA_BITS_MIN, encode_public_key_der
 from swarmbus.kit.model.security.tokens import SECRET_BYTES, build_join_token
 from swarmbus.kit.model.validation.cluster_size_limits import (
     REVOKED_GRACE_S,
@@ -52,7 +52,8 @@ def validate_root_ca(
         return ()
     try:
         found = x509.load_pem_x509_certificates(certificate)
-    except ValueError:
+        found[0].public_key()  # The library parses the key only on demand.
+    except CERTIFICATE_ERRORS:
         return (Problem(path=CERTIFICATE_PATH, reason="is not a PEM certificate"),)
     if len(found) != 1:
         return (Problem(path=CERTIFICATE_PATH, reason=f"must contain one certificate, but contains {len(found)}"),)
@@ -64,7 +65,7 @@ def validate_root_ca(
 def _validate_root_certificate(root: x509.Certificate, now: float) -> Iterator[Problem]:
     try:
         constraints = root.extensions.get_extension_for_class(x509.BasicConstraints).value
-    except (x509.ExtensionNotFound, ValueError):
+    except (x509.ExtensionNotFound, *CERTIFICATE_ERRORS):
         constraints = None
     if constraints is None or not constraints.ca:
         yield Problem(path=CERTIFICATE_PATH, reason="cannot sign certificates: it is not a CA certificate")

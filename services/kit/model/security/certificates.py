@@ -22,6 +22,15 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
+CERTIFICATE_ERRORS = (
+    ValueError,
+    TypeError,
+    UnsupportedAlgorithm,
+    x509.InvalidVersion,
+    x509.DuplicateExtension,
+    x509.UnsupportedGeneralNameType,
+)
+"""The exceptions that the cryptography library raises for malformed certificates."""
 RSA_BITS_MIN = 2048
 """The minimum size of an RSA key. OpenSSL rejects shorter keys on most systems."""
 ORDERED_FROM = "swarmbus.acme.directory"
@@ -65,7 +74,8 @@ def find_certificate_problem(pem: bytes) -> str:
         return "it contains no certificate" if not certificates else "it contains no private key"
     try:
         first, *_ = [x509.load_pem_x509_certificate(block) for block in certificates]
-    except ValueError:
+        certified_key = encode_public_key_der(first)
+    except CERTIFICATE_ERRORS:
         return "it contains an invalid certificate"
     try:
         key = load_pem_private_key(keys[0], None)
@@ -73,7 +83,7 @@ def find_certificate_problem(pem: bytes) -> str:
         return "its private key is encrypted with a password, which gateways do not have"
     except (ValueError, UnsupportedAlgorithm):
         return "its private key is invalid"
-    if encode_public_key_der(key) != encode_public_key_der(first):
+    if encode_public_key_der(key) != certified_key:
         return "its private key does not match its first certificate"
     if isinstance(key, rsa.RSAPrivateKey) and key.key_size < RSA_BITS_MIN:
         return f"its key has {key.key_size} bits, but at least {RSA_BITS_MIN} are required"
@@ -85,7 +95,7 @@ def parse_validity_period(pem: bytes) -> tuple[float, float]:
     """Return the first certificate's validity period in seconds since the epoch, or zeros if there is no certificate."""
     try:
         leaf = x509.load_pem_x509_certificate(pem)
-    except ValueError:
+    except CERTIFICATE_ERRORS:
         return 0.0, 0.0
     return leaf.not_valid_before_utc.timestamp(), leaf.not_valid_after_utc.timestamp()
 
