@@ -2,35 +2,28 @@
 
 from __future__ import annotations
 
-import http.client
 import socket
 import struct
-from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from tests.support.plane_home import HOST
 from tests.support.ports import free_port
+from tests.support.servers import fetch_text
 from tests.support.swarm import Swarm
 from tests.support.waiting import scaled, wait_until
 
 pytestmark = pytest.mark.process
 
 
-def fetch(port: int, path: str) -> tuple[int, bytes]:
-    with closing(http.client.HTTPConnection(HOST, port, timeout=scaled(30))) as connection:
-        connection.request("GET", path)
-        response = connection.getresponse()
-        return response.status, response.read()
-
-
 def test_node_serves_discovery_and_dns_on_configured_addresses(tmp_path: Path) -> None:
     page_port, dns_port = free_port(), free_port()
     with Swarm(tmp_path) as swarm:
         swarm.start("n1", "--listen-discovery", f"{HOST}:{page_port}", "--listen-dns", f"{HOST}:{dns_port}")
-        wait_until(lambda: fetch(page_port, "/v1/discovery/traefik")[0] == 200, "the gateway has a route table")
-        assert b"\nswarmbus_ingress_workers 0\n" in fetch(page_port, "/metrics")[1]
+        site = f"http://{HOST}:{page_port}"
+        wait_until(lambda: fetch_text(f"{site}/v1/discovery/traefik"), "the gateway has a route table")
+        assert "\nswarmbus_ingress_workers 0\n" in fetch_text(f"{site}/metrics")
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as resolver:
             resolver.settimeout(scaled(5.0))
             question = b"\x06nobody\x05swarm\0" + struct.pack("!HH", 1, 1)

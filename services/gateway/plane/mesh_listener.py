@@ -58,7 +58,7 @@ class MeshListener(Listener):
         self._shut_down_shared_socket()
 
     def close(self) -> None:
-        """Stop accepting, and close the idle connections. One that hasn't sent its first preface is still served."""
+        """Stop accepting, and close the idle connections. A connection without its first preface is still served."""
         super().close()
         for idle in list(self._idle):
             idle.close()

@@ -344,10 +344,10 @@ class PublishedPortTable:
             connections.start_flow(flow, flow.start)
 
     def _handle_relayed_connection(self, client: FramedTlsSocket, preface: RelayHeader) -> None:
-        if preface.key == DATAGRAMS and self.connections.is_stopping:  # It would keep bringing new UDP clients.
-            self._loop.close_later(client)
-            return
         if preface.key == DATAGRAMS:
+            if self.connections.is_stopping:  # New UDP clients would keep arriving over the tunnel.
+                self._loop.close_later(client)
+                return
             end = IncomingUdpTunnel(self.connections, self._get_or_create_port(MESH), client, self._find_local_task)
             self.connections.start_flow(end, end.start)
             return

@@ -100,7 +100,7 @@ class GatewayApp:
     def _list_published_routes(self) -> list[Route] | None:
         """Return the routes of the ports that services publish, excluding ports that only redirect to HTTPS.
 
-        Return None until the first route table arrives. An empty list would tell clients that all services are gone.
+        Return None until the first route table arrives. An empty list would report that all services are gone.
         """
         if self._ingress.table.epoch is None:
             return None
