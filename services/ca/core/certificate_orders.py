@@ -32,6 +32,7 @@ from swarmbus.kit.model.security.certificates import (
     ORDERED_FROM,
     ORDERS_BYTES_MAX,
     max_acme_order_bytes,
+    read_validity_period,
 )
 from swarmbus.kit.model.specs import IngressConfig
 from swarmbus.kit.model.states import NameProof, Protocol, PublishMode
@@ -180,11 +181,11 @@ def compute_certificate_renewal_time(pem: bytes, names: tuple[str, ...]) -> floa
     try:
         leaf = x509.load_pem_x509_certificate(pem)
         certified = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        not_before, not_after = read_validity_period(leaf)
     except (x509.ExtensionNotFound, *CERTIFICATE_ERRORS):
         return 0.0
     if not set(names) <= {name.lower() for name in certified.get_values_for_type(x509.DNSName)}:
         return 0.0
-    not_before, not_after = leaf.not_valid_before_utc.timestamp(), leaf.not_valid_after_utc.timestamp()
     return not_after - (not_after - not_before) * RENEWAL_FRACTION
 
 

@@ -17,7 +17,12 @@ from swarmbus.kit.errors import FailedPrecondition, Problem, reject
 from swarmbus.kit.messages.control import UpdateClusterRequest
 from swarmbus.kit.model.cluster_specs import ExternalCa
 from swarmbus.kit.model.objects import Cluster, TokenLimits
-from swarmbus.kit.model.security.certificates import CERTIFICATE_ERRORS, RSA_BITS_MIN, encode_public_key_der
+from swarmbus.kit.model.security.certificates import (
+    CERTIFICATE_ERRORS,
+    RSA_BITS_MIN,
+    encode_public_key_der,
+    read_validity_period,
+)
 from swarmbus.kit.model.security.tokens import SECRET_BYTES, build_join_token
 from swarmbus.kit.model.validation.cluster_size_limits import (
     REVOKED_GRACE_S,
@@ -53,6 +58,7 @@ def validate_root_ca(
     try:
         found = x509.load_pem_x509_certificates(certificate)
         found[0].public_key()  # The library parses the key only on demand.
+        read_validity_period(found[0])
     except CERTIFICATE_ERRORS:
         return (Problem(path=CERTIFICATE_PATH, reason="is not a PEM certificate"),)
     if len(found) != 1:

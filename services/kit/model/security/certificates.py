@@ -75,6 +75,7 @@ def find_certificate_problem(pem: bytes) -> str:
     try:
         first, *_ = [x509.load_pem_x509_certificate(block) for block in certificates]
         certified_key = encode_public_key_der(first)
+        read_validity_period(first)
     except CERTIFICATE_ERRORS:
         return "it contains an invalid certificate"
     try:
@@ -94,10 +95,14 @@ def find_certificate_problem(pem: bytes) -> str:
 def parse_validity_period(pem: bytes) -> tuple[float, float]:
     """Return the first certificate's validity period in seconds since the epoch, or zeros if there is no certificate."""
     try:
-        leaf = x509.load_pem_x509_certificate(pem)
+        return read_validity_period(x509.load_pem_x509_certificate(pem))
     except CERTIFICATE_ERRORS:
         return 0.0, 0.0
-    return leaf.not_valid_before_utc.timestamp(), leaf.not_valid_after_utc.timestamp()
+
+
+def read_validity_period(certificate: x509.Certificate) -> tuple[float, float]:
+    """Raises ValueError for an invalid date, because the library parses dates only on demand."""
+    return certificate.not_valid_before_utc.timestamp(), certificate.not_valid_after_utc.timestamp()
 
 
 def encode_public_key_der(holder: x509.Certificate | PrivateKeyTypes) -> bytes:
