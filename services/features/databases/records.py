@@ -42,6 +42,8 @@ SUPERUSER: Final = "postgres"
 ARCHIVE_SLOT: Final = "archiver"
 """The physical replication slot that retains WAL for the archiver."""
 HISTORY_DAYS: Final = 7
+MEMBERS: Final = 3
+"""The number of servers of a highly available database. Each is one slot of the server service."""
 
 
 class Engine(StrEnum):
@@ -56,6 +58,13 @@ class Instance(Value, frozen=True, kw_only=True):
     data_volume: str
     archive_volume: str = ""
     """Empty for Valkey and for previews."""
+    generation: str = ""
+    """A random token while the data is replicated to ``MEMBERS`` volumes, of which ``data_volume`` is slot 1's.
+
+    It is new each time that the data becomes highly available, so an earlier member's copy is never mistaken for current.
+    """
+    former_generation: str = ""
+    """The generation whose last primary was in slot 1 when the data became single again. No other can start alone."""
 
 
 class RemoteBackup(Value, frozen=True, kw_only=True):
@@ -108,6 +117,10 @@ class Database(Value, frozen=True, kw_only=True):
     has_network: bool = False
     """Whether the database has an overlay network of its own, which attached services join."""
     is_confined: bool = False
+    is_highly_available: bool = False
+    """What the user chose. ``Instance.generation`` has what runs, which differs during a conversion or an upgrade."""
+    member_ports: tuple[int, ...] = ()
+    """Without a network, the ports at 127.0.0.1 that lead to single members: PostgreSQL's and Patroni's for each slot."""
     is_public: bool = False
     """Whether ``port`` is open on every address of the nodes."""
     is_stopped: bool = False

@@ -25,6 +25,8 @@ ARCHIVE_VARIABLE: Final = "SWARMBUS_DATABASE_ARCHIVE"
 """The path of the archiver's volume. restic can read it at any time, without hooks (``programs/archive/files.py``)."""
 SOURCE_VARIABLE: Final = "SWARMBUS_DATABASE_SOURCE"
 """The path of the origin's volume, which a program must not change."""
+SLOT_VARIABLE: Final = "SWARMBUS_DATABASE_SLOT"
+"""The slot of a member of a highly available database."""
 
 RUNTIME: Final = "database"
 """The name of the runtime with the engine, whose path is in ``SWARMBUS_RUNTIME_DATABASE``."""
@@ -34,6 +36,8 @@ PREVIOUS_RUNTIME: Final = "previous"
 APP_PASSWORD_FILE: Final = "app-password"
 """The name of a secret's file. A server sets its passwords from these files at each start."""
 ARCHIVER_PASSWORD_FILE: Final = "archiver-password"
+MEMBER_PASSWORD_FILE: Final = "member-password"
+"""The password with which members replicate, rewind, and call each other's Patroni."""
 STATUS_FILE: Final = "status.json"
 """The file in a program's working directory with its status report, which the program replaces atomically."""
 UNRECOVERABLE_EXIT_CODE: Final = 78
@@ -67,6 +71,11 @@ HEALTH_CHECKS: Final = {
     for engine, test in _HEALTH_TESTS.items()
 }
 """The health check of each engine's server."""
+MEMBER_HEALTH_CHECK: Final = HEALTH_CHECKS[Engine.POSTGRES]
+"""A member first passes it as the primary, or as a standby that has caught up and that could take over."""
+MEMBER_API_PORT: Final = 8008
+"""The target port of Patroni's API. Without a network, a member listens on ``$PORT_8008``."""
+LEASE_S: Final = 10
 
 
 class Program(StrEnum):
@@ -90,6 +99,11 @@ class Program(StrEnum):
     gzipped). The next argument is an optional locale, such as ``en-US`` or ``C``, that replaces the source's. Progress
     goes to standard error. After a failure, the database is still empty.
     """
+    SWITCH_OVER = "switch-over"
+    """In the primary's task: hands over to the slot in the next argument, or to any standby, and prints that slot.
+
+    It exits with 0 only after the new primary has committed a transaction.
+    """
     WRITE_COPY = "write-copy"
     """In a Valkey server's task: writes the consistent copy for a volume backup, as that backup's ``before`` hook."""
     REMOVE_COPY = "remove-copy"
@@ -104,6 +118,14 @@ class Program(StrEnum):
     """In the archiver's task: tests a restore now."""
 
 
+class MemberAddress(Value, frozen=True, kw_only=True):
+    """The address at which the other members reach a member."""
+
+    host: str
+    port: int
+    api_port: int
+
+
 class ServerSettings(Value, frozen=True, kw_only=True):
     """The server listens on ``$PORT``."""
 
@@ -115,6 +137,11 @@ class ServerSettings(Value, frozen=True, kw_only=True):
     has_archiver: bool = True
     memory_bytes: int = 0
     extensions: tuple[str, ...] = ()
+    generation: str = ""
+    """``Instance.generation``. If it is set, the server is a member, whose port gets clients while it holds the lease."""
+    former_generation: str = ""
+    members: tuple[MemberAddress, ...] = ()
+    """In the order of the slots."""
 
 
 class ArchiverSettings(Value, frozen=True, kw_only=True):
@@ -167,6 +194,28 @@ class ArchiveSummary(Value, frozen=True, kw_only=True):
     """The time of the last test restore that succeeded."""
 
 
+class MemberRole(StrEnum):
+    PRIMARY = "primary"
+    STANDBY = "standby"
+    CLONING = "cloning"
+    WAITING = "waiting"
+    """The member is starting or rewinding, or has no primary to follow."""
+
+
+class Standby(Value, frozen=True, kw_only=True):
+    """A member that streams from the primary."""
+
+    slot: int
+    lag_bytes: int = 0
+    """The WAL that the standby hasn't replayed."""
+    is_synchronous: bool = False
+    """Whether it belongs to the quorum that confirms commits, and so could take over."""
+
+
+ROLE_FACT: Final = "role"
+"""A status fact of a member: its ``MemberRole``."""
+STANDBYS_FACT: Final = "standbys"
+"""A status fact of the primary: a list of ``Standby`` as JSON."""
 ARCHIVE_FACT: Final = "archive"
 VERSION_FACT: Final = "version"
 """A status fact of the server, such as ``18.6``."""

@@ -1,0 +1,94 @@
+"""Defines a service's lease and record, and the protocol of the socket through which its tasks use them.
+
+The tasks of a service that opts in share three things:
+
+- The *lease*, which at most one task holds. The store has its holder, and the leader's memory has its renewals.
+- The *record*, a small text in the store that changes only by compare-and-swap. Cluster backups omit it.
+- One *note* for each task, in the leader's memory only.
+
+A task sends one ``LeaseRequest`` per line of JSON to ``$SWARMBUS_TASK_SOCKET``, and gets one ``LeaseReply`` per line.
+
+Invariants:
+
+- A task holds the lease until ``duration_s`` after it *sent* its last successful acquisition or renewal, unless it
+  releases the lease or exits. No other task can acquire the lease before then.
+- Expiry writes nothing. The holder keeps its routes, and can still renew, until another task acquires the lease.
+- A task that is being stopped can't acquire the lease. It can do everything else, so that it can hand over.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import Final
+
+from swarmbus.kit.model.value import Value
+
+LEASE_LABEL: Final = "swarmbus.lease"
+"""The container label with the lease's duration, such as ``10s``. It gives each task the socket."""
+LEASE_SCOPE_LABEL: Final = "swarmbus.lease-scope"
+"""An optional container label. A new value empties the record, and locks out the tasks that have another value."""
+ROUTE_TO_LABEL: Final = "swarmbus.route-to"
+"""A service label. With ``LEASE_HOLDER``, the service's name, virtual IP, and ports lead only to the lease holder.
+
+The exceptions are the names of slots, and ports with ``IngressConfig.slot``.
+"""
+LEASE_HOLDER: Final = "lease-holder"
+LEASE_PLUGIN: Final = "Task/leases"
+"""The engine plugin that a node reports if it supports leases and their routes."""
+TASK_SOCKET_VARIABLE: Final = "SWARMBUS_TASK_SOCKET"
+RECORD_BYTES_MAX: Final = 64 << 10
+NOTE_BYTES_MAX: Final = 4 << 10
+
+
+class LeaseAction(StrEnum):
+    READ = "read"
+    ACQUIRE = "acquire"
+    """Takes a free or expired lease. For the holder, it is a renewal."""
+    RENEW = "renew"
+    RELEASE = "release"
+    WRITE = "write"
+    """Replaces the record if it still has ``record_version``."""
+
+
+class LeaseRequest(Value, frozen=True, kw_only=True):
+    action: LeaseAction = LeaseAction.READ
+    note: str | None = None
+    """Replaces the task's note, with any action."""
+    record: str = ""
+    record_version: int = 0
+    timeout_s: float = 5.0
+
+
+class LeaseTask(Value, frozen=True, kw_only=True):
+    """A task of the service and the scope that is assigned to a node and hasn't terminated."""
+
+    task_id: str
+    slot: int = 0
+    is_stopping: bool = False
+    note: str | None = None
+    """None if this leader has received none, or no request from the task within the lease's duration."""
+
+
+class LeaseReply(Value, frozen=True, kw_only=True):
+    """The state after the action, which is linearizable. The socket omits no field."""
+
+    error: str = ""
+    """If set, the outcome is unknown, and the other fields mean nothing. For example, the managers have no quorum."""
+    is_done: bool = False
+    """Whether the action took effect."""
+    task_id: str = ""
+    """The caller."""
+    duration_s: float = 0.0
+    holder_id: str = ""
+    """Empty if the lease is free, because nobody has acquired it, or its holder has released it or exited."""
+    holder_slot: int = 0
+    """The slot of the holder, or of the last holder if the lease is free."""
+    is_expired: bool = False
+    """Whether another task could take the lease from its holder."""
+    lease_number: int = 0
+    """Increases with each acquisition, so it can serve as a fencing token."""
+    record: str = ""
+    record_version: int = 0
+    tasks: tuple[LeaseTask, ...] = ()
+    has_all_notes: bool = False
+    """False for one duration after a leader change, during which a missing note doesn't mean that its task is silent."""
