@@ -29,23 +29,36 @@ _AS_UNPRIVILEGED = ("setpriv", f"--reuid={UNPRIVILEGED_UID}", f"--regid={UNPRIVI
 
 
 class DatabaseCluster:
-    """The first node is the manager, and commands run on its host."""
+    """The first nodes are the managers. Commands run on the host of the first node that is running."""
 
-    def __init__(self, directory: Path, hosts: netns.BridgedHosts, swarm: Swarm, *, is_rootless: bool) -> None:
+    def __init__(
+        self, directory: Path, hosts: netns.BridgedHosts, swarm: Swarm, *, is_rootless: bool, managers: int = 1
+    ) -> None:
         self.directory = directory
         self.hosts = hosts
         self.swarm = swarm
         self._is_rootless = is_rootless
+        self._managers = managers
 
     @property
     def manager(self) -> SwarmNode:
-        return self.swarm.nodes["n1"]
+        """The first manager that is running, or ``n1``."""
+        managers = list(self.swarm.nodes.values())[: self._managers]
+        return next((each for each in managers if each.running), managers[0])
+
+    def get_host(self, node: SwarmNode) -> int:
+        return list(self.swarm.nodes).index(node.name)
 
     def add_node(self) -> SwarmNode:
-        """Start the next node, ``n1`` or a worker, on an unused host."""
+        """Start the next node on an unused host."""
+        return self.prepare_node().start()
+
+    def prepare_node(self) -> SwarmNode:
+        """Return the next node, which isn't started yet. It is a worker if the cluster has all its managers."""
         number = len(self.swarm.nodes)
         name = f"n{number + 1}"
-        node = self.swarm.joining(name, via=self.manager) if number else self.swarm.node(name)
+        role = "manager" if number < self._managers else "worker"
+        node = self.swarm.joining(name, role=role, via=self.manager) if number else self.swarm.node(name)
         node.remote_api, node.wrapper = f"{self.hosts.address(number)}:4242", self.hosts.wrapper(number)
         if self._is_rootless:
             node.state_dir.mkdir(mode=0o700)
@@ -53,7 +66,7 @@ class DatabaseCluster:
             node.wrapper += _AS_UNPRIVILEGED
             node.environment["HOME"] = str(node.state_dir)
         node.state_dir.parent.chmod(0o711)
-        return node.start()
+        return node
 
     def add_user(self, name: str, role: str, *stacks: str) -> None:
         """Create a user that ``swarmctl(…, user=name)`` acts as."""
@@ -85,7 +98,8 @@ class DatabaseCluster:
     def swarmctl(
         self, *arguments: str, user: str = "", code: int | None = 0, stdin: str = "", cwd: Path | None = None
     ) -> subprocess.CompletedProcess[str]:
-        return self.run((*SWARMCTL, "-s", self.get_socket(user), *arguments), code=code, stdin=stdin, cwd=cwd)
+        command = (*SWARMCTL, "-s", self.get_socket(user), *arguments)
+        return self.run(command, host=self.get_host(self.manager), code=code, stdin=stdin, cwd=cwd)
 
     def sql(self, database: str, statement: str, *, user: str = "") -> str:
         """Run a statement as the application's role, and return its rows without headers."""
@@ -123,21 +137,32 @@ class DatabaseCluster:
 
 @contextmanager
 def database_cluster(
-    directory: Path, nodes: int = 1, *, spare_hosts: int = 0, is_rootless: bool = False, has_docker: bool = False
+    directory: Path,
+    nodes: int = 1,
+    *,
+    managers: int = 1,
+    spare_hosts: int = 0,
+    is_rootless: bool = False,
+    has_docker: bool = False,
 ) -> Iterator[DatabaseCluster]:
-    """Start nodes that run as root with overlay networks, unless ``is_rootless``. Skips the test if the host can't."""
+    """Start nodes that run as root with overlay networks, unless ``is_rootless``. Skips the test if the host can't.
+
+    ``nodes`` includes the managers, so ``managers=3`` alone starts three nodes.
+    """
+    nodes = max(nodes, managers)
     reason = netns.unavailable_reason() or overlay_hosts.missing() or run_async(sandbox.unavailable_reason())
     if reason := reason or (has_docker and docker_engine.missing()):
         pytest.skip(reason)
     with ExitStack() as stack:
         if has_docker:
             assert (spare_hosts, is_rootless) == (0, False), "nodes with an engine run as root, and all start at once"
+            assert managers == 1, "a cluster with engines has one manager"
             engines = stack.enter_context(EngineHosts(directory, nodes, timers=SHORT_CRASH_WATCH))
             cluster = DatabaseCluster(directory, engines.cables, engines.swarm, is_rootless=False)
         else:
             hosts = stack.enter_context(netns.BridgedHosts(nodes + spare_hosts))
             swarm = stack.enter_context(Swarm(directory, timers=SHORT_CRASH_WATCH))
-            cluster = DatabaseCluster(directory, hosts, swarm, is_rootless=is_rootless)
+            cluster = DatabaseCluster(directory, hosts, swarm, is_rootless=is_rootless, managers=managers)
             for _ in range(nodes):
                 cluster.add_node()
         stack.callback(cluster.stop_tasks)
