@@ -131,3 +131,5 @@ class IngressConfig(Value, frozen=True, kw_only=True):
     """
     allow: tuple[str, ...] = ()
     """The networks that clients must connect from. Empty means all networks."""
+    slot: int = 0
+    """The only slot that the port leads to, even while its task is starting or stopping. 0 means all slots."""

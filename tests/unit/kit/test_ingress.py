@@ -81,6 +81,7 @@ EDGE_EXAMPLES = {
     "maintenance": "",
     "no-wake": "/healthz",
     "canary-header": "X-Canary",
+    "slot": "2",
 }
 
 

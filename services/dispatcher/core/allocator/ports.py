@@ -31,7 +31,7 @@ PORT_COUNT = PORT_LAST - PORT_FIRST + 1
 
 AllocatedPorts = set[tuple[int, Protocol]]
 """The ports that were allocated in the current run of the allocator loop."""
-PortKey = tuple[str, Protocol, int]
+PortKey = tuple[str, Protocol, int, int]
 
 
 class PortAllocator:
@@ -90,4 +90,4 @@ def _find_reusable_port_numbers(service: Service) -> dict[PortKey, int]:
 
 
 def _port_identity_key(port: PortConfig) -> PortKey:
-    return port.name, port.protocol, port.target_port
+    return port.name, port.protocol, port.target_port, port.ingress.slot

@@ -84,6 +84,7 @@ _SINGLE: Mapping[str, tuple[str, Read]] = {
     "proxy-to": ("proxy_to", lambda text, path: parse_enum(ProxyVersion, text, path)),
     "tls-secret": ("tls_secret", _parse_text_option),
     "tls": ("tls_auto", _parse_tls_auto),
+    "slot": ("slot", parse_int),
     "plane": ("plane", lambda text, path: parse_enum(DataPlane, text, path)),
 }
 """The port options that take one value, each with the field that stores it and its parser."""

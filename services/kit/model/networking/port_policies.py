@@ -26,7 +26,8 @@ HTPASSWD_HINT = "create the file with `htpasswd -nB USER`"
 POLICY_OPTIONS = frozenset(
     {
         "allow", "basic-auth", "compress", "error-page", "forward-auth", "forward-auth-header", "h2c", "http2",
-        "maintenance", "redirect-from", "strip-prefix", "trusted-proxy", "no-wake", "canary-header", *HEADER_OPTIONS,
+        "maintenance", "redirect-from", "strip-prefix", "trusted-proxy", "no-wake", "canary-header", "slot",
+        *HEADER_OPTIONS,
     }
 )  # fmt: skip
 """The options that older releases don't know."""

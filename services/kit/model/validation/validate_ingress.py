@@ -13,7 +13,7 @@ from swarmbus.kit.model.validation.validate_tls import check_tls_options
 
 
 def check_ingress_config(problems: Problems, path: str, ingress: IngressConfig) -> None:
-    for field in ("slow_start_s", "drain_s", "idle_timeout_s", "connections_max"):
+    for field in ("slow_start_s", "drain_s", "idle_timeout_s", "connections_max", "slot"):
         problems.check_minimum(f"{path}.{field}", getattr(ingress, field), 0)
     for index, address in enumerate(ingress.addresses):
         if not is_ip_address(address):

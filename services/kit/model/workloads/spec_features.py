@@ -22,12 +22,17 @@ def _has_scaling_port_options(spec: ServiceSpec) -> bool:
     return any(http is not None and (http.no_wake or http.canary_header) for http in configs)
 
 
+def _has_slot_ports(spec: ServiceSpec) -> bool:
+    return any(port.ingress.slot for port in spec.endpoint.ports)
+
+
 FEATURES: Final[Mapping[str, tuple[str, Callable[[ServiceSpec], object]]]] = {
     PORT_POLICIES: ("the options of its published ports", has_policy_fields),
     "autoscale": ("its autoscaling settings", lambda spec: spec.autoscale),
     "metrics": ("its metrics", lambda spec: spec.metrics),
     "canary": ("its canary steps", lambda spec: spec.update.canary),
     "scaling-port-options": ("the options of its published ports", _has_scaling_port_options),
+    "slot-ports": ("the slots of its published ports", _has_slot_ports),
     "privileged": ("its privileged mode", lambda spec: spec.task.container.privileged),
 }
 """Each feature's description, and the test for whether a spec uses it. The keys are sent to other releases."""
