@@ -20,6 +20,7 @@ from swarmbus.kit.model.storage.restore_tests import RESTORE_TEST_PLUGIN
 from swarmbus.kit.model.storage.volumes import VolumeDriverNode
 from swarmbus.kit.model.validation.secret_variables import SECRET_VARIABLES_PLUGIN
 from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN
+from swarmbus.kit.model.workloads.leases import LEASE_PLUGIN
 from swarmbus.kit.model.workloads.runtime_images import RUNTIME_PLUGIN
 from swarmbus.kit.model.workloads.spec_features import PRIVILEGED_PLUGIN
 
@@ -81,7 +82,8 @@ def describe_node(
         plugins.append(FIREWALL_PLUGIN)
     if has_full_disk:
         plugins.append(DISK_FULL_PLUGIN)
-    plugins += (RESTORE_TEST_PLUGIN, TASK_OPTIONS_PLUGIN, PRIVILEGED_PLUGIN, SECRET_VARIABLES_PLUGIN, *firewall_report)
+    plugins += (RESTORE_TEST_PLUGIN, TASK_OPTIONS_PLUGIN, PRIVILEGED_PLUGIN, SECRET_VARIABLES_PLUGIN, LEASE_PLUGIN)
+    plugins += firewall_report
     return NodeDescription(
         hostname=host.hostname,
         platform=get_host_platform(host),

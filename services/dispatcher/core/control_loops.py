@@ -12,6 +12,7 @@ from swarmbus.dispatcher.core.allocator.volumes import ClusterVolumeLoop
 from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
 from swarmbus.dispatcher.core.bind_directories import BindDirectoryLoop
 from swarmbus.dispatcher.core.canary.loop import CanaryLoop
+from swarmbus.dispatcher.core.leases.loop import LeaseLoop
 from swarmbus.dispatcher.core.orchestrator.constraint_enforcer import ConstraintEnforcer
 from swarmbus.dispatcher.core.orchestrator.global_mode import GlobalServiceLoop
 from swarmbus.dispatcher.core.orchestrator.jobs import CronScheduleLoop, JobLoop
@@ -51,6 +52,7 @@ def create_control_loops(new_id: NewId, first: tuple[ControlLoop, ...] = ()) -> 
         OperatorVolumeLoop(),  # This loop doesn't depend on the other loops.
         BindDirectoryLoop(),  # Records where a task ran before the task is orphaned, replaced, or deleted.
         StartedVersionLoop(),  # Records that a version ran before its tasks are deleted.
+        LeaseLoop(),  # Frees the lease of a task that exited before the task is deleted.
         LostNodeLoop(pinning),  # Orphans tasks, which later loops then treat as terminated.
         pinning,  # This loop selects the node for tasks that have pinned volumes.
         RejoinLoop(pinning),  # Runs after the nodes' volume reports are written.

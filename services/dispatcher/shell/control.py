@@ -36,6 +36,7 @@ from swarmbus.dispatcher.core.control.volume_warnings import collect_volume_warn
 from swarmbus.dispatcher.core.health.listing import list_issues
 from swarmbus.dispatcher.core.health.volumes import find_volume_problems
 from swarmbus.dispatcher.core.health.why import find_service_task_or_node, find_stack, start_reply, why, why_stack
+from swarmbus.dispatcher.core.leases.stored import describe_lease
 from swarmbus.dispatcher.core.permissions.logins import check_login_change
 from swarmbus.dispatcher.core.permissions.users import find_user
 from swarmbus.dispatcher.core.secret_rotation import CONFIGS, SECRETS, PayloadT, SecretOrConfigKind
@@ -54,6 +55,7 @@ from swarmbus.kit.messages import registry_logins as login_messages
 from swarmbus.kit.messages import secrets_configs as payload_messages
 from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT
 from swarmbus.kit.messages.host_usage import NODE_USAGE, NodeUsageList
+from swarmbus.kit.messages.leases import GET_LEASE
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.ids import NetworkId, NodeId, SecretId, ServiceId, TaskId
 from swarmbus.kit.model.objects import (
@@ -168,6 +170,7 @@ class ControlApi:
         on.read(
             control.GET_SERVICE, lambda request: build_service_reply(object_lookup.find_service(state, request.ref))
         )
+        on.read(GET_LEASE, lambda request: describe_lease(state, object_lookup.find_service(state, request.ref)))
         on.list(control.SERVICE_STATUSES, handle_service_statuses)
         on.create(control.CREATE_SERVICE, handle_create_service, build_service_reply)
         on.write(control.UPDATE_SERVICE, handle_update_service, build_service_reply)

@@ -11,7 +11,10 @@ DIRECTORIES_KIND: Final = "swarmbus-directories"
 OPERATOR_VOLUMES_KIND: Final = "swarmbus-operator-volumes"
 GRANTS_KIND: Final = "swarmbus-dropped-grants"
 STARTED_VERSIONS_KIND: Final = "swarmbus-started-versions"
-LEADER_KINDS: Final = frozenset({DIRECTORIES_KIND, OPERATOR_VOLUMES_KIND, GRANTS_KIND, STARTED_VERSIONS_KIND})
+LEASES_KIND: Final = "swarmbus-leases"
+LEADER_KINDS: Final = frozenset(
+    {DIRECTORIES_KIND, OPERATOR_VOLUMES_KIND, GRANTS_KIND, STARTED_VERSIONS_KIND, LEASES_KIND}
+)
 """The kinds of the resources that the leader writes automatically, and that can outlast what a user created."""
 
 

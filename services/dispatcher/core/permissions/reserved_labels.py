@@ -41,6 +41,7 @@ from swarmbus.kit.model.workloads import stack_expiry
 from swarmbus.kit.model.workloads.app_variables import ADMIN_RECORD_LABEL, GENERATED_LABEL, VARIABLES_LABEL
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.model.workloads.isolation import ADVISORY_READ_ONLY_LABEL
+from swarmbus.kit.model.workloads.leases import LEASE_LABEL, LEASE_SCOPE_LABEL
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
 from swarmbus.kit.model.workloads.system_tasks import RESTORE_APPLIED_LABEL
 from swarmbus.kit.model.workloads.task_reports import STATUS_COMMAND_LABEL
@@ -138,6 +139,9 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
     SECRET_VARIABLES_LABEL: LabelPermissions(set_on=(LabeledObjectType.CONTAINER,), removable=True),
     # Like a health check, the command runs only in tasks of the spec that has it.
     STATUS_COMMAND_LABEL: LabelPermissions(set_on=(LabeledObjectType.CONTAINER,), removable=True),
+    # A lease is shared only by the tasks of one service.
+    LEASE_LABEL: LabelPermissions(set_on=(LabeledObjectType.CONTAINER,), removable=True),
+    LEASE_SCOPE_LABEL: LabelPermissions(set_on=(LabeledObjectType.CONTAINER,), removable=True),
     # An operator's native process is confined, so its read-only mounts are always enforced.
     ADVISORY_READ_ONLY_LABEL: LabelPermissions(set_on=(LabeledObjectType.CONTAINER,), removable=True),
     GENERATED_LABEL: ON_SERVICES,

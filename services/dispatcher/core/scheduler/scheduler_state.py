@@ -22,6 +22,7 @@ from swarmbus.kit.model.states import MountType, PublishMode
 from swarmbus.kit.model.validation.secret_variables import SECRET_VARIABLES_PLUGIN, are_secret_variables_allowed
 from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN, is_confined
 from swarmbus.kit.model.workloads.constraints import parse_constraints
+from swarmbus.kit.model.workloads.leases import LEASE_PLUGIN, has_lease
 from swarmbus.kit.model.workloads.runtime_images import RUNTIME_PLUGIN, needs_runtimes
 from swarmbus.kit.model.workloads.spec_features import PRIVILEGED_PLUGIN
 
@@ -224,6 +225,8 @@ def _required_capabilities(task: TaskSpec, networks: Mapping[NetworkId, Network]
         yield plugin_capability_name(*CONFINEMENT_PLUGIN.split("/"))
     if needs_runtimes(task):
         yield plugin_capability_name(*RUNTIME_PLUGIN.split("/"))
+    if has_lease(task):
+        yield plugin_capability_name(*LEASE_PLUGIN.split("/"))
     if task.container.privileged:
         yield plugin_capability_name(*PRIVILEGED_PLUGIN.split("/"))
     if task.driver != "process" and are_secret_variables_allowed(task):

@@ -32,6 +32,7 @@ from swarmbus.kit.messages import (
     identity,
     images,
     issues,
+    leases,
     logs,
     metrics_history,
     networks,
@@ -356,6 +357,7 @@ RULES: dict[str, StackAccessRule | None] = {
     # Rules for services and their tasks.
     control.LIST_SERVICES.name: StackAccessRule(),
     control.GET_SERVICE.name: StackAccessRule(check=_make_reference_resolver("service", "services")),
+    leases.GET_LEASE.name: StackAccessRule(check=_make_reference_resolver("service", "services")),
     control.CREATE_SERVICE.name: StackAccessRule(reads=()),
     control.UPDATE_SERVICE.name: StackAccessRule(check=_resolve_service),
     control.REMOVE_SERVICE.name: StackAccessRule(check=_resolve_service),

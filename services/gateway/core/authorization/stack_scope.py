@@ -49,6 +49,7 @@ from swarmbus.kit.model.states import Role
 from swarmbus.kit.model.syntax.wildcards import NameSet
 from swarmbus.kit.model.validation.secret_variables import SECRET_VARIABLES_PLUGIN
 from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN
+from swarmbus.kit.model.workloads.leases import LEASE_PLUGIN
 from swarmbus.kit.model.workloads.runtime_images import RUNTIME_PLUGIN
 
 OwnedT = TypeVar("OwnedT", Service, Secret, Config, Network, Volume)
@@ -221,7 +222,14 @@ def _strip_node_details(node: Node) -> Node:
     """
     is_manager = node.role is Role.MANAGER
     description, status = node.description, node.status
-    needed = {OVERLAY_PLUGIN, CONFINEMENT_PLUGIN, FIREWALL_PLUGIN, RUNTIME_PLUGIN, SECRET_VARIABLES_PLUGIN}
+    needed = {
+        OVERLAY_PLUGIN,
+        CONFINEMENT_PLUGIN,
+        FIREWALL_PLUGIN,
+        RUNTIME_PLUGIN,
+        SECRET_VARIABLES_PLUGIN,
+        LEASE_PLUGIN,
+    }
     plugins = tuple(each for each in description.engine.plugins if each in needed)
     plugins += select_firewall_report(description.engine.plugins)
     labels = {name: value for name, value in description.engine.labels.items() if name == GLIBC_LABEL}

@@ -48,6 +48,7 @@ from swarmbus.kit.model.validation.validate_tls import HTTPS
 from swarmbus.kit.model.workloads.confinement import find_confinement_problems
 from swarmbus.kit.model.workloads.constraints import KEYS, is_known_key, parse_constraint
 from swarmbus.kit.model.workloads.driver_fields import find_unsupported_fields
+from swarmbus.kit.model.workloads.leases import check_lease_labels
 from swarmbus.kit.model.workloads.stack_expiry import check_volumes_label
 from swarmbus.kit.model.workloads.task_reports import check_status_command
 
@@ -112,6 +113,7 @@ def find_service_errors(spec: specs.ServiceSpec, before: specs.ServiceSpec | Non
     _check_dependencies(problems, "depends_on", spec)
     check_scaling_settings(problems, spec, REPLICAS_MAX)
     check_status_command(problems, spec)
+    check_lease_labels(problems, spec)
     if isinstance(spec.mode, specs.ReplicatedJob | specs.GlobalJob) and spec.update != specs.UpdateConfig():
         problems.add(
             "update", "a job cannot have an update configuration", hint="remove it: updating a job runs it again"

@@ -21,6 +21,10 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import Final
 
+from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.model.problems import Problems
+from swarmbus.kit.model.specs import ServiceSpec, TaskSpec
+from swarmbus.kit.model.syntax.value_parsing import parse_duration_s
 from swarmbus.kit.model.value import Value
 
 LEASE_LABEL: Final = "swarmbus.lease"
@@ -38,6 +42,10 @@ LEASE_PLUGIN: Final = "Task/leases"
 TASK_SOCKET_VARIABLE: Final = "SWARMBUS_TASK_SOCKET"
 RECORD_BYTES_MAX: Final = 64 << 10
 NOTE_BYTES_MAX: Final = 4 << 10
+DURATION_S_MIN: Final = 2.0
+DURATION_S_MAX: Final = 300.0
+SCOPE_LENGTH_MAX: Final = 128
+TIMEOUT_S_MAX: Final = 60.0
 
 
 class LeaseAction(StrEnum):
@@ -92,3 +100,49 @@ class LeaseReply(Value, frozen=True, kw_only=True):
     tasks: tuple[LeaseTask, ...] = ()
     has_all_notes: bool = False
     """False for one duration after a leader change, during which a missing note doesn't mean that its task is silent."""
+
+
+def has_lease(task: TaskSpec) -> bool:
+    return LEASE_LABEL in task.container.labels
+
+
+def get_lease_duration_s(task: TaskSpec) -> float:
+    """Return the duration of a task's lease, or 0 if it has none, or an invalid one that an earlier release stored."""
+    try:
+        duration_s = parse_duration_s(task.container.labels.get(LEASE_LABEL, "0"), LEASE_LABEL)
+    except InvalidArgument:
+        return 0.0
+    return duration_s if DURATION_S_MIN <= duration_s <= DURATION_S_MAX else 0.0
+
+
+def get_lease_scope(task: TaskSpec) -> str | None:
+    """Return the scope of a task's lease, which is empty by default, or None if it has no lease."""
+    return task.container.labels.get(LEASE_SCOPE_LABEL, "") if has_lease(task) else None
+
+
+def check_lease_labels(problems: Problems, spec: ServiceSpec) -> None:
+    """Validate the labels that give a service a lease."""
+    for label in (LEASE_LABEL, LEASE_SCOPE_LABEL):
+        if label in spec.annotations.labels:
+            hint = "use --container-label, or the service's labels: instead of deploy.labels: in a stack file"
+            problems.add(f"annotations.labels[{label}]", "must be a container label", hint=hint)
+    labels, scope_path = spec.task.container.labels, f"task.container.labels[{LEASE_SCOPE_LABEL}]"
+    if has_lease(spec.task) and not get_lease_duration_s(spec.task):
+        path = f"task.container.labels[{LEASE_LABEL}]"
+        problems.add(path, "must be a duration from 2s to 5m", labels[LEASE_LABEL], "use a value such as 10s")
+    if LEASE_SCOPE_LABEL in labels and not has_lease(spec.task):
+        problems.add(scope_path, "needs a lease", hint=f"add the container label {LEASE_LABEL}=10s")
+    elif len(labels.get(LEASE_SCOPE_LABEL, "")) > SCOPE_LENGTH_MAX:
+        problems.add(scope_path, f"must have at most {SCOPE_LENGTH_MAX} characters")
+
+
+def check_lease_request(request: LeaseRequest) -> None:
+    """Raise InvalidArgument if a request exceeds a limit. The error quotes neither the record nor the note."""
+    if len(request.record.encode()) > RECORD_BYTES_MAX:
+        raise InvalidArgument.at("record", f"must have at most {RECORD_BYTES_MAX} bytes")
+    if len((request.note or "").encode()) > NOTE_BYTES_MAX:
+        raise InvalidArgument.at("note", f"must have at most {NOTE_BYTES_MAX} bytes")
+    if not 0 < request.timeout_s <= TIMEOUT_S_MAX:
+        raise InvalidArgument.at("timeout_s", f"must be more than 0, and at most {TIMEOUT_S_MAX:g}")
+    if not 0 <= request.record_version < 1 << 63:
+        raise InvalidArgument.at("record_version", "must be the version from an earlier reply")

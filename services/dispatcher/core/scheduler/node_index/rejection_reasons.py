@@ -19,6 +19,7 @@ from swarmbus.kit.model.status.legacy_text import format_reason
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 from swarmbus.kit.model.validation.secret_variables import SECRET_VARIABLES_PLUGIN
 from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN
+from swarmbus.kit.model.workloads.leases import LEASE_PLUGIN
 from swarmbus.kit.model.workloads.runtime_images import RUNTIME_PLUGIN
 from swarmbus.kit.model.workloads.spec_features import PRIVILEGED_PLUGIN
 
@@ -52,6 +53,8 @@ def describe_capability(capability: str) -> str:
         return "support for confined processes"
     if name == RUNTIME_PLUGIN:
         return "support for runtime images"
+    if name == LEASE_PLUGIN:
+        return "support for leases"
     if name == PRIVILEGED_PLUGIN:
         return "support for privileged containers"
     if name == SECRET_VARIABLES_PLUGIN:
