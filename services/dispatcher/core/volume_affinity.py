@@ -47,6 +47,7 @@ from swarmbus.kit.model.storage.local_volumes import (
     can_mount_volume,
     get_requested_pinning,
     get_volume_key,
+    list_source_names,
 )
 from swarmbus.kit.model.syntax.wildcards import extract_slot_number
 from swarmbus.kit.model.workloads.standalone_containers import is_standalone
@@ -163,6 +164,9 @@ def iter_pinned_volume_slots(
                 tasks = view.tasks_of_service(service.id).values() if mounted.key in pinned else ()
                 slots = {task.slot for task in tasks if is_task_active(task) or is_stopped_for_sleep(task)} or {1}
                 found = [(pinned[mounted.key], slot) for slot in sorted(slots) if mounted.key in pinned]
+            elif len(names := list_source_names(mounted.mount.source)) > 1:
+                keys = (replace(mounted.key, name=name) for name in names)
+                found = [(pinned[key], slot) for slot, key in enumerate(keys, 1) if key in pinned]
             else:
                 matches = (
                     (volume, extract_slot_number(mounted.key.name, _ANY_SLOT, key.name))

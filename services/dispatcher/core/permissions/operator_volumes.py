@@ -26,7 +26,7 @@ from swarmbus.kit.model.security.host_access import task_host_access
 from swarmbus.kit.model.security.host_volumes import reports_host_volumes
 from swarmbus.kit.model.security.users import is_user_resource
 from swarmbus.kit.model.status.node_conditions import is_engine_down
-from swarmbus.kit.model.storage.local_volumes import find_local_volume_mounts
+from swarmbus.kit.model.storage.local_volumes import list_volume_sources
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
@@ -44,13 +44,13 @@ FIRST_REPORT_S: Final = 60.0
 def build_operator_record(view: StoreView, service: Service) -> tuple[Extension | Resource, ...]:
     """Return the objects that record an operator's change to a service. Names that no version mounts are dropped."""
     known = OPERATOR_VOLUMES.read(view, service.id) or ()
-    names = {each.source for each in find_local_volume_mounts(service.spec.task)}
+    names = set(list_volume_sources(service.spec.task))
     if names <= set(known):
         return ()
     versions = [each.task for each in view.get_spec_versions(service.id).values()]
     if service.previous_spec is not None:
         versions += (service.previous_spec.task,)
-    names |= {each.source for task in versions for each in find_local_volume_mounts(task) if each.source in known}
+    names |= {name for task in versions for name in list_volume_sources(task) if name in known}
     return OPERATOR_VOLUMES.build(view, service.id, tuple(sorted(names)))
 
 
@@ -60,7 +60,7 @@ def list_isolated_volumes(view: StoreView, spec: SpecVersion) -> tuple[str, ...]
         return ()
     original = view.find_service_by_name(spec.annotations.labels.get(ONE_OFF_LABEL, ""))
     ids = (spec.service_id,) if original is None else (spec.service_id, original.id)
-    names = (each.source for each in find_local_volume_mounts(spec.task))
+    names = list_volume_sources(spec.task)
     return tuple(name for name in names if any(_is_isolated(view, service_id, name) for service_id in ids))
 
 

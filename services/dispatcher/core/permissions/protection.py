@@ -23,7 +23,7 @@ from swarmbus.kit.model.security.users import UserRole, decode_user
 from swarmbus.kit.model.specs import Mount, ServiceSpec
 from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.states import MountType, TaskState
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, find_local_volume_mounts, get_volume_engine
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_engine, list_volume_sources
 from swarmbus.kit.state.transaction_checks import current_and_rollback_specs
 from swarmbus.kit.state.view import StoreView
 
@@ -97,10 +97,7 @@ class Protection:
     def list_host_access(self, claims: Claims) -> tuple[str, ...]:
         """Return the settings that give a spec host access, and the host volumes that it mounts by name."""
         task = claims.spec.task
-        keys = (
-            VolumeKey(engine=get_volume_engine(task.driver), name=each.source)
-            for each in find_local_volume_mounts(task)
-        )
+        keys = (VolumeKey(engine=get_volume_engine(task.driver), name=name) for name in list_volume_sources(task))
         return (*claims.host_access, *(f"host volume {key.name}" for key in keys if key in self.host_volumes))
 
     @cached_property

@@ -84,6 +84,14 @@ def _add_setting_flags(parser: CommandParser) -> None:
         metavar=SETTING,
         help="open the database's port to other hosts, without TLS (default false)",
     )
+    parser.add_argument(
+        "--ha",
+        nargs="?",
+        const="true",
+        choices=("true", "false"),
+        metavar=SETTING,
+        help="run PostgreSQL on three nodes, with automatic failover; needs three managers (default false)",
+    )
     _add_wait_flags(parser)
 
 
@@ -105,6 +113,7 @@ async def _read_settings(context: Context, flags: argparse.Namespace) -> managem
         constraints=constraints if flags.constraint or flags.node else None,
         history_days=None if history_days is None else int(history_days),
         is_public=None if flags.public is None else flags.public == "true",
+        is_highly_available=None if flags.ha is None else flags.ha == "true",
         backup_to=flags.backup_to,
         backup_secrets=parsing.pairs(flags.backup_secret, "--backup-secret"),
     )

@@ -12,6 +12,7 @@ from swarmbus.kit.errors import Conflict
 _SETTINGS: Final = (
     "declared_as",
     "variable_prefix",
+    "is_highly_available",
     "is_public",
     "memory_bytes",
     "constraints",

@@ -4,8 +4,8 @@ An operator can write the labels of a confined service, and an admin's command m
 leader checks a spec's fields, but not the contents of its labels. So a definition counts only if each of its settings
 that needs a permission is also in the spec, or follows from one that is:
 
-- The name, the stack, the confinement, the network alias, the port, and the volumes must be those of the spec.
-- The archive's name follows from the data volume's, and both names belong to the same stack.
+- The name, the stack, the confinement, the network alias, the ports, and the volumes must be those of the spec.
+- The names of the archive and of the members' volumes follow from the data volume's, and belong to the same stack.
 - The names of the secrets and the network follow from the database's name.
 - The remote backup has a label of its own, which only admins can write.
 
@@ -27,6 +27,7 @@ from swarmbus.features.databases.records import (
     ADMIN_LABEL,
     DEFINITION_LABEL,
     MEMBER_LABEL,
+    MEMBERS,
     ORIGIN_LABEL,
     REMOTE_BACKUP_LABEL,
     REMOVING_LABEL,
@@ -44,8 +45,15 @@ from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
 from swarmbus.kit.model.specs import Mount, PortConfig, Replicated, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import Protocol
-from swarmbus.kit.model.storage.local_volumes import find_local_volume_mounts, is_volume_name
+from swarmbus.kit.model.storage.local_volumes import (
+    SLOT_SUFFIX,
+    find_local_volume_mounts,
+    is_volume_name,
+    list_source_names,
+    list_volume_sources,
+)
 from swarmbus.kit.model.workloads.confinement import is_confined
+from swarmbus.kit.model.workloads.leases import LEASE_SCOPE_LABEL
 
 ARCHIVER_SUFFIX: Final = "-archiver"
 SOURCE_TARGET: Final = "/source"
@@ -58,6 +66,8 @@ _DATA_SUFFIX: Final = "_data"
 _ARCHIVE_SUFFIX: Final = "_archive"
 _DATA_VOLUME: Final = re.compile(rf".+-[0-9a-f]+{_DATA_SUFFIX}")
 _NEW_DATA_VOLUME: Final = re.compile(rf".+-[0-9a-f]{{8}}{_DATA_SUFFIX}")
+_MEMBER_VOLUME: Final = re.compile(rf"(?P<data>.+{_DATA_SUFFIX})-[2-{MEMBERS}]")
+_OPTIONAL_TOKEN: Final = re.compile(r"[A-Za-z0-9_-]{0,64}")
 _OPTIONAL_NAME: Final = re.compile(r"[A-Za-z0-9_.-]*")
 
 
@@ -79,6 +89,16 @@ def get_app_secret_name(name: str) -> str:
 
 def get_archiver_secret_name(name: str) -> str:
     return f"{name}-archiver-password"
+
+
+def get_member_secret_name(name: str) -> str:
+    """The dot keeps the name apart from the password of a database ``NAME-member``."""
+    return f"{name}.member-password"
+
+
+def list_secret_names(name: str) -> tuple[str, ...]:
+    """Return the name of every secret that a database can have."""
+    return get_app_secret_name(name), get_archiver_secret_name(name), get_member_secret_name(name)
 
 
 def get_download_volume(name: str) -> str:
@@ -118,7 +138,13 @@ def is_data_volume_name(name: str) -> bool:
 
 
 def is_instance_volume_name(name: str) -> bool:
-    return name.endswith((_DATA_SUFFIX, _ARCHIVE_SUFFIX))
+    return name.endswith((_DATA_SUFFIX, _ARCHIVE_SUFFIX)) or bool(get_first_member_volume(name))
+
+
+def get_first_member_volume(name: str) -> str:
+    """Return slot 1's volume if a name has the form of a later slot's, or an empty string."""
+    found = _MEMBER_VOLUME.fullmatch(name)
+    return "" if found is None else found["data"]
 
 
 def with_archive(instance: Instance, engine: Engine) -> Instance:
@@ -127,8 +153,33 @@ def with_archive(instance: Instance, engine: Engine) -> Instance:
     return replace(instance, archive_volume=archive) if engine is Engine.POSTGRES else instance
 
 
+def list_member_volumes(instance: Instance) -> tuple[str, ...]:
+    """Return the volume of each slot of the server, in order. A single server has one."""
+    return list_source_names(get_data_source(instance))
+
+
+def list_former_member_volumes(instance: Instance) -> tuple[str, ...]:
+    """Return the volumes that a single server's former standbys had. An interrupted conversion can leave them."""
+    return () if instance.generation else list_source_names(instance.data_volume + SLOT_SUFFIX)[1:]
+
+
+def get_data_source(instance: Instance) -> str:
+    """Return the source of the server's mount, which expands to ``list_member_volumes``."""
+    return instance.data_volume + (SLOT_SUFFIX if instance.generation else "")
+
+
 def list_instance_volumes(instance: Instance) -> tuple[str, ...]:
-    return tuple(filter(None, (instance.data_volume, instance.archive_volume)))
+    return tuple(filter(None, (*list_member_volumes(instance), instance.archive_volume)))
+
+
+def count_member_ports(database: Database) -> int:
+    """Return the length that ``member_ports`` must have."""
+    return 2 * MEMBERS if database.instance.generation and not database.has_network else 0
+
+
+def is_converting(database: Database) -> bool:
+    """Return whether a database has yet to become highly available, or single, as the user chose."""
+    return database.is_highly_available != bool(database.instance.generation)
 
 
 def get_source_volume(origin: Origin | None) -> str:
@@ -143,7 +194,8 @@ def get_source_volume(origin: Origin | None) -> str:
 
 
 def list_mounted_volumes(spec: ServiceSpec | SpecVersion) -> list[str]:
-    return [each.source for each in find_local_volume_mounts(spec.task)]
+    """Return the names of the volumes that a service mounts, with one for each member of a database."""
+    return list_volume_sources(spec.task)
 
 
 def is_member(obj: Service | Secret | Network, database: Database) -> bool:
@@ -219,6 +271,13 @@ def _find_malformed_setting(database: Database) -> str:
         "declared_as": _OPTIONAL_NAME.fullmatch(database.declared_as),
         "variable_prefix": _OPTIONAL_NAME.fullmatch(database.variable_prefix),
         "major_version": database.instance.major_version > 0,
+        "generation": _OPTIONAL_TOKEN.fullmatch(database.instance.generation),
+        "former_generation": _OPTIONAL_TOKEN.fullmatch(database.instance.former_generation),
+        "is_highly_available": database.engine is Engine.POSTGRES
+        or not (database.is_highly_available or database.instance.generation),
+        "member_ports": len({*database.member_ports} - {database.port})
+        == len(database.member_ports)
+        == count_member_ports(database),
         "memory_bytes": database.memory_bytes >= 0,
         "extensions": all(map(is_extension_name, database.extensions)),
         "constraints": all(each.isprintable() for each in database.constraints),
@@ -246,7 +305,11 @@ def find_mismatch(database: Database, spec: ServiceSpec) -> str:
         "network alias": not (database.has_network and database.declared_as)
         or all(database.declared_as in each.aliases for each in task.networks),
         "port": any(_is_whole_port(each, database.port) for each in spec.endpoint.ports),
-        "volumes": instance.data_volume in writable and has_own_archive(instance),
+        "member ports": all(
+            any(_is_whole_port(x, each) for x in spec.endpoint.ports) for each in database.member_ports
+        ),
+        "volumes": get_data_source(instance) in writable and has_own_archive(instance),
+        "lease scope": not instance.generation or task.container.labels.get(LEASE_SCOPE_LABEL) == instance.generation,
     }
     return next((setting for setting, is_same in checks.items() if not is_same), "")
 

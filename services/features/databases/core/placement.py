@@ -1,11 +1,11 @@
-"""Decides which nodes can run a database's archiver, and whether the managers support databases."""
+"""Decides which nodes can run a database's archiver, and whether the cluster supports databases and their members."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
-from swarmbus.features.databases.records import Database
+from swarmbus.features.databases.records import MEMBERS, Database
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
@@ -13,10 +13,14 @@ from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.states import Availability, NodeState, Role
 from swarmbus.kit.model.validation.secret_variables import SECRET_VARIABLES_PLUGIN
 from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN
+from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
+from swarmbus.kit.model.workloads.leases import LEASE_PLUGIN
 from swarmbus.kit.model.workloads.runtime_images import RUNTIME_PLUGIN
 
 ENGINE_ARCHITECTURES: Final = ("x86_64",)
 """The architectures that the lock files of the engines cover. A test compares the two."""
+MANAGERS_MIN: Final = 3
+"""With fewer managers, the loss of one host can cost the quorum, without which there is no failover."""
 
 
 def can_run_database(node: Node, database: Database) -> bool:
@@ -46,3 +50,45 @@ def check_managers(nodes: Iterable[Node], name: str) -> None:
         )
         error.add_note(f"upgrade or demote {', '.join(sorted(older))}, and try again")
         raise error
+
+
+def check_high_availability(nodes: Iterable[Node], database: Database) -> None:
+    """Raise FailedPrecondition if a cluster can't run a database's members, or couldn't fail over between them."""
+    current = sorted((each for each in nodes if each.backed_up_at is None), key=lambda each: (each.name, each.id))
+    managers = [each for each in current if each.role is Role.MANAGER]
+    if (missing := MANAGERS_MIN - len(managers)) > 0:
+        workers = [each for each in current if each.role is not Role.MANAGER and each.status.state is NodeState.READY]
+        steps = [f"run `swarmctl node promote {_join_names(workers[:missing], ' ')}`"] if workers else []
+        if missing > len(workers):
+            steps.append(
+                f"add {missing - len(workers)} more with the command from `swarmctl cluster join-token manager`"
+            )
+        reason = f"it needs {MANAGERS_MIN} managers, and the cluster has {len(managers)}"
+        raise _build_error(database, reason, ", and ".join(steps))
+    # Every node's gateway serves the database's port, and an earlier release would send clients to standbys too.
+    if older := [each for each in current if LEASE_PLUGIN not in each.description.engine.plugins]:
+        reason = f"every node must run a release with leases, unlike {_join_names(older, ', ')}"
+        raise _build_error(database, reason, "run `swarmctl node upgrade`, or remove the nodes that are gone")
+    able, constraints = [each for each in current if can_run_database(each, database)], database.constraints
+    eligible = [each for each in able if satisfies_all_constraints(each, parse_constraints(constraints))]
+    if len(able) < MEMBERS:
+        unable = _join_names([each for each in current if each not in able], ", ")
+        reason = f"it needs {MEMBERS} ready, active nodes that can run it, and the cluster has {len(able)}"
+        hint = f"check {unable} with `swarmctl node ls`, or add a node with the command from `swarmctl cluster join-token worker`"
+        raise _build_error(database, reason, hint)
+    if len(eligible) < MEMBERS:
+        reason = f"it needs {MEMBERS} nodes, and the constraints {', '.join(constraints)} match {len(eligible)}"
+        hint = (
+            f"use constraints that match {MEMBERS} nodes, and no --node; `db update --constraint ''` removes them all"
+        )
+        raise _build_error(database, reason, hint)
+
+
+def _join_names(nodes: Sequence[Node], separator: str) -> str:
+    return separator.join(each.name or each.id for each in nodes)
+
+
+def _build_error(database: Database, reason: str, hint: str) -> FailedPrecondition:
+    error = FailedPrecondition(f"database {database.name} cannot be highly available: {reason}")
+    error.add_note(hint)
+    return error

@@ -4,6 +4,7 @@ Invariants:
 
 - An update stops the old task first, and is never rolled back, because an earlier spec may have earlier data.
 - At most one server runs on a volume, even if a user scales its service.
+- An update of members pauses at the first that fails, so that the others keep serving.
 - Only the origin label permits a server to fill an empty volume. The task template refers to the label instead of
   containing its value, so the leader can remove the origin without restarting the server.
 """
@@ -25,6 +26,8 @@ from swarmbus.features.databases.core.definitions import (
     get_app_secret_name,
     get_archiver_name,
     get_archiver_secret_name,
+    get_data_source,
+    get_member_secret_name,
     get_network_name,
     get_source_volume,
     has_archiver,
@@ -40,13 +43,14 @@ from swarmbus.features.databases.records import (
     DEFINITION_LABEL,
     FIRST_NODE_LABEL,
     MEMBER_LABEL,
+    MEMBERS,
     ORIGIN_LABEL,
     REMOTE_BACKUP_LABEL,
     Database,
     Engine,
     Origin,
 )
-from swarmbus.features.databases.task_contract import ArchiverSettings, Program, ServerSettings
+from swarmbus.features.databases.task_contract import ArchiverSettings, MemberAddress, Program, ServerSettings
 from swarmbus.kit.errors import Problem
 from swarmbus.kit.model import specs
 from swarmbus.kit.model.ids import NetworkId, NodeId, SecretId
@@ -61,6 +65,7 @@ from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.confinement import CONFINED
 from swarmbus.kit.model.workloads.constraints import KEYS, is_known_key, parse_constraint
 from swarmbus.kit.model.workloads.isolation import ADVISORY_READ_ONLY_LABEL, PROCESS_ISOLATION
+from swarmbus.kit.model.workloads.leases import LEASE_HOLDER, LEASE_LABEL, LEASE_SCOPE_LABEL, ROUTE_TO_LABEL
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, expiry_label_value, group_label_value
 from swarmbus.kit.model.workloads.task_reports import with_status_command
 
@@ -73,6 +78,7 @@ HISTORY_DAYS_MAX: Final = 365
 _NAME: Final = re.compile(r"[a-zA-Z0-9]([a-zA-Z0-9_-]*[a-zA-Z0-9])?")
 _RESTART: Final = specs.RestartPolicy(delay_s=2.0, backoff_factor=2.0, delay_max_s=30.0)
 _UPDATE: Final = specs.UpdateConfig(failure_action=FailureAction.CONTINUE, monitor_s=1.0)
+_MEMBER_UPDATE: Final = specs.UpdateConfig(parallelism=1, failure_action=FailureAction.PAUSE, monitor_s=1.0)
 
 
 class References(Value, frozen=True, kw_only=True):
@@ -106,6 +112,10 @@ def find_database_problems(database: Database, old: Database | None = None) -> I
         yield Problem(path="history", reason=f"must be 1 to {HISTORY_DAYS_MAX} days", value=str(database.history_days))
     if database.extensions and database.engine is not Engine.POSTGRES:
         yield Problem(path="extensions", reason="apply only to PostgreSQL")
+    if database.is_highly_available and database.engine is not Engine.POSTGRES:
+        yield Problem(path="ha", reason="applies only to PostgreSQL", hint="remove it")
+    elif database.is_highly_available and (database.is_preview or database.expires_at is not None):
+        yield Problem(path="ha", reason="does not apply to a database that expires", hint="remove it")
     existing = set() if old is None else set(filter(is_extension_name, old.extensions))
     for extension in sorted({*database.extensions} - ALLOWED_EXTENSIONS - existing):
         hint = f"choose from {', '.join(sorted(ALLOWED_EXTENSIONS))}"
@@ -162,6 +172,8 @@ def list_secret_files(database: Database) -> dict[str, str]:
     files = {get_app_secret_name(database.name): contract.APP_PASSWORD_FILE}
     if has_archiver(database):
         files[get_archiver_secret_name(database.name)] = contract.ARCHIVER_PASSWORD_FILE
+    if database.instance.generation:
+        files[get_member_secret_name(database.name)] = contract.MEMBER_PASSWORD_FILE
     return files
 
 
@@ -183,8 +195,11 @@ def build_server_spec(
         has_archiver=has_archiver(database),
         memory_bytes=database.memory_bytes,
         extensions=database.extensions,
+        generation=database.instance.generation,
+        former_generation=database.instance.former_generation,
+        members=_list_member_addresses(database),
     )
-    mounts = {contract.DATA_VARIABLE: _build_mount(database.instance.data_volume, "/data")}
+    mounts = {contract.DATA_VARIABLE: _build_mount(get_data_source(database.instance), "/data")}
     if source := get_source_volume(origin):
         mounts[contract.SOURCE_VARIABLE] = replace(_build_mount(source, SOURCE_TARGET), read_only=True)
     task = _build_task(database, references, Program.SERVE, settings, mounts)
@@ -207,7 +222,48 @@ def build_server_spec(
     )
     spec = _build_service(database, replace(base, labels=labels), task)
     spec = replace(spec, endpoint=specs.EndpointSpec(ports=(port,)))
+    if database.instance.generation:
+        return _with_members(spec, database)
     return spec if node_id is None else _with_first_node(spec, f"node.id=={node_id}")
+
+
+def _list_member_addresses(database: Database) -> tuple[MemberAddress, ...]:
+    if not database.instance.generation:
+        return ()
+    if database.has_network:
+        port, hosts = ENGINE_PORTS[database.engine], (f"{database.name}.{slot}" for slot in range(1, MEMBERS + 1))
+        return tuple(MemberAddress(host=each, port=port, api_port=contract.MEMBER_API_PORT) for each in hosts)
+    pairs = zip(database.member_ports[::2], database.member_ports[1::2], strict=True)
+    return tuple(MemberAddress(host=LOOPBACK, port=port, api_port=api_port) for port, api_port in pairs)
+
+
+def _with_members(spec: specs.ServiceSpec, database: Database) -> specs.ServiceSpec:
+    """Turn the spec of a single server into that of the members of a highly available database."""
+    lease = {LEASE_LABEL: f"{contract.LEASE_S}s", LEASE_SCOPE_LABEL: database.instance.generation}
+    container = replace(
+        spec.task.container,
+        env=(*spec.task.container.env, f"{contract.SLOT_VARIABLE}={{{{.Task.Slot}}}}"),
+        labels={**spec.task.container.labels, **lease},
+        health_check=contract.MEMBER_HEALTH_CHECK,
+    )
+    targets = (ENGINE_PORTS[database.engine], contract.MEMBER_API_PORT)
+    ports = tuple(
+        specs.PortConfig(
+            target_port=targets[index % 2],
+            published_port=number,
+            ingress=specs.IngressConfig(idle_timeout_s=0.0, addresses=(LOOPBACK,), slot=index // 2 + 1),
+        )
+        for index, number in enumerate(database.member_ports)
+    )
+    return replace(
+        spec,
+        annotations=replace(spec.annotations, labels={**spec.annotations.labels, ROUTE_TO_LABEL: LEASE_HOLDER}),
+        task=replace(spec.task, container=container),
+        mode=specs.Replicated(replicas=0 if database.is_stopped else MEMBERS),
+        update=_MEMBER_UPDATE,
+        rollback=_MEMBER_UPDATE,
+        endpoint=specs.EndpointSpec(ports=(*spec.endpoint.ports, *ports)),
+    )
 
 
 def build_archiver_spec(
@@ -231,7 +287,10 @@ def build_archiver_spec(
     own = tuple(each for each in task.container.secrets if each.target.name == contract.ARCHIVER_PASSWORD_FILE)
     task = replace(task, container=replace(task.container, secrets=own, stop_grace_period_s=30.0))
     spec = _build_service(database, build_annotations(database, get_archiver_name(database.name)), task)
-    spec = replace(spec, depends_on=(specs.Dependency(service=database.name, condition=DependencyCondition.HEALTHY),))
+    # A dependency needs every task, so it would keep the archiver from starting while one member is down.
+    if not database.instance.generation:
+        dependency = specs.Dependency(service=database.name, condition=DependencyCondition.HEALTHY)
+        spec = replace(spec, depends_on=(dependency,))
     return spec if avoided_node_id is None else _with_first_node(spec, f"node.id!={avoided_node_id}")
 
 

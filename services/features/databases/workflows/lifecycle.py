@@ -179,23 +179,44 @@ async def new_database(
         error = FailedPrecondition(f"cannot create database {name}: it must be confined, and no node can do that")
         error.add_note(f"{CONFINEMENT_REQUIREMENTS}; `supervisor doctor` on a node shows what it lacks")
         raise error
-    ports = (
-        port for each in services for port in (*each.spec.endpoint.ports, *(each.endpoint or each.spec.endpoint).ports)
-    )
-    free = sorted({*DYNAMIC_PORTS} - {each.published_port for each in ports} - {*taken_ports})
-    if not free:
-        raise FailedPrecondition(f"cannot create database {name}: all ports from {DYNAMIC_PORTS[0]} on are published")
     return Database(
         name=name,
         engine=engine,
         instance=new_instance(name, engine, major_version or max(versions), is_preview=is_preview),
-        port=secrets.choice(free),
+        port=_choose_ports(name, 1, services, taken_ports)[0],
         stack=stack,
         declared_as=declared_as,
         has_network=confine or choose_stack_network_driver(nodes) == OVERLAY,
         is_confined=confine,
         is_preview=is_preview,
     )
+
+
+def _choose_ports(name: str, count: int, services: Sequence[Service], taken: Collection[int]) -> tuple[int, ...]:
+    ports = (
+        port for each in services for port in (*each.spec.endpoint.ports, *(each.endpoint or each.spec.endpoint).ports)
+    )
+    free = sorted({*DYNAMIC_PORTS} - {each.published_port for each in ports} - {*taken})
+    if len(free) < count:
+        raise FailedPrecondition(f"cannot create database {name}: all ports from {DYNAMIC_PORTS[0]} on are published")
+    return tuple(secrets.SystemRandom().sample(free, count))
+
+
+async def with_instance(
+    context: Context, database: Database, instance: Instance, taken_ports: Collection[int] = ()
+) -> Database:
+    """Return a definition with another instance, and with the ports that the instance's members need."""
+    database = replace(database, instance=instance)
+    if (count := definitions.count_member_ports(database)) == len(database.member_ports):
+        return database
+    services = await context.client.services.list()
+    return replace(database, member_ports=_choose_ports(database.name, count, services, {database.port, *taken_ports}))
+
+
+async def with_new_generation(context: Context, database: Database, taken_ports: Collection[int] = ()) -> Database:
+    """Return the definition with which a single database's data is replicated. Nothing is changed."""
+    instance = replace(database.instance, generation=secrets.token_hex(8))
+    return await with_instance(context, replace(database, is_highly_available=True), instance, taken_ports)
 
 
 async def apply_database(

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from swarmbus.client.client import Client
 from swarmbus.features.databases.core import definitions, specs
+from swarmbus.features.databases.core.placement import check_high_availability
 from swarmbus.features.databases.records import Database, EmptyOrigin, Engine, RemoteBackup
 from swarmbus.features.databases.task_contract import APP_PASSWORD_FILE
 from swarmbus.features.databases.workflows import lifecycle, removal
@@ -39,6 +40,7 @@ class Settings(Value, frozen=True, kw_only=True):
     constraints: tuple[str, ...] | None = None
     history_days: int | None = None
     is_public: bool | None = None
+    is_highly_available: bool | None = None
     backup_to: str | None = None
     """An empty string stops the remote copies."""
     backup_secrets: Mapping[str, str] = {}
@@ -56,7 +58,7 @@ class Settings(Value, frozen=True, kw_only=True):
             raise InvalidArgument.at("history", "applies only to a PostgreSQL database that has backups")
         if remote is not None and database.is_preview:
             raise InvalidArgument.at("--backup-to", "does not apply to a preview's database, which has no backups")
-        fields = ("memory_bytes", "constraints", "history_days", "is_public")
+        fields = ("memory_bytes", "constraints", "history_days", "is_public", "is_highly_available")
         given = {name: value for name in fields if (value := getattr(self, name)) is not None}
         extensions = tuple(dict.fromkeys((*database.extensions, *self.extensions)))
         return replace(database, extensions=extensions, remote_backup=remote, **given)
@@ -91,6 +93,8 @@ async def run_creation(
             raise error
         context.output.print_to_stderr(f"database {name} already exists, and keeps its data")
     await check_settings(context, database, existing)
+    if existing is None and database.is_highly_available:
+        database = await lifecycle.with_new_generation(context, database)
     await lifecycle.apply_database(context, database, EmptyOrigin(), base=existing)
     return database
 
@@ -175,7 +179,10 @@ async def check_settings(context: Context, database: Database, existing: Databas
         if database.expires_at is not None:
             raise InvalidArgument.at("--backup-to", "does not apply to a fork that expires")
         await check_remote_backup(context, database.remote_backup)
-    if existing is not None and existing.constraints == database.constraints:
+    has_same_constraints = existing is not None and existing.constraints == database.constraints
+    if database.is_highly_available and not (existing and existing.instance.generation and has_same_constraints):
+        check_high_availability(await context.list_nodes(), database)
+    if has_same_constraints:
         return
     volume, constraints = database.instance.data_volume, parse_constraints(database.constraints)
     suitable = [each for each in await context.list_nodes() if satisfies_all_constraints(each, constraints)]
@@ -210,6 +217,7 @@ async def create_database(
     constraints: Sequence[str] | None = None,
     history_days: int | None = None,
     public: bool | None = None,
+    ha: bool | None = None,
     backup_to: str | None = None,
     backup_secrets: Mapping[str, str] | None = None,
     progress: ProgressCallback | None = None,
@@ -226,6 +234,7 @@ async def create_database(
         constraints=None if constraints is None else tuple(constraints),
         history_days=history_days,
         is_public=public,
+        is_highly_available=ha,
         backup_to=backup_to,
         backup_secrets=backup_secrets or {},
     )

@@ -99,8 +99,7 @@ def drop_log_hint(error: Exception) -> None:
 async def list_leftovers(context: Context, name: str) -> list[Secret | Network]:
     """Return a database's secrets and its network, which an interrupted command can leave without a server."""
     client, labels = context.client, {MEMBER_LABEL: name}
-    secret_names = (definitions.get_app_secret_name(name), definitions.get_archiver_secret_name(name))
-    secrets = await client.secrets.list(Filters(names=secret_names, labels=labels))
+    secrets = await client.secrets.list(Filters(names=definitions.list_secret_names(name), labels=labels))
     networks = await client.networks.list(Filters(names=(definitions.get_network_name(name),), labels=labels))
     return [*(each for each in secrets if each.superseded_by is None), *networks]
 

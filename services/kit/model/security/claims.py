@@ -11,6 +11,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from functools import cached_property
 from typing import Literal, NamedTuple
 
+from msgspec.structs import replace
+
 from swarmbus.kit.model.networking.ingress import get_acme_hosts_by_secret
 from swarmbus.kit.model.networking.route_costs import RouteCost, compute_route_cost
 from swarmbus.kit.model.networking.served_ports import list_served_ports
@@ -21,6 +23,7 @@ from swarmbus.kit.model.security.host_access import (
 )
 from swarmbus.kit.model.specs import Mount, PortConfig, ServiceSpec
 from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.storage.local_volumes import list_source_names
 from swarmbus.kit.model.storage.volumes import GROUP
 from swarmbus.kit.model.workloads.scaling import list_target_services
 
@@ -72,9 +75,10 @@ class Claims:
 
     @cached_property
     def volumes(self) -> tuple[Mount, ...]:
-        """The mounts of named volumes."""
+        """The mounts of named volumes. A source with ``SLOT_SUFFIX`` counts as one mount for each of its volumes."""
         kinds = (MountType.VOLUME, MountType.CLUSTER)
-        return tuple(each for each in self.spec.task.container.mounts if each.type in kinds and each.source)
+        mounts = (each for each in self.spec.task.container.mounts if each.type in kinds and each.source)
+        return tuple(replace(each, source=name) for each in mounts for name in list_source_names(each.source))
 
     @cached_property
     def references(self) -> frozenset[Reference]:

@@ -17,6 +17,7 @@ from swarmbus.kit.model import scaling_specs, specs
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ContainerSpec, Mount, Privileges, TaskSpec
 from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.storage.local_volumes import list_source_names
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.model.workloads.system_tasks import imitates_system_task
 
@@ -154,4 +155,4 @@ def _is_mount_isolated(mount: Mount) -> bool:
     if mount.type in {MountType.TMPFS, MountType.CLUSTER}:
         return True
     is_plain = mount.volume_driver in {"", "local"} and not mount.volume_driver_options
-    return mount.type is MountType.VOLUME and is_plain and _VOLUME.fullmatch(mount.source) is not None
+    return mount.type is MountType.VOLUME and is_plain and all(map(_VOLUME.fullmatch, list_source_names(mount.source)))

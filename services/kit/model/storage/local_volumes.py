@@ -34,6 +34,11 @@ NODE_ENGINE_NAME = "node"
 """The engine name that users specify for volumes that the node manages."""
 SLOT = ".Task.Slot"
 """The template field that gives each slot its own volume."""
+SLOT_SUFFIX = '{{if eq .Task.Slot "2" "3"}}-{{.Task.Slot}}{{end}}'
+"""The end of a source that gives slots 2 and 3 their own volumes, while slot 1 keeps the one that it has.
+
+Unlike other templates, it expands to only three names, so the permission checks can judge each of them.
+"""
 VOLUMES_MAX = 1000
 """Maximum number of local volumes that a node reports."""
 NAME_MAX = 255
@@ -93,6 +98,17 @@ def find_local_volume_mounts(template: TaskSpec) -> Iterator[Mount]:
     return filter(_is_local_volume_mount, template.container.mounts)
 
 
+def list_source_names(source: str) -> tuple[str, ...]:
+    """Return the volumes of slots 1 to 3 for a name with ``SLOT_SUFFIX``. Any other source is returned unchanged."""
+    first = source.removesuffix(SLOT_SUFFIX)
+    return (first, f"{first}-2", f"{first}-3") if first != source and is_volume_name(first) else (source,)
+
+
+def list_volume_sources(template: TaskSpec) -> list[str]:
+    """Return the sources of a task spec's local volumes, with ``SLOT_SUFFIX`` expanded."""
+    return [name for mount in find_local_volume_mounts(template) for name in list_source_names(mount.source)]
+
+
 def can_mount_volume(template: TaskSpec, key: VolumeKey) -> bool:
     """Return whether tasks with this spec could use a volume.
 
@@ -101,9 +117,8 @@ def can_mount_volume(template: TaskSpec, key: VolumeKey) -> bool:
     copied = template.copies
     if copied is not None and (copied.engine, copied.name) == (key.engine, key.name):
         return True
-    sources = (mount.source for mount in find_local_volume_mounts(template))
     return get_volume_engine(template.driver) == key.engine and any(
-        matches_literal_parts(split_literal_text(source), key.name) for source in sources
+        matches_literal_parts(split_literal_text(source), key.name) for source in list_volume_sources(template)
     )
 
 

@@ -13,6 +13,7 @@ from typing import Final
 from swarmbus.kit.errors import Problem
 from swarmbus.kit.model.specs import Mount, TaskSpec
 from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.storage.local_volumes import list_source_names
 from swarmbus.kit.model.syntax.image_names import find_image_stack
 
 CONFINED: Final = "confined"
@@ -72,7 +73,7 @@ def find_confinement_problems(task: TaskSpec) -> Iterator[Problem]:
 def _find_mount_problem(mount: Mount, volumes: set[str]) -> str:
     if mount.type is MountType.BIND:
         return "cannot be a bind mount in a confined process"
-    if mount.type is MountType.VOLUME and mount.source.lower() == IMAGE_STORE_VOLUME:
+    if mount.type is MountType.VOLUME and list_source_names(mount.source)[0].lower() == IMAGE_STORE_VOLUME:
         return f"cannot be the volume {IMAGE_STORE_VOLUME}, which holds the cluster's image store"
     if len(mount.target) > TARGET_LENGTH_MAX:
         return f"cannot have a target of more than {TARGET_LENGTH_MAX} characters in a confined process"
