@@ -255,7 +255,8 @@ def _build_load_balancer_config(wanted: object, ports: Sequence[Route]) -> Tree:
 
 def list_discoverable_backends(route: Route) -> Sequence[Backend]:
     """Return the tasks for external clients. Canary tasks are omitted, because those clients would ignore the share."""
-    return [backend for backend in route.backends if not (backend.draining or backend.is_canary)]
+    backends = () if route.ingress.slot else route.backends
+    return [backend for backend in backends if not (backend.draining or backend.is_canary)]
 
 
 def format_backend_address(backend: Backend) -> str:

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from swarmbus.gateway.core.http.policy_settings import HttpPolicySettings
 from swarmbus.gateway.core.load_balancing.traffic_counters import TrafficSample
 
-VERSION = 24
+VERSION = 25
 BUILD = crc32(f"{VERSION} {os.path.basename(os.path.abspath(f'{__file__}/../../../..'))}".encode())
 """Identifies the release, based on the directory that the node stores it in (``supervisor/release_snapshot.py``).
 
@@ -109,7 +109,7 @@ class PortSettings(NamedTuple):
 
 
 class RouteScaling(NamedTuple):
-    """A route's part in autoscaling and canary releases. See ``Route`` and ``HttpConfig``.
+    """A route's part in autoscaling, canary releases, and leases. See ``Route`` and ``HttpConfig``.
 
     These fields aren't in ``PortSettings``, because a change of those settings closes the pooled connections.
     """
@@ -123,6 +123,7 @@ class RouteScaling(NamedTuple):
     canary_header: str = ""
     is_watched: bool = False
     update_delay_s: float = 0.0
+    holder_id: str | None = None
 
 
 class PortRoute(NamedTuple):

@@ -2,7 +2,8 @@
 
 Invariants:
 - No single port can use all of the worker's connection capacity.
-- Existing connections to a task stay open when the task is removed from a route.
+- Existing connections to a task stay open when the task is removed from a route, unless the route leads only to the
+  lease holder.
 """
 
 from __future__ import annotations
@@ -78,7 +79,7 @@ class PublishedPortTable:
     ) -> None:
         """Route a port's new connections to these tasks. Connections to removed tasks stay open."""
         published = self._get_or_create_port(key)
-        before = published.settings
+        before, previous_holder_id = published.settings, published.scaling.holder_id
         if settings == before:
             # Keep the old settings object if nothing changed, because pooled connections are reused only while that
             # object stays the same.
@@ -94,7 +95,7 @@ class PublishedPortTable:
                 published.certificate = self._get_tls_context(published, settings)
             published.join_shared_port(self._get_or_create_port(route_key_to_port_key(key)))
         for target in targets:
-            target.port_key = route_key_to_port_key(key)
+            target.port_key, target.route_key = route_key_to_port_key(key), key
         removed = published.pool.replace(
             targets, self._loop.now, published.load_balancing_policy, scaling.canary_version, scaling.canary_percent
         )
@@ -103,6 +104,9 @@ class PublishedPortTable:
         for target in published.pool.targets.values():
             if target.draining or settings is not before:
                 self.connections.task_pool.discard_all(target)
+        if scaling.holder_id not in {None, previous_holder_id}:
+            others = (each for each in self._removed_targets if each.task_id != scaling.holder_id)
+            self.connections.reset_connections_to({each for each in others if each.route_key == key})
         self._schedule_dead_host_check()
         self._release_idle_connections(published, [*removed, *published.pool.targets.values()])
         self.connections.awaiting_tasks.held.on_route_changed(published)

@@ -14,9 +14,11 @@ from __future__ import annotations
 
 import socket
 import ssl
+from collections.abc import Container
 
 from swarmbus.gateway.core.load_balancing import client_hello, proxy_protocol
 from swarmbus.gateway.core.load_balancing.client_hello import HELLO_BYTES_MAX, InvalidClientHello
+from swarmbus.gateway.core.load_balancing.load_balancer import BackendTarget
 from swarmbus.gateway.core.load_balancing.proxy_protocol import Address, InvalidHeader
 from swarmbus.gateway.plane.load_balancing.connections import ConnectionTracker
 from swarmbus.gateway.plane.load_balancing.published_port import PublishedPort
@@ -56,6 +58,9 @@ class TlsHandshake:
 
     def start(self) -> None:
         self._connections.loop.watch_fd(self._client.fileno(), self._on_event, BOTH_ON_EDGE)
+
+    def abort_if_using(self, targets: Container[BackendTarget]) -> None:
+        """Do nothing, because no task is selected yet."""
 
     def announce_shutdown(self) -> None:
         """Do nothing, because no request is in progress."""

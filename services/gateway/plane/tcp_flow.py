@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import select
 import socket
+from collections.abc import Container
 from contextlib import suppress
 
 from swarmbus.gateway.core.load_balancing import proxy_protocol
@@ -116,6 +117,10 @@ class TcpProxyFlow(BackendDialer):
         """Count the connection as load, and connect to a task. The client must have passed the access controls."""
         self._meter.start(self.published.traffic)
         self.dial()
+
+    def abort_if_using(self, targets: Container[BackendTarget]) -> None:
+        if self._target in targets:
+            self.abort()
 
     def announce_shutdown(self) -> None:
         """Notify the gateway that relayed this connection, so that it can move an HTTP client to another task."""

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import socket
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Any, Protocol
 
 from swarmbus.gateway.core.load_balancing.load_balancer import BackendTarget
@@ -353,6 +353,10 @@ class UdpSession:
         )
         target.switch_to_alternate_address()
         self.close()
+
+    def abort_if_using(self, targets: Container[BackendTarget]) -> None:
+        if self.target in targets:
+            self.abort()
 
     def announce_shutdown(self) -> None:
         """Do nothing, because UDP has no way to notify a client that the gateway is stopping."""

@@ -15,7 +15,7 @@ from __future__ import annotations
 import errno
 import socket
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Container
 
 from swarmbus.gateway.core.load_balancing.load_balancer import BackendPool, BackendTarget, RandomSource
 from swarmbus.gateway.core.load_balancing.proxy_protocol import Address
@@ -308,6 +308,9 @@ class IncomingUdpTunnel:
         self._connections.remove(self)
         for session in list(self._channels.values()):
             session.close()
+
+    def abort_if_using(self, targets: Container[BackendTarget]) -> None:
+        """Do nothing, because each session is tracked separately."""
 
     def announce_shutdown(self) -> None:
         """Do nothing, because UDP clients need no notice."""

@@ -66,6 +66,7 @@ def to_data_plane_route(route: Route, node_id: str, workers: int) -> messages.Po
         canary_percent=route.canary_percent,
         is_watched=route.is_watched,
         update_delay_s=route.update_delay_s,
+        holder_id=route.holder_id,
     )
     if http is not None:
         scaling = scaling._replace(no_wake=list(http.no_wake), canary_header=http.canary_header)

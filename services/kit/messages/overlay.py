@@ -149,6 +149,8 @@ class OverlayService(Value, frozen=True, kw_only=True):
     """The tasks that accept new connections."""
     stack: str = ""
     """The service's stack, if any."""
+    is_routed_to_holder: bool = False
+    """Whether ``tasks`` has only the lease holder. A node then resets the virtual IPs' connections to other tasks."""
 
     @property
     def key(self) -> str:

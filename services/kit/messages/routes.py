@@ -128,6 +128,16 @@ class Route(Value, frozen=True, kw_only=True):
     """The options that change what each version's tasks receive. Empty if ``ingress`` applies to all backends."""
     update_delay_s: float = 0.0
     """The time that a large cluster's paced updates add to a task's replacement. Clients wait that much longer."""
+    holder_id: str | None = None
+    """If the port leads only to the lease holder, that task, or an empty string while the lease is free.
+
+    A gateway resets the port's connections to all other tasks.
+    """
+
+    @property
+    def has_single_backend(self) -> bool:
+        """Whether the port leads only to one slot or to the lease holder, whose task is never draining."""
+        return self.holder_id is not None or self.ingress.slot > 0
 
     @property
     def port_key(self) -> str:

@@ -31,7 +31,7 @@ from swarmbus.operations.provision.install_archive import (
 from swarmbus.operations.provision.remote_host import RemoteHost
 from swarmbus.operations.ssh.addresses import SSH, NodeLogin, parse_ssh_target
 from swarmbus.operations.ssh.known_nodes import edit_known_nodes, guess_targets, list_host_names, load_known_nodes
-from swarmbus.operations.upgrade import cgroup_repair, discovery, remote_upgrade
+from swarmbus.operations.upgrade import cgroup_repair, discovery, lease_services, remote_upgrade
 from swarmbus.operations.upgrade.plan import (
     RunningNode,
     TargetRelease,
@@ -82,19 +82,24 @@ async def upgrade_nodes(context: Context, fleet: NodeUpgrader) -> None:
         known = {node.id: node for node in await context.client.nodes.list()}
         # Refresh the remaining nodes, because the leader may have changed.
         left = [known.get(node.id, node) for node in left]
+        holders = await lease_services.find_holder_nodes(context)
         # A node that an interrupted upgrade left broken comes first, because other managers must wait for it.
-        left.remove(node := min(left, key=lambda each: (not fleet.needs_recovery(each), upgrade_sort_key(each))))
+        left.remove(
+            node := min(left, key=lambda each: (not fleet.needs_recovery(each), upgrade_sort_key(each, holders)))
+        )
         if fleet.is_node_upgraded(node):
             continue
         others = (each for each in known.values() if each.id != node.id)
         if not fleet.needs_recovery(node) and (why := find_restart_blocker(node, others)):
             raise FailedPrecondition(why)
         key = await context.client.clusters.unlock_key() if node.role is Role.MANAGER else ""
+        running = await lease_services.count_running_slots(context)
         await asyncio.to_thread(fleet.upgrade_node, node, key)
         timeout_message = (
             f"{get_node_name(node)} is running the new release but has not rejoined the cluster: check its log"
         )
         await wait_for_node(context, node.id, has_rejoined, REJOIN_TIMEOUT_S, timeout_message)
+        await lease_services.wait_for_members(context, node, running)
     context.output.on_interrupt = ""
 
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 from msgspec import Struct
 
+from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.states import NodeState, Reachability, Role
 from swarmbus.kit.model.status.node_status_messages import format_node_state
@@ -51,9 +52,12 @@ class TargetRelease(Struct, frozen=True, kw_only=True):
     """Whether a .deb of the release is available."""
 
 
-def upgrade_sort_key(node: Node) -> tuple[bool, bool]:
-    """Return a sort key that puts workers first, where a bad release does the least harm, and the leader last."""
-    return node.role is Role.MANAGER, node.manager_status is not None and node.manager_status.leader
+def upgrade_sort_key(node: Node, holders: Container[NodeId] = ()) -> tuple[bool, bool, bool]:
+    """Return a sort key that puts workers first, where a bad release does the least harm, and the leader last.
+
+    Among the workers and among the other managers, the nodes in ``holders``, which run a lease holder, come last.
+    """
+    return node.role is Role.MANAGER, node.manager_status is not None and node.manager_status.leader, node.id in holders
 
 
 def has_rejoined(node: Node) -> bool:

@@ -70,6 +70,8 @@ class KernelState(Struct, frozen=True, kw_only=True):
     """Maps a remote task's address to its node's key. Only that node can send packets with this source address."""
     balanced: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     """Maps a virtual IP to the addresses of its backend tasks."""
+    holders: Mapping[str, str] = field(default_factory=dict)
+    """Maps a virtual IP that leads only to a lease holder to that task's address, or to an empty string if there is none."""
     ports: Mapping[str, str] = field(default_factory=dict)
     """Maps a local task's address to its bridge port. Packets from this address are accepted only on that port."""
     is_open: bool = False
@@ -121,10 +123,12 @@ class KernelStateDiff(Struct, frozen=True, kw_only=True):
 
     A UDP flow never closes, so it would otherwise keep using the old destination.
     """
+    new_holders: Mapping[str, str] = field(default_factory=dict)
+    """The changed entries of ``KernelState.holders``. The flows of these virtual IPs to other addresses must be reset."""
 
     def __bool__(self) -> bool:
         """Return whether there is anything to apply to the kernel. Resetting flows doesn't count."""
-        return replace(self, redirected=()) != KernelStateDiff()
+        return replace(self, redirected=(), new_holders={}) != KernelStateDiff()
 
 
 def diff_kernel_states(held: KernelState, wanted: KernelState) -> KernelStateDiff:
@@ -145,6 +149,7 @@ def diff_kernel_states(held: KernelState, wanted: KernelState) -> KernelStateDif
         if (held.namespace_address, held.forwarded_ports) == (wanted.namespace_address, wanted.forwarded_ports)
         else wanted.forwarded_ports,
         redirected=tuple(_find_rerouted_addresses(held, wanted)),
+        new_holders=_find_new_or_changed_items(held.holders, wanted.holders),
     )
 
 
@@ -181,7 +186,7 @@ def wanted(
     ports: Mapping[str, str],
 ) -> KernelState:
     """Return the desired kernel state. ``local_tasks`` has the local tasks, and the other arguments come from the leader."""
-    nodes = tuple(nodes)
+    nodes, services = tuple(nodes), tuple(services)
     ends = {
         node.id: (node.public_key, (node.addr, node.port)) for node in nodes if node.id != node_id and node.public_key
     }
@@ -214,6 +219,7 @@ def wanted(
         ends=dict(ends.values()),
         allowed=allowed,
         balanced=dict(_iter_virtual_ip_backends(services, tasks, networks, routes)),
+        holders=dict(_iter_holder_addresses(services, tasks, networks)),
         ports=ports,
         is_open=any(not each.encrypted for each in networks.values()),
         namespace_address=namespace_addresses.get(node_id, ""),
@@ -282,6 +288,18 @@ def _iter_virtual_ip_backends(
         backends = [address for address in list_task_addresses(service, tasks) if address in routes]
         for virtual in service.addresses:
             yield virtual, tuple(sorted(address for address in backends if (":" in address) == (":" in virtual)))
+
+
+def _iter_holder_addresses(
+    services: Iterable[OverlayService],
+    tasks: Mapping[TaskId, OverlayTask],
+    networks: Mapping[NetworkId, OverlayNetwork],
+) -> Iterable[tuple[str, str]]:
+    for service in services:
+        if service.is_routed_to_holder and service.network_id in networks:
+            addresses = list_task_addresses(service, tasks)
+            for virtual in service.addresses:
+                yield virtual, next((each for each in addresses if (":" in each) == (":" in virtual)), "")
 
 
 def _find_new_or_changed_items(held: Mapping[KeyT, ValueT], wanted: Mapping[KeyT, ValueT]) -> dict[KeyT, ValueT]:

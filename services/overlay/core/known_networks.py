@@ -196,6 +196,7 @@ def merge_without_removals(
         ports=desired.ports,
         is_open=held.is_open or desired.is_open,
         balanced={**held.balanced, **{key: tasks for key, tasks in desired.balanced.items() if tasks}},
+        holders={**held.holders, **{key: address for key, address in desired.holders.items() if address}},
         namespace_address=desired.namespace_address or held.namespace_address,
         forwarded_ports={**held.forwarded_ports, **desired.forwarded_ports},
     )

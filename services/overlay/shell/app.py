@@ -303,6 +303,7 @@ class OverlayApp:
             self._ack_pending.set()
         async with self._reconciled:
             self._reconciled.notify_all()
+        await conntrack.reset_flows_to_former_holders(self._kernel.netns, step.new_holders)
         await conntrack.reset_flows(self._kernel.netns, step.redirected)
 
     def _compute_desired_state(self, epoch: int) -> KernelState:

@@ -1,4 +1,4 @@
-"""Ends the flows of local tasks to a task that is gone, which would otherwise wait indefinitely.
+"""Ends the flows of local tasks to a task that is gone or has lost its lease, which would otherwise wait indefinitely.
 
 The kernel keeps a UDP client on the same task for as long as the client keeps sending, so its conntrack entry is
 deleted. A TCP client is reset when it next sends, because the overlay namespace owns every address that has no task.
@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 import socket
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from ipaddress import ip_address
@@ -45,6 +45,34 @@ async def reset_flows(netns: str, addresses: Iterable[str]) -> None:
                 await run("conntrack", "-R", "-", input_text="".join(lines), namespace=path)
             entries = _ENTRY.findall(await list_entries("tcp", "--state", "ESTABLISHED"))
             if connections := [each[:-1] for each in entries if each[-1] in wanted]:
+                await namespaces.call_in_namespace_async(path, partial(_prompt_clients, connections))
+        except (SystemCommandFailed, OSError) as error:
+            Log("flows").warning("failed to reset flows; clients may stall", cause=str(error))
+
+
+async def reset_flows_to_former_holders(netns: str, holders: Mapping[str, str]) -> None:
+    """End each virtual IP's flows to addresses other than its lease holder's. The new rules must already be loaded.
+
+    Without its conntrack entry, a client's next packet goes to the new holder, or to the namespace if there is none.
+    Both respond with a reset, so nothing depends on the former holder's host. Direct connections have other entries.
+    """
+    if not holders or find_command_path("conntrack") is None:
+        return
+    path = namespaces.get_namespace_path(netns)
+    for virtual, holder in holders.items():
+        selection = ("-f", "ipv6" if ":" in virtual else "ipv4", "--orig-dst", virtual)
+        try:
+            lines = (await run("conntrack", "-L", *selection, namespace=path)).splitlines()
+            stale = {line: found for line in lines if (found := _ENTRY.search(line)) and found[5] != holder}
+            for address in sorted({found[5] for found in stale.values()}):
+                with suppress(SystemCommandFailed):  # The command fails if the entries have expired in the meantime.
+                    await run("conntrack", "-D", *selection, "--reply-src", address, namespace=path)
+            connections = [
+                (found[1], found[2], found[3], found[4])
+                for line, found in stale.items()
+                if line.startswith("tcp") and " TIME_WAIT " not in line
+            ]
+            if connections:
                 await namespaces.call_in_namespace_async(path, partial(_prompt_clients, connections))
         except (SystemCommandFailed, OSError) as error:
             Log("flows").warning("failed to reset flows; clients may stall", cause=str(error))

@@ -141,7 +141,7 @@ class DryKernel:
             self.ports = self.ports if value is None else value
         elif name == "forwarded_ports":
             self.forwarded_ports = self.forwarded_ports if value is None else value
-        elif name != "redirected":
+        elif name not in {"redirected", "new_holders"}:
             collections = {
                 "unbalanced": self.balanced,
                 "gone_routes": self.routes,

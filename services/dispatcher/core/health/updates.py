@@ -21,6 +21,7 @@ from swarmbus.dispatcher.core.health.remedies import (
     has_deployments,
     suggest_registry_login,
 )
+from swarmbus.dispatcher.core.orchestrator.lease_order import describe_update_wait
 from swarmbus.dispatcher.core.permissions.protection import may_use_newer_versions
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.dispatcher.core.secret_rotation import SECRETS
@@ -86,6 +87,14 @@ def diagnose_update(view: PlannerView, service: Service, name: str, placements: 
             waits_for=f"user action: {status.message}",
             since=service.meta.updated_at,
             remedy=format_canary_commands(service),
+        )
+        return
+    if status.state in _UPDATE_IN_PROGRESS and (missing := describe_update_wait(view, service)):
+        yield Issue(
+            about=name,
+            state=status.state.value,
+            waits_for=f"{missing} to run: a service with a lease stops a task only while its other slots are running",
+            since=status.started_at,
         )
         return
     paused = status.state in {UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED}

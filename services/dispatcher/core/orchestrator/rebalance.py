@@ -13,6 +13,7 @@ round, and the slots that have a move in progress.
 Invariants:
 
 - No round starts while a move is in progress.
+- A lease holder isn't moved.
 - A balanced cluster isn't changed.
 """
 
@@ -23,6 +24,7 @@ from collections.abc import Iterable, Sequence
 from msgspec import Struct
 
 from swarmbus.dispatcher.core.bind_directories import list_task_directories
+from swarmbus.dispatcher.core.leases.stored import find_lease_holder
 from swarmbus.dispatcher.core.orchestrator.global_mode import affects_placement
 from swarmbus.dispatcher.core.orchestrator.rolling_update import is_update_in_progress
 from swarmbus.dispatcher.core.planning.control_loop import (
@@ -130,6 +132,10 @@ class RebalanceLoop:
         first, *others = [task for task in view.get_slot_tasks(*key) if is_task_active(task)]
         if is_on_unusable_node(view, first):
             return  # The restart loop decides when a drained node's task stops.
+        if _holds_lease(view, first):  # It acquired the lease after the move started.
+            for task in others:
+                yield AtomicWriteStep(key=key, puts=(with_desired_state(task, TaskState.REMOVE, REBALANCED_REASON),))
+            return
         if any(task.status.state is TaskState.RUNNING for task in others):
             yield AtomicWriteStep(key=key, puts=(with_desired_state(first, TaskState.SHUTDOWN, REBALANCED_REASON),))
             return
@@ -197,10 +203,16 @@ def _find_task_to_move(
         and is_task_active(task)
         and task.status.state is TaskState.RUNNING
         and not is_rebalancing(view, task.service_id, task.slot)
+        and not _holds_lease(view, task)
         and find_pinned_node(view, view.services[task.service_id], task.slot) is None
         and all(each.mount.read_only for each in list_task_directories(view, task))
     ]
     return max(found, key=lambda task: (task.meta.created_at, task.id), default=None)
+
+
+def _holds_lease(view: PlannerView, task: Task) -> bool:
+    holder = find_lease_holder(view, view.services[task.service_id])
+    return holder is not None and holder.id == task.id
 
 
 def is_rebalancing(view: PlannerView, service: ServiceId, slot: SlotKey) -> bool:

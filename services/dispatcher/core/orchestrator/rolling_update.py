@@ -7,7 +7,8 @@ If too many new tasks fail early, the update is paused or rolled back. The updat
 and the monitor period has passed. The restart loop replaces tasks that fail in the meantime. A secret's
 rotation first gives them time to recover (see ``rotation_crashes.py``).
 
-An update with canary steps reaches this loop when it is promoted (see ``core/canary/loop.py``).
+An update with canary steps reaches this loop when it is promoted (see ``core/canary/loop.py``). A service with a
+lease has its own order (see ``lease_order.py``).
 
 The loop's work queue is keyed by service ID.
 
@@ -27,6 +28,7 @@ from swarmbus.dispatcher.core.canary.transitions import IN_PROGRESS
 from swarmbus.dispatcher.core.orchestrator.dependencies import list_unmet_dependencies
 from swarmbus.dispatcher.core.orchestrator.exit_reason import describe_exit, describe_task_location
 from swarmbus.dispatcher.core.orchestrator.global_mode import is_node_eligible
+from swarmbus.dispatcher.core.orchestrator.lease_order import find_replaceable_slots
 from swarmbus.dispatcher.core.orchestrator.rotation_crashes import CrashVerdict
 from swarmbus.dispatcher.core.orchestrator.staged_tasks import cancel_staged_tasks, plan_staged_tasks
 from swarmbus.dispatcher.core.orchestrator.task_replacement import may_still_be_running
@@ -181,7 +183,7 @@ class RollingUpdateLoop:
         if verdict is not None:
             return ReconcilePlan(steps=(verdict,))
         # Place the staged tasks first. The other trials assume that the old tasks that they release will stop.
-        staged = plan_staged_tasks(view, service, progress, trial)
+        staged = plan_staged_tasks(view, service, progress, trial, find_replaceable_slots(view, service, progress))
         needs_stop_first = progress.is_blocked_on_placement and not can_run_extra_task(view, service)
         unplaced = progress.old_tasks_of_unscheduled_slot() if needs_stop_first else []
         is_held = needs_stop_first and not trial.can_replace(
@@ -271,11 +273,15 @@ class RollingUpdateLoop:
             start_steps.append(AtomicWriteStep(key=service.id, puts=(fresh,)))
         active = progress.in_progress - progress.retried + len(progress.delay_deadlines)
         free_capacity = progress.remaining_slot_count if config.parallelism == 0 else config.parallelism - active
+        if (replaceable := find_replaceable_slots(view, service, progress)) is not None:
+            free_capacity = len(replaceable)
         free_capacity = 0 if crashes.wakes else min(free_capacity, STARTED_SLOTS_MAX)
         is_waiting, get_unmet = False, cache(partial(list_unmet_dependencies, view, service))
         for slot, old in progress.iter_slots_to_update():
             if free_capacity <= 0:
                 break
+            if replaceable is not None and slot not in replaceable:
+                continue
             live = [task for task in old if may_still_be_running(view, task)]
             is_taken = _is_slot_in_use(view, service, slot, old)
             stopped: list[Task] = []

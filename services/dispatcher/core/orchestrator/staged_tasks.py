@@ -16,7 +16,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from functools import cached_property
 from math import inf
 
@@ -27,7 +27,7 @@ from swarmbus.dispatcher.core.allocator.handovers import DataHandovers
 from swarmbus.dispatcher.core.orchestrator.dependencies import iter_awaited_services, list_unmet_dependencies
 from swarmbus.dispatcher.core.orchestrator.task_replacement import may_still_be_running
 from swarmbus.dispatcher.core.orchestrator.update_progress import Progress, get_active_update_config
-from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, PlannerView, get_slot_key
+from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, PlannerView, SlotKey, get_slot_key
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.scheduler.replacement_dry_run import TaskReplacementDryRun
 from swarmbus.dispatcher.core.tasks import is_staged, stop_task, with_desired_state
@@ -45,9 +45,16 @@ class StagingPlan(Struct):
 
 
 def plan_staged_tasks(
-    view: PlannerView, service: Service, progress: Progress, trial: TaskReplacementDryRun
+    view: PlannerView,
+    service: Service,
+    progress: Progress,
+    trial: TaskReplacementDryRun,
+    replaceable: Container[SlotKey] | None,
 ) -> StagingPlan:
-    """Assign the staged tasks to nodes, and switch the slots whose staged task is prepared."""
+    """Assign the staged tasks to nodes, and switch the slots whose staged task is prepared.
+
+    Unless ``replaceable`` is None, it determines which running tasks may stop, instead of ``parallelism``.
+    """
     plan, unplaced, switchable = StagingPlan(), [], []
     held = _HeldTasks(view, service)
     for task, old in progress.iter_staged_tasks():
@@ -72,7 +79,8 @@ def plan_staged_tasks(
     # Retries don't wait for each other, so several can become ready together, such as after a registry's outage.
     free = (get_active_update_config(service).parallelism or inf) - progress.switching_slot_count
     for task, old in switchable:
-        if free > 0 or not any(each.status.state is TaskState.RUNNING for each in old):
+        has_turn = free > 0 if replaceable is None else get_slot_key(task) in replaceable
+        if has_turn or not any(each.status.state is TaskState.RUNNING for each in old):
             plan.steps.append(_switch_slot(view, task, old))
             free -= 1
     return plan

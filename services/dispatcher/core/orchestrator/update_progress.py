@@ -184,6 +184,11 @@ class Progress:
         for _, slot in self._todo:
             yield slot, self._get_tasks_by_id(self._slots[slot].old)
 
+    def list_unfinished_slots(self) -> list[SlotKey]:
+        """Return the slots that still have an old task or a staged one. Those whose update has started come first."""
+        started = (slot for slot, part in self._slots.items() if part.is_half_done or part.staged_task)
+        return [*sorted(started, key=_slot_sort_key), *(slot for _, slot in self._todo)]
+
     @property
     def has_old_tasks_to_stop(self) -> bool:
         """Whether there are old tasks to stop."""

@@ -9,6 +9,7 @@ Invariants:
 - A task is in the table as soon as it is assigned to a node, so that other nodes have a route to it before it starts.
 - A task is listed as a backend of its service while it is running and isn't being stopped. If the service has a
   published port, its canary tasks aren't listed until they are promoted.
+- A service that routes to its lease holder lists only that task, whatever its state (see ``single_backends.py``).
 """
 
 from __future__ import annotations
@@ -17,8 +18,10 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple, TypeVar
 
+from swarmbus.dispatcher.core.leases.stored import get_leased_service_id
 from swarmbus.dispatcher.core.routing.canary_traffic import find_canary_tasks, has_gateway_port
 from swarmbus.dispatcher.core.routing.forwarded_ports import get_task_forwarded_ports, overlay_namespace_address
+from swarmbus.dispatcher.core.routing.single_backends import list_single_backend
 from swarmbus.dispatcher.core.routing.slot_dns_names import SlotDnsNames, is_task_on_live_node
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages.overlay import (
@@ -36,6 +39,7 @@ from swarmbus.kit.model.networking.network_drivers import is_overlay
 from swarmbus.kit.model.objects import Cluster, Network, Node, Service, Task
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.workloads.leases import is_routed_to_holder
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.view import StoreView
@@ -117,6 +121,12 @@ class OverlayTableBuilder:
             rows = [entry.row for entry in self._entries.values()]
             self._networks |= {row.id: None for row in rows if isinstance(row, OverlayNetwork)}
             self._members |= dict.fromkeys(self._tunnel_endpoints)
+        elif (leased := get_leased_service_id(obj)) is not None and self._is_routed_to_holder(leased):
+            self._services[leased] = None
+
+    def _is_routed_to_holder(self, service_id: ServiceId) -> bool:
+        rows = (self._entries[key].row for key in self._of_service.get(service_id, ()))
+        return any(isinstance(row, OverlayService) and row.is_routed_to_holder for row in rows)
 
     def _on_node_change(self, event: ObjectChangeEvent, node: Node) -> None:
         """Mark a node's rows for recomputation. Its tasks are omitted from the table while it is down."""
@@ -197,8 +207,9 @@ class OverlayTableBuilder:
         return _build_overlay_table(self.epoch, rows, removed, full=False) if rows or removed else None
 
     def routes_to(self, task: Task) -> bool:
-        """Return whether the service's name or virtual IP can route to a task."""
-        return bool(task.networks) and task.service_id in self._of_service and task.status.state is TaskState.RUNNING
+        """Return whether the service's name or virtual IP can route to a task, and must stop before the task stops."""
+        is_listed = bool(task.networks) and task.service_id in self._of_service
+        return is_listed and task.status.state is TaskState.RUNNING and not self._is_routed_to_holder(task.service_id)
 
     # -- table entries
 
@@ -347,7 +358,9 @@ def _build_service_entries(view: StoreView, service: Service) -> Iterable[_Servi
     if not attachment_configs:
         return
     tasks = [task for task in view.tasks_of_service(service.id).values() if _accepts_connections(view, task)]
-    if has_gateway_port(service):
+    if is_routed_to_holder(service.spec):
+        tasks = list_single_backend(view, service, slot=0)
+    elif has_gateway_port(service):
         canary = find_canary_tasks(view, service, tasks)
         tasks = [task for task in tasks if task.id not in canary.current and task.id not in canary.withdrawn]
     for network_id, config in attachment_configs.items():
@@ -360,6 +373,7 @@ def _build_service_entries(view: StoreView, service: Service) -> Iterable[_Servi
             tasks=tuple(
                 sorted(task.id for task in tasks if any(each.network_id == network_id for each in task.networks))
             ),
+            is_routed_to_holder=is_routed_to_holder(service.spec),
         )
         yield _ServiceEntry(frozenset((network_id,)), row)
 

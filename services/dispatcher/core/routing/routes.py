@@ -4,6 +4,8 @@ A backend is a RUNNING task that reported the port. A backend is marked as drain
 also marked as draining if its node is stopping or restarting, as long as other backends are available. The route of
 a service that is scaled to zero stays in the table without backends, so that gateways can hold its clients.
 
+A port for one slot or for the lease holder follows the rules in ``single_backends.py`` instead.
+
 Invariants:
 
 - The table's version number, called its epoch, increases by one with each published change.
@@ -15,10 +17,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache, partial
+from itertools import chain
 
 import msgspec
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.leases.stored import get_leased_service_id
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, run_to_completion
 from swarmbus.dispatcher.core.routing.acme_routes import build_port_80_routes
 from swarmbus.dispatcher.core.routing.addresses import is_routable_address
@@ -33,6 +37,7 @@ from swarmbus.dispatcher.core.routing.route_policies import (
     read_current_data,
     with_policy_data,
 )
+from swarmbus.dispatcher.core.routing.single_backends import has_process, list_single_backend
 from swarmbus.dispatcher.core.sessions.pacing import ACKS_PER_S, LARGE_CLUSTER_NODES
 from swarmbus.kit.messages.routes import (
     FAKE_CONTAINER_PREFIX,
@@ -54,6 +59,7 @@ from swarmbus.kit.model.specs import IngressConfig, PortConfig
 from swarmbus.kit.model.states import NodeState, Protocol, PublishMode, TaskState
 from swarmbus.kit.model.validation.validate import PORT_MAX
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
+from swarmbus.kit.model.workloads.leases import is_routed_to_holder
 from swarmbus.kit.model.workloads.scaling import get_active_autoscale, get_canary_status, is_asleep
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.view import StoreView
@@ -100,7 +106,7 @@ class RouteTableBuilder:
         self.nodes_with_new_backends: set[NodeId] = set()
         """The nodes whose tasks the last change added to a route."""
         self.is_urgent = False
-        """Whether an ACME server, a node that is stopping, or the client of a sleeping service waits for a change."""
+        """Whether an ACME server, a node that is stopping, or a client without a task waits for a change."""
         self._mesh_ports: dict[NodeId, int] = {}
         self._services_with_standbys: dict[NodeId, dict[ServiceId, None]] = {}
         """The services whose stopping tasks are standbys until a node's gateway connects."""
@@ -125,10 +131,11 @@ class RouteTableBuilder:
             self._stale, self._prepared = dict.fromkeys(self._prepared) | self._stale, {}
         obj, old = event.object, event.old
         if isinstance(obj, objects.Task):
-            if obj.service_id in self._of_service and _backend_changed(old, event.new):
-                self._stale[obj.service_id] = None
-                routes = filter(None, map(self._routes.get, self._of_service[obj.service_id]))
-                self.is_urgent |= any(route.hold_s and not route.backends for route in routes)
+            if obj.service_id in self._of_service:
+                self._on_task_change(obj.service_id, old, event.new)
+        elif (leased := get_leased_service_id(obj)) is not None:
+            if any(route.holder_id is not None for route in self._list_routes(leased)):
+                self._stale[leased], self.is_urgent = None, True
         elif isinstance(obj, objects.Service):
             if _service_fields_for_routes(old) != _service_fields_for_routes(event.new):
                 self._stale[obj.id] = None
@@ -143,6 +150,18 @@ class RouteTableBuilder:
             if self._ingress_config != _cluster_ingress_config(view):
                 self._ingress_config = _cluster_ingress_config(view)
                 self._stale |= dict.fromkeys(view.services)
+
+    def _on_task_change(self, service_id: ServiceId, old: object, new: object) -> None:
+        if _get_backend_fields(old) == _get_backend_fields(new):
+            return
+        routes = self._list_routes(service_id)
+        is_single = any(route.has_single_backend for route in routes)
+        if is_single or _is_running(old) or _is_running(new):
+            self._stale[service_id] = None
+            self.is_urgent |= is_single or any(route.hold_s and not route.backends for route in routes)
+
+    def _list_routes(self, service_id: ServiceId) -> list[Route]:
+        return [self._routes[key] for key in self._of_service.get(service_id, ()) if key in self._routes]
 
     def prepare(self, view: StoreView) -> Slices[None]:
         """Do most of the work of the next ``refresh`` in time slices. A store event discards that work."""
@@ -274,19 +293,18 @@ class RouteTableBuilder:
         self._stale |= dict.fromkeys(each for each in services if each in self._of_service or each in self._prepared)
 
     def routes_to(self, task: objects.Task) -> bool:
-        """Return whether gateways can send connections to a task."""
-        return (
-            task.service_id in self._of_service
-            and task.status.state is TaskState.RUNNING
-            and bool(_get_task_ports(task))
-        )
+        """Return whether gateways can send connections to a task that they must stop sending before it stops."""
+        if task.service_id not in self._of_service or not _is_running(task) or not _get_task_ports(task):
+            return False
+        routes = self._list_routes(task.service_id)
+        return not routes or not all(route.has_single_backend for route in routes)
 
     def get_drain_timeout_s(self, service_id: ServiceId, minimum_s: float = 0.0) -> float:
         """Return the time that open connections have to finish before a task of this service is stopped.
 
         ``minimum_s`` applies only if the service has a TCP port, because a UDP flow has no end to wait for.
         """
-        routes = (self._routes[key] for key in self._of_service.get(service_id, ()) if key in self._routes)
+        routes = (route for route in self._list_routes(service_id) if not route.has_single_backend)
         return max(
             (max(route.ingress.drain_s, minimum_s if route.protocol is Protocol.TCP else 0.0) for route in routes),
             default=0.0,
@@ -330,7 +348,10 @@ class RouteTableBuilder:
         # Published ports with the same target share a port of the task, so one of them must not open it for the others.
         restricted = {(port.target_port, port.protocol) for port in ports if is_restricted(port.ingress)}
         build_backends = partial(self._build_backends, view, is_listed=is_listed, restricted=restricted)
-        specs = {each: find_version_spec(view, service, each) for each in sorted({task.spec_version for task in tasks})}
+        slots = {port.ingress.slot for port in ports if port.ingress.slot or is_routed_to_holder(service.spec)}
+        singles = {slot: list_single_backend(view, service, slot) for slot in slots}
+        in_use = sorted({task.spec_version for task in chain(tasks, *singles.values())})
+        specs = {each: find_version_spec(view, service, each) for each in in_use}
         if service.endpoint.spec == service.spec.endpoint:  # Otherwise, the allocated ports have outdated options.
             specs = {version: spec for version, spec in specs.items() if spec is not service.spec}
         for port in ports:
@@ -340,8 +361,14 @@ class RouteTableBuilder:
                 own = find_version_port(spec, service, port)
                 index = options.setdefault(get_task_options(self._resolve_ingress_config(own.ingress)), len(options))
                 versions[version] = own.target_port, index
-            backends = list(build_backends(port, indexed, canary_tasks, versions))
-            backends = self._add_standbys(service.id, backends, canary_tasks)
+            if (single := singles.get(ingress.slot)) is None:
+                backends = list(build_backends(port, indexed, canary_tasks, versions))
+                backends = self._add_standbys(service.id, backends, canary_tasks)
+            else:
+                reported = [(task, _index_reported_ports(task)) for task in single]
+                backends = [
+                    replace(each, draining=False) for each in build_backends(port, reported, CanaryTasks(), versions)
+                ]
             route = Route(
                 service_id=service.id,
                 service_name=service.spec.annotations.name,
@@ -362,6 +389,7 @@ class RouteTableBuilder:
                 canary_percent=0.0 if canary is None else canary.percent,
                 task_options=tuple(options) if len(options) > 1 else (),
                 update_delay_s=float(len(view.nodes) // ACKS_PER_S),
+                holder_id=None if single is None or ingress.slot else "".join(task.id for task in single),
             )
             yield with_policy_data(view, route)
 
@@ -401,7 +429,9 @@ class RouteTableBuilder:
         for task, ports in tasks:
             node = None if task.node_id is None else view.nodes.get(task.node_id)
             target, options_index = versions.get(task.spec_version, (port.target_port, 0))
-            reported = ports.get((target, port.protocol, port.name or None)) or ports.get((target, port.protocol, ""))
+            # A process listens once for each target, so a slot's port uses the first port with its target.
+            name = None if port.ingress.slot else port.name or None
+            reported = ports.get((target, port.protocol, name)) or ports.get((target, port.protocol, ""))
             if node is None or reported is None:
                 continue
             needs_gateway = is_port_restricted or _is_on_own_network(task, reported)
@@ -420,7 +450,7 @@ class RouteTableBuilder:
                 weight=_get_node_backend_weight(node, port.ingress.weight_label) if port.ingress.weight_label else 1.0,
                 is_isolated=reported.port in TASK_PORTS and _has_own_network_namespace(view, task, reported),
                 is_canary=task.id in canary_tasks.current,
-                is_discoverable=is_listed and not needs_gateway,
+                is_discoverable=is_listed and not needs_gateway and not port.ingress.slot,
                 options_index=options_index,
                 is_node_down=node.status.state is NodeState.DOWN,
                 created_at=int(task.meta.created_at) if len(view.nodes) > LARGE_CLUSTER_NODES else 0,
@@ -634,14 +664,12 @@ def _is_ingress_port(port: PortConfig) -> bool:
     return port.publish_mode is PublishMode.INGRESS and port.published_port > 0
 
 
-def _backend_changed(old: object, new: object) -> bool:
-    """Return whether a task change can affect a route."""
-    before = old if isinstance(old, objects.Task) and old.status.state is TaskState.RUNNING else None
-    after = new if isinstance(new, objects.Task) and new.status.state is TaskState.RUNNING else None
-    if before is None or after is None:
-        return before is not after
-    return (before.desired_state, before.node_id, before.status.ports) != (
-        after.desired_state,
-        after.node_id,
-        after.status.ports,
-    )
+def _is_running(task: object) -> bool:
+    return isinstance(task, objects.Task) and task.status.state is TaskState.RUNNING
+
+
+def _get_backend_fields(task: object) -> object:
+    """Return the fields of a task that can affect a route."""
+    if not isinstance(task, objects.Task) or not has_process(task):
+        return None
+    return task.status.state, task.desired_state, task.node_id, task.status.ports

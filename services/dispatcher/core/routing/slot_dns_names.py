@@ -59,12 +59,13 @@ class SlotDnsNames:
         return not any(
             other
             and is_task_on_live_node(view, other)
-            and _dns_name_priority(view, other) > _dns_name_priority(view, task)
+            and get_slot_task_priority(view, other) > get_slot_task_priority(view, task)
             for other in others
         )
 
 
-def _dns_name_priority(view: StoreView, task: Task) -> tuple[bool, bool, bool, bool, float, TaskId]:
+def get_slot_task_priority(view: StoreView, task: Task) -> tuple[bool, bool, bool, bool, float, TaskId]:
+    """Return a sort key that is highest for the task that represents its slot."""
     has_started = task.status.state >= TaskState.STARTING
     wanted = is_task_active(task)
     is_serving = wanted and task.status.state is TaskState.RUNNING

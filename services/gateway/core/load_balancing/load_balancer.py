@@ -118,6 +118,7 @@ class BackendTarget:
         "port",
         "port_key",
         "response_latency",
+        "route_key",
         "since",
         "strikes",
         "task_id",
@@ -147,8 +148,8 @@ class BackendTarget:
         self.options = options
         """The task's entry in ``PortSettings.task_options``, or None if the port has none."""
         self.addr, self.port = addr, port
-        self.port_key = ""
-        """The published port, ``port/protocol``."""
+        self.port_key = self.route_key = ""
+        """The published port, ``port/protocol``, and the key of the task's route. They differ on a shared port."""
         self.draining, self.is_standby, self.weight = draining, is_standby, weight
         self.local = local
         self.node_id = node_id

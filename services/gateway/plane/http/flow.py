@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import socket
 from abc import ABC, abstractmethod
+from collections.abc import Container
 from typing import TYPE_CHECKING
 
 from swarmbus.gateway.core.http.exchanges import IDLE_REUSE_MAX_S
@@ -130,6 +131,10 @@ class HttpProxyFlow(ABC):
     @property
     def is_silent(self) -> bool:
         return self._exchanges.has_no_request_yet
+
+    def abort_if_using(self, targets: Container[BackendTarget]) -> None:
+        if self._exchanges.target in targets:
+            self.abort()
 
     def announce_shutdown(self) -> None:
         self._is_fast = False

@@ -12,12 +12,14 @@ from __future__ import annotations
 
 import socket
 import struct
+from collections.abc import Container
 from functools import partial
 
 from swarmbus.gateway.core.http.headers import BadRequest, GatewayResponse
 from swarmbus.gateway.core.http.http2_messages import RequestHeadParser
 from swarmbus.gateway.core.http.http2_session import PROTOCOL_ERROR, REFUSED_STREAM, Http2Error, Http2Session
 from swarmbus.gateway.core.http.messages import HttpMessageParser, MalformedMessage
+from swarmbus.gateway.core.load_balancing.load_balancer import BackendTarget
 from swarmbus.gateway.core.load_balancing.proxy_protocol import Address
 from swarmbus.gateway.plane.http.client_info import HttpClientInfo
 from swarmbus.gateway.plane.http.connection import HttpConnection
@@ -122,6 +124,10 @@ class Http2Flow:
         if self._connections.is_stopping:
             self.announce_shutdown()
         self.on_socket_ready()
+
+    def abort_if_using(self, targets: Container[BackendTarget]) -> None:
+        for stream in list(self._streams.values()):
+            stream.abort_if_using(targets)
 
     def announce_shutdown(self) -> None:
         self.session.announce_shutdown()

@@ -6,6 +6,7 @@ Invariant: data of the new protocol that was read together with the last HTTP me
 from __future__ import annotations
 
 import socket
+from collections.abc import Container
 
 from swarmbus.gateway.core.load_balancing.load_balancer import BackendTarget
 from swarmbus.gateway.core.load_balancing.traffic_counters import RequestMeter
@@ -58,6 +59,10 @@ class UpgradedFlow:
     def start(self) -> None:
         self._from_client.forward_to_peer()
         self._from_task.forward_to_peer()
+
+    def abort_if_using(self, targets: Container[BackendTarget]) -> None:
+        if self._target in targets:
+            self.abort()
 
     def announce_shutdown(self) -> None:
         """Do nothing, because the gateway doesn't know the upgraded protocol."""

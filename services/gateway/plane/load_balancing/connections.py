@@ -15,7 +15,7 @@ from __future__ import annotations
 import errno
 import select
 import socket
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Container, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Protocol
 
@@ -81,12 +81,18 @@ class ProxiedFlow(Protocol):
     def abort(self) -> None:
         """Close the connection immediately."""
 
+    def abort_if_using(self, targets: Container[BackendTarget]) -> None:
+        """Close the connection, or its affected streams, immediately if it leads to one of these tasks."""
+
 
 class BackendConnectAttempt(Protocol):
     """A connection attempt to a task."""
 
     def time_out(self) -> None:
         """Handle the expiry of the connect timeout."""
+
+    def redial(self) -> None:
+        """Cancel the attempt, because its task must get no more clients, and select a task again."""
 
 
 class ConnectionTracker:
@@ -227,6 +233,17 @@ class ConnectionTracker:
             if (target := each.choose_target(now, tried, client)) is not None:
                 return target
         return None
+
+    def reset_connections_to(self, targets: Collection[BackendTarget]) -> None:
+        """Reset the clients of these tasks, without waiting for their hosts. Clients that are connecting get another task."""
+        if not targets:
+            return
+        for attempt in list(self._attempts):
+            if self._attempts.get(attempt) in targets:
+                self.loop.run_catching_errors(attempt.redial)
+        for flow in list(self.flows):
+            if flow in self.flows:
+                self.loop.run_catching_errors(flow.abort_if_using, targets)
 
     def add_connect_attempt(self, attempt: BackendConnectAttempt, target: BackendTarget) -> None:
         self._attempts[attempt] = target

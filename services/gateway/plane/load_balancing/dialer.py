@@ -128,6 +128,12 @@ class BackendDialer(ABC):
         self._connections.add_connect_attempt(self, target)
         self._start_connect_attempt(target)
 
+    def redial(self) -> None:
+        self._tried, self._slow = () if self._only is None else (self._only,), ()
+        self._via_namespace = False
+        self._release_attempt()
+        self.dial()
+
     def abandon(self) -> None:
         """Stop waiting for a task, and drop the client."""
         self._release_target()

@@ -106,6 +106,10 @@ def has_lease(task: TaskSpec) -> bool:
     return LEASE_LABEL in task.container.labels
 
 
+def is_routed_to_holder(spec: ServiceSpec) -> bool:
+    return spec.annotations.labels.get(ROUTE_TO_LABEL) == LEASE_HOLDER
+
+
 def get_lease_duration_s(task: TaskSpec) -> float:
     """Return the duration of a task's lease, or 0 if it has none, or an invalid one that an earlier release stored."""
     try:
