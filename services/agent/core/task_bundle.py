@@ -133,6 +133,11 @@ class TaskBundle:
     """How the task connects to its overlay networks, or None if it has none."""
     required_directories: Mapping[str, str] = field(default_factory=dict)
     """The paths of the bind mounts that must already exist, each with the name of the node that last had the data."""
+    task_socket: str = ""
+    """The host path of the agent's socket for a task with a lease. Only the agent's user can reach it there.
+
+    A driver mounts the socket's directory, because a restarted agent replaces the socket.
+    """
 
     @property
     def id(self) -> TaskId:

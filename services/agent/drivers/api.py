@@ -151,6 +151,8 @@ class Capabilities:
     """
     live_update: frozenset[str] = frozenset()
     """Fields of the task's spec that ``update`` applies without a restart."""
+    task_socket: bool = False
+    """Whether tasks can reach ``TaskBundle.task_socket`` at ``$SWARMBUS_TASK_SOCKET``. If not, leases are rejected."""
 
 
 class OptionKind(StrEnum):

@@ -175,7 +175,7 @@ class FakeDriver:
 
     def capabilities(self) -> Capabilities:
         """Accept all networks and mounts, without implementing them."""
-        return Capabilities(networks=True, mounts=frozenset(MountType))
+        return Capabilities(networks=True, mounts=frozenset(MountType), task_socket=True)
 
     def options(self) -> tuple[Option, ...]:
         return OPTIONS

@@ -8,6 +8,9 @@ Environment variables that reference secrets or configs are stored in a file nex
 read when taskd starts the task and when an exec command starts. Only the agent's user can access it, because anyone who
 can change it controls the environment of the next command.
 
+A task with a lease also has a socket, in ``ID.lease/socket/``. The agent's user owns both directories, so a task can't
+redirect the agent with a symbolic link. Nobody else can enter the outer one: a sandbox or container mounts the inner one.
+
 The directories of all tasks are in one base directory. Any user can create entries in ``/dev/shm``, so another user may
 take the base directory's name first. In that case, the agent picks a random name and records it in the state directory.
 """
@@ -17,6 +20,7 @@ from __future__ import annotations
 import os
 import secrets
 import shutil
+import socket
 import stat
 import threading
 import zlib
@@ -32,6 +36,7 @@ from swarmbus.agent.core.ports import substitute_ports_in_bytes
 from swarmbus.agent.core.task_bundle import Payload, PayloadKind, TaskBundle
 from swarmbus.agent.drivers.api import Rejected
 from swarmbus.kit.model.specs import FileTarget
+from swarmbus.kit.model.workloads.leases import TASK_SOCKET_VARIABLE
 from swarmbus.kit.runtime.files import write_atomic
 
 SHARED_MEMORY: Final = Path("/dev/shm")  # noqa: S108 - the directories below it are private to the agent
@@ -39,6 +44,8 @@ SECRETS_VARIABLE: Final = "SWARMBUS_SECRETS_DIR"
 CONFIGS_VARIABLE: Final = "SWARMBUS_CONFIGS_DIR"
 VARIABLE_BYTES_MAX: Final = (32 << 12) - 1
 """The kernel's limit on the size of one environment variable."""
+CONTAINER_SOCKET_PATH: Final = Path("/run/swarmbus-task/task.sock")
+SOCKET_PATH_BYTES_MAX: Final = 107
 _DIRECTORY_NAME_FILE: Final = "files-in-memory"
 """A file in the state directory that stores the random name of the ``/dev/shm`` directory, if the default was taken."""
 _USE_FILE_HINT: Final = f"make the application read the file in ${SECRETS_VARIABLE} or ${CONFIGS_VARIABLE} instead"
@@ -106,11 +113,8 @@ class TaskFileStore(Struct, frozen=True, kw_only=True):
         if not self.in_memory and any(file.payload.sensitive for file in wanted):
             raise Rejected(f"this node has no in-memory file system ({SHARED_MEMORY}) for secrets")
         with _BASE_LOCK:
-            if self.in_memory and _is_untrusted_path(self.base_directory):
-                name = f"swarmbus-{os.geteuid()}-{secrets.token_hex(8)}"
-                write_atomic(self.state_dir / "worker" / _DIRECTORY_NAME_FILE, name.encode())
+            self._create_base_directory()
             top = self.get_task_directory(task_id)
-            _create_private_directory(self.base_directory, 0o711, None)
             _create_private_directory(top, 0o700, owner)
         for file in wanted:
             _write_task_file(top / file.name, file.payload.target, file.data)
@@ -127,6 +131,60 @@ class TaskFileStore(Struct, frozen=True, kw_only=True):
         with suppress(FileNotFoundError, NotADirectoryError):
             self.get_env_file_path(task_id).unlink()
         self.remove_base_if_empty()
+
+    def get_socket_directory(self, task_id: str) -> Path:
+        """Return the outer directory of a task's socket."""
+        return self.base_directory / f"{task_id}.lease"
+
+    def get_socket_path(self, task_id: str) -> Path:
+        return self.get_socket_directory(task_id) / "socket" / CONTAINER_SOCKET_PATH.name
+
+    def listen_on_socket(self, task_id: str) -> socket.socket:
+        """Create a task's socket, or replace an earlier agent's and retain its permissions. Raises Rejected or OSError."""
+        with _BASE_LOCK:
+            self._create_base_directory()
+            path = self.get_socket_path(task_id)
+            old = path.stat() if path.exists() else None
+            if old is None:
+                _create_private_directory(self.get_socket_directory(task_id), 0o700, None)
+                _create_private_directory(path.parent, 0o755, None)
+        if len(bytes(path)) > SOCKET_PATH_BYTES_MAX:
+            raise Rejected(
+                f"the path of the task's socket, {path}, has more than {SOCKET_PATH_BYTES_MAX} bytes: "
+                f"mount a tmpfs at {SHARED_MEMORY}, or use a shorter state directory"
+            )
+        fresh, listener = path.with_name("new"), socket.socket(socket.AF_UNIX)
+        try:
+            fresh.unlink(missing_ok=True)
+            listener.bind(str(fresh))
+            fresh.chmod(0o666 if old is None else stat.S_IMODE(old.st_mode))
+            if old is not None and old.st_uid != os.geteuid():
+                os.chown(fresh, old.st_uid, -1)
+            listener.listen()
+            listener.setblocking(False)
+            fresh.replace(path)
+        except OSError:
+            listener.close()
+            raise
+        return listener
+
+    def grant_socket_to_user(self, task_id: str, uid: int) -> None:
+        """Let one user reach a task's socket at its host path, for a task without a sandbox. Raises OSError."""
+        path = self.get_socket_path(task_id)
+        path.chmod(0o600)
+        os.chown(path, uid, -1)
+        self.get_socket_directory(task_id).chmod(0o711)
+
+    def remove_socket(self, task_id: str) -> None:
+        shutil.rmtree(self.get_socket_directory(task_id), ignore_errors=True)
+        self.remove_base_if_empty()
+
+    def _create_base_directory(self) -> None:
+        """The caller must hold ``_BASE_LOCK``."""
+        if self.in_memory and _is_untrusted_path(self.base_directory):
+            name = f"swarmbus-{os.geteuid()}-{secrets.token_hex(8)}"
+            write_atomic(self.state_dir / "worker" / _DIRECTORY_NAME_FILE, name.encode())
+        _create_private_directory(self.base_directory, 0o711, None)
 
     def remove_base_if_empty(self) -> None:
         """Delete the base directory, unless it contains other tasks' files or doesn't exist."""
@@ -209,6 +267,15 @@ def encode_secret_env_vars(bundle: TaskBundle, numbers: Mapping[str, int], hint:
                 f"and the limit is {VARIABLE_BYTES_MAX}; {hint}"
             )
     return b"".join(entry + b"\0" for entry in entries)
+
+
+def build_container_socket_mounts(bundle: TaskBundle) -> dict[str, Path]:
+    """Return the host directory of a container's task socket, if it has one, by its path in the container."""
+    return {str(CONTAINER_SOCKET_PATH.parent): Path(bundle.task_socket).parent} if bundle.task_socket else {}
+
+
+def build_container_socket_env_vars(bundle: TaskBundle) -> dict[str, str]:
+    return {TASK_SOCKET_VARIABLE: str(CONTAINER_SOCKET_PATH)} if bundle.task_socket else {}
 
 
 def get_container_path(payload: Payload) -> str:

@@ -22,6 +22,7 @@ from swarmbus.agent.core.resources import parse_devices
 from swarmbus.agent.core.task_bundle import NodeFacts
 from swarmbus.agent.drivers import create_driver, select_drivers_to_load
 from swarmbus.agent.drivers.api import Driver, DriverContext
+from swarmbus.agent.drivers.task_files import TaskFileStore
 from swarmbus.agent.drivers.task_ports import PortRange
 from swarmbus.agent.shell.database import TaskDatabase
 from swarmbus.agent.shell.disk_usage import DiskUsageMonitor
@@ -32,6 +33,7 @@ from swarmbus.agent.shell.health import HealthCheckRunner
 from swarmbus.agent.shell.host_firewall import HostFirewallMonitor
 from swarmbus.agent.shell.host_records import HostRecords
 from swarmbus.agent.shell.image_retention import ListedImageRetainer, retain_images
+from swarmbus.agent.shell.lease_client import LeaseClient
 from swarmbus.agent.shell.local_volumes import LocalVolumeTracker
 from swarmbus.agent.shell.log_archive import LogArchive
 from swarmbus.agent.shell.managed_task import ManagedTask
@@ -41,6 +43,7 @@ from swarmbus.agent.shell.overlay import OverlayClient
 from swarmbus.agent.shell.secrets import SecretDriverClient
 from swarmbus.agent.shell.session import DispatcherSession
 from swarmbus.agent.shell.status_commands import StatusCommandRunner
+from swarmbus.agent.shell.task_sockets import TaskSockets
 from swarmbus.agent.shell.tasks import TaskRunner
 from swarmbus.agent.shell.usage import TaskUsageMonitor
 from swarmbus.agent.shell.volume_copy_tasks import VolumeCopyContext
@@ -120,7 +123,10 @@ class AgentApp(DeferredReadinessMixin):
             self._build_node_facts(),
         )
         self._status_commands = StatusCommandRunner(runtime.clock, self._find_task)
+        self._leases = LeaseClient(runtime.bus, runtime.node.facts.node_id, lambda: self._link.managers)
+        self._sockets = TaskSockets(TaskFileStore.of(settings.state_dir), self._leases.send, self._find_task)
         self.tasks = TaskRunner(
+            sockets=self._sockets,
             firewall=self._firewall,
             log_archive=LogArchive(settings, runtime.clock),
             clock=runtime.clock,
@@ -250,6 +256,8 @@ class AgentApp(DeferredReadinessMixin):
         await self._metrics.close()
         await self._status_commands.close()
         await self.tasks.close()
+        await self._sockets.close()
+        await self._leases.close()
         await self._drivers.unload()
         await self._owner.close()
         await self._overlay.close()

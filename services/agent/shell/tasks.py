@@ -59,6 +59,7 @@ from swarmbus.agent.shell.overlay import OverlayClient
 from swarmbus.agent.shell.secrets import SecretDriverClient
 from swarmbus.agent.shell.start_gate import TaskStartGate
 from swarmbus.agent.shell.task_persistence import TaskPersistence
+from swarmbus.agent.shell.task_sockets import TaskSockets
 from swarmbus.agent.shell.volume_copy_tasks import VolumeCopyContext, VolumeCopyController
 from swarmbus.agent.shell.volume_gate import VolumeGate
 from swarmbus.kit.messages.overlay import JoinNetworks
@@ -70,6 +71,7 @@ from swarmbus.kit.model.specs import VolumeCopy
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
+from swarmbus.kit.model.workloads.leases import has_lease
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
 from swarmbus.kit.model.workloads.standalone_containers import is_standalone
 from swarmbus.kit.runtime.clock import Clock
@@ -106,6 +108,7 @@ class TaskRunner:
         firewall: TaskFirewall,
         copies: VolumeCopyContext,
         log_archive: LogArchive,
+        sockets: TaskSockets,
     ) -> None:
         """Create the task runner.
 
@@ -128,6 +131,7 @@ class TaskRunner:
         self._firewall = firewall
         self.start_confirmation = TaskStartGate()
         self._copies = copies
+        self._sockets = sockets
         self.log_archive = log_archive
         self._log = Log("tasks")
         self._worker = worker.AssignmentTracker()
@@ -376,7 +380,7 @@ class TaskRunner:
             desired=task.desired_state,
             status=status,
             handle=handle,
-            writes=bool(targets),
+            writes=bool(targets) or has_lease(spec.task),  # A terminal state frees the task's lease immediately.
             prepares_late=copy is not None
             and copy.is_backup
             and copy.stop,  # Preparing such a task tests the backup destination, so prepare it after any retry delay.
@@ -416,6 +420,7 @@ class TaskRunner:
                 case StopTrackingTask(left_behind):
                     self._stop_tracking_task(entry, left_behind)
         entry.changed.notify_all()
+        self._sockets.on_task_change(entry)
         self._on_change(entry)
         self._reset_retry_timer(entry)
 
@@ -473,6 +478,8 @@ class TaskRunner:
         """Run an operation through the driver, and convert any exception into an event."""
         task = entry.spec.task
         try:
+            if operation in _NEEDS_FULL_BUNDLE and has_lease(task):
+                self._open_task_socket(entry)
             controller = await self._get_or_create_controller(entry, partial=operation not in _NEEDS_FULL_BUNDLE)
             if operation is DriverOperation.START:
                 if not entry.was_running:
@@ -505,6 +512,12 @@ class TaskRunner:
                     f"the {task.driver} driver crashed in {operation}: {type(error).__name__}: {error}"
                 )
             return event
+
+    def _open_task_socket(self, entry: ManagedTask) -> None:
+        driver = entry.spec.task.driver
+        if not self._drivers.find(driver).capabilities().task_socket:
+            raise api.Rejected(f"the {driver} driver cannot give a task the socket for its lease: use another driver")
+        self._sockets.open(entry.task.id)
 
     async def _update_firewall(self, entry: ManagedTask, operation: DriverOperation) -> None:
         """Protect a task's ports before it starts, and update the rules once it has started or was adopted."""
@@ -563,6 +576,8 @@ class TaskRunner:
             )
             if not partial and (request := self._build_overlay_join_request(entry)) is not None:
                 bundle = replace(bundle, overlay=await self._overlay.join(request))
+            if has_lease(entry.spec.task):
+                bundle = replace(bundle, task_socket=self._sockets.get_path(entry.task.id))
             copy = entry.spec.task.copies
             entry.controller = await driver.controller(bundle, entry.machine.handle)
             entry.required_directories = bundle.required_directories

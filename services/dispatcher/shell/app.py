@@ -50,7 +50,7 @@ from swarmbus.kit.errors import Details, Unavailable
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages import exec as exec_messages
-from swarmbus.kit.messages import images, logs, metrics_history, overlay, routes, session, task_reports
+from swarmbus.kit.messages import images, leases, logs, metrics_history, overlay, routes, session, task_reports
 from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.messages.registry_logins import CHECK_LOGIN
 from swarmbus.kit.messages.store import RaftStatus
@@ -137,6 +137,7 @@ class DispatcherApp:
         table.on_call(session.UPDATE_STATUS, by(lambda term: term.handle_task_statuses))
         table.on_call(session.REPORT_VOLUMES, by(lambda term: term.handle_local_volume_report))
         table.on_call(session.UPDATE_VOLUMES, by(lambda term: term.handle_volumes_unpublished))
+        table.on_call(leases.USE_LEASE, by(lambda term: term.leases.handle_request))
         table.on_feed(routes.WATCH, by_next(lambda term: term.watch_routes))
         table.on_call(routes.ACK, by(lambda term: term.routing.acknowledge_routes))
         table.on_call(routes.REPORT, by(lambda term: term.handle_traffic_report))

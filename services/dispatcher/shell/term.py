@@ -40,6 +40,7 @@ from swarmbus.dispatcher.shell.agents import AgentStreams, NodeRequest
 from swarmbus.dispatcher.shell.exec_streams import ExecStreams
 from swarmbus.dispatcher.shell.history_streams import HistoryStreams
 from swarmbus.dispatcher.shell.images import ImageLookupBroker
+from swarmbus.dispatcher.shell.leases import LeaseServer
 from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
 from swarmbus.dispatcher.shell.log_streams import LogStreams
 from swarmbus.dispatcher.shell.raft_members import RaftMemberRemover
@@ -143,6 +144,7 @@ class LeaderTerm:
         self.logs = LogStreams(state, runtime.ids, self.agents)
         self.exec_streams = ExecStreams(state, runtime.ids, store, reads, self.agents, self._count_command)
         self.images = ImageLookupBroker(state, runtime.ids, self.agents)
+        self.leases = LeaseServer(state, runtime, store, reads, self._tasks)
         self.volumes = VolumeOperationRunner(state, store, reads, volume_drivers, on_lost=self.fail)
         self.members = RaftMemberRemover(
             make_local_dialer(runtime.bus, settings.socket("raft")),
@@ -179,6 +181,7 @@ class LeaderTerm:
         """Run until the term must close, and return the reason."""
         self._log.info("dispatcher started acting as leader", version=self.state.version, tasks=len(self.state.tasks))
         self.sync_raft_members()
+        self._tasks.spawn("leases", self.leases.run())
         self._tasks.spawn("passes", self._run_control_loops())
         self._tasks.spawn("members", self.members.run())
         self._tasks.spawn("volumes", self.volumes.run())
@@ -228,6 +231,7 @@ class LeaderTerm:
                     self.agents.send_request(node, pin)
             self.routing.on_store_event(event)
             self.intake.on_store_event(event)
+            self.leases.on_store_event(event)
         self.agents.on_store_events(batch.events)
         self.logs.on_store_events(batch.events)
         self.volumes.on_store_events(batch.events)

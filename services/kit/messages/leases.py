@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from swarmbus.kit.messages.control import GetRequest
-from swarmbus.kit.messages.method import NODES, Owner, declare_leader_call, declare_user_query
+from swarmbus.kit.messages.method import NODES, Call, Owner, declare_user_query
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.model.workloads.leases import LeaseReply, LeaseRequest
+from swarmbus.kit.model.workloads.leases import LeaseReply
 
 
 class ServiceLease(Value, frozen=True, kw_only=True):
@@ -30,7 +30,8 @@ class TaskLeaseRequest(Value, frozen=True, kw_only=True):
     """A request that a node received on the socket of one of its tasks. It needs no session."""
 
     task_id: TaskId
-    request: LeaseRequest
+    request: bytes
+    """A ``LeaseRequest`` as JSON, because the text in a node's messages is truncated (``input_limits.py``)."""
     release_ticket: str = ""
 
 
@@ -44,4 +45,11 @@ class TaskLeaseReply(Value, frozen=True, kw_only=True):
 
 
 GET_LEASE = declare_user_query("control.get_lease", GetRequest, ServiceLease)
-USE_LEASE = declare_leader_call("session.use_lease", TaskLeaseRequest, TaskLeaseReply, Owner.DISPATCHER, NODES)
+USE_LEASE = Call(
+    name="session.use_lease",
+    request=TaskLeaseRequest,
+    reply=TaskLeaseReply,
+    owner=Owner.DISPATCHER,
+    roles=NODES,
+    leader=True,
+)

@@ -95,6 +95,7 @@ class DockerDriver:
             networks=True,
             mounts=frozenset({MountType.BIND, MountType.VOLUME, MountType.TMPFS}),
             limits=frozenset({"nano_cpus", "memory_bytes", "pids_limit"}),
+            task_socket=True,
         )
 
     def options(self) -> tuple[Option, ...]:

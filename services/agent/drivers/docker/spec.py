@@ -20,7 +20,11 @@ from swarmbus.agent.drivers.docker.networks import build_endpoint_config, is_ove
 from swarmbus.agent.drivers.docker.state import format_port_and_protocol
 from swarmbus.agent.drivers.local_volumes import should_create_bind_source
 from swarmbus.agent.drivers.options import read_options
-from swarmbus.agent.drivers.task_files import decode_secret_env_vars
+from swarmbus.agent.drivers.task_files import (
+    build_container_socket_env_vars,
+    build_container_socket_mounts,
+    decode_secret_env_vars,
+)
 from swarmbus.kit.model.networking.engine_names import STANDALONE_LABEL, to_engine_network_name
 from swarmbus.kit.model.specs import ContainerSpec, DriverConfig, HealthCheck, Mount, Privileges, TaskSpec
 from swarmbus.kit.model.states import MountType
@@ -173,6 +177,7 @@ def build_container_config(
         "Cmd": list(container.args) or None,
         "Env": [
             *(f"{key}={value}" for key, value in build_resource_env_vars(bundle.task.generic).items()),
+            *(f"{key}={value}" for key, value in build_container_socket_env_vars(bundle).items()),
             *container.env,
             *decode_secret_env_vars(bundle, container_ports_by_name(bundle)),
         ],
@@ -185,7 +190,7 @@ def build_container_config(
         "ExposedPorts": {key: {} for key in ports},
         "HostConfig": {
             **_build_host_config(bundle.spec.task, container, devices, get_primary_network(bundle), addr, ports),
-            **_build_mounts_and_binds(container.mounts, files, engine.api),
+            **_build_mounts_and_binds(container.mounts, {**files, **build_container_socket_mounts(bundle)}, engine.api),
             **_build_log_config(bundle, engine),
             **({} if bundle.overlay is None else {"Dns": list(bundle.overlay.name_servers)}),
         },

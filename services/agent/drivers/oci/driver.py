@@ -75,6 +75,7 @@ class OciDriver(ProcessDriver):
             filesystem=api.Filesystem.ROOTFS,
             mounts=frozenset({MountType.BIND, MountType.VOLUME, MountType.TMPFS}),
             limits=frozenset({"nano_cpus", "memory_bytes", "pids_limit"}),
+            task_socket=True,
         )
 
     def options(self) -> tuple[api.Option, ...]:
@@ -298,7 +299,7 @@ class OciController(ProcessController):
         return ()
 
     def _paths_to_delete_on_removal(self) -> tuple[str, ...]:
-        return (str(self._files.get_task_directory(self._id)),)
+        return (str(self._files.get_task_directory(self._id)), *self._list_socket_directories())
 
     def _mount_rootfs_overlay(self, bundle: api.TaskBundle) -> None:
         """Mount an overlay file system that puts the task's writable layer over the image, unless it is already

@@ -21,7 +21,11 @@ from swarmbus.agent.drivers.isolation.linux_capabilities import MASKED, READ_ONL
 from swarmbus.agent.drivers.options import read_options
 from swarmbus.agent.drivers.process.spec import DEFAULT_PATH, check_limit_name
 from swarmbus.agent.drivers.process.spec import OPTIONS as LOG_OPTIONS
-from swarmbus.agent.drivers.task_files import decode_secret_env_vars
+from swarmbus.agent.drivers.task_files import (
+    build_container_socket_env_vars,
+    build_container_socket_mounts,
+    decode_secret_env_vars,
+)
 from swarmbus.agent.drivers.task_network import (
     RESOLVER,
     TaskNetworkNamespace,
@@ -136,7 +140,7 @@ def build_runtime_config(
         "mounts": [
             *_system_mounts(task_network),
             *_build_task_mounts(container.mounts, volumes),
-            *_build_file_bind_mounts(files),
+            *_build_file_bind_mounts({**files, **build_container_socket_mounts(bundle)}),
         ],
         "annotations": container.labels,
         # The hook opens the FIFO for both reading and writing (`1<>`), so that it never blocks waiting for a reader.
@@ -159,6 +163,7 @@ def _build_environment(bundle: TaskBundle, container: ContainerSpec, ports: tupl
     variables = {"PATH": DEFAULT_PATH, "HOSTNAME": container.hostname or bundle.id}
     variables |= build_port_env_vars(ports)
     variables |= build_resource_env_vars(bundle.task.generic)
+    variables |= build_container_socket_env_vars(bundle)
     # Apply the variables from the task's spec last, so that they override the ones above.
     entries = (*container.env, *decode_secret_env_vars(bundle, port_numbers_by_name(ports)))
     variables |= dict(entry.partition("=")[::2] for entry in entries)

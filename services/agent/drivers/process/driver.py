@@ -113,6 +113,7 @@ class ProcessDriver:
         return Capabilities(
             mounts=frozenset({MountType.BIND, MountType.VOLUME, MountType.TMPFS}),
             limits=frozenset({"nano_cpus", "memory_bytes", "pids_limit"}),
+            task_socket=True,
         )
 
     def options(self) -> tuple[Option, ...]:

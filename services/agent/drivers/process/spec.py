@@ -44,6 +44,7 @@ from swarmbus.kit.model.syntax.image_names import split_image
 from swarmbus.kit.model.validation.secret_variables import find_secret_env_templates
 from swarmbus.kit.model.workloads.confinement import CONFINED, find_confinement_problems, is_confined
 from swarmbus.kit.model.workloads.driver_fields import NONE, find_unsupported_fields, get_non_default_fields
+from swarmbus.kit.model.workloads.leases import TASK_SOCKET_VARIABLE
 from swarmbus.kit.model.workloads.runtime_images import build_runtime_env_vars
 from swarmbus.kit.runtime.host.process_capabilities import RAISE_LIMITS, can_switch_users, find_missing_capabilities
 
@@ -209,6 +210,8 @@ def build_taskd_spec(bundle: TaskBundle, ports: tuple[ChosenPort, ...], context:
     sandbox_args: tuple[str, ...] = ()
     visible = (*map(Path, context.files.values()), *([context.python] if context.python is not None else []))
     visible += tuple(dict.fromkeys(context.runtimes.values()))
+    if bundle.task_socket:
+        visible += (Path(bundle.task_socket).parent,)
     if is_confined(task):
         sandbox_args = build_confined_sandbox_command(
             bundle,
@@ -358,6 +361,8 @@ def _build_environment(
     variables |= build_port_env_vars(ports)
     variables |= process_volumes.build_volume_env_vars(bundle)
     variables |= context.files
+    if bundle.task_socket:
+        variables[TASK_SOCKET_VARIABLE] = bundle.task_socket
     variables |= build_runtime_env_vars(context.runtimes)
     if not runs_in_sandbox(container, context.isolation):
         variables |= build_nss_wrapper_env_vars(context.work_dir.parent, context.runtimes.values())

@@ -152,6 +152,8 @@ class ProcessController:
             raise api.Failed("cannot start the task: start was called before prepare")
         self._restore_missing_files(prepared)
         spec = self._build_taskd_spec(prepared)
+        if self._require_bundle().task_socket and spec.user is not None and not spec.sandbox:
+            self._files.grant_socket_to_user(self._id, spec.user.uid)
         with as_driver_errors():
             return build_task_handle(
                 await self._client.start(spec._replace(scratch=self._paths_to_delete_on_removal()))
@@ -512,7 +514,11 @@ class ProcessController:
 
     def _paths_to_delete_on_removal(self) -> tuple[str, ...]:
         """Return the paths that taskd must delete if it removes the task without the agent."""
-        return (str(self._directory), str(self._files.get_task_directory(self._id)), *self._get_secret_env_files())
+        directories = (str(self._directory), str(self._files.get_task_directory(self._id)))
+        return (*directories, *self._list_socket_directories(), *self._get_secret_env_files())
+
+    def _list_socket_directories(self) -> tuple[str, ...]:
+        return (str(self._files.get_socket_directory(self._id)),) if self._require_bundle().task_socket else ()
 
     def _get_secret_env_files(self) -> tuple[str, ...]:
         """Return the path of the file with the variables that reference secrets or configs, if there are any."""

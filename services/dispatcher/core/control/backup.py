@@ -15,6 +15,7 @@ A backup excludes:
 - Other tasks, which are recreated on nodes that have capacity.
 - The cluster's identity, because the new cluster has its own.
 - Remote API users, because a restore would reinstate removed users.
+- The leases and records of services. An outdated record could make a database promote a replica that lacks data.
 - Standalone containers, which their engine manages.
 - The services of commands that are running, such as a volume move.
 """
@@ -28,6 +29,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.object_lookup import find_cluster
 from swarmbus.dispatcher.core.control.results import RequestResult
+from swarmbus.dispatcher.core.leases.stored import get_leased_service_id
 from swarmbus.dispatcher.core.rules_part import RulesPart
 from swarmbus.dispatcher.core.specs import build_spec_version, iter_secret_and_config_ids, roll_back_service
 from swarmbus.dispatcher.core.tasks import (
@@ -102,9 +104,7 @@ def objects_to_back_up(state: StoreState, frozen: StateSnapshot) -> list[tuple[O
         obj.id: obj for obj in first if isinstance(obj, Secret | Config) and obj.superseded_by is not None
     }
     groups: list[tuple[Object, ...]] = [
-        (obj,)
-        for obj in first
-        if obj.id not in old and not (_is_ingress_network(obj) or is_user_resource(obj) or belongs_to_command(obj))
+        (obj,) for obj in first if obj.id not in old and not (_is_ingress_network(obj) or _is_never_restored(obj))
     ]
     for stored in _sort_by_id(tables[Table.SERVICE]):
         assert isinstance(stored, Service)
@@ -237,7 +237,7 @@ class _PartRestore:
                 yield from self._finish_restore(obj)
             case Node():
                 yield from self._restore_node(obj)
-            case _ if is_user_resource(obj) or belongs_to_command(obj):
+            case _ if _is_never_restored(obj):
                 return
             case _ if _is_ingress_network(obj) and any(map(_is_ingress_network, self._state.networks.values())):
                 return
@@ -336,6 +336,10 @@ def _sort_by_id(objects: Iterable[Object]) -> list[Object]:
 
 def _is_batch_full(part: Sequence[StoredObject], bytes_max: int) -> bool:
     return len(part) > ITEM_OBJECTS_MAX or sum(len(each.object) for each in part) > bytes_max
+
+
+def _is_never_restored(obj: Object) -> bool:
+    return is_user_resource(obj) or belongs_to_command(obj) or get_leased_service_id(obj) is not None
 
 
 def _is_ingress_network(obj: Object) -> bool:

@@ -11,13 +11,14 @@ from swarmbus.dispatcher.core.control.results import (
     check_version,
     derive_object_id,
 )
-from swarmbus.kit.errors import AlreadyExists, InvalidArgument, Problem, reject
-from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
+from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Problem, reject
+from swarmbus.kit.model.extensions import LEASES_KIND, ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.ids import ExtensionId, ResourceId
 from swarmbus.kit.model.objects import Extension, Resource
 from swarmbus.kit.model.problems import Problems
 from swarmbus.kit.model.specs import Annotations
 from swarmbus.kit.model.validation.validate import CONFIG_BYTES_MAX, check_labels
+from swarmbus.kit.model.workloads.leases import LEASE_SCOPE_LABEL
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction import build_remove_op, build_update_op
 from swarmbus.kit.state.transaction_checks import list_extension_resources
@@ -41,7 +42,7 @@ def create_extension(view: StoreView, spec: ExtensionSpec, request_id: str, fres
     """Return the write that creates an extension, or no write if this request already created it."""
     reject(validate_extension_spec(spec))
     name = spec.annotations.name
-    if name.lower() in set(Table):
+    if name.lower() in {*Table, LEASES_KIND}:
         raise AlreadyExists(f"{name!r} is a built-in object type; choose another name")
     extension_id = ExtensionId(derive_object_id(Table.EXTENSION, request_id, fresh_id))
     return build_idempotent_create(view.extensions.get(extension_id), Extension(id=extension_id, spec=spec))
@@ -59,6 +60,7 @@ def remove_extension(view: StoreView, extension_id: ExtensionId) -> RequestResul
 
 def create_resource(view: StoreView, spec: ResourceSpec, request_id: str, fresh_id: str) -> RequestResult:
     """Return the write that creates a resource, or no write if this request already created it."""
+    _check_not_lease(spec)
     problems = [*validate_resource_spec(spec)]
     extension = find_by_name(view.extensions.values(), spec.kind)
     if spec.kind and extension is None:
@@ -74,6 +76,7 @@ def create_resource(view: StoreView, spec: ResourceSpec, request_id: str, fresh_
 def update_resource(view: StoreView, resource_id: ResourceId, version: int, spec: ResourceSpec) -> RequestResult:
     """Return the write that changes a resource's labels and payload. Any other change is rejected."""
     resource = find_resource(view, resource_id)
+    _check_not_lease(resource.spec)
     check_version(Table.RESOURCE, resource, version)
     problems = [*validate_resource_spec(spec)]
     for path, old, new in (
@@ -90,7 +93,17 @@ def update_resource(view: StoreView, resource_id: ResourceId, version: int, spec
 
 def remove_resource(view: StoreView, resource_id: ResourceId) -> RequestResult:
     resource = find_resource(view, resource_id)
+    _check_not_lease(resource.spec)
     return RequestResult(ops=(build_remove_op(resource),), obj=resource)
+
+
+def _check_not_lease(spec: ResourceSpec) -> None:
+    """Reject a user's write to a stored lease, which could give the lease a second holder."""
+    if spec.kind.lower() == LEASES_KIND or spec.annotations.name.lower().startswith(f"{LEASES_KIND}:"):
+        raise FailedPrecondition(
+            "only a service's tasks can change its lease: to empty its record, change the container label "
+            f"{LEASE_SCOPE_LABEL}"
+        )
 
 
 def validate_extension_spec(spec: ExtensionSpec) -> tuple[Problem, ...]:

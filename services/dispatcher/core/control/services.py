@@ -32,6 +32,7 @@ from swarmbus.dispatcher.core.control.results import ENVELOPE_BYTES, RequestResu
 from swarmbus.dispatcher.core.control.scaling_requests import find_canary_volume_conflicts, normalize_replicas
 from swarmbus.dispatcher.core.control.secrets_configs import use_latest_secrets_and_configs, use_latest_versions
 from swarmbus.dispatcher.core.control.volume_writers import check_one_writer
+from swarmbus.dispatcher.core.leases.stored import find_managers_without_leases
 from swarmbus.dispatcher.core.orchestrator.dependencies import find_dependency_cycle
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
 from swarmbus.dispatcher.core.permissions.protection import may_use_newer_versions
@@ -387,6 +388,7 @@ def _validate_spec(
             *acme_setup_problems(view, spec, existing),
             *too_many_orders(view, spec, existing),
             *manager_port_conflicts(spec, before, raft),
+            *find_managers_without_leases(view, spec, before),
         )
     )
 

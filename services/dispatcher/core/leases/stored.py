@@ -6,18 +6,27 @@ separate from the service, because a change of the service's version would make 
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.records import RecordKind
+from swarmbus.kit.errors import Problem
 from swarmbus.kit.messages.leases import ServiceLease
 from swarmbus.kit.model.extensions import LEASES_KIND
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import Object, Service, Task
-from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.states import Role, TaskState
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.model.workloads.leases import get_lease_duration_s, get_lease_scope
+from swarmbus.kit.model.workloads.leases import (
+    LEASE_LABEL,
+    LEASE_PLUGIN,
+    get_lease_duration_s,
+    get_lease_scope,
+    has_lease,
+)
 from swarmbus.kit.state.view import StoreView
 
 
@@ -92,3 +101,16 @@ def describe_lease(view: StoreView, service: Service) -> ServiceLease:
         last_holder_slot=lease.holder_slot,
         lease_number=lease.lease_number,
     )
+
+
+def find_managers_without_leases(view: StoreView, spec: ServiceSpec, before: ServiceSpec | None) -> Iterator[Problem]:
+    """Reject a new lease while a manager runs an earlier release, because nobody could renew it under that leader."""
+    if not has_lease(spec.task) or (before is not None and has_lease(before.task)):
+        return
+    for node in view.nodes.values():
+        plugins = node.description.engine.plugins
+        if node.role is Role.MANAGER and node.backed_up_at is None and plugins and LEASE_PLUGIN not in plugins:
+            reason = f"needs a newer release on manager {node.name or node.id}"
+            yield Problem(
+                path=f"task.container.labels[{LEASE_LABEL}]", reason=reason, hint="upgrade all managers first"
+            )

@@ -21,6 +21,8 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import Final
 
+import msgspec
+
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.problems import Problems
 from swarmbus.kit.model.specs import ServiceSpec, TaskSpec
@@ -46,6 +48,10 @@ DURATION_S_MIN: Final = 2.0
 DURATION_S_MAX: Final = 300.0
 SCOPE_LENGTH_MAX: Final = 128
 TIMEOUT_S_MAX: Final = 60.0
+REQUEST_BYTES_MAX: Final = 512 << 10
+"""The maximum length of a line, which suffices even if JSON escapes every byte of the record and the note."""
+LISTED_TASKS_MAX: Final = 256
+"""If a service has more tasks, a reply lists those with the lowest slots, and ``has_all_notes`` is false."""
 
 
 class LeaseAction(StrEnum):
@@ -140,8 +146,12 @@ def check_lease_labels(problems: Problems, spec: ServiceSpec) -> None:
         problems.add(scope_path, f"must have at most {SCOPE_LENGTH_MAX} characters")
 
 
-def check_lease_request(request: LeaseRequest) -> None:
-    """Raise InvalidArgument if a request exceeds a limit. The error quotes neither the record nor the note."""
+def decode_lease_request(line: bytes) -> LeaseRequest:
+    """Parse a request. Unknown keys are ignored. Raises InvalidArgument, which quotes neither record nor note."""
+    try:
+        request = msgspec.json.decode(line, type=LeaseRequest)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise InvalidArgument(f"invalid lease request: {str(error)[:200]}") from None
     if len(request.record.encode()) > RECORD_BYTES_MAX:
         raise InvalidArgument.at("record", f"must have at most {RECORD_BYTES_MAX} bytes")
     if len((request.note or "").encode()) > NOTE_BYTES_MAX:
@@ -150,3 +160,10 @@ def check_lease_request(request: LeaseRequest) -> None:
         raise InvalidArgument.at("timeout_s", f"must be more than 0, and at most {TIMEOUT_S_MAX:g}")
     if not 0 <= request.record_version < 1 << 63:
         raise InvalidArgument.at("record_version", "must be the version from an earlier reply")
+    return request
+
+
+def encode_lease_reply(reply: LeaseReply) -> bytes:
+    """Return a reply as a line of JSON with every field."""
+    tasks = [msgspec.structs.asdict(each) for each in reply.tasks]
+    return msgspec.json.encode(msgspec.structs.asdict(reply) | {"tasks": tasks}) + b"\n"
