@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
 from types import TracebackType
 from typing import Self
 
 BLOCK = b"x" * 4096
+_SHRINK_MARGIN_BYTES = 64 << 20
+"""A tmpfs rejects a size below its usage, which can grow in the meantime."""
 
 
 def is_possible() -> bool:
@@ -45,3 +49,17 @@ class SmallDisk:
     def spare(self) -> None:
         """Free the space again."""
         self._ballast.unlink(missing_ok=True)
+
+    @contextlib.contextmanager
+    def full(self) -> Iterator[None]:
+        """Leave no free space during the block. It shrinks the disk first, so a large one needs no memory to fill."""
+        self._resize(shutil.disk_usage(self.directory).used + _SHRINK_MARGIN_BYTES)
+        try:
+            self.fill()
+            yield
+        finally:
+            self.spare()
+            self._resize(self._size_bytes)
+
+    def _resize(self, size_bytes: int) -> None:
+        subprocess.run(["mount", "-o", f"remount,size={size_bytes}", str(self.directory)], check=True)

@@ -61,7 +61,7 @@ class DatabaseCluster:
         node = self.swarm.joining(name, role=role, via=self.manager) if number else self.swarm.node(name)
         node.remote_api, node.wrapper = f"{self.hosts.address(number)}:4242", self.hosts.wrapper(number)
         if self._is_rootless:
-            node.state_dir.mkdir(mode=0o700)
+            node.state_dir.mkdir(mode=0o700, exist_ok=True)
             os.chown(node.state_dir, UNPRIVILEGED_UID, UNPRIVILEGED_UID)
             node.wrapper += _AS_UNPRIVILEGED
             node.environment["HOME"] = str(node.state_dir)
@@ -135,6 +135,11 @@ class DatabaseCluster:
             subprocess.run(("ip", "netns", "del", space.name), check=True)
 
 
+def missing() -> str:
+    """Return the reason that this host can't run these clusters, or an empty string if it can."""
+    return netns.unavailable_reason() or overlay_hosts.missing() or run_async(sandbox.unavailable_reason())
+
+
 @contextmanager
 def database_cluster(
     directory: Path,
@@ -150,8 +155,7 @@ def database_cluster(
     ``nodes`` includes the managers, so ``managers=3`` alone starts three nodes.
     """
     nodes = max(nodes, managers)
-    reason = netns.unavailable_reason() or overlay_hosts.missing() or run_async(sandbox.unavailable_reason())
-    if reason := reason or (has_docker and docker_engine.missing()):
+    if reason := missing() or (has_docker and docker_engine.missing()):
         pytest.skip(reason)
     with ExitStack() as stack:
         if has_docker:
