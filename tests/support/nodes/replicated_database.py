@@ -152,10 +152,8 @@ class ReplicatedDatabase:
 
         def find() -> str:
             with contextlib.suppress(SwarmError), self.cluster.manager.client() as client:
-                holder = client.services.lease(NAME).holder_id
-                for task in client.services.tasks(NAME):
-                    if task.id == holder and task.node_id:
-                        return str(client.nodes.get(task.node_id).description.hostname)
+                if node_id := client.services.lease(NAME).holder_node_id:
+                    return client.nodes.get(node_id).description.hostname
             return ""
 
         return self.cluster.get_host(self.cluster.swarm.nodes[wait_until(find, "a member has the lease", RECOVERY_S)])
@@ -252,6 +250,7 @@ class ReplicatedDatabase:
     def _run_in_primary(self, *command: str) -> str:
         with self.cluster.manager.client() as client:
             holder = client.services.lease(NAME).holder_id
+        assert holder is not None, "no member has the lease"
         return self.cluster.swarmctl("exec", holder, "--", *command).stdout.strip()
 
     def _retry(self, read: Callable[[], list[str]]) -> list[str]:
