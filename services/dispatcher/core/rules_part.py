@@ -49,6 +49,10 @@ class RulesPart(FeaturePart, frozen=True, kw_only=True):
     """Returns how a local volume is recovered, if it belongs to one of the feature's objects."""
     find_service_issues: Callable[[IssueContext, Service], Iterable[Issue]] = lambda context, service: ()
     """Returns more issues of a service. It isn't called while the service's tasks or its update have an issue."""
+    find_outage_issues: Callable[[IssueContext, Service], Iterable[Issue]] = lambda context, service: ()
+    """Like ``find_service_issues``, but always called, so that it can state the effects of missing tasks."""
+    describe_service: Callable[[IssueContext, Service], Iterable[str]] = lambda context, service: ()
+    """Returns the notes that ``why`` shows for a service, with or without issues."""
     list_retained_images: Callable[[StoreView], Iterable[str]] = lambda view: ()
     """Returns the images that nodes must retain without a task, the most important first."""
     is_version_retained: Callable[[StoreView, Secret | Config], bool] = lambda view, version: False

@@ -31,6 +31,8 @@ class VolumeOwner(Struct, frozen=True, kw_only=True):
     """What to do if the volume is permanently lost, starting with a verb."""
     backed_up_by: str = ""
     """The service that backs up the volume continuously, if any."""
+    is_replicated: bool = False
+    """Whether other running tasks have the current data, so that an old copy of this volume is of no use."""
 
 
 def find_volume_owner(view: StoreView, key: VolumeKey) -> VolumeOwner | None:

@@ -1,4 +1,4 @@
-"""Adds the rules of databases to the dispatcher: their labels, the removal of origins, and their remedies."""
+"""Adds the rules of databases to the dispatcher: their labels, their loops, their issues, and their remedies."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ from swarmbus.dispatcher.core.permissions.reserved_labels import (
 )
 from swarmbus.dispatcher.core.rules_part import FeatureLoop, RulesPart
 from swarmbus.features.databases.core.first_start import FirstStartLoop, restore_without_origin
-from swarmbus.features.databases.core.issues import find_database_issues, find_volume_owner
+from swarmbus.features.databases.core.issues import find_database_issues, find_outage_issues, find_volume_owner
+from swarmbus.features.databases.core.member_issues import describe_database
+from swarmbus.features.databases.core.member_replacement import MemberReplacementLoop
 from swarmbus.features.databases.records import (
     ADMIN_LABEL,
     DEFINITION_LABEL,
@@ -35,9 +37,14 @@ PART: Final = RulesPart(
         ADMIN_LABEL: REMOVABLE,
         REMOTE_BACKUP_LABEL: ADMINS_ONLY,
     },
-    # Runs before every loop that replaces tasks, so that a replacement never gets the origin.
-    loops=(FeatureLoop(after=Allocator, create=lambda _new_id, _pinning: FirstStartLoop()),),
+    # These run before every loop that replaces tasks, so that a replacement has no origin, and follows the new pin.
+    loops=(
+        FeatureLoop(after=Allocator, create=lambda _new_id, _pinning: FirstStartLoop()),
+        FeatureLoop(after=Allocator, create=lambda _new_id, pinning: MemberReplacementLoop(pinning)),
+    ),
     find_volume_owner=find_volume_owner,
     find_service_issues=find_database_issues,
+    find_outage_issues=find_outage_issues,
+    describe_service=describe_database,
     restore_object=restore_without_origin,
 )

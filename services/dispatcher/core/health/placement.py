@@ -78,9 +78,9 @@ class PlacementAnalyzer:
         """Return the placement result for a pending task, or None if its template is missing."""
         return self._evaluate_cached((task.service_id, task.spec_version), task.node_id)
 
-    def analyze_next_task(self, service: Service) -> PlacementResult | None:
-        """Return the placement result for a new task of the service's current version."""
-        return self._evaluate_cached((service.id, service.spec_version), None)
+    def analyze_next_task(self, service: Service, node_id: NodeId | None = None) -> PlacementResult | None:
+        """Return the placement result for a new task of the service's current version, on any node or on one."""
+        return self._evaluate_cached((service.id, service.spec_version), node_id)
 
     def _evaluate_cached(self, group: GroupKey, node_id: NodeId | None) -> PlacementResult | None:
         key = (group, node_id)

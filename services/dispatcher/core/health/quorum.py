@@ -24,7 +24,7 @@ _LOST_QUORUM_REMEDY = "if that is impossible, follow the disaster recovery guide
 
 def find_quorum_issues(context: IssueContext) -> Iterator[Issue]:
     members = () if context.raft is None else context.raft.members
-    absent = [member for member in members if not _is_expected_to_vote(context, member)]
+    absent = [member for member in members if not is_expected_to_vote(context, member)]
     voters = len(members) - len(absent)
     if len(members) < 2 or voters > len(members) // 2 + 1:
         return
@@ -33,11 +33,11 @@ def find_quorum_issues(context: IssueContext) -> Iterator[Issue]:
     if absent:
         names = format_name_list(get_node_name(context.view, member.node_id) for member in absent)
         text += f"only {voters} of {len(members)} managers can vote"
-        replacement = f"replace each lost manager: remove it, then {_suggest_new_manager(context)}"
+        replacement = f"replace each lost manager: remove it, then {suggest_new_manager(context)}"
         remedy = f"bring {names} back, or {_LOST_QUORUM_REMEDY if is_lost else replacement}"
     else:
         text += "the cluster has 2 managers and needs both"
-        remedy = _suggest_new_manager(context)
+        remedy = suggest_new_manager(context)
         if follower := next((member for member in members if not member.leader), None):
             demote = f"`swarmctl node demote {format_node_reference(context.view, follower.node_id)}`"
             remedy += f"; or, to continue with a single manager, run {demote}"
@@ -52,7 +52,7 @@ def find_quorum_issues(context: IssueContext) -> Iterator[Issue]:
     )
 
 
-def _is_expected_to_vote(context: IssueContext, member: Member) -> bool:
+def is_expected_to_vote(context: IssueContext, member: Member) -> bool:
     """Return whether a manager can vote, or has announced a restart after which it can."""
     node = context.state.nodes.get(member.node_id)
     if node is not None and expected_by(node):
@@ -62,7 +62,7 @@ def _is_expected_to_vote(context: IssueContext, member: Member) -> bool:
     return member.reachability is Reachability.REACHABLE and not member.is_older
 
 
-def _suggest_new_manager(context: IssueContext) -> str:
+def suggest_new_manager(context: IssueContext) -> str:
     workers = (
         node.id
         for node in context.state.nodes.values()

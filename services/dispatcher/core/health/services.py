@@ -75,8 +75,9 @@ def find_service_issues(context: IssueContext, service: Service) -> Iterator[Iss
     yield from filter(None, (unserved,))
     updates = list(find_update_issues(context, service))
     yield from updates
-    if not updates and not unserved:
-        for part in load_parts(RulesPart):
+    for part in load_parts(RulesPart):
+        yield from part.find_outage_issues(context, service)
+        if not updates and not unserved:
             yield from part.find_service_issues(context, service)
     yield from find_superseded_secret_issue(context, service)
     yield from _find_second_server_issue(context, service)

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec import Struct
@@ -426,10 +427,14 @@ def _suggest_volume_node_fix(view: StoreView, service: str, pinned: LocalVolume)
 
 
 def _find_move_target(view: StoreView, service_name: str) -> str:
-    """Return a node that satisfies a service's constraints, for a command, or an empty string if there is none."""
+    """Return a node that satisfies a service's constraints and its limit per node, for a command, or an empty string."""
     service = view.find_service_by_name(service_name)
     constraints = () if service is None else parse_constraints(service.spec.task.placement.constraints)
-    target = min((node.id for node in view.nodes.values() if is_node_eligible(node, constraints)), default=None)
+    eligible = {node.id for node in view.nodes.values() if is_node_eligible(node, constraints)}
+    if service is not None and (limit := service.spec.task.placement.max_replicas):
+        counts = Counter(task.node_id for task in view.tasks_of_service(service.id).values() if is_task_active(task))
+        eligible = {each for each in eligible if counts[each] < limit}
+    target = min(eligible, default=None)
     return "" if target is None else format_node_reference(view, target)
 
 

@@ -27,8 +27,10 @@ from swarmbus.dispatcher.core.health.ports import (
 from swarmbus.dispatcher.core.health.rejected_writes import why_write_rejected
 from swarmbus.dispatcher.core.health.services import diagnose_service
 from swarmbus.dispatcher.core.health.tasks import diagnose_task
+from swarmbus.dispatcher.core.rules_part import RulesPart
 from swarmbus.dispatcher.core.stack_history import get_stack_history
 from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError
+from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.diagnosis import STACK_PREFIX, WhyReply
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import Node, Service, Task, get_stack_name
@@ -114,6 +116,7 @@ def why(context: IssueContext, ref: str) -> WhyReply:
             *explain_canary(view, obj, context.canaries, now),
             *explain_scaling(view, obj, context.autoscaler, now),
             *explain_limited_ports(context, obj),
+            *(note for part in load_parts(RulesPart) for note in part.describe_service(context, obj)),
         )
     return replace(reply, findings=tuple(findings[:FINDINGS_MAX]), notes=notes, issues=issues)
 

@@ -94,10 +94,10 @@ class TaskReports:
             services = {each: state.services[each] for each in sorted(self._results) if each in state.services}
         yield TaskReportsReply()
         for service in services.values():
-            for report in self._list_reports(service, now):
+            for report in self.list_reports(service, now):
                 yield TaskReportsReply(reports=(report,))
 
-    def _list_reports(self, service: Service, now: float) -> Iterator[TaskReport]:
+    def list_reports(self, service: Service, now: float) -> Iterator[TaskReport]:
         for task, received in self.list_results(service.id):
             result, node = received.result, self._state.nodes.get(task.node_id or NodeId(""))
             if result.report is None or node is None:

@@ -206,7 +206,7 @@ async def _list_databases(context: Context, flags: argparse.Namespace) -> None:
             context.output.print_line(status.name)
     else:
         now = await fetch_cluster_time(context)
-        context.output.table(output.HEADER, [output.build_row(each, now) for each in statuses])
+        context.output.table(*output.build_table(statuses, now))
         context.output.flush()
         context.output.print_warnings(replace_control_chars(text) for each in statuses for text in each.warnings)
 

@@ -2,19 +2,40 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from swarmbus.cli.formatting.inspect_views import format_field_lines
 from swarmbus.cli.formatting.output import Row, TableCell, TextStyle
-from swarmbus.features.databases.core.definitions import has_archiver
+from swarmbus.features.databases.core.definitions import has_archiver, list_member_volumes
+from swarmbus.features.databases.core.replication import Replication, Survival, describe_members, describe_survival
 from swarmbus.features.databases.core.specs import get_address
 from swarmbus.features.databases.task_contract import Period
-from swarmbus.features.databases.workflows.status import DatabaseState, DatabaseStatus
+from swarmbus.features.databases.workflows.status import DatabaseState, DatabaseStatus, is_archive_with_only_copy
 from swarmbus.kit.model.syntax.time_format import format_age, format_size, format_time_ago, format_timestamp
 
 HEADER: Final = ("NAME", "ENGINE", "NODE", "STATE", "SIZE", "RESTORABLE", "BACKUPS")
 _STYLES: Final = {DatabaseState.READY: TextStyle.PLAIN, DatabaseState.UNAVAILABLE: TextStyle.BAD}
+
+
+def build_table(statuses: Sequence[DatabaseStatus], now: float) -> tuple[tuple[str, ...], list[Row]]:
+    """Return the header and the rows. The columns for members appear only if a database has members."""
+    if all(each.replication is None for each in statuses):
+        return HEADER, [build_row(each, now) for each in statuses]
+    rows = [(*build_row(each, now), *_summarize_replication(each.replication)) for each in statuses]
+    return (*HEADER, "STANDBYS", "SURVIVES FAILURE"), [*rows]
+
+
+def _summarize_replication(replication: Replication | None) -> Row:
+    if replication is None:
+        return "-", "no"
+    standbys = (
+        f"{each.node or each.slot} ({each.role if each.lag_bytes is None else f'lag {format_size(each.lag_bytes)}'})"
+        for each in replication.members
+        if each.slot != replication.primary_slot
+    )
+    style = TextStyle.PLAIN if replication.survives_failure is Survival.YES else TextStyle.WAITING
+    return ", ".join(standbys), TableCell(replication.survives_failure.value, style)
 
 
 def build_row(status: DatabaseStatus, now: float) -> Row:
@@ -37,10 +58,14 @@ def _summarize_periods(status: DatabaseStatus, now: float) -> str:
     if not has_archiver(status.definition):
         return f"as of {format_time_ago(status.copied_at, now)}" if status.copied_at else "-"
     if not status.restorable:
-        return "unknown" if status.state is DatabaseState.STOPPED else "none reported"
+        return _describe_missing_periods(status)
     last, gaps = status.restorable[-1], len(status.restorable) - 1
     text = f"{format_age(max(0.0, now - last.start))} ago to {format_age(max(0.0, now - last.end))} ago"
     return f"{text}, and {gaps} earlier" if gaps else text
+
+
+def _describe_missing_periods(status: DatabaseStatus) -> str:
+    return "unknown" if status.state is DatabaseState.STOPPED or status.is_archive_report_stale else "none reported"
 
 
 def _format_backups(status: DatabaseStatus) -> str:
@@ -49,7 +74,7 @@ def _format_backups(status: DatabaseStatus) -> str:
         return "none (preview)"
     locations = [] if database.remote_backup is None else [database.remote_backup.to]
     if status.archive_node:
-        locations.insert(0, status.archive_node + (" (same node)" if status.archive_node == status.node else ""))
+        locations.insert(0, status.archive_node + (" (same node)" if is_archive_with_only_copy(status) else ""))
     elif status.copied_at and not locations:
         locations.append("volume backup")
     return ", ".join(locations) or "-"
@@ -57,6 +82,13 @@ def _format_backups(status: DatabaseStatus) -> str:
 
 def _format_period(period: Period) -> str:
     return f"{format_timestamp(period.start)} to {format_timestamp(period.end)}"
+
+
+def _list_replication_fields(replication: Replication | None) -> Iterator[tuple[str, str | tuple[str, ...]]]:
+    if replication is not None:
+        yield "Members", tuple(describe_members(replication))
+        yield "Writes", replication.writes.value
+        yield "Survives failure", describe_survival(replication)
 
 
 def format_details(status: DatabaseStatus) -> Iterator[str]:
@@ -68,6 +100,7 @@ def format_details(status: DatabaseStatus) -> Iterator[str]:
         ("State", status.state.value),
         ("Stack", database.stack),
         ("Node", status.node),
+        *_list_replication_fields(status.replication),
         ("Address", tuple(f"{host}:{port}" for host, port in addresses)),
         ("Public", f"yes, on port {database.port} of every node, without TLS" if database.is_public else "no"),
         ("Confined", "yes" if database.is_confined else "no"),
@@ -76,7 +109,7 @@ def format_details(status: DatabaseStatus) -> Iterator[str]:
         ("Extensions", ", ".join(database.extensions)),
         ("Attached to", ", ".join(status.attached)),
         ("Size", format_size(status.size_bytes) if status.size_bytes else ""),
-        ("Data volume", database.instance.data_volume),
+        ("Data volume", list_member_volumes(database.instance)),
         ("Backups", _format_backups(status)),
     ]
     if has_archiver(database):
@@ -84,8 +117,15 @@ def format_details(status: DatabaseStatus) -> Iterator[str]:
             ("Archive volume", database.instance.archive_volume),
             ("Archive size", format_size(status.archive_size_bytes) if status.archive_size_bytes else ""),
             ("History", f"{database.history_days}d"),
-            ("Restorable", tuple(map(_format_period, status.restorable)) or "none reported"),
-            ("Restore test", format_timestamp(status.tested_at) if status.tested_at else "none yet"),
+            ("Restorable", tuple(map(_format_period, status.restorable)) or _describe_missing_periods(status)),
+            (
+                "Restore test",
+                format_timestamp(status.tested_at)
+                if status.tested_at
+                else "unknown"
+                if status.is_archive_report_stale
+                else "none yet",
+            ),
         ]
     fields += [
         ("Last copy", format_timestamp(status.copied_at) if status.copied_at else ""),
@@ -99,7 +139,11 @@ def describe_new_database(status: DatabaseStatus) -> Iterator[str]:
     if status.state is DatabaseState.STOPPED:
         yield f"{name} is stopped: run `swarmctl db start {name}`"
         return
-    yield f"{name} is ready on {status.node}: run `swarmctl db connect {name}` or `swarmctl db url {name}`"
+    state = f"ready on {status.node}" if status.node else status.state.value
+    yield f"{name} is {state}: run `swarmctl db connect {name}` or `swarmctl db url {name}`"
+    if status.replication is not None:
+        standbys = (x.node for x in status.replication.members if x.node and x.slot != status.replication.primary_slot)
+        yield f"its standbys are on {' and '.join(standbys)}"
     history = f"continuously to {status.archive_node}, with {database.history_days} days of history"
     if status.archive_node and status.restorable:
         yield f"it is backed up {history}"

@@ -106,6 +106,12 @@ def get_download_volume(name: str) -> str:
     return f"{name}.download"
 
 
+def format_restore_remedy(name: str) -> str:
+    return (
+        f"run `swarmctl db restore {name} --as {name}-new`, and then `swarmctl db promote {name}-new --replace {name}`"
+    )
+
+
 def get_image_stack(database: Database) -> str:
     """Return the stack whose part of the image store has a database's runtime, or an empty string for the cluster's."""
     return (database.stack or _SHARED_IMAGE_STACK) if database.is_confined else ""

@@ -5,10 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from swarmbus.dispatcher.core.control.object_lookup import format_node_reference
 from swarmbus.dispatcher.core.health.context import IssueContext, build_service_issue
 from swarmbus.dispatcher.core.volume_protection import VolumeOwner
 from swarmbus.features.databases.core import definitions
+from swarmbus.features.databases.core.member_issues import find_member_issues
+from swarmbus.features.databases.core.member_replacement import has_other_primary, is_dispensable
 from swarmbus.features.databases.core.placement import can_run_database
 from swarmbus.features.databases.core.unfinished import describe_unfinished
 from swarmbus.features.databases.records import DEFINITION_LABEL, ORIGIN_LABEL, Database, Engine, Operation
@@ -21,6 +25,7 @@ from swarmbus.kit.state.view import StoreView
 
 UNFINISHED_S: Final = 120.0
 """After this time, the command that changed a server is assumed to have been interrupted."""
+_REPLACEMENTS: Final = frozenset({Operation.PROMOTE, Operation.UPGRADE})
 
 
 def find_volume_owner(view: StoreView, key: VolumeKey) -> VolumeOwner | None:
@@ -35,10 +40,20 @@ def find_volume_owner(view: StoreView, key: VolumeKey) -> VolumeOwner | None:
         pin = f"`swarmctl volume pin --force {key.name} NODE`"
         return VolumeOwner(remedy=f"run {pin} to start a new archive of {name} on another node")
     archiver = _find_archiver(view, database)
-    return VolumeOwner(
-        remedy=f"run `swarmctl db restore {name} --as {name}-new`, and then `swarmctl db promote {name}-new --replace {name}`",
-        backed_up_by="" if archiver is None else archiver.name,
+    owner = VolumeOwner(
+        remedy=definitions.format_restore_remedy(name), backed_up_by="" if archiver is None else archiver.name
     )
+    server = view.find_service_by_name(name)
+    if server is None or not database.instance.generation:
+        return owner
+    slot = definitions.list_member_volumes(database.instance).index(key.name) + 1
+    if not has_other_primary(view, server, slot):
+        return replace(owner, remedy=f"check whether the other two members can run; if they cannot, {owner.remedy}")
+    remedy = (
+        f"run `swarmctl volume pin --force {key.name} NODE` to clone member {slot} from the primary, on a node that "
+        "has no other member"
+    )
+    return replace(owner, remedy=remedy, is_replicated=is_dispensable(view, server, slot))
 
 
 def find_database_issues(context: IssueContext, service: Service) -> Iterator[Issue]:
@@ -82,6 +97,36 @@ def _list_servers(context: IssueContext) -> Sequence[tuple[Service, Database]]:
     return [(each, found) for each in context.view.services.values() if (found := definitions.read_database(each))]
 
 
+def find_outage_issues(context: IssueContext, service: Service) -> Iterator[Issue]:
+    """Yield the issues that matter most while a server lacks tasks."""
+    if (database := definitions.read_database(service)) is None or definitions.is_being_removed(service):
+        return
+    if context.now - service.meta.updated_at >= UNFINISHED_S:
+        yield from _find_unfinished_conversion(context, service, database)
+    if database.instance.generation and not database.is_stopped:
+        yield from find_member_issues(context, service, database)
+
+
+def _find_unfinished_conversion(context: IssueContext, server: Service, database: Database) -> Iterator[Issue]:
+    name, view = database.name, context.view
+    former = definitions.list_former_member_volumes(database.instance) if database.instance.former_generation else ()
+    left = [each for each in former if view.find_pinned_volume(VolumeKey(engine="", name=each))]
+    if not (left or definitions.is_converting(database)):
+        return
+    # An upgrade or a promotion converts the database as one of its steps, and has an issue of its own.
+    marks = (each.unfinished for _, each in context.compute_once(_list_servers) if each.stack == database.stack)
+    if database.unfinished or any(x and x.other == name and x.operation in _REPLACEMENTS for x in marks):
+        return
+    if not definitions.is_converting(database):
+        text = f"database {name} still has the volumes of its former standbys: {', '.join(left)}"
+    elif database.is_highly_available:
+        text = f"database {name} is not highly available yet, because its conversion is unfinished"
+    else:
+        text = f"database {name} has not finished its conversion to a single server"
+    remedy = f"run `swarmctl db {'start' if database.is_stopped else 'update'} {name}`"
+    yield build_service_issue("service", server, WARN, text, "conversion", since=server.meta.updated_at, remedy=remedy)
+
+
 def _find_unfinished_replacement(context: IssueContext, server: Service, database: Database) -> Iterator[Issue]:
     """Report a promotion or an upgrade of this database that no command seems to continue."""
     for service, new in context.compute_once(_list_servers):
@@ -89,7 +134,7 @@ def _find_unfinished_replacement(context: IssueContext, server: Service, databas
         # An operator can write the mark, so it counts only in the same stack.
         if pending is None or (pending.other, new.stack) != (database.name, database.stack):
             continue
-        if pending.operation not in {Operation.PROMOTE, Operation.UPGRADE} or new.is_confined > database.is_confined:
+        if pending.operation not in _REPLACEMENTS or new.is_confined > database.is_confined:
             continue
         since = max(server.meta.updated_at, service.meta.updated_at)
         is_filling = ORIGIN_LABEL in service.spec.annotations.labels and not new.is_stopped
@@ -152,7 +197,10 @@ def _find_newer_volumes(context: IssueContext, server: Service, database: Databa
 
     A volume has the name of the database that was promoted, which usually starts with the name that it replaced.
     """
-    own = context.view.find_pinned_volume(VolumeKey(engine="", name=database.instance.data_volume))
+    keys = (VolumeKey(engine="", name=each) for each in definitions.list_member_volumes(database.instance))
+    # The oldest volume dates the instance, because a replaced member has a new one.
+    pinned = filter(None, map(context.view.find_pinned_volume, keys))
+    own = min(pinned, key=lambda each: each.held.made_at or float("inf"), default=None)
     if own is None or database.is_preview or database.expires_at is not None:
         return
     name, databases = database.name, [each for _, each in context.compute_once(_list_servers)]
@@ -181,6 +229,8 @@ def _find_newer_volumes(context: IssueContext, server: Service, database: Databa
 
 def _find_shared_node(view: StoreView, server: Service, database: Database) -> Iterator[Issue]:
     """Report an archive on the server's node, but only if another node could have it."""
+    if database.instance.generation:
+        return  # The members on the other nodes have the data too.
     volumes = definitions.list_instance_volumes(database.instance)
     pinned = [found for each in volumes if (found := view.find_pinned_volume(VolumeKey(engine="", name=each)))]
     if len(pinned) < 2 or pinned[0].node_id != pinned[1].node_id or any(each.move for each in pinned):

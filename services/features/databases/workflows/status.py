@@ -5,26 +5,29 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import StrEnum
+from typing import Final
 
 import msgspec
 
 from swarmbus.features.databases.core import definitions
+from swarmbus.features.databases.core.replication import Observation, Replication, Writes, assess_replication
 from swarmbus.features.databases.core.task_output import TIME_MAX, parse_summary
 from swarmbus.features.databases.core.unfinished import describe_unfinished
 from swarmbus.features.databases.records import ORIGIN_LABEL, Database, Engine
 from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS, read_lock
 from swarmbus.features.databases.task_contract import ARCHIVE_FACT, SIZE_FACT, VERSION_FACT, ArchiveSummary, Period
 from swarmbus.features.databases.workflows.attached import Requests, fetch_requests, list_attached
-from swarmbus.kit.errors import FailedPrecondition, Unimplemented
+from swarmbus.kit.errors import FailedPrecondition, NotFound, Unimplemented
 from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.messages.task_reports import TaskReport
 from swarmbus.kit.messages.volumes import BACKUP_UNREACHABLE, LocalVolumeEntry
-from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.value import Value
-from swarmbus.operations.context import Context
+from swarmbus.operations.context import Context, fetch_cluster_time
 from swarmbus.operations.local_volumes import get_node_display_name
 
 
@@ -36,6 +39,16 @@ class DatabaseState(StrEnum):
     UNAVAILABLE = "unavailable"
     STOPPED = "stopped"
     REMOVING = "removing"
+    UNKNOWN = "unknown"
+    """The primary of a highly available database runs, but no current report shows whether it accepts writes."""
+
+
+_STATES: Final = {
+    Writes.ACCEPTED: DatabaseState.READY,
+    Writes.BLOCKED: DatabaseState.UNAVAILABLE,
+    Writes.NO_PRIMARY: DatabaseState.UNAVAILABLE,
+    Writes.UNKNOWN: DatabaseState.UNKNOWN,
+}
 
 
 class DatabaseStatus(Value, frozen=True, kw_only=True):
@@ -49,6 +62,7 @@ class DatabaseStatus(Value, frozen=True, kw_only=True):
     available_version: str = ""
     """A newer minor version, which ``db update`` installs."""
     node: str = ""
+    """The node of the server, or of the primary."""
     size_bytes: int = 0
     attached: tuple[str, ...] = ()
     """The services that have its password."""
@@ -61,6 +75,10 @@ class DatabaseStatus(Value, frozen=True, kw_only=True):
     copied_at: float = 0.0
     """The time of the last copy to the remote destination, or of Valkey's last backup, or 0."""
     warnings: tuple[str, ...] = ()
+    is_archive_report_stale: bool = False
+    """Whether the archiver's report is stale, so that the archive's periods, size, and restore test are unknown."""
+    replication: Replication | None = None
+    """The members of a highly available database, unless it is stopped."""
 
 
 class _Cluster(Value, frozen=True, kw_only=True):
@@ -69,8 +87,10 @@ class _Cluster(Value, frozen=True, kw_only=True):
     nodes: Mapping[NodeId, Node]
     volumes: Mapping[str, LocalVolumeEntry]
     """The pinned copies."""
-    facts: Mapping[str, Mapping[str, str]]
-    """By the name of the service."""
+    reports: Sequence[TaskReport]
+    holders: Mapping[ServiceId, TaskId | None]
+    """The lease holder of each highly available database that isn't stopped."""
+    now: float
     issues: Sequence[Issue]
     requests: Requests
 
@@ -83,17 +103,26 @@ async def fetch_statuses(context: Context, name: str = "") -> tuple[DatabaseStat
     if not servers:
         return ()
     own = tuple(x.id for x in services if any(definitions.is_member(x, database) for _, database in servers))
-    facts = {}
+    reports: Sequence[TaskReport] = ()
     with suppress(Unimplemented):  # The leader runs an earlier release.
-        facts = {each.service_name: each.report.facts for each in await client.services.status_reports()}
+        reports = await client.services.status_reports()
+    holders: dict[ServiceId, TaskId | None] = {}
+    for server, database in servers:
+        if database.instance.generation and not database.is_stopped:
+            with suppress(NotFound):  # The database has just been removed.
+                holders[server.id] = (await client.services.lease(server.id)).holder_id
+    # Only the leader knows which managers are reachable.
+    nodes = await client.nodes.list(Filters(archived=True)) if holders else await context.list_nodes()
     cluster = _Cluster(
         services=services,
         tasks=await client.tasks.list(Filters(service_ids=own)) if own else (),
-        nodes={each.id: each for each in await context.list_nodes()},
+        nodes={each.id: each for each in nodes},
         volumes={
             x.volume.name: x for x in await client.volumes.list_local() if x.volume.kept and not x.volume.held.engine
         },
-        facts=facts,
+        reports=reports,
+        holders=holders,
+        now=await fetch_cluster_time(context) if holders else 0.0,
         issues=await client.issues.list(),
         requests=await fetch_requests(context),
     )
@@ -101,20 +130,25 @@ async def fetch_statuses(context: Context, name: str = "") -> tuple[DatabaseStat
 
 
 def _build_status(cluster: _Cluster, server: Service, database: Database) -> DatabaseStatus:
-    instance, facts = database.instance, cluster.facts.get(database.name, {})
+    instance, replication = database.instance, _assess_members(cluster, server, database)
+    reports = [each for each in cluster.reports if not each.is_stale]
+    own = (x for x in reports if x.service_id == server.id and cluster.holders.get(server.id, x.task_id) == x.task_id)
+    facts = next((each.report.facts for each in own), {})
     data, archive = cluster.volumes.get(instance.data_volume), cluster.volumes.get(instance.archive_volume)
     members = [each for each in cluster.services if definitions.is_member(each, database)]
     archiver = next((x for x in members if instance.archive_volume in definitions.list_mounted_volumes(x.spec)), None)
-    summary = _read_summary(cluster.facts.get(archiver.name, {}) if archiver else {})
+    archived = next((each for each in cluster.reports if archiver and each.service_id == archiver.id), None)
+    summary = _read_summary({} if archived is None or archived.is_stale else archived.report.facts)
+    node = "" if data is None or instance.generation else get_node_display_name(data.volume.node_id, cluster.nodes)
     issues = [each for each in cluster.issues if {each.object_id, each.service_id} & {x.id for x in members}]
     size, copied = facts.get(SIZE_FACT, ""), archive or data
     status = DatabaseStatus(
         name=database.name,
-        state=_get_state(cluster, server, database, issues),
+        state=_get_state(cluster, server, database, issues, replication),
         definition=database,
         version=facts.get(VERSION_FACT, ""),
         available_version=_find_newer_version(database, facts.get(VERSION_FACT, "")),
-        node="" if data is None else get_node_display_name(data.volume.node_id, cluster.nodes),
+        node=node if replication is None else replication.primary_node,
         size_bytes=int(size)
         if size.isascii() and size.isdecimal() and len(size) < 19
         else (data.volume.held.size_bytes if data else 0),
@@ -124,6 +158,8 @@ def _build_status(cluster: _Cluster, server: Service, database: Database) -> Dat
         archive_size_bytes=summary.size_bytes,
         tested_at=summary.tested_at or 0.0,
         copied_at=0.0 if copied is None else copied.saved_at,
+        is_archive_report_stale=archived is not None and archived.is_stale,
+        replication=replication,
     )
     warnings = [each.text + (f": {each.remedy}" if each.remedy else "") for each in issues]
     unfinished = describe_unfinished(database, filter(None, map(definitions.read_database, cluster.services)))
@@ -141,11 +177,32 @@ def _build_status(cluster: _Cluster, server: Service, database: Database) -> Dat
     return msgspec.structs.replace(status, warnings=(*warnings, *risks))
 
 
-def _get_state(cluster: _Cluster, server: Service, database: Database, issues: Sequence[Issue]) -> DatabaseState:
+def _assess_members(cluster: _Cluster, server: Service, database: Database) -> Replication | None:
+    if server.id not in cluster.holders:
+        return None
+    volumes = enumerate(map(cluster.volumes.get, definitions.list_member_volumes(database.instance)), 1)
+    seen = Observation(
+        now=cluster.now,
+        tasks=[each for each in cluster.tasks if each.service_id == server.id],
+        holder_id=cluster.holders[server.id],
+        reports={each.task_id: each for each in cluster.reports},
+        nodes=cluster.nodes,
+        managers=[each for each in cluster.nodes.values() if each.manager_status is not None],
+        pinned_nodes={slot: each.volume.node_id for slot, each in volumes if each is not None},
+    )
+    return assess_replication(seen)
+
+
+def _get_state(
+    cluster: _Cluster, server: Service, database: Database, issues: Sequence[Issue], replication: Replication | None
+) -> DatabaseState:
     if definitions.is_being_removed(server):
         return DatabaseState.REMOVING
     if database.is_stopped:
         return DatabaseState.STOPPED
+    if replication is not None:
+        is_new = ORIGIN_LABEL in server.spec.annotations.labels and not any(each.is_unavailable for each in issues)
+        return DatabaseState.STARTING if is_new else _STATES[replication.writes]
     if any(each.is_unavailable and each.object_id == server.id for each in issues):
         return DatabaseState.UNAVAILABLE
     for task in cluster.tasks:
@@ -174,6 +231,10 @@ def _find_newer_version(database: Database, running: str) -> str:
     return ""
 
 
+def is_archive_with_only_copy(status: DatabaseStatus) -> bool:
+    return bool(status.node) and status.node == status.archive_node and not status.definition.instance.generation
+
+
 def _describe_risks(status: DatabaseStatus, issues: Sequence[Issue], *, may_have_copy: bool) -> Iterator[str]:
     """Yield the risks that aren't issues, because they may be intended, or because nothing in the cluster can fix them."""
     database, name = status.definition, status.name
@@ -182,7 +243,7 @@ def _describe_risks(status: DatabaseStatus, issues: Sequence[Issue], *, may_have
     if status.available_version:
         yield f"{database.engine} {status.available_version} is available for {name}: run `swarmctl db update {name}`, which restarts it"
     is_reported = any(each.id.endswith(":same-node") for each in issues)
-    if status.node and status.node == status.archive_node and database.remote_backup is None and not is_reported:
+    if is_archive_with_only_copy(status) and database.remote_backup is None and not is_reported:
         yield (
             f"{name} and its backups are both on {status.node}, so they protect against mistakes, but not against the "
             f"loss of that host or its disk: add a node, or run `swarmctl db update {name} --backup-to s3://HOST/BUCKET`"

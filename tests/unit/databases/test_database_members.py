@@ -1,0 +1,448 @@
+"""Tests the status, the issues, and the replacement of a highly available database's members, in virtual time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from swarmbus.dispatcher.core.control.local_volumes import volume_to_remove
+from swarmbus.dispatcher.core.control.nodes import remove_node
+from swarmbus.dispatcher.core.health.context import IssueContext
+from swarmbus.dispatcher.core.health.listing import list_issues
+from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer
+from swarmbus.dispatcher.core.health.why import why
+from swarmbus.dispatcher.core.leases.stored import LEASES, StoredLease
+from swarmbus.dispatcher.core.metrics.task_reports import TaskReports
+from swarmbus.features.databases.core import definitions, specs
+from swarmbus.features.databases.core.issues import UNFINISHED_S
+from swarmbus.features.databases.core.member_issues import FAILOVER_S, REJOIN_S
+from swarmbus.features.databases.core.member_replacement import REPLACE_AFTER_S, RETRY_S
+from swarmbus.features.databases.core.replication import REPORT_AGE_MAX_S
+from swarmbus.features.databases.records import Database, Engine
+from swarmbus.features.databases.task_contract import ROLE_FACT, STANDBYS_FACT, Standby
+from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.messages.control import RemoveNodeRequest
+from swarmbus.kit.messages.store import Member, RaftStatus
+from swarmbus.kit.messages.task_reports import StatusResult
+from swarmbus.kit.messages.volumes import RemoveLocalVolumeRequest
+from swarmbus.kit.model.ids import NodeId, SecretId
+from swarmbus.kit.model.objects import Secret, Service, Task
+from swarmbus.kit.model.specs import ContainerSpec, Mount, SecretSpec, TaskSpec
+from swarmbus.kit.model.states import Availability, MountType, NodeState, Reachability, Role, TaskState
+from swarmbus.kit.model.status.issues import Issue
+from swarmbus.kit.model.storage.local_volumes import HeldVolume, VolumeKey, get_volume_key
+from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN
+from swarmbus.kit.model.workloads.leases import LEASE_PLUGIN
+from swarmbus.kit.model.workloads.runtime_images import RUNTIME_PLUGIN
+from swarmbus.kit.model.workloads.task_reports import StatusReport
+from swarmbus.kit.state.transaction import build_update_op, create
+from tests.support.simulated.convergence import MemorySwarm, a_node, a_service_spec
+
+NAME = "shop_db"
+INSTANCE = replace(definitions.build_instance(NAME, Engine.POSTGRES, 18, "0a0a0a0a"), generation="g1")
+DATABASE = Database(
+    name=NAME,
+    engine=Engine.POSTGRES,
+    instance=INSTANCE,
+    port=30500,
+    stack="shop",
+    is_highly_available=True,
+    member_ports=tuple(range(30501, 30507)),
+)
+VOLUMES = dict(enumerate(definitions.list_member_volumes(INSTANCE), 1))
+LONG_S = 3 * REPLACE_AFTER_S
+
+
+class Cluster(MemorySwarm):
+    """Three managers with one member each. Slot 2 is the primary."""
+
+    def __init__(self, database: Database | None = DATABASE) -> None:
+        super().__init__(0)
+        self.managers = [self.add_host(f"n{number}", Role.MANAGER) for number in (1, 2, 3)]
+        self.reachability: dict[str, Reachability] = {}
+        self.reports = TaskReports(self.state)
+        if database is not None:
+            self.add_database(database)
+
+    def add_host(self, name: str, role: Role = Role.WORKER) -> NodeId:
+        description = a_node(name).description
+        engine = replace(description.engine, plugins=(RUNTIME_PLUGIN, LEASE_PLUGIN, CONFINEMENT_PLUGIN))
+        return self.add_node(name, description=replace(description, engine=engine), role=role).id
+
+    def add_database(self, database: Database) -> None:
+        ids = {name: SecretId(name) for name in specs.list_secret_files(database)}
+        for name, secret_id in ids.items():
+            spec = SecretSpec(annotations=specs.build_annotations(database, name), data=b"x")
+            self.write(create(Secret(id=secret_id, spec=spec)))
+        references = specs.References(image="", secret_ids=ids)
+        self.create_service(specs.build_server_spec(database, references))
+        self.create_service(specs.build_archiver_spec(database, references))
+        self.advance_time(1)
+        if database.instance.generation:
+            self.elect(2)
+            self.report()
+
+    @property
+    def server(self) -> Service:
+        return self.service(NAME)
+
+    def member(self, slot: int) -> Task:
+        return next(each for each in self.running(NAME) if each.slot == slot)
+
+    def node_of(self, slot: int) -> NodeId:
+        """Return the node of a slot's pinned volume."""
+        volume = self.state.find_pinned_volume(VolumeKey(engine="", name=VOLUMES[slot]))
+        assert volume is not None
+        return volume.node_id
+
+    def elect(self, slot: int) -> None:
+        """Give the lease to a slot, or to no task if ``slot`` is 0."""
+        self.primary = slot
+        lease = StoredLease(scope="g1", holder_id=self.member(slot).id if slot else "", holder_slot=slot)
+        is_stored = LEASES.find(self.state, self.server.id) is not None
+        self.write(*map(build_update_op if is_stored else create, LEASES.build(self.state, self.server.id, lease)))
+        self.settle()
+
+    def report(self, synchronous: tuple[int, ...] = (1, 2, 3), standbys: str = "", *, is_stale: bool = False) -> None:
+        for task in (each for each in self.running(NAME) if each.node_id in self.responsive_nodes):
+            found = [Standby(slot=x, lag_bytes=2048, is_synchronous=True) for x in synchronous if x != self.primary]
+            facts = {ROLE_FACT: "standby"}
+            if task.slot == self.primary:
+                facts = {ROLE_FACT: "primary", STANDBYS_FACT: standbys or msgspec.json.encode(found).decode()}
+            result = StatusResult(task_id=task.id, report=StatusReport(facts=facts), is_stale=is_stale)
+            self.reports.record_results(task.node_id or NodeId(""), [result], self.now)
+
+    def build_context(self) -> IssueContext:
+        members = tuple(
+            Member(
+                node_id=each,
+                raft_addr="",
+                reachability=self.reachability.get(
+                    each, Reachability.REACHABLE if each in self.responsive_nodes else Reachability.UNREACHABLE
+                ),
+            )
+            for each in self.managers
+        )
+        view = self.planning.pending
+        return IssueContext(
+            state=self.state,
+            view=view,
+            now=self.now,
+            placements=PlacementAnalyzer(view),
+            task_reports=self.reports,
+            raft=RaftStatus(members=members),
+        )
+
+    def explain(self) -> str:
+        return "\n".join(why(self.build_context(), NAME).notes)
+
+    def list_issues(self) -> dict[str, Issue]:
+        """Return the server's issues by name. The core's issue about its tasks has no name."""
+        *_, reply = list_issues(self.build_context())
+        return {x.id.partition(":")[2]: x for x in reply.issues if x.object_id == self.server.id}
+
+    def return_node(self, name: NodeId) -> None:
+        self.responsive_nodes.add(name)
+        self.set_node_state(name, NodeState.READY)
+        self.advance_time(REJOIN_S)
+
+    def force_removal(self, name: NodeId) -> None:
+        self.managers = [each for each in self.managers if each != name]
+        self.write(*remove_node(self.state, RemoveNodeRequest(node_id=name, force=True), None, self.now).ops)
+        self.advance_time(RETRY_S)
+
+
+# -- status
+
+
+def test_why_shows_members_of_healthy_database() -> None:
+    cluster = Cluster()
+    assert not cluster.list_issues()
+    assert cluster.explain().splitlines() == [
+        f"member 1 on {cluster.node_of(1)}: standby, synchronous, lag 2KiB",
+        f"member 2 on {cluster.node_of(2)}: primary",
+        f"member 3 on {cluster.node_of(3)}: standby, synchronous, lag 2KiB",
+        "writes: accepted",
+        "survives another failure: yes",
+    ]
+
+
+@pytest.mark.parametrize(
+    "spoil",
+    [
+        lambda cluster: cluster.report(is_stale=True),
+        lambda cluster: cluster.advance_time(REPORT_AGE_MAX_S + 1),
+        lambda cluster: setattr(cluster, "reports", TaskReports(cluster.state)),
+        lambda cluster: cluster.report(standbys="[" * 4000),
+        lambda cluster: cluster.elect(3),
+    ],
+    ids=["stale", "old", "new leader", "malformed", "new primary"],
+)
+def test_survival_is_unknown_without_current_report(spoil: Callable[[Cluster], None]) -> None:
+    cluster = Cluster()
+    cluster.advance_time(LONG_S)
+    cluster.report()
+    spoil(cluster)
+    assert "writes: unknown\nsurvives another failure: unknown" in cluster.explain()
+    assert cluster.list_issues().keys() <= {"status"}
+
+
+def test_report_does_not_vouch_for_standby_that_restarted_since() -> None:
+    cluster = Cluster()
+    cluster.advance_time(1)
+    cluster.end_task(cluster.member(1), TaskState.FAILED)
+    cluster.advance_time(10)
+    assert cluster.member(1)
+    assert "writes: accepted\nsurvives another failure: unknown" in cluster.explain()
+
+
+def test_survival_needs_quorum_without_node_of_any_member() -> None:
+    cluster = Cluster()
+    cluster.managers[0] = cluster.add_host("m4", Role.MANAGER)
+    cluster.reachability["m4"] = Reachability.UNKNOWN
+    assert "failure: unknown" in cluster.explain()
+    assert not cluster.list_issues()
+    cluster.reachability.clear()
+    cluster.lose_node("m4")
+    assert "failure: no, because the managers would lose their quorum" in cluster.explain()
+    assert "quorum" in cluster.list_issues()["redundancy"].text
+
+
+# -- issues
+
+
+def test_lost_standby_leaves_writes_but_no_redundancy() -> None:
+    cluster = Cluster()
+    cluster.lose_node(node := cluster.node_of(1))
+    cluster.settle()
+    assert f"writes: accepted\nsurvives another failure: no, because member 1 on {node} is down" in cluster.explain()
+    issues = cluster.list_issues()
+    assert (issues.keys(), issues["redundancy"].caused_by) == ({"", "redundancy"}, f"node:{node}")
+    assert f"volume pin --force {VOLUMES[1]} NODE` to clone member 1" in issues[""].remedy
+
+
+def test_missing_primary_is_issue_after_time_for_failover() -> None:
+    cluster = Cluster()
+    cluster.advance_time(LONG_S)
+    cluster.lose_node(cluster.node_of(2))
+    cluster.advance_time(FAILOVER_S - 1)
+    assert "writes: no primary" in cluster.explain()
+    assert "primary" not in cluster.list_issues()
+    cluster.become_leader()
+    cluster.advance_time(1)
+    issues = cluster.list_issues()
+    assert "primary" in issues
+    assert "volume pin" not in issues[""].remedy, "the absent member may have the only copy of a commit"
+
+
+@pytest.mark.parametrize("are_nodes_down", [False, True])
+def test_blocked_writes_are_issue(are_nodes_down: bool) -> None:
+    cluster = Cluster()
+    for slot in (1, 3) if are_nodes_down else ():
+        cluster.lose_node(cluster.node_of(slot))
+    cluster.advance_time(FAILOVER_S)
+    if not are_nodes_down:
+        cluster.report(synchronous=())
+    assert "writes: blocked" in cluster.explain()
+    assert "writes" in cluster.list_issues()
+
+
+def test_standby_that_stays_asynchronous_is_issue() -> None:
+    cluster = Cluster()
+    cluster.report(synchronous=(1,))
+    assert not cluster.list_issues()
+    cluster.advance_time(REJOIN_S)
+    cluster.report(synchronous=(1,))
+    assert "is not synchronous" in cluster.list_issues()["redundancy"].text
+
+
+def test_rolling_update_causes_no_issue() -> None:
+    cluster = Cluster()
+    cluster.advance_time(LONG_S)
+    cluster.report()
+    before, spec = {each.id for each in cluster.running(NAME)}, cluster.server.spec
+    cluster.update_service(NAME, replace(spec, task=replace(spec.task, force_update=1)))
+    for _ in range(50):
+        cluster.settle_for(1)
+        cluster.now += 0.5
+        assert not cluster.list_issues()
+    assert len({each.id for each in cluster.running(NAME)} - before) == 3
+
+
+def test_too_few_managers_are_one_issue() -> None:
+    cluster = Cluster()
+    cluster.change_node(cluster.managers.pop(), role=Role.WORKER)
+    cluster.advance_time(LONG_S)
+    cluster.report()
+    assert cluster.list_issues().keys() == {"managers"}
+    assert "node promote n3" in cluster.list_issues()["managers"].remedy
+    assert "failure: no" in cluster.explain()
+
+
+SINGLE = replace(DATABASE, instance=replace(INSTANCE, generation=""), member_ports=())
+
+
+@pytest.mark.parametrize("database", [SINGLE, replace(DATABASE, is_highly_available=False)], ids=["to HA", "to single"])
+def test_unfinished_conversion_is_issue(database: Database) -> None:
+    cluster = Cluster(database)
+    assert "conversion" not in cluster.list_issues()
+    cluster.advance_time(UNFINISHED_S)
+    assert "swarmctl db update" in cluster.list_issues()["conversion"].remedy
+
+
+@pytest.mark.parametrize("has_spare", [False, True])
+def test_drain_suggests_only_node_without_member(has_spare: bool) -> None:
+    cluster = Cluster()
+    if has_spare:
+        cluster.add_host("n4")
+    node = cluster.state.nodes[cluster.node_of(1)]
+    cluster.change_node(node.id, spec=replace(node.spec, availability=Availability.DRAIN))
+    cluster.advance_time(LONG_S)
+    remedy = cluster.list_issues()[""].remedy
+    assert ("volume mv" in remedy, f"volume mv {VOLUMES[1]} n4" in remedy) == (has_spare, has_spare)
+    assert cluster.node_of(1) == node.id
+
+
+# -- replacement
+
+
+@pytest.mark.parametrize("slot", [1, 3])
+def test_removed_node_frees_its_slot(slot: int) -> None:
+    cluster = Cluster()
+    cluster.lose_node(node := cluster.node_of(slot))
+    cluster.force_removal(node)
+    cluster.add_host("n4")
+    cluster.advance_time(60)
+    assert cluster.member(slot).node_id == cluster.node_of(slot) == "n4"
+
+
+@pytest.mark.parametrize("database", [DATABASE, replace(DATABASE, is_confined=True)], ids=["admin", "operator"])
+@pytest.mark.parametrize("slot", [1, 3])
+def test_member_is_replaced_when_its_node_stays_down(slot: int, database: Database) -> None:
+    cluster = Cluster(database)
+    cluster.add_host("n4")
+    cluster.lose_node(node := cluster.node_of(slot))
+    cluster.advance_time(REPLACE_AFTER_S - 1)
+    assert cluster.node_of(slot) == node
+    cluster.become_leader()
+    cluster.advance_time(RETRY_S + 1)
+    assert cluster.member(slot).node_id == cluster.node_of(slot) == "n4"
+    cluster.return_node(node)
+    cluster.report()
+    assert [each.node_id for each in cluster.running(NAME) if each.slot == slot] == ["n4"]
+    (issue,) = cluster.list_issues().values()
+    assert f"swarmctl volume rm --node {node} {VOLUMES[slot]}" in issue.remedy
+    assert volume_to_remove(cluster.state, RemoveLocalVolumeRequest(name=VOLUMES[slot], node=node))
+
+
+def test_member_is_replaced_when_spare_node_appears_later() -> None:
+    cluster = Cluster()
+    cluster.add_node("unsuitable")
+    cluster.lose_node(node := cluster.node_of(1))
+    cluster.advance_time(2 * 86400)
+    assert cluster.node_of(1) == node
+    cluster.add_host("n4")
+    cluster.advance_time(RETRY_S)
+    assert cluster.member(1).node_id == "n4"
+
+
+def mount_in_other_service(cluster: Cluster) -> None:
+    mount = Mount(type=MountType.VOLUME, source=VOLUMES[1], target="/data")
+    task = TaskSpec(driver="process", container=ContainerSpec(command=("true",), mounts=(mount,)))
+    cluster.create_service(a_service_spec("other", task=task, replicas=0))
+
+
+def keep_standby_from_starting(cluster: Cluster) -> None:
+    cluster.behavior = lambda task: TaskState.FAILED if task.slot == 3 else None
+    cluster.end_task(cluster.member(3), TaskState.FAILED)
+
+
+@pytest.mark.parametrize(
+    "prevent",
+    [
+        lambda cluster: cluster.elect(0),
+        lambda cluster: cluster.elect(1),
+        lambda cluster: cluster.lose_node(cluster.node_of(3)),
+        lambda cluster: cluster.set_node_state(cluster.node_of(2), NodeState.UNKNOWN),
+        lambda cluster: cluster.scale(NAME, 0),
+        keep_standby_from_starting,
+        mount_in_other_service,
+    ],
+    ids=["no holder", "absent holder", "two down", "holder unconfirmed", "stopped", "standby fails", "shared volume"],
+)
+def test_member_is_not_replaced_when_its_copy_may_be_needed(prevent: Callable[[Cluster], None]) -> None:
+    cluster = Cluster()
+    cluster.add_host("n4")
+    before = [cluster.node_of(each) for each in VOLUMES]
+    prevent(cluster)
+    cluster.lose_node(before[0])
+    cluster.advance_time(LONG_S)
+    assert [cluster.node_of(each) for each in VOLUMES] == before
+
+
+def test_operator_cannot_unpin_volume_that_members_never_used() -> None:
+    cluster = Cluster(None)
+    cluster.add_host("n4")
+    mount_in_other_service(cluster)
+    cluster.scale("other", 1)
+    cluster.advance_time(1)
+    cluster.remove_service("other")
+    cluster.advance_time(60)
+    cluster.lose_node(node := cluster.node_of(1))
+    cluster.add_host("n5")
+    cluster.add_database(replace(DATABASE, is_confined=True))
+    cluster.advance_time(LONG_S)
+    assert (len(cluster.running(NAME)), cluster.node_of(1)) == (2, node)
+
+
+def replace_first_member(cluster: Cluster) -> NodeId:
+    """Move slot 1 to n4, and return its former node, which is back with an old copy."""
+    cluster.add_host("n4")
+    cluster.lose_node(node := cluster.node_of(1))
+    cluster.advance_time(LONG_S)
+    cluster.return_node(node)
+    return node
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_old_copy_is_not_used_and_does_not_block_second_replacement(is_removed: bool) -> None:
+    cluster = Cluster()
+    first = replace_first_member(cluster)
+    cluster.lose_node("n4")
+    if is_removed:
+        cluster.force_removal(NodeId("n4"))
+    cluster.advance_time(LONG_S)
+    assert not [each for each in cluster.running(NAME) if each.slot == 1 and each.node_id == first]
+    request = RemoveLocalVolumeRequest(name=VOLUMES[1], node=first)
+    assert volume_to_remove(cluster.state, request)
+    cluster.elect(0)
+    with pytest.raises(FailedPrecondition, match="retained"):
+        volume_to_remove(cluster.state, request)
+    cluster.elect(2)
+    cluster.add_host("n5")
+    cluster.advance_time(2 * RETRY_S)
+    assert cluster.member(1).node_id == "n5"
+
+
+def test_node_can_take_member_again_after_old_copy_is_removed() -> None:
+    cluster = Cluster()
+    first = replace_first_member(cluster)
+    cluster.lose_node("n4")
+    cluster.advance_time(LONG_S)
+    cluster.report_volumes(first, cluster.held[first].pop(VolumeKey(engine="", name=VOLUMES[1])))
+    cluster.advance_time(2 * RETRY_S)
+    assert cluster.member(1).node_id == first
+
+
+def test_copy_of_rejoined_host_is_marked_as_old() -> None:
+    cluster = Cluster()
+    cluster.advance_time(LONG_S)
+    copy = HeldVolume(name=VOLUMES[3], made_at=1.0)
+    cluster.held[NodeId("n4")] = {get_volume_key(copy): copy}
+    cluster.add_host("n4")
+    cluster.advance_time(REJOIN_S)
+    cluster.report()
+    assert cluster.list_issues().keys() == {f"{VOLUMES[3]}@n4"}
