@@ -12,6 +12,7 @@ from typing import cast
 from swarmbus.client.client import Client
 from swarmbus.dispatcher.core.health.context import IssueContext
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer
+from swarmbus.dispatcher.core.metrics.task_reports import TaskReports
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
 from swarmbus.dispatcher.shell.audit import AuditReader
@@ -22,10 +23,11 @@ from swarmbus.dispatcher.shell.watches import WatchStreams
 from swarmbus.kit.bus.api import Bus
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.lifecycle.app import AppDependencies
-from swarmbus.kit.messages.control import WHOAMI, CallerInfo
+from swarmbus.kit.messages.control import VERSION, WHOAMI, CallerInfo, VersionReply
 from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.messages.idempotency import Identity
 from swarmbus.kit.messages.store import RaftStatus
+from swarmbus.kit.messages.task_reports import TASK_REPORTS
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.transaction import Op, TxResult
@@ -81,12 +83,13 @@ class _Reads:
 
 
 class _Leader:
-    def __init__(self, swarm: MemorySwarm) -> None:
+    def __init__(self, swarm: MemorySwarm, raft: RaftStatus | None) -> None:
         self._swarm = swarm
+        self._raft = raft
 
     @property
     def raft(self) -> RaftStatus | None:
-        return None
+        return self._raft
 
     async def ensure_leader(self, remaining_s: float | None = None) -> None:
         """Return immediately, because this manager is always the leader."""
@@ -111,7 +114,9 @@ class _Leader:
         return IssueContext(state=state, view=view, now=self._swarm.now, placements=PlacementAnalyzer(view))
 
 
-def methods_of(swarm: MemorySwarm, bus: Bus) -> Table:
+def methods_of(
+    swarm: MemorySwarm, bus: Bus, *, reports: TaskReports | None = None, raft: RaftStatus | None = None
+) -> Table:
     """Return the control API's methods, served from an in-memory cluster. There is no audit log."""
     runtime = AppDependencies(
         process="dispatcher",
@@ -130,21 +135,34 @@ def methods_of(swarm: MemorySwarm, bus: Bus) -> Table:
             watches.on_store_changes(ChangeBatch(version=swarm.state.version, events=tuple(events)))
 
     swarm.on_events.append(publish_changes)
-    ControlApi(RequestProcessor(table, runtime, store, swarm.state, reads, _Leader(swarm)), watches).serve()
+    requests = RequestProcessor(table, runtime, store, swarm.state, reads, _Leader(swarm, raft))
+    ControlApi(requests, watches).serve()
+    if reports is not None:
+        requests.list(TASK_REPORTS, lambda request: reports.query(request, swarm.now))
     return table
 
 
 @asynccontextmanager
-async def client_of(swarm: MemorySwarm, caller: CallerInfo | None = None) -> AsyncIterator[Client]:
+async def client_of(
+    swarm: MemorySwarm,
+    caller: CallerInfo | None = None,
+    *,
+    reports: TaskReports | None = None,
+    raft: RaftStatus | None = None,
+) -> AsyncIterator[Client]:
     """Open a client of an in-memory cluster. ``caller`` is the reply to ``whoami``, which a gateway would give."""
 
     async def get_caller(*_: object) -> CallerInfo | None:
         return caller
 
+    async def get_version(*_: object) -> VersionReply:
+        return VersionReply(version="", protocol=0, node_id=NodeId(""), at=swarm.now)
+
     bus = MemoryBus(MemoryNetwork())
-    methods = methods_of(swarm, bus)
+    methods = methods_of(swarm, bus, reports=reports, raft=raft)
     if caller is not None:
         methods.on_call(WHOAMI, get_caller)
+        methods.on_call(VERSION, get_version)
     await bus.listen_local(SOCKET, methods)
     async with Client(SOCKET, bus=bus) as client:
         yield client

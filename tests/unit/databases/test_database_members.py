@@ -8,6 +8,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.cli.formatting.output import TableCell, TextStyle
 from swarmbus.dispatcher.core.control.local_volumes import volume_to_remove
 from swarmbus.dispatcher.core.control.nodes import remove_node
 from swarmbus.dispatcher.core.health.context import IssueContext
@@ -16,21 +17,32 @@ from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer
 from swarmbus.dispatcher.core.health.why import why
 from swarmbus.dispatcher.core.leases.stored import LEASES, StoredLease
 from swarmbus.dispatcher.core.metrics.task_reports import TaskReports
+from swarmbus.features.databases.cli import output
 from swarmbus.features.databases.core import definitions, specs
 from swarmbus.features.databases.core.issues import UNFINISHED_S
 from swarmbus.features.databases.core.member_issues import FAILOVER_S, REJOIN_S
 from swarmbus.features.databases.core.member_replacement import REPLACE_AFTER_S, RETRY_S
 from swarmbus.features.databases.core.replication import REPORT_AGE_MAX_S
 from swarmbus.features.databases.records import Database, Engine
-from swarmbus.features.databases.task_contract import ROLE_FACT, STANDBYS_FACT, Standby
+from swarmbus.features.databases.task_contract import (
+    ARCHIVE_FACT,
+    ROLE_FACT,
+    STANDBYS_FACT,
+    VERSION_FACT,
+    ArchiveSummary,
+    Period,
+    Standby,
+)
+from swarmbus.features.databases.workflows.status import DatabaseState, DatabaseStatus, fetch_statuses
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.messages.control import RemoveNodeRequest
+from swarmbus.kit.messages.control import CallerInfo, RemoveNodeRequest
 from swarmbus.kit.messages.store import Member, RaftStatus
 from swarmbus.kit.messages.task_reports import StatusResult
 from swarmbus.kit.messages.volumes import RemoveLocalVolumeRequest
 from swarmbus.kit.model.ids import NodeId, SecretId
+from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
 from swarmbus.kit.model.objects import Secret, Service, Task
-from swarmbus.kit.model.specs import ContainerSpec, Mount, SecretSpec, TaskSpec
+from swarmbus.kit.model.specs import ContainerSpec, DriverConfig, Mount, SecretSpec, TaskSpec
 from swarmbus.kit.model.states import Availability, MountType, NodeState, Reachability, Role, TaskState
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.storage.local_volumes import HeldVolume, VolumeKey, get_volume_key
@@ -39,7 +51,10 @@ from swarmbus.kit.model.workloads.leases import LEASE_PLUGIN
 from swarmbus.kit.model.workloads.runtime_images import RUNTIME_PLUGIN
 from swarmbus.kit.model.workloads.task_reports import StatusReport
 from swarmbus.kit.state.transaction import build_update_op, create
+from swarmbus.operations.context import CallbackReporter, Context
+from tests.support.running import run_async
 from tests.support.simulated.convergence import MemorySwarm, a_node, a_service_spec
+from tests.support.simulated.simulated_control import SwarmTime, client_of
 
 NAME = "shop_db"
 INSTANCE = replace(definitions.build_instance(NAME, Engine.POSTGRES, 18, "0a0a0a0a"), generation="g1")
@@ -52,7 +67,10 @@ DATABASE = Database(
     is_highly_available=True,
     member_ports=tuple(range(30501, 30507)),
 )
+SINGLE = replace(DATABASE, instance=replace(INSTANCE, generation=""), member_ports=())
+CONFINED = replace(DATABASE, is_confined=True, has_network=True, member_ports=())
 VOLUMES = dict(enumerate(definitions.list_member_volumes(INSTANCE), 1))
+RAFT = RaftStatus(node_id=NodeId("n1"), state="leader", term=1, commit_index=1, applied_index=1, version=1, leader=None)
 LONG_S = 3 * REPLACE_AFTER_S
 
 
@@ -69,7 +87,7 @@ class Cluster(MemorySwarm):
 
     def add_host(self, name: str, role: Role = Role.WORKER) -> NodeId:
         description = a_node(name).description
-        engine = replace(description.engine, plugins=(RUNTIME_PLUGIN, LEASE_PLUGIN, CONFINEMENT_PLUGIN))
+        engine = replace(description.engine, plugins=(RUNTIME_PLUGIN, LEASE_PLUGIN, CONFINEMENT_PLUGIN, OVERLAY_PLUGIN))
         return self.add_node(name, description=replace(description, engine=engine), role=role).id
 
     def add_database(self, database: Database) -> None:
@@ -77,7 +95,8 @@ class Cluster(MemorySwarm):
         for name, secret_id in ids.items():
             spec = SecretSpec(annotations=specs.build_annotations(database, name), data=b"x")
             self.write(create(Secret(id=secret_id, spec=spec)))
-        references = specs.References(image="", secret_ids=ids)
+        network = self.create_network("network", driver=DriverConfig(name="overlay")) if database.has_network else None
+        references = specs.References(image="", secret_ids=ids, network_id=network.id if network else None)
         self.create_service(specs.build_server_spec(database, references))
         self.create_service(specs.build_archiver_spec(database, references))
         self.advance_time(1)
@@ -133,7 +152,7 @@ class Cluster(MemorySwarm):
             now=self.now,
             placements=PlacementAnalyzer(view),
             task_reports=self.reports,
-            raft=RaftStatus(members=members),
+            raft=replace(RAFT, members=members),
         )
 
     def explain(self) -> str:
@@ -143,6 +162,13 @@ class Cluster(MemorySwarm):
         """Return the server's issues by name. The core's issue about its tasks has no name."""
         *_, reply = list_issues(self.build_context())
         return {x.id.partition(":")[2]: x for x in reply.issues if x.object_id == self.server.id}
+
+    def fetch_status(self) -> DatabaseStatus:
+        async def fetch() -> DatabaseStatus:
+            async with client_of(self, CallerInfo(), reports=self.reports, raft=self.build_context().raft) as client:
+                return (await fetch_statuses(Context(client, CallbackReporter(None), SwarmTime(self))))[0]
+
+        return run_async(fetch())
 
     def return_node(self, name: NodeId) -> None:
         self.responsive_nodes.add(name)
@@ -209,6 +235,50 @@ def test_survival_needs_quorum_without_node_of_any_member() -> None:
     cluster.lose_node("m4")
     assert "failure: no, because the managers would lose their quorum" in cluster.explain()
     assert "quorum" in cluster.list_issues()["redundancy"].text
+
+
+def test_list_shows_primary_lag_and_survival() -> None:
+    cluster = Cluster()
+    status = cluster.fetch_status()
+    assert (status.state, status.node, status.warnings) == (DatabaseState.READY, cluster.node_of(2), ())
+    header, (row,) = output.build_table([status], cluster.now)
+    cells = dict(zip(header, row, strict=True))
+    assert cells["STANDBYS"] == f"{cluster.node_of(1)} (lag 2KiB), {cluster.node_of(3)} (lag 2KiB)"
+    assert cells["SURVIVES FAILURE"] == TableCell("yes", TextStyle.PLAIN)
+    assert f"member 2 on {status.node}: primary" in "\n".join(output.format_details(status))
+
+
+@pytest.mark.parametrize(
+    ("lost", "state"),
+    [((1,), DatabaseState.READY), ((1, 3), DatabaseState.UNAVAILABLE), ((2,), DatabaseState.UNAVAILABLE)],
+    ids=["one standby", "both standbys", "primary"],
+)
+def test_state_is_ready_only_while_writes_succeed(lost: tuple[int, ...], state: DatabaseState) -> None:
+    cluster = Cluster()
+    for slot in lost:
+        cluster.lose_node(cluster.node_of(slot))
+    cluster.settle()
+    assert cluster.fetch_status().state is state
+
+
+def test_state_is_unknown_when_report_of_primary_is_stale() -> None:
+    cluster = Cluster()
+    cluster.report(is_stale=True)
+    assert cluster.fetch_status().state is DatabaseState.UNKNOWN
+
+
+@pytest.mark.parametrize("is_stale", [False, True])
+def test_single_database_shows_only_current_reports(is_stale: bool) -> None:
+    cluster = Cluster(SINGLE)
+    summary = ArchiveSummary(major_version=18, periods=(Period(start=1, end=2),))
+    report = StatusReport(facts={VERSION_FACT: "18.1", ARCHIVE_FACT: msgspec.json.encode(summary).decode()})
+    for task in cluster.state.tasks.values():
+        result = StatusResult(task_id=task.id, report=report, is_stale=is_stale)
+        cluster.reports.record_results(task.node_id or NodeId(""), [result], cluster.now)
+    status = cluster.fetch_status()
+    assert (status.version, status.restorable) == (("", ()) if is_stale else ("18.1", summary.periods))
+    header, (row,) = output.build_table([status], cluster.now)
+    assert (header, "unknown" in row) == (output.HEADER, is_stale)
 
 
 # -- issues
@@ -282,9 +352,6 @@ def test_too_few_managers_are_one_issue() -> None:
     assert "failure: no" in cluster.explain()
 
 
-SINGLE = replace(DATABASE, instance=replace(INSTANCE, generation=""), member_ports=())
-
-
 @pytest.mark.parametrize("database", [SINGLE, replace(DATABASE, is_highly_available=False)], ids=["to HA", "to single"])
 def test_unfinished_conversion_is_issue(database: Database) -> None:
     cluster = Cluster(database)
@@ -319,7 +386,7 @@ def test_removed_node_frees_its_slot(slot: int) -> None:
     assert cluster.member(slot).node_id == cluster.node_of(slot) == "n4"
 
 
-@pytest.mark.parametrize("database", [DATABASE, replace(DATABASE, is_confined=True)], ids=["admin", "operator"])
+@pytest.mark.parametrize("database", [DATABASE, CONFINED], ids=["admin", "operator"])
 @pytest.mark.parametrize("slot", [1, 3])
 def test_member_is_replaced_when_its_node_stays_down(slot: int, database: Database) -> None:
     cluster = Cluster(database)
@@ -393,7 +460,7 @@ def test_operator_cannot_unpin_volume_that_members_never_used() -> None:
     cluster.advance_time(60)
     cluster.lose_node(node := cluster.node_of(1))
     cluster.add_host("n5")
-    cluster.add_database(replace(DATABASE, is_confined=True))
+    cluster.add_database(CONFINED)
     cluster.advance_time(LONG_S)
     assert (len(cluster.running(NAME)), cluster.node_of(1)) == (2, node)
 
