@@ -72,7 +72,7 @@ class TaskSockets:
         except OSError as error:
             raise Rejected(f"cannot create the socket for the task's lease: {error}") from error
         server = self._owner.spawn(task_id, TaskSocketServer(task_id, listener, self._send).run())
-        server.add_done_callback(lambda _: listener.close())
+        server.add_done_callback(partial(_close_socket, listener))
         self._servers[task_id] = server
 
     def on_task_change(self, changed: ManagedTask) -> None:
@@ -109,13 +109,13 @@ class TaskSocketServer:
         """Sent with every request, so that a new leader gets it too."""
 
     async def run(self) -> None:
-        loop, budget = asyncio.get_running_loop(), TokenBucket(CONNECTIONS_PER_S, BURST)
+        budget = TokenBucket(CONNECTIONS_PER_S, BURST)
         connections: set[asyncio.Task[None]] = set()
         async with TaskOwner(f"socket/{self._task_id}") as owner:
             while True:
                 await _wait_for_token(budget)
                 try:
-                    connection, _ = await loop.sock_accept(self._listener)
+                    connection = await self._accept()
                 except OSError:  # For example, the agent has no free file descriptor.
                     await asyncio.sleep(ACCEPT_RETRY_S)
                     continue
@@ -123,11 +123,22 @@ class TaskSocketServer:
                     work = owner.spawn("connection", self._serve_connection(connection))
                     connections.add(work)
                     work.add_done_callback(connections.discard)
+                    work.add_done_callback(partial(_close_socket, connection))
                     continue
                 with connection, suppress(OSError):
                     connection.send(
                         _encode_error(f"the task has more than {CONNECTIONS_MAX} connections to its socket")
                     )
+
+    async def _accept(self) -> socket.socket:
+        """Wait for a connection. Unlike ``sock_accept``, this doesn't leak one if it is canceled."""
+        loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
+        loop.add_reader(self._listener, is_readable.set)
+        try:
+            await is_readable.wait()
+        finally:
+            loop.remove_reader(self._listener)
+        return self._listener.accept()[0]
 
     async def _serve_connection(self, connection: socket.socket) -> None:
         reader, writer = await asyncio.open_unix_connection(sock=connection, limit=REQUEST_BYTES_MAX)
@@ -172,6 +183,11 @@ class TaskSocketServer:
         finally:
             if request.action in _ORDERED:
                 self._order.release()
+
+
+def _close_socket(opened: socket.socket, _: asyncio.Task[None]) -> None:
+    """Close a socket when its asyncio task is done, even if that task was canceled before it started."""
+    opened.close()
 
 
 def _has_hung_up(connection: socket.socket) -> bool:
