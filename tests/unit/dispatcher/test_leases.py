@@ -257,7 +257,7 @@ def test_lease_needs_support_of_task_node_and_all_managers() -> None:
     swarm = MemorySwarm(1)
     swarm.create_service(with_lease(a_service_spec()))
     swarm.advance_time(1)
-    assert "no support for leases" in swarm.tasks()[0].status.error
+    assert "support for leases on 1 node" in swarm.tasks()[0].status.error
     description = replace(a_node("old").description, engine=EngineDescription(plugins=("Isolation/privileged",)))
     swarm.add_node("old", role=Role.MANAGER, description=description)
     swarm.scale("web", 2)
