@@ -8,6 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
+from functools import partial
 
 import pytest
 
@@ -86,8 +87,8 @@ class TestRootless:
             with ExitStack() as stack:
                 for host in set(range(MEMBERS)) - {primary}:
                     # Nothing restarts PostgreSQL while Patroni is frozen.
-                    stack.enter_context(hosts.frozen(lambda host=host: hosts.list_patroni(host)))
-                    hosts.kill(lambda host=host: hosts.list_postgres(host))
+                    stack.enter_context(hosts.frozen(partial(hosts.list_patroni, host)))
+                    hosts.kill(partial(hosts.list_postgres, host))
                 stopped_at = time.monotonic()
                 # Patroni changes synchronous_standby_names once the members' entries expire.
                 wait_until(
