@@ -113,19 +113,13 @@ def format_details(status: DatabaseStatus) -> Iterator[str]:
         ("Backups", _format_backups(status)),
     ]
     if has_archiver(database):
+        untested = "unknown" if status.is_archive_report_stale else "none yet"
         fields += [
             ("Archive volume", database.instance.archive_volume),
             ("Archive size", format_size(status.archive_size_bytes) if status.archive_size_bytes else ""),
             ("History", f"{database.history_days}d"),
             ("Restorable", tuple(map(_format_period, status.restorable)) or _describe_missing_periods(status)),
-            (
-                "Restore test",
-                format_timestamp(status.tested_at)
-                if status.tested_at
-                else "unknown"
-                if status.is_archive_report_stale
-                else "none yet",
-            ),
+            ("Restore test", format_timestamp(status.tested_at) if status.tested_at else untested),
         ]
     fields += [
         ("Last copy", format_timestamp(status.copied_at) if status.copied_at else ""),

@@ -153,7 +153,7 @@ def _find_few_managers(context: IssueContext, server: Service) -> Issue | None:
     if (count := context.compute_once(_count_managers)) >= MANAGERS_MIN:
         return None
     text = f"database {server.name} needs {MANAGERS_MIN} managers to fail over reliably, but the cluster has {count}"
-    remedy = f"{suggest_new_manager(context)}, or run `swarmctl db update {server.name} --no-ha`"
+    remedy = f"{suggest_new_manager(context)}, or run `swarmctl db update {server.name} --ha=false`"
     return build_service_issue("service", server, WARN, text, "managers", remedy=remedy)
 
 
