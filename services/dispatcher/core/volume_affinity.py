@@ -41,11 +41,13 @@ from swarmbus.kit.model.objects import (
 from swarmbus.kit.model.specs import Replicated, ReplicatedJob, ServiceSpec, TaskSpec, UpdateConfig
 from swarmbus.kit.model.states import Availability, MountType, NodeState, TaskState, UpdateOrder
 from swarmbus.kit.model.storage.local_volumes import (
+    SLOT_SUFFIX,
     HeldVolume,
     VolumeKey,
     build_local_volume_id,
     can_mount_volume,
     get_requested_pinning,
+    get_volume_engine,
     get_volume_key,
     list_source_names,
 )
@@ -178,6 +180,20 @@ def iter_pinned_volume_slots(
                     view, service.spec, mounted, volume, slot
                 ):
                     yield volume, service, slot
+
+
+def list_reserved_nodes(view: StoreView, task: Task) -> list[NodeId]:
+    """Return the nodes that a task without a pinned volume must leave to the other slots of its service.
+
+    With one task per node, it could otherwise take a node while that node's own slot restarts, and so lock that slot out.
+    """
+    template = view.spec(task.service_id, task.spec_version)
+    if template is None or template.task.placement.max_replicas != 1:
+        return []
+    sources = (each.source for each in template.task.container.mounts if each.source.endswith(SLOT_SUFFIX))
+    engine = get_volume_engine(template.task.driver)
+    keys = (VolumeKey(engine=engine, name=name) for source in sources for name in list_source_names(source))
+    return [volume.node_id for key in keys if (volume := view.find_pinned_volume(key)) is not None]
 
 
 def list_volumes_to_pin(

@@ -15,5 +15,7 @@ PART: Final = ApiPart(
         "get_database_url": f"{_WORKFLOWS}.management:get_database_url",
         "list_databases": f"{_WORKFLOWS}.management:list_databases",
         "remove_database": f"{_WORKFLOWS}.management:remove_database",
+        "set_database_availability": f"{_WORKFLOWS}.management:set_database_availability",
+        "switch_over_database": f"{_WORKFLOWS}.management:switch_over_database",
     }
 )

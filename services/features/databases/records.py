@@ -124,6 +124,8 @@ class Database(Value, frozen=True, kw_only=True):
     is_public: bool = False
     """Whether ``port`` is open on every address of the nodes."""
     is_stopped: bool = False
+    is_stopped_to_convert: bool = False
+    """Whether the members were stopped only to become a single server, so that the same command may continue."""
     is_preview: bool = False
     """Whether the database has no backups, and is deleted with its stack."""
     memory_bytes: int = 0

@@ -20,11 +20,10 @@ from swarmbus.spec.suggestions import did_you_mean
 from swarmbus.spec.value_types import parse_bool
 
 KEY: Final = "x-database"
-KEYS: Final = ("engine", "name", "as", "extensions", "backup", "public")
+KEYS: Final = ("engine", "name", "as", "extensions", "backup", "public", "ha")
 BACKUP_KEYS: Final = ("to", "secrets", "keep")
 HISTORY_DAYS_MAX: Final = 365
 _UNSUPPORTED: Final = {
-    "ha": "a database has one server, without failover",
     "version": "write the major version after the engine, as in postgres:18",
 }
 _ENTRY_KEYS: Final = (KEY, "deploy", "mem_limit", "profiles", "extends")
@@ -66,8 +65,10 @@ def read_database_entry(entry: YamlElement) -> DeclaredDatabase:
         element.add_error("must specify an engine", hint="add engine: postgres, or engine: valkey")
     engine, major_version = scalars.parse_field(fields, "engine", _parse_engine, (Engine.POSTGRES, 0))
     backup = fields["backup"].as_mapping(BACKUP_KEYS) if "backup" in fields else {}
+    is_highly_available = scalars.parse_field(fields, "ha", parse_bool, False) if "ha" in fields else None
     if engine is not Engine.POSTGRES:
-        for each in filter(None, (fields.get("extensions"), backup.get("keep"))):
+        ha = fields["ha"] if is_highly_available else None
+        for each in filter(None, (fields.get("extensions"), backup.get("keep"), ha)):
             each.add_error("applies only to PostgreSQL", hint="remove it")
     memory_bytes, constraints = _read_deploy_section(outer.get("deploy"))
     if "mem_limit" in outer:
@@ -82,6 +83,7 @@ def read_database_entry(entry: YamlElement) -> DeclaredDatabase:
         remote_backup=_read_remote_backup(backup),
         history_days=scalars.parse_field(backup, "keep", _parse_days, 0),
         is_public=scalars.parse_field(fields, "public", parse_bool, False),
+        is_highly_available=is_highly_available,
         memory_bytes=memory_bytes,
         constraints=constraints,
     )
@@ -101,13 +103,16 @@ def _read_deploy_section(element: YamlElement | None) -> tuple[int, tuple[str, .
     """Return the memory limit and the placement constraints."""
     deploy = _read_keys(element, ("resources", "placement", "replicas", "mode"), {}, _IGNORED_IN_DEPLOY)
     if scalars.parse_field(deploy, "replicas", parsing.parse_int, 1) != 1:
-        deploy["replicas"].add_error("must be 1, because a database has one server", deploy["replicas"].as_text())
+        hint = f"for standbys with automatic failover, set `ha: true` in {KEY}"
+        deploy["replicas"].add_error(
+            "must be 1, because a database has one primary", deploy["replicas"].as_text(), hint
+        )
     if "mode" in deploy and deploy["mode"].as_text() != "replicated":
-        deploy["mode"].add_error("must be replicated, because a database has one server", deploy["mode"].as_text())
+        deploy["mode"].add_error("must be replicated, because a database has one primary", deploy["mode"].as_text())
     only_memory = _IGNORED_IN_ENTRY["cpus"]
     resources = _read_keys(deploy.get("resources"), ("limits",), {}, {"reservations": only_memory})
     limits = _read_keys(resources.get("limits"), ("memory",), {}, dict.fromkeys(("cpus", "pids"), only_memory))
-    ignored = dict.fromkeys(("preferences", "max_replicas_per_node"), "a database has one server")
+    ignored = dict.fromkeys(("preferences", "max_replicas_per_node"), _MANAGED)
     placement = _read_keys(deploy.get("placement"), ("constraints",), {}, ignored)
     items = placement["constraints"].items() if "constraints" in placement else []
     constraints = tuple(each.parse_or_default(_check_constraint, "") for each in items)

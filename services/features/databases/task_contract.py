@@ -104,6 +104,8 @@ class Program(StrEnum):
 
     It exits with 0 only after the new primary has committed a transaction.
     """
+    DESCRIBE_SEED = "describe-seed"
+    """In a task with slot 1's volume: prints ``true`` if no other member can have later data, and otherwise ``false``."""
     WRITE_COPY = "write-copy"
     """In a Valkey server's task: writes the consistent copy for a volume backup, as that backup's ``before`` hook."""
     REMOVE_COPY = "remove-copy"

@@ -61,7 +61,7 @@ def test_database_in_disabled_profile_is_not_attached() -> None:
         ("x-database: ", "is not a supported engine"),
         ("x-database: [postgres]", "must be a single value"),
         ("x-database: {public: true}", "must specify an engine"),
-        ("x-database: {engine: postgres, ha: true}", "ha is not supported"),
+        ("x-database: {engine: valkey, ha: true}", "only to PostgreSQL"),
         ("x-database: {engine: postgres, extension: [vector]}", "did you mean"),
         ("x-database: {engine: postgres, extensions: [pgvector]}", "not an available extension"),
         ("x-database: {engine: valkey, extensions: [vector]}", "only to PostgreSQL"),

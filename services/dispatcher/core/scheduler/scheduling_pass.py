@@ -37,6 +37,7 @@ from swarmbus.dispatcher.core.tasks import (
     is_task_active,
 )
 from swarmbus.dispatcher.core.tasks import with_desired_state as wanted_state
+from swarmbus.dispatcher.core.volume_affinity import list_reserved_nodes
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Task, TaskStatus
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
@@ -158,6 +159,8 @@ class SchedulingPass:
         ids = [] if cls in self._pending_reasons else self._take_unplaced_task_ids(group, limit)
         tasks = self._view.get_tasks(ids)
         within = ~self._scheduler.evictions.nodes_held_for_higher_priority(group.priority)
+        if tasks:
+            within &= ~_to_bits(self._scheduler, list_reserved_nodes(self._view, tasks[0]))
         placements = self._place_tasks(group, tasks, within) if tasks else []
         self._left -= GROUP_WORK + len(placements)
         if len(placements) >= TASKS_PER_TURN:

@@ -25,7 +25,7 @@ from swarmbus.features.databases.cli import attach, output, recovery, task
 from swarmbus.features.databases.core.definitions import has_archiver
 from swarmbus.features.databases.records import HISTORY_DAYS, Database
 from swarmbus.features.databases.task_contract import PROGRAM, Program
-from swarmbus.features.databases.workflows import lifecycle, management, remote_backup, removal
+from swarmbus.features.databases.workflows import availability, lifecycle, management, remote_backup, removal
 from swarmbus.features.databases.workflows.expiry import is_expiring
 from swarmbus.features.databases.workflows.status import fetch_statuses
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied
@@ -146,7 +146,9 @@ async def _create_database(context: Context, flags: argparse.Namespace) -> None:
     database = await management.run_creation(context, flags.name, flags.engine, stack, settings)
     context.output.print_line(database.name)
     context.output.flush()
-    await management.finish_change(context, database, waits=not flags.detach, timeout_s=timeout_s)
+    await management.finish_change(
+        context, database, waits=not flags.detach, timeout_s=timeout_s, needs_all_members=True
+    )
     if not flags.detach:
         for line in output.describe_new_database(await management.fetch_status(context, database.name)):
             context.output.print_to_stderr(line)
@@ -164,8 +166,18 @@ def _add_update_arguments(parser: CommandParser) -> None:
 async def _update_database(context: Context, flags: argparse.Namespace) -> None:
     settings, timeout_s = await _read_settings(context, flags), _read_timeout(flags)
     context.output.on_interrupt = f"to finish updating {flags.name}, run the same command again"
-    database = await management.run_update(context, flags.name, settings)
-    await _finish(context, database, waits=not flags.detach, timeout_s=timeout_s)
+    database = await management.run_update(context, flags.name, settings, timeout_s=timeout_s)
+    await _finish(context, database, waits=not flags.detach, timeout_s=timeout_s, needs_all_members=flags.ha == "true")
+
+
+def _add_switchover_arguments(parser: CommandParser) -> None:
+    _add_name_argument(parser)
+    parser.add_argument("--to", metavar="NODE", help="node of the standby that takes over (default: any standby)")
+
+
+async def _switch_over(context: Context, flags: argparse.Namespace) -> None:
+    node = await availability.switch_over(context, flags.name, flags.to)
+    context.output.print_line(f"the primary of {flags.name} is on {node}")
 
 
 def _add_start_arguments(parser: CommandParser) -> None:
@@ -185,8 +197,17 @@ async def _stop_database(context: Context, flags: argparse.Namespace) -> None:
     await _finish(context, await management.set_stopped(context, flags.name, is_stopped=True))
 
 
-async def _finish(context: Context, database: Database, *, waits: bool = True, timeout_s: float | None = None) -> None:
-    await management.finish_change(context, database, waits=waits, timeout_s=timeout_s)
+async def _finish(
+    context: Context,
+    database: Database,
+    *,
+    waits: bool = True,
+    timeout_s: float | None = None,
+    needs_all_members: bool = False,
+) -> None:
+    await management.finish_change(
+        context, database, waits=waits, timeout_s=timeout_s, needs_all_members=needs_all_members
+    )
     context.output.on_interrupt = ""
     context.output.print_line(database.name)
 
@@ -333,6 +354,12 @@ COMMANDS: Final = (
         name="stop", summary="stop a database, and keep its data", arguments=_add_name_argument, run=_stop_database
     ),
     Command(name="start", summary="start a stopped database", arguments=_add_start_arguments, run=_start_database),
+    Command(
+        name="switchover",
+        summary="make a standby the primary of a highly available database",
+        arguments=_add_switchover_arguments,
+        run=_switch_over,
+    ),
     Command(name="backup", summary="take a full backup now", arguments=_add_name_argument, run=_back_up),
     Command(
         name="test-restore",

@@ -29,6 +29,7 @@ class DeclaredDatabase(Value, frozen=True, kw_only=True):
     remote_backup: RemoteBackup | None = None
     history_days: int = 0
     is_public: bool = False
+    is_highly_available: bool | None = None
     memory_bytes: int = 0
     constraints: tuple[str, ...] = ()
 
@@ -60,14 +61,16 @@ def choose_prefix(engine: Engine, name: str, taken: Container[str]) -> str:
 def apply_declaration(database: Database, declared: DeclaredDatabase, entry: str) -> Database:
     """Return a definition with the settings of the entry with this name. The instance never changes.
 
-    Removing a key never removes an extension or a backup, because the data may depend on them. A database that a
-    command created keeps the other settings too, until the file first changes it.
+    Removing a key never removes an extension, a backup, or the standbys, because the data may depend on them. A
+    database that a command created keeps the other settings too, until the file first changes it.
     """
+    ha = declared.is_highly_available
     is_owned = bool(database.declared_as)
     changed = replace(
         database,
         extensions=tuple(dict.fromkeys((*database.extensions, *declared.extensions))),
         is_public=declared.is_public or (database.is_public and not is_owned),
+        is_highly_available=database.is_highly_available if ha is None else ha,
         memory_bytes=declared.memory_bytes or (0 if is_owned else database.memory_bytes),
         constraints=declared.constraints or (() if is_owned else database.constraints),
         history_days=declared.history_days or database.history_days,
@@ -80,6 +83,8 @@ def describe_changes(old: Database, new: Database) -> Iterator[str]:
     """Yield the changed settings. A backup's destination is left out, because plans appear in pull requests."""
     if old.is_preview != new.is_preview:
         yield "becomes permanent"
+    if old.is_highly_available != new.is_highly_available:
+        yield describe_conversion(new)
     if added := [each for each in new.extensions if each not in old.extensions]:
         yield f"adds {', '.join(added)}"
     if old.is_public != new.is_public:
@@ -92,6 +97,10 @@ def describe_changes(old: Database, new: Database) -> Iterator[str]:
         yield f"history {old.history_days}d → {new.history_days}d"
     if old.remote_backup != new.remote_backup:
         yield "backup destination"
+
+
+def describe_conversion(new: Database) -> str:
+    return "becomes highly available" if new.is_highly_available else "becomes single, and deletes its standbys"
 
 
 def _format_limit(size_bytes: int) -> str:

@@ -183,6 +183,11 @@ def count_member_ports(database: Database) -> int:
     return 2 * MEMBERS if database.instance.generation and not database.has_network else 0
 
 
+def has_same_volumes(one: Instance, other: Instance) -> bool:
+    """Return whether two instances differ at most in whether their data is replicated."""
+    return replace(one, generation=other.generation, former_generation=other.former_generation) == other
+
+
 def is_converting(database: Database) -> bool:
     """Return whether a database has yet to become highly available, or single, as the user chose."""
     return database.is_highly_available != bool(database.instance.generation)

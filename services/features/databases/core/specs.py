@@ -266,6 +266,23 @@ def _with_members(spec: specs.ServiceSpec, database: Database) -> specs.ServiceS
     )
 
 
+def build_inspection_spec(database: Database, server: specs.ServiceSpec) -> specs.ServiceSpec:
+    """Return the spec of a temporary task that has the runtime and the first volume of a stopped database."""
+    container = replace(
+        server.task.container,
+        labels={ADVISORY_READ_ONLY_LABEL: "true"},
+        mounts=(replace(_build_mount(database.instance.data_volume, "/data"), read_only=True),),
+        health_check=None,
+        stop_grace_period_s=1.0,
+    )
+    networks = tuple(replace(each, aliases=()) for each in server.task.networks)
+    task = replace(server.task, container=container, networks=networks, resources=specs.ResourceRequirements())
+    labels = {STACK_LABEL: database.stack} if database.stack else {}
+    return specs.ServiceSpec(
+        annotations=specs.Annotations(name=f"{database.name}-inspection", labels=labels), task=task
+    )
+
+
 def build_archiver_spec(
     database: Database, references: References, *, avoided_node_id: NodeId | None = None
 ) -> specs.ServiceSpec:

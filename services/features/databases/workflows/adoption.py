@@ -10,7 +10,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from swarmbus.features.databases.core import definitions
-from swarmbus.features.databases.records import Database
+from swarmbus.features.databases.records import Database, Instance
 from swarmbus.features.databases.workflows import lifecycle
 from swarmbus.features.databases.workflows.management import finish_change, parse_engine
 from swarmbus.features.databases.workflows.removal import drop_log_hint, remove_database
@@ -26,6 +26,7 @@ async def adopt_volume(context: Context, volume: str, name: str, engine: str, st
     if await context.get_role() is not UserRole.ADMIN:
         raise PermissionDenied("only admins can adopt a volume: ask an admin")
     new = await lifecycle.new_database(context, name, *parse_engine(engine), stack=stack)
+    await _check_not_member(context, volume, name)
     instance = definitions.find_volume_instance(volume, new.engine, new.instance.major_version)
     if instance is None:
         raise InvalidArgument.at("volume", "must be a database's data volume", volume, "its name is NAME-ID_data")
@@ -50,6 +51,18 @@ async def adopt_volume(context: Context, volume: str, name: str, engine: str, st
         raise
     await finish_change(context, new)
     context.output.on_interrupt = ""
+
+
+async def _check_not_member(context: Context, volume: str, name: str) -> None:
+    """Reject the volume of a highly available database, because another member can have later commits."""
+    first = definitions.get_first_member_volume(volume) or volume
+    for other in definitions.list_former_member_volumes(Instance(major_version=0, data_volume=first)):
+        if await list_volume_copies(context, VolumeKey(engine="", name=other)):
+            error = FailedPrecondition(
+                f"cannot adopt volume {volume}: it belongs to a highly available database, and {other} is a standby's"
+            )
+            error.add_note(f"restore a remote copy instead: `swarmctl db restore NAME --as {name} --from LOCATION`")
+            raise error
 
 
 async def _claim_volumes(context: Context, new: Database) -> None:

@@ -27,6 +27,7 @@ from swarmbus.features.databases.core.definitions import get_archiver_name, has_
 from swarmbus.features.databases.core.placement import can_run_database, check_managers
 from swarmbus.features.databases.records import (
     DEFINITION_LABEL,
+    MEMBERS,
     Database,
     EmptyOrigin,
     Engine,
@@ -36,6 +37,7 @@ from swarmbus.features.databases.records import (
 )
 from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS
 from swarmbus.features.databases.task_contract import (
+    LEASE_S,
     PREVIOUS_RUNTIME,
     PROGRAM,
     RUNTIME,
@@ -51,6 +53,7 @@ from swarmbus.kit.errors import (
     InvalidArgument,
     NotFound,
     PermissionDenied,
+    SwarmError,
     reject,
 )
 from swarmbus.kit.messages.control import Filters
@@ -61,8 +64,9 @@ from swarmbus.kit.model.networking.route_costs import DYNAMIC_PORTS
 from swarmbus.kit.model.objects import Network, Secret, Service, Task, get_stack_name
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Replicated, SecretSpec, ServiceSpec
-from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.states import NodeState, TaskState, UpdateState
 from swarmbus.kit.model.status.progress import Progress, Stage
+from swarmbus.kit.model.status.volume_availability import describe_unavailability
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN, CONFINEMENT_REQUIREMENTS, is_confined
 from swarmbus.operations.context import Context
@@ -72,6 +76,8 @@ POLL_S: Final = 0.1
 PLACEMENT_WAIT_S: Final = 30.0
 """The time that a new server gets to be assigned a node, before its archiver is placed without regard to it."""
 STOP_WAIT_S: Final = STOP_GRACE_PERIOD_S + 60.0
+FAILOVER_WAIT_S: Final = 3.0 * LEASE_S
+"""The time that the members get to elect a primary."""
 _CONFLICTS_MAX: Final = 10
 _LOG_LINES: Final = 5
 
@@ -123,6 +129,25 @@ async def find_volume_node(context: Context, volume: str) -> NodeId | None:
     """Return the node that a volume is pinned to, if any."""
     copy = await find_pinned_copy(context, VolumeKey(engine="", name=volume))
     return None if copy is None else copy.node_id
+
+
+async def describe_volume_outage(context: Context, volume: str) -> str:
+    """Return the reason that no task can use a volume now, or an empty string."""
+    copy = await find_pinned_copy(context, VolumeKey(engine="", name=volume))
+    if copy is None:
+        return f"no node has the volume {volume}"
+    nodes = {each.id: each for each in await context.list_nodes()}
+    reason = describe_unavailability(copy, nodes)
+    node = nodes[copy.node_id].name if copy.node_id in nodes else copy.node_id
+    return reason and f"the volume {volume} is unavailable on {node} ({reason})"
+
+
+async def describe_member_outage(context: Context, *volumes: str) -> str:
+    """Like ``describe_volume_outage``, for the first of several volumes that has one. A new volume has none."""
+    for volume in volumes:
+        if await find_volume_node(context, volume) and (outage := await describe_volume_outage(context, volume)):
+            return outage
+    return ""
 
 
 def _parse_server(server: Service) -> Database:
@@ -228,6 +253,7 @@ async def apply_database(
     refresh_runtime: bool = False,
     replaces: Instance | None = None,
     base: Database | None = None,
+    version: int | None = None,
 ) -> bool:
     """Create or update a database's objects, and return whether a service changed. ``wait_until_ready`` waits for them.
 
@@ -237,24 +263,26 @@ async def apply_database(
     has exited.
 
     ``base`` is the definition from which the caller derived this one. Settings that another command has changed since
-    then are kept.
+    then are kept. With ``version``, the server's service must not have changed at all.
+
+    A new generation of the same data also needs ``replaces``, but stops nothing first.
     """
     client = context.client
     server = await find_service(client, database.name)
     current = None if server is None else _parse_server(server)
     # Existing data keeps its extensions. ``check_settings`` checks those that a user adds.
     reject(specs.find_database_problems(database, current if isinstance(origin, EmptyOrigin) else database))
-    # A definition that was read before a promotion would bring the replaced data back.
+    # A definition that was read before a promotion or a conversion would bring the replaced data back.
     if (
         current is not None
         and current.instance != replaces
-        and current.instance.data_volume != database.instance.data_volume
+        and _identify_data(current.instance) != _identify_data(database.instance)
     ):
         raise Conflict(f"another command has given database {database.name} other data: check it, and try again")
     if base is not None and current is not None:
         database = merge_settings(base, database, current)
     await _check_change(context, database, origin, server, current)
-    has_instance = current is not None and current.instance == database.instance
+    has_instance = current is not None and definitions.has_same_volumes(current.instance, database.instance)
     if server is not None and has_instance:
         origin = definitions.read_origin(server.spec)
     # A server with a source mount may also have the previous major version in its image.
@@ -278,7 +306,7 @@ async def apply_database(
     if current is not None and not has_instance:
         for name in (current.name, get_archiver_name(current.name)):
             await stop_service(context, name)
-    database, is_changed = await _apply_server(context, database, current, references, origin, server_node)
+    database, is_changed = await _apply_server(context, database, current, references, origin, server_node, version)
     if database.is_stopped:
         await wait_until_stopped(context, database.name)  # The archiver must receive the server's last commits.
     if has_archiver(database):
@@ -286,6 +314,10 @@ async def apply_database(
             references = replace(references, image=await _ensure_image(context, database, None))
         is_changed |= await _apply_archiver(context, database, references)
     return is_changed
+
+
+def _identify_data(instance: Instance) -> tuple[str, ...]:
+    return instance.data_volume, instance.generation, instance.former_generation
 
 
 async def _check_change(
@@ -383,6 +415,7 @@ async def _apply_server(
     references: specs.References,
     origin: Origin | None,
     node_id: NodeId | None,
+    version: int | None,
 ) -> tuple[Database, bool]:
     """Store the server's spec. Returns the stored definition, and whether the spec changed.
 
@@ -395,8 +428,9 @@ async def _apply_server(
         # While the runtime was uploaded, another command may have created the database, or given it other data.
         if stored not in (database.instance, replaced and replaced.instance):
             break
-        has_instance = stored == database.instance
-        if server is not None and has_instance:
+        if version is not None and (server is None or server.meta.version != version):
+            break
+        if server is not None and stored is not None and definitions.has_same_volumes(stored, database.instance):
             origin = definitions.read_origin(server.spec)
         merged = database if current is None or replaced is None else merge_settings(replaced, database, current)
         spec = specs.build_server_spec(merged, references, origin, node_id=None if origin is None else node_id)
@@ -422,7 +456,9 @@ async def _store_service(client: Client, stored: Service | None, spec: ServiceSp
         await client.services.create(spec)
         return True
     spec = replace(spec, task=replace(spec.task, force_update=stored.spec.task.force_update))
-    if spec != stored.spec:
+    # Storing the same spec resumes the update of members that a failure has paused.
+    is_paused = stored.update_status is not None and stored.update_status.state is UpdateState.PAUSED
+    if spec != stored.spec or is_paused:
         await client.services.put(stored.id, stored.meta.version, spec)
     return spec != stored.spec
 
@@ -430,7 +466,7 @@ async def _store_service(client: Client, stored: Service | None, spec: ServiceSp
 async def _wait_for_server_node(context: Context, database: Database) -> NodeId | None:
     deadline = context.clock.monotonic() + PLACEMENT_WAIT_S
     while context.clock.monotonic() < deadline:
-        for task in await context.client.services.tasks(database.name):
+        for task in sorted(await context.client.services.tasks(database.name), key=lambda each: each.slot):
             if task.node_id is not None and task.desired_state <= TaskState.RUNNING:
                 return task.node_id
         await asyncio.sleep(POLL_S)
@@ -466,13 +502,61 @@ async def wait_until_ready(context: Context, database: Database, *, timeout_s: f
 
     After a restore or an upgrade, this restarts the server once without the volume that it was filled from. Raises
     FailedPrecondition with the server's last log lines if it can't start, and DeadlineExceeded after ``timeout_s``.
+    A highly available database is ready with a primary and one standby.
     """
+    if database.instance.generation:
+        await _wait_for_primary(context, database, timeout_s)
+        return
     await wait_for_service(context, database.name, timeout_s=timeout_s)
     server = await find_service(context.client, database.name)
     if server is not None and definitions.find_source_mount(server.spec):
         stored = _parse_server(server)
         await apply_database(context, stored, base=stored)
         await wait_for_service(context, database.name, timeout_s=timeout_s)
+
+
+async def _wait_for_primary(context: Context, database: Database, timeout_s: float | None) -> None:
+    async def explain_failure() -> SwarmError:
+        """Wait for all members. The failure of one counts only if the others don't elect a primary either."""
+        failure: SwarmError = _build_no_primary_error(database)
+        try:
+            await wait_for_service(context, database.name, timeout_s=timeout_s)
+        except FailedPrecondition as error:
+            failure = error
+        except SwarmError as error:
+            return error
+        await asyncio.sleep(FAILOVER_WAIT_S)
+        return failure
+
+    async with asyncio.TaskGroup() as group:
+        failing = group.create_task(explain_failure(), name="wait for members")
+        while not failing.done():
+            with suppress(SwarmError):  # The other wait reports an error that lasts.
+                members = await list_members(context, database)
+                if len(members) > MEMBERS // 2 and await _select_primary(context, database, members):
+                    failing.cancel()
+                    return
+            await asyncio.sleep(2 * POLL_S)
+    raise failing.result()
+
+
+async def wait_for_members(context: Context, database: Database, *, timeout_s: float | None = None) -> None:
+    """Wait until every member runs the current spec and is healthy, and the primary has committed a transaction."""
+    await wait_for_service(context, database.name, timeout_s=timeout_s)
+    deadline = context.clock.monotonic() + FAILOVER_WAIT_S
+    while True:
+        try:
+            async with asyncio.timeout(FAILOVER_WAIT_S):  # Without a standby, a commit blocks.
+                await run_in_server(context, database, Program.POSITION)
+        except (FailedPrecondition, TimeoutError) as error:
+            if context.clock.monotonic() > deadline:
+                reason = str(error) or "no standby confirms them"
+                failure = FailedPrecondition(f"the members of {database.name} run, but take no commits: {reason}")
+                failure.add_note(f"run `swarmctl why {database.name}`")
+                raise failure from None
+            await asyncio.sleep(5 * POLL_S)
+        else:
+            return
 
 
 async def wait_for_service(context: Context, name: str, *, timeout_s: float | None = None) -> None:
@@ -503,8 +587,34 @@ async def _raise_if_failed(client: Client, progress: Progress, earlier: Collecti
 
 
 async def find_server_task(context: Context, database: Database) -> Task:
-    """Return the server's running task. Raises FailedPrecondition if there is none."""
-    return await _find_running_task(context, database, await find_service(context.client, database.name))
+    """Return the server's running task, or that of the primary. Raises FailedPrecondition if there is none."""
+    server = await find_service(context.client, database.name)
+    if not database.instance.generation:
+        return await _find_running_task(context, database, server)
+    deadline = context.clock.monotonic() + FAILOVER_WAIT_S
+    while True:
+        await _find_running_task(context, database, server)
+        if primary := await _select_primary(context, database, await list_members(context, database)):
+            return primary
+        if context.clock.monotonic() > deadline:
+            raise _build_no_primary_error(database)
+        await asyncio.sleep(2 * POLL_S)
+
+
+async def list_members(context: Context, database: Database) -> list[Task]:
+    """Return the server's healthy tasks on nodes that are up."""
+    up = {each.id for each in await context.list_nodes() if each.status.state is not NodeState.DOWN}
+    tasks = await context.client.services.tasks(database.name)
+    return [x for x in tasks if x.status.state is x.desired_state is TaskState.RUNNING and x.node_id in up]
+
+
+async def _select_primary(context: Context, database: Database, members: Sequence[Task]) -> Task | None:
+    holder_id = (await context.client.services.lease(database.name)).holder_id
+    return next((each for each in members if each.id == holder_id), None)
+
+
+def _build_no_primary_error(database: Database) -> FailedPrecondition:
+    return FailedPrecondition(f"database {database.name} has no primary: run `swarmctl why {database.name}`")
 
 
 async def find_archiver_task(context: Context, database: Database) -> Task:

@@ -13,7 +13,7 @@ from swarmbus.features.databases.core import definitions, specs
 from swarmbus.features.databases.core.placement import check_high_availability
 from swarmbus.features.databases.records import Database, EmptyOrigin, Engine, RemoteBackup
 from swarmbus.features.databases.task_contract import APP_PASSWORD_FILE
-from swarmbus.features.databases.workflows import lifecycle, removal
+from swarmbus.features.databases.workflows import availability, lifecycle, removal
 from swarmbus.features.databases.workflows.remote_backup import (
     apply_backups,
     check_remote_backup,
@@ -21,7 +21,7 @@ from swarmbus.features.databases.workflows.remote_backup import (
     wait_for_backup,
 )
 from swarmbus.features.databases.workflows.status import DatabaseStatus, fetch_statuses
-from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, reject
+from swarmbus.kit.errors import AlreadyExists, DeadlineExceeded, FailedPrecondition, InvalidArgument, NotFound, reject
 from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
@@ -93,13 +93,15 @@ async def run_creation(
             raise error
         context.output.print_to_stderr(f"database {name} already exists, and keeps its data")
     await check_settings(context, database, existing)
+    if existing is not None and definitions.is_converting(existing):
+        raise FailedPrecondition(f"a change of database {name} is unfinished: run `swarmctl db update {name}`")
     if existing is None and database.is_highly_available:
         database = await lifecycle.with_new_generation(context, database)
     await lifecycle.apply_database(context, database, EmptyOrigin(), base=existing)
     return database
 
 
-async def run_update(context: Context, name: str, settings: Settings) -> Database:
+async def run_update(context: Context, name: str, settings: Settings, *, timeout_s: float | None = None) -> Database:
     """Store a database's new settings and this release's minor version. ``finish_change`` is the next step."""
     existing = await lifecycle.get_database(context, name)
     database = settings.apply(existing)
@@ -110,14 +112,42 @@ async def run_update(context: Context, name: str, settings: Settings) -> Databas
         context.output.print_to_stderr(
             f"warning: the file of stack {existing.stack} declares {name}, so its next deployment can revert this change"
         )
-    await lifecycle.apply_database(context, database, refresh_runtime=True, base=existing)
-    return database
+    if settings.is_highly_available is None and (obstacle := await describe_conversion_obstacle(context, database)):
+        context.output.print_to_stderr(f"warning: {obstacle}")
+        await lifecycle.apply_database(context, database, refresh_runtime=True, base=existing)
+        return database
+    return await availability.apply_change(context, database, existing, refresh_runtime=True, timeout_s=timeout_s)
+
+
+async def describe_conversion_obstacle(context: Context, database: Database) -> str:
+    """Return the reason that a conversion that the user chose earlier can't continue now, or an empty string."""
+    try:
+        if definitions.is_converting(database):
+            await availability.check_conversion(context, database)
+    except FailedPrecondition as error:
+        state = "single" if database.is_highly_available else "highly available"
+        return f"{database.name} stays {state} until the next `swarmctl db update {database.name}`: {error}"
+    return ""
+
+
+async def finish_conversion(context: Context, name: str) -> None:
+    """Give a database its standbys, or remove them, if an operation has left it otherwise than the user chose."""
+    database = await lifecycle.get_database(context, name)
+    if obstacle := await describe_conversion_obstacle(context, database):
+        context.output.print_to_stderr(f"warning: {obstacle}")
+    elif definitions.is_converting(database):
+        context.output.on_interrupt = f"no data is lost: to finish, run `swarmctl db update {name}`"
+        try:
+            await finish_change(context, await availability.apply_change(context, database, database))
+        except FailedPrecondition as error:
+            error.add_note(f"only the change of its standbys is unfinished: run `swarmctl db update {name}`")
+            raise
 
 
 async def set_stopped(context: Context, name: str, *, is_stopped: bool) -> Database:
     """Stop or start a database. ``finish_change`` is the next step."""
     existing = await lifecycle.get_database(context, name)
-    database = replace(existing, is_stopped=is_stopped)
+    database = replace(existing, is_stopped=is_stopped, is_stopped_to_convert=False)
     if is_stopped:
         await wait_for_backup(context, existing)
     await lifecycle.apply_database(context, database, base=existing)
@@ -125,11 +155,21 @@ async def set_stopped(context: Context, name: str, *, is_stopped: bool) -> Datab
 
 
 async def finish_change(
-    context: Context, database: Database, *, waits: bool = True, timeout_s: float | None = None
+    context: Context,
+    database: Database,
+    *,
+    waits: bool = True,
+    timeout_s: float | None = None,
+    needs_all_members: bool = False,
 ) -> None:
-    """Wait until a database and its archiver run or have stopped, and update its backup job."""
-    archiver = definitions.get_archiver_name(database.name)
-    if waits and not database.is_stopped:
+    """Wait until a database and its archiver run or have stopped, and update its backup job.
+
+    Unless ``needs_all_members`` is set, a member whose node is unavailable causes only a warning.
+    """
+    archiver, outage = definitions.get_archiver_name(database.name), ""
+    if waits and not database.is_stopped and database.instance.generation:
+        outage = await _wait_for_members(context, database, timeout_s, needs_all=needs_all_members)
+    elif waits and not database.is_stopped:
         await lifecycle.wait_until_ready(context, database, timeout_s=timeout_s)
     await apply_backups(context, database)
     if waits:
@@ -139,11 +179,35 @@ async def finish_change(
     if database.is_stopped:
         await lifecycle.wait_until_stopped(context, archiver)
         return
+    if outage and (lack := await lifecycle.describe_member_outage(context, database.instance.archive_volume)):
+        context.output.print_to_stderr(f"warning: {database.name} is not backed up, because {lack}")
+        return
     try:
         await lifecycle.wait_for_service(context, archiver, timeout_s=timeout_s)
     except FailedPrecondition as error:
         error.add_note(f"{database.name} accepts connections, but is not backed up")
         raise
+
+
+async def _wait_for_members(context: Context, database: Database, timeout_s: float | None, *, needs_all: bool) -> str:
+    """Wait for the members that can run. Returns the reason that one can't, or an empty string."""
+    name, volumes = database.name, definitions.list_member_volumes(database.instance)
+    if outage := await lifecycle.describe_member_outage(context, *volumes):
+        if needs_all:
+            raise FailedPrecondition(f"database {name} lacks a member, because {outage}: run `swarmctl why {name}`")
+        await lifecycle.wait_until_ready(context, database, timeout_s=timeout_s)
+        context.output.print_to_stderr(
+            f"warning: {name} lacks a member, because {outage}; an update of its members may be unfinished: run "
+            f"`swarmctl why {name}`"
+        )
+        return outage
+    try:
+        await lifecycle.wait_for_members(context, database, timeout_s=timeout_s)
+    except (FailedPrecondition, DeadlineExceeded) as error:
+        if needs_all:
+            error.add_note(f"to continue with a single server instead, run `swarmctl db update {name} --ha=false`")
+        raise
+    return ""
 
 
 async def fetch_status(context: Context, name: str) -> DatabaseStatus:
@@ -180,16 +244,21 @@ async def check_settings(context: Context, database: Database, existing: Databas
             raise InvalidArgument.at("--backup-to", "does not apply to a fork that expires")
         await check_remote_backup(context, database.remote_backup)
     has_same_constraints = existing is not None and existing.constraints == database.constraints
-    if database.is_highly_available and not (existing and existing.instance.generation and has_same_constraints):
+    if existing is not None and existing.is_highly_available != database.is_highly_available:
+        if definitions.is_converting(database):
+            await availability.check_conversion(context, database)
+    elif database.is_highly_available and not has_same_constraints:
         check_high_availability(await context.list_nodes(), database)
     if has_same_constraints:
         return
-    volume, constraints = database.instance.data_volume, parse_constraints(database.constraints)
+    constraints = parse_constraints(database.constraints)
     suitable = [each for each in await context.list_nodes() if satisfies_all_constraints(each, constraints)]
     if not suitable:
         raise InvalidArgument.at("constraints", "match no node", ", ".join(database.constraints))
-    pinned = await lifecycle.find_volume_node(context, volume)
-    if pinned is not None and pinned not in {each.id for each in suitable}:
+    volumes = definitions.list_member_volumes(database.instance)[: None if database.is_highly_available else 1]
+    pinned = {volume: await lifecycle.find_volume_node(context, volume) for volume in volumes}
+    for volume in (each for each in volumes if pinned[each] not in {None, *(node.id for node in suitable)}):
+        target = next((each for each in suitable if each.id not in pinned.values()), suitable[0])
         error = FailedPrecondition(
             f"the constraints exclude the node that has the data of {database.name}, which would stop it"
         )
@@ -198,7 +267,7 @@ async def check_settings(context: Context, database: Database, existing: Databas
             if existing and existing.constraints
             else ""
         )
-        error.add_note(f"to move the data first, run {clear}`swarmctl volume mv {volume} {suitable[0].name}`")
+        error.add_note(f"to move the data first, run {clear}`swarmctl volume mv {volume} {target.name}`")
         raise error
 
 
@@ -224,8 +293,9 @@ async def create_database(
 ) -> DatabaseStatus:
     """Create a database and wait until it accepts connections, as ``swarmctl db create`` does.
 
-    ``engine`` is ``postgres``, ``postgres:MAJOR``, or ``valkey``. The call can be repeated, and never changes existing
-    data. Raises InvalidArgument, AlreadyExists if the database has other settings, or FailedPrecondition.
+    ``engine`` is ``postgres``, ``postgres:MAJOR``, or ``valkey``. With ``ha``, PostgreSQL runs on three nodes.
+    The call can be repeated, and never changes existing data. Raises InvalidArgument, AlreadyExists if
+    the database has other settings, or FailedPrecondition.
     """
     context = Context(client, CallbackReporter(progress))
     settings = Settings(
@@ -238,8 +308,31 @@ async def create_database(
         backup_to=backup_to,
         backup_secrets=backup_secrets or {},
     )
-    await finish_change(context, await run_creation(context, name, engine, stack, settings))
+    await finish_change(context, await run_creation(context, name, engine, stack, settings), needs_all_members=True)
     return await fetch_status(context, name)
+
+
+@Workflow
+async def set_database_availability(
+    client: Client, name: str, *, ha: bool, progress: ProgressCallback | None = None
+) -> DatabaseStatus:
+    """Make a database highly available or single, and wait for that, as ``swarmctl db update --ha`` does.
+
+    The call can be repeated after an interruption. Raises NotFound, InvalidArgument, or FailedPrecondition.
+    """
+    context = Context(client, CallbackReporter(progress))
+    database = await run_update(context, name, Settings(is_highly_available=ha))
+    await finish_change(context, database, needs_all_members=True)
+    return await fetch_status(context, name)
+
+
+@Workflow
+async def switch_over_database(client: Client, name: str, *, to: str | None = None) -> str:
+    """Make a standby the primary, as ``swarmctl db switchover`` does, and return the name of its node.
+
+    ``to`` selects the standby by its node. Raises NotFound, or FailedPrecondition if no such standby can take over.
+    """
+    return await availability.switch_over(Context(client, CallbackReporter(None)), name, to)
 
 
 @Workflow

@@ -2,7 +2,7 @@
 
 The steps are: stop the candidate; store the old instance as a stopped database; give the name the candidate's instance;
 and remove the candidate's services. Each step can be repeated, and the candidate is removed last, so the same command
-finishes an interrupted promotion.
+finishes an interrupted promotion. An instance moves as it is, and then gains or loses its standbys to match the name.
 
 Invariants:
 
@@ -23,15 +23,12 @@ from swarmbus.features.databases.core import definitions, specs
 from swarmbus.features.databases.records import Database, Operation, Unfinished
 from swarmbus.features.databases.workflows import lifecycle, remote_backup
 from swarmbus.features.databases.workflows.expiry import remove_expiry
-from swarmbus.features.databases.workflows.management import finish_change
+from swarmbus.features.databases.workflows.management import finish_change, finish_conversion
 from swarmbus.features.databases.workflows.removal import remove_database
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied
 from swarmbus.kit.model.objects import Node
-from swarmbus.kit.model.status.volume_availability import describe_unavailability
-from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.operations.context import Context
-from swarmbus.operations.local_volumes import find_pinned_copy
 
 LAST_COPY_TIMEOUT_S: Final = 60.0
 """The longest that a promotion waits for the last remote copy of the old instance."""
@@ -71,7 +68,7 @@ async def switch_instance(context: Context, candidate: Database, old: Database, 
         await remote_backup.wait_for_backup(context, each)
     # A prompt, a last copy, or an upgrade can take long.
     candidate, old = await lifecycle.reread_database(context, candidate), await lifecycle.reread_database(context, old)
-    retired, serving = pending.retired, replace(old, is_stopped=False)
+    retired, serving = pending.retired, replace(old, is_stopped=False, is_stopped_to_convert=False)
     if old.instance != candidate.instance:
         others = [each for each in await lifecycle.list_databases(context) if each.name != old.name]
         stored = next((each for each in others if each.instance == old.instance), None)
@@ -83,10 +80,9 @@ async def switch_instance(context: Context, candidate: Database, old: Database, 
         await lifecycle.apply_database(context, marked, base=candidate)
         await lifecycle.apply_database(context, await _build_retired(context, old, stored, retired))
         serving = replace(
-            serving,
-            instance=candidate.instance,
+            await lifecycle.with_instance(context, serving, candidate.instance),
             extensions=tuple(dict.fromkeys((*old.extensions, *candidate.extensions))),
-            constraints=_select_constraints(context, old, await _get_data_node(context, candidate)),
+            constraints=_select_constraints(context, old, await _list_data_nodes(context, candidate)),
             unfinished=None,
         )
     context.output.print_to_stderr(f"switching {old.name} to the data of {candidate.name}")
@@ -100,6 +96,7 @@ async def switch_instance(context: Context, candidate: Database, old: Database, 
         raise
     await remove_database(context, candidate.name, force=True, keep_volumes=True)
     await finish_change(context, serving)
+    await finish_conversion(context, old.name)
     context.output.on_interrupt = ""
     return retired
 
@@ -117,7 +114,9 @@ async def check_replaceable(context: Context, old: Database) -> None:
 
 async def copy_before_replacement(context: Context, old: Database) -> None:
     """Bring the remote copy up to date, because its job is about to follow the other instance."""
-    if old.remote_backup is None or await describe_volume_outage(context, remote_backup.get_backed_up_volume(old)):
+    if old.remote_backup is None or await lifecycle.describe_volume_outage(
+        context, remote_backup.get_backed_up_volume(old)
+    ):
         return
     try:
         async with asyncio.timeout(LAST_COPY_TIMEOUT_S):
@@ -125,17 +124,6 @@ async def copy_before_replacement(context: Context, old: Database) -> None:
     except (FailedPrecondition, TimeoutError) as error:
         reason = str(error) or "the job did not finish in time"
         context.output.print_to_stderr(f"warning: the remote copy lacks the last changes to {old.name}: {reason}")
-
-
-async def describe_volume_outage(context: Context, volume: str) -> str:
-    """Return the reason that no task can use a volume now, or an empty string."""
-    copy = await find_pinned_copy(context, VolumeKey(engine="", name=volume))
-    if copy is None:
-        return f"no node has the volume {volume}"
-    nodes = {each.id: each for each in await context.list_nodes()}
-    reason = describe_unavailability(copy, nodes)
-    node = nodes[copy.node_id].name if copy.node_id in nodes else copy.node_id
-    return reason and f"the volume {volume} is unavailable on {node} ({reason})"
 
 
 async def choose_unused_name(context: Context, source: Database, suffix: str) -> str:
@@ -148,8 +136,7 @@ async def choose_unused_name(context: Context, source: Database, suffix: str) ->
     def is_unused(name: str) -> bool:
         key, new = name.lower(), replace(source, name=name)
         objects = (
-            secrets.get(definitions.get_app_secret_name(key)),
-            secrets.get(definitions.get_archiver_secret_name(key)),
+            *map(secrets.get, definitions.list_secret_names(key)),
             networks.get(definitions.get_network_name(key)),
         )
         can_adopt = all(each is None or definitions.can_adopt(each, new, is_admin=is_admin) for each in objects)
@@ -172,14 +159,18 @@ async def _check_candidate(context: Context, candidate: Database, old: Database)
         (clients, f"its URL would stop working for {', '.join(clients)}: run `swarmctl db detach` first"),
     )
     reason = next((text for applies, text in reasons if applies), "")
-    if reason := reason or await describe_volume_outage(context, candidate.instance.data_volume):
+    volumes = definitions.list_member_volumes(candidate.instance)
+    outages = [found for each in volumes if (found := await lifecycle.describe_volume_outage(context, each))]
+    # Under another name, the members have no record of their last primary, so two of them must start.
+    if reason := reason or (outages[0] if len(outages) > len(volumes) // 2 else ""):
         raise FailedPrecondition(f"cannot promote {candidate.name}: {reason}")
 
 
 async def _build_retired(context: Context, old: Database, stored: Database | None, name: str) -> Database:
     if stored is None:
         new = await lifecycle.new_database(context, name, old.engine, stack=old.stack, source=old)
-        stored = replace(copy_settings(old, new), instance=old.instance, former_name=old.name)
+        new = await lifecycle.with_instance(context, copy_settings(old, new), old.instance)
+        stored = replace(new, is_highly_available=bool(old.instance.generation), former_name=old.name)
     return replace(stored, is_stopped=True)
 
 
@@ -190,16 +181,17 @@ def copy_settings(source: Database, target: Database) -> Database:
     )
 
 
-async def _get_data_node(context: Context, database: Database) -> Node | None:
-    node_id = await lifecycle.find_volume_node(context, database.instance.data_volume)
-    return next((each for each in await context.list_nodes() if each.id == node_id), None)
+async def _list_data_nodes(context: Context, database: Database) -> list[Node]:
+    ids = [await lifecycle.find_volume_node(context, x) for x in definitions.list_member_volumes(database.instance)]
+    return [each for each in await context.list_nodes() if each.id in ids]
 
 
-def _select_constraints(context: Context, old: Database, node: Node | None) -> tuple[str, ...]:
-    """Return the constraints that the new data's node satisfies. With any other, the server could never start."""
+def _select_constraints(context: Context, old: Database, nodes: list[Node]) -> tuple[str, ...]:
+    """Return the constraints that the new data's nodes satisfy. With any other, the server could never start."""
     satisfied = []
     for constraint in old.constraints:
-        if node is None or satisfies_all_constraints(node, parse_constraints((constraint,))):
+        node = next((x for x in nodes if not satisfies_all_constraints(x, parse_constraints((constraint,)))), None)
+        if node is None:
             satisfied.append(constraint)
         else:
             context.output.print_to_stderr(

@@ -16,7 +16,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.features.databases.core import definitions
-from swarmbus.features.databases.records import MEMBER_LABEL, ORIGIN_LABEL, REMOVING_LABEL, Database
+from swarmbus.features.databases.records import MEMBER_LABEL, ORIGIN_LABEL, REMOVING_LABEL, Database, Instance
 from swarmbus.features.databases.workflows import lifecycle
 from swarmbus.features.databases.workflows.attached import fetch_requests, list_attached
 from swarmbus.features.databases.workflows.expiry import remove_expiry
@@ -87,7 +87,7 @@ async def remove_database(context: Context, name: str, *, force: bool = False, k
     if database is None and not leftovers:
         await lifecycle.get_database(context, name)  # Raises NotFound.
     for each in leftovers:
-        await _remove_unless_used(context, each)
+        await remove_unless_used(context, each)
 
 
 def drop_log_hint(error: Exception) -> None:
@@ -102,6 +102,15 @@ async def list_leftovers(context: Context, name: str) -> list[Secret | Network]:
     secrets = await client.secrets.list(Filters(names=definitions.list_secret_names(name), labels=labels))
     networks = await client.networks.list(Filters(names=(definitions.get_network_name(name),), labels=labels))
     return [*(each for each in secrets if each.superseded_by is None), *networks]
+
+
+async def list_former_member_volumes(context: Context, instance: Instance) -> list[str]:
+    """Return the volumes that an interrupted conversion to a single server has left.
+
+    Without a former generation, such volumes may have newer data than a definition from a cluster backup.
+    """
+    names = definitions.list_former_member_volumes(instance) if instance.former_generation else ()
+    return [each for each in names if await list_volume_copies(context, VolumeKey(engine="", name=each))]
 
 
 async def _remove_services_and_volumes(context: Context, database: Database, *, keep_volumes: bool) -> None:
@@ -120,9 +129,10 @@ async def _remove_services_and_volumes(context: Context, database: Database, *, 
     await remove_expiry(context, database)
     await cancel_download(context, database.instance.data_volume)
     await remove_download(context, definitions.get_download_volume(database.name))
-    volumes = () if keep_volumes else definitions.list_instance_volumes(database.instance)
-    for volume in volumes:
-        if owner := definitions.find_database_by_volume(others, volume):
+    instance = database.instance
+    volumes = (*await list_former_member_volumes(context, instance), *definitions.list_instance_volumes(instance))
+    for volume in () if keep_volumes else volumes:
+        if owner := definitions.find_database_by_volume(others, definitions.get_first_member_volume(volume) or volume):
             context.output.print_to_stderr(f"volume {volume} remains, because it belongs to database {owner.name}")
         else:
             await remove_volume(context, volume)
@@ -168,7 +178,7 @@ async def remove_volume(context: Context, name: str) -> None:
             )
 
 
-async def _remove_unless_used(context: Context, obj: Secret | Network) -> None:
+async def remove_unless_used(context: Context, obj: Secret | Network) -> None:
     client, noun = context.client, "secret" if isinstance(obj, Secret) else "network"
     if users := _list_users(await client.services.list(), obj):
         context.output.print_to_stderr(

@@ -28,7 +28,7 @@ from swarmbus.features.databases.task_contract import STATUS_FILE, Period, Progr
 from swarmbus.features.databases.workflows import lifecycle, remote_backup
 from swarmbus.features.databases.workflows.expiry import is_expiring, record_expiry, remove_expiry
 from swarmbus.features.databases.workflows.management import finish_change
-from swarmbus.features.databases.workflows.promote import copy_settings, describe_volume_outage
+from swarmbus.features.databases.workflows.promote import copy_settings
 from swarmbus.features.databases.workflows.remote_backup import Repository
 from swarmbus.features.databases.workflows.removal import drop_log_hint, remove_database
 from swarmbus.kit.errors import (
@@ -100,7 +100,7 @@ async def restore_database(context: Context, request: RestoreRequest) -> Restore
     if await context.is_operator():
         outage = "its backups are volume backups, which only an admin can schedule and restore"
     if source.engine is Engine.POSTGRES and not (
-        outage := await describe_volume_outage(context, source.instance.archive_volume)
+        outage := await lifecycle.describe_volume_outage(context, source.instance.archive_volume)
     ):
         if request.instance:
             raise InvalidArgument.at(

@@ -25,11 +25,12 @@ from swarmbus.features.databases.core.declarations import (
     apply_declaration,
     choose_prefix,
     describe_changes,
+    describe_conversion,
 )
-from swarmbus.features.databases.records import Database, EmptyOrigin, Engine
+from swarmbus.features.databases.records import MEMBERS, Database, EmptyOrigin, Engine
 from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS, resolve_runtime_image
 from swarmbus.features.databases.task_contract import RUNTIME
-from swarmbus.features.databases.workflows import lifecycle, management, remote_backup
+from swarmbus.features.databases.workflows import availability, lifecycle, management, remote_backup
 from swarmbus.features.databases.workflows.attachments import check_running, fetch_catalog, select_requests
 from swarmbus.features.releases.core.attachments import Attachment, AttachmentRequest
 from swarmbus.features.releases.records import VariableChanges
@@ -62,6 +63,8 @@ class _Step(NamedTuple):
     changes: tuple[str, ...] = ()
     """The reasons to update an existing database."""
     refreshes_runtime: bool = False
+    converts: bool = False
+    """Whether an existing database gains or loses its standbys."""
 
     @property
     def is_write(self) -> bool:
@@ -71,6 +74,7 @@ class _Step(NamedTuple):
         new = self.new
         if self.old is None:
             why = f"{new.engine}:{new.instance.major_version}, empty" + (", without backups" if new.is_preview else "")
+            why += ", highly available" if new.is_highly_available else ""
             return ObjectDeployStep(verb="create", noun=NOUN, name=new.name, why=why)
         verb = "update" if self.changes else "leave"
         return ObjectDeployStep(verb=verb, noun=NOUN, name=new.name, why="; ".join(self.changes))
@@ -156,11 +160,12 @@ class _DeploymentPlanner:
         changes: dict[str, str | None] = {each.key: None for each in stored if each not in self._requests}
         changes |= {each.key: "" for each in self._requests if each not in stored}
         substitutes = VariableChanges(values=changes, unapproved=tuple(self._unapproved & changes.keys()))
+        written = [await self._with_conversion(each) for each in steps if each.is_write]
         return ProviderPlan(
             services=services,
             steps=tuple(each.describe() for each in steps),
             notices=tuple(self._notices),
-            objects=tuple(spec for step in steps if step.is_write for spec in self._list_objects(step, catalog)),
+            objects=tuple(spec for step in written for spec in self._list_objects(step, catalog)),
             volumes=tuple(get_volume_reference_names(each)[1] for each in volumes),
             apply=partial(_apply_steps, context, file.name, steps, self._list_awaited(services), substitutes),
         )
@@ -210,7 +215,7 @@ class _DeploymentPlanner:
     async def _plan_entry(self, entry: str, name: str, prefix: str) -> None:
         declared, old = self._entries[entry], self._existing.get(name)
         if self._stack.is_preview:
-            declared = replace(declared, remote_backup=None, history_days=0, is_public=False)
+            declared = replace(declared, remote_backup=None, history_days=0, is_public=False, is_highly_available=None)
         if old is None:
             base = await self._define(name, declared.engine, declared.major_version)
             base = replace(base, declared_as=entry, variable_prefix=prefix)
@@ -223,7 +228,15 @@ class _DeploymentPlanner:
             await management.check_settings(self._context, new, old)
         if old is not None and new.history_days < old.history_days:
             self._notices.append(f"the backups of {name} that are older than {new.history_days} days will be deleted")
+        if old is None and new.is_highly_available:
+            new = await lifecycle.with_new_generation(self._context, new, self._list_taken_ports())
+        if old is not None and old.is_highly_available and declared.is_highly_available is None:
+            self._notices.append(f"database {name} stays highly available: set `ha: true` to confirm, or `ha: false`")
         await self._add_step(old, new)
+
+    def _list_taken_ports(self) -> set[int]:
+        planned = {port for each in self._steps.values() for port in (each.new.port, *each.new.member_ports)}
+        return planned | {port.published_port for each in self._file.services for port in each.endpoint.ports}
 
     async def _define(self, name: str, engine: Engine, major_version: int) -> Database:
         return await lifecycle.new_database(
@@ -234,8 +247,7 @@ class _DeploymentPlanner:
             stack=self._file.name,
             is_preview=self._stack.is_preview,
             confine=any(is_confined(each.task) for each in self._file.services),
-            taken_ports={*(x.new.port for x in self._steps.values())}
-            | {port.published_port for each in self._file.services for port in each.endpoint.ports},
+            taken_ports=self._list_taken_ports(),
         )
 
     def _adopt(self, old: Database) -> Database:
@@ -246,14 +258,32 @@ class _DeploymentPlanner:
             raise FailedPrecondition(
                 f"{self._file.name} is a preview, so it never gets the permanent database {old.name}"
             )
-        check_running(old)
+        if not old.is_stopped_to_convert:
+            check_running(old)
         if self._stack.is_preview or not old.is_preview:
             return old
         return replace(old, is_preview=False, instance=definitions.with_archive(old.instance, old.engine))
 
     async def _add_step(self, old: Database | None, new: Database) -> None:
         changes = [] if old is None else [*describe_changes(old, new)]
-        if old is not None and (repairs := self._find_repairs(old)):
+        converts = old is not None and definitions.is_converting(new)
+        repairs = [] if old is None else self._find_repairs(old)
+        is_outdated = old is not None and self._is_outdated(old)
+        if old is not None and is_outdated and await self._lacks_member(old):
+            self._notices.append(f"database {old.name} keeps its minor version until all of its members are healthy")
+            is_outdated = False
+        if is_outdated:
+            repairs.insert(0, f"restarts with {new.engine} {split_image(_resolve_image(new))[1]}")
+        if old is not None and converts and old.is_highly_available == new.is_highly_available:
+            # An earlier command left this conversion, so its obstacle must not fail the application's deployment.
+            if obstacle := await management.describe_conversion_obstacle(self._context, new):
+                self._notices.append(obstacle)
+                converts = False
+            else:
+                repairs.append(describe_conversion(new))
+        elif old is not None and old.is_stopped_to_convert and not converts:
+            repairs.append("starts again")
+        if old is not None and repairs:
             if changes or old.is_confined or not await self._context.is_operator():
                 changes += repairs
             else:
@@ -262,13 +292,16 @@ class _DeploymentPlanner:
             error = PermissionDenied(f"only an admin can change database {new.name}: {'; '.join(changes)}")
             error.add_note("undo that change in the file, or ask an admin to deploy it")
             raise error
-        self._steps[new.name] = _Step(old, new, tuple(changes), old is not None and self._is_outdated(old))
+        self._steps[new.name] = _Step(old, new, tuple(changes), is_outdated, converts)
+
+    async def _lacks_member(self, database: Database) -> bool:
+        return (
+            bool(database.instance.generation) and len(await lifecycle.list_members(self._context, database)) < MEMBERS
+        )
 
     def _find_repairs(self, database: Database) -> list[str]:
         """Return the changes that a database needs although its definition stays the same."""
         repairs = []
-        if self._is_outdated(database):
-            repairs.append(f"restarts with {database.engine} {split_image(_resolve_image(database))[1]}")
         if definitions.has_archiver(database) and definitions.get_archiver_name(database.name) not in self._services:
             repairs.append("adds its missing archiver")
         return repairs
@@ -370,6 +403,16 @@ class _DeploymentPlanner:
             if old.stack == stack.name and old.declared_as and not old.is_stopped and old.name not in declared | used:
                 yield f"database {old.name} is not in the file, and keeps its data until `swarmctl db rm {old.name}`"
 
+    async def _with_conversion(self, step: _Step) -> _Step:
+        """Return a step with a definition like the one after its conversion, so that the quota counts the standbys."""
+        if not step.converts:
+            return step
+        if step.new.is_highly_available:
+            new = await lifecycle.with_new_generation(self._context, step.new, self._list_taken_ports())
+        else:
+            new = await lifecycle.with_instance(self._context, step.new, replace(step.new.instance, generation=""))
+        return step._replace(new=new, refreshes_runtime=True)
+
     def _list_objects(
         self, step: _Step, catalog: attaching.Catalog
     ) -> Iterator[SecretSpec | NetworkSpec | ServiceSpec]:
@@ -410,11 +453,22 @@ def _resolve_image(database: Database) -> str:
     return resolve_runtime_image(runtimes, definitions.get_image_stack(database))
 
 
+async def _apply_step(context: Context, step: _Step) -> Database:
+    """Store a database, and return its definition."""
+    old, new = step.old, step.new
+    if old is not None and old.instance == new.instance and step.converts == definitions.is_converting(new):
+        return await availability.apply_change(context, new, old, refresh_runtime=step.refreshes_runtime)
+    origin = EmptyOrigin() if old is None else None
+    await lifecycle.apply_database(context, new, origin, refresh_runtime=step.refreshes_runtime, base=old)
+    return await availability.apply_change(context, new, new) if step.converts else new
+
+
 async def _apply_steps(
     context: Context, stack: str, steps: Sequence[_Step], awaited: Sequence[Database], requests: VariableChanges
 ) -> None:
     note = context.output.print_to_stderr
     context.output.on_interrupt = "interrupted: the application was not changed; deploy again to continue"
+    stored: dict[str, Database] = {}
     for step in steps:
         name = step.new.name
         # With a stale definition, a write would undo a promotion or an upgrade, and so lose the newer data.
@@ -422,16 +476,14 @@ async def _apply_steps(
             raise Conflict(f"database {name} was changed during the deployment: deploy again")
         if step.is_write:
             note(f"{'creating' if step.old is None else 'updating'} database {name}")
-            origin = EmptyOrigin() if step.old is None else None
-            await lifecycle.apply_database(
-                context, step.new, origin, refresh_runtime=step.refreshes_runtime, base=step.old
-            )
+            stored[name] = await _apply_step(context, step)
     for database in awaited:
-        await lifecycle.wait_until_ready(context, database)
+        await lifecycle.wait_until_ready(context, stored.get(database.name, database))
     is_admin = await context.get_role() is UserRole.ADMIN
     for step in steps:
         if step.is_write:
-            await management.finish_change(context, step.new)
+            is_new = step.old is None or step.converts
+            await management.finish_change(context, stored[step.new.name], needs_all_members=is_new)
         elif is_admin:  # An interrupted deployment, or an operator's, may have left out the backup job.
             await remote_backup.apply_backups(context, step.new)
     if requests.values:

@@ -1,7 +1,8 @@
 """Changes the major version of PostgreSQL, for ``swarmctl db upgrade``.
 
 The upgrade runs in a second database, whose server copies the stopped one's data. Only a copy that has started gets the
-name, so no application writes to a copy that may be discarded.
+name, so no application writes to a copy that may be discarded. A highly available database becomes single first, and
+gets new standbys afterward.
 
 Invariant: a copy is promoted only if the original has stayed stopped since before the copy started.
 """
@@ -11,9 +12,10 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from swarmbus.features.databases.core import definitions
+from swarmbus.features.databases.core.placement import check_high_availability
 from swarmbus.features.databases.records import Database, Engine, Operation, Unfinished, UpgradeOrigin
-from swarmbus.features.databases.workflows import lifecycle, promote
-from swarmbus.features.databases.workflows.management import set_stopped
+from swarmbus.features.databases.workflows import availability, lifecycle, promote
+from swarmbus.features.databases.workflows.management import finish_conversion, set_stopped
 from swarmbus.features.databases.workflows.removal import drop_log_hint, remove_database
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied, ResourceExhausted
 from swarmbus.operations.context import Context
@@ -29,6 +31,10 @@ async def upgrade_database(context: Context, name: str, major_version: int) -> t
         error = FailedPrecondition(f"an upgrade of {name} to version {copy.instance.major_version} is unfinished")
         error.add_note("`swarmctl db ls` shows how to finish or discard it")
         raise error
+    if copy is None and definitions.is_converting(old) and old.instance.major_version == major_version:
+        error = FailedPrecondition(f"{name} already has version {major_version}")
+        error.add_note(f"to finish the change of its standbys, run `swarmctl db update {name}`")
+        raise error
     if copy is None or copy.instance != old.instance:
         await promote.check_replaceable(context, old)
         if copy is None:
@@ -37,6 +43,8 @@ async def upgrade_database(context: Context, name: str, major_version: int) -> t
         context.output.on_interrupt = (
             f"no data is lost, but {name} may be stopped: run this command again, or see `swarmctl db ls`"
         )
+        if old.instance.generation and not (copy.unfinished and copy.unfinished.stopped_version):
+            old = await availability.make_single(context, old, old)
         copy = await _upgrade_copy(context, old, copy)
     assert copy.unfinished is not None, "a copy is marked as one"
     retired = await promote.switch_instance(context, copy, await lifecycle.get_database(context, name), copy.unfinished)
@@ -56,9 +64,11 @@ async def _plan_copy(context: Context, old: Database, major_version: int) -> Dat
         raise InvalidArgument.at("--version", f"must be newer than {current}, which {old.name} has", str(major_version))
     name = await promote.choose_unused_name(context, old, f"-v{major_version}")
     new = await lifecycle.new_database(context, name, old.engine, major_version, stack=old.stack, source=old)
-    await lifecycle.find_server_task(
-        context, old
-    )  # Only a running server can shut down cleanly, as pg_upgrade requires.
+    if not old.is_stopped_to_convert:
+        # Only a running server can shut down cleanly, as pg_upgrade requires.
+        await lifecycle.find_server_task(context, old)
+    if old.instance.generation and old.is_highly_available:
+        check_high_availability(await context.list_nodes(), old)  # Otherwise, it would stay single.
     pending = Unfinished(operation=Operation.UPGRADE, other=old.name)
     # The copy gets the original's name, so it has that isolation even if the stack now has confined services.
     return replace(promote.copy_settings(old, new), is_confined=old.is_confined, is_stopped=True, unfinished=pending)
@@ -112,4 +122,5 @@ async def _abandon(context: Context, name: str, copy: Database) -> None:
     if (stored := await lifecycle.find_database(context, copy.name)) is not None and stored.instance == copy.instance:
         await remove_database(context, stored.name, force=True)
     await lifecycle.wait_until_ready(context, old)
+    await finish_conversion(context, name)
     context.output.on_interrupt = ""
