@@ -67,6 +67,8 @@ if TYPE_CHECKING:
         get_database_url,
         list_databases,
         remove_database,
+        set_database_availability,
+        switch_over_database,
     )
     from swarmbus.features.databases.workflows.status import DatabaseStatus
     from swarmbus.features.releases.workflows.deploy import (
@@ -166,6 +168,8 @@ __all__ = [
     "remove_database",
     "restore_volume",
     "service_spec",
+    "set_database_availability",
+    "switch_over_database",
 ]
 
 
