@@ -270,6 +270,7 @@ def build_inspection_spec(database: Database, server: specs.ServiceSpec) -> spec
     """Return the spec of a temporary task that has the runtime and the first volume of a stopped database."""
     container = replace(
         server.task.container,
+        env=(*server.task.container.env, f"PORT={ENGINE_PORTS[database.engine]}"),
         labels={ADVISORY_READ_ONLY_LABEL: "true"},
         mounts=(replace(_build_mount(database.instance.data_volume, "/data"), read_only=True),),
         health_check=None,
