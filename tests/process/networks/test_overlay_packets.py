@@ -534,3 +534,30 @@ def test_leaving_cluster_removes_all_overlay_state_from_host(setup: OverlaySetup
         ["ip", "netns", "exec", two.space, "nft", "list", "tables"], capture_output=True, text=True, check=True
     )
     assert "swarmbus" not in rules.stdout
+
+
+@pytest.mark.parametrize("client", ["web", "alone"])
+@pytest.mark.parametrize(("old", "new"), [("far", ("near",)), ("near", ("far",)), ("far", ())])
+def test_virtual_ip_connection_is_reset_when_lease_holder_changes(
+    setup: OverlaySetup, client: str, old: str, new: tuple[str, ...]
+) -> None:
+    if shutil.which("conntrack") is None:
+        pytest.skip("needs conntrack")
+    virtual, host = ("10.0.1.7", "fd05:1::7"), {"near": 11, "far": 12}[old]
+    own, sockets = (f"10.0.1.{host}", f"fd05:1::{host}"), []
+    setup.machines.serve("group", virtual, old, is_holder=True)
+    with contextlib.ExitStack() as stack:
+        for address in own:
+            stack.enter_context(opened(getattr(setup, old), socket.SOCK_STREAM, address, 82)).listen()
+        for address in (*virtual, *own):
+            sock = stack.enter_context(
+                opened(getattr(setup, client), socket.SOCK_STREAM, "::" if ":" in address else "0.0.0.0", 0)
+            )
+            sock.settimeout(TIMEOUT_S)
+            sock.connect((address, 82))
+            sockets.append(sock)
+        setup.machines.serve("group", virtual, *new, is_holder=True)
+        for sock in sockets[:2]:
+            with pytest.raises(ConnectionResetError):
+                sock.recv(9)
+        assert select.select(sockets[2:], [], [], BLOCKED_TIMEOUT_S)[0] == [], "a direct connection must stay open"

@@ -141,6 +141,7 @@ class Machine:
 
         self._do(work)
         self.held = wanted
+        self._do(lambda: conntrack.reset_flows_to_former_holders(self.kernel.netns, step.new_holders))
         self._do(lambda: conntrack.reset_flows(self.kernel.netns, step.redirected))
 
     def read(self) -> KernelState:
@@ -271,7 +272,7 @@ class Machines:
             self.machines[number].attach(space, self.networks[each], addresses)
         return space
 
-    def serve(self, name: str, addresses: tuple[str, ...], *tasks: str, on: int = 0) -> None:
+    def serve(self, name: str, addresses: tuple[str, ...], *tasks: str, on: int = 0, is_holder: bool = False) -> None:
         """Route virtual addresses to tasks."""
         self.services[name] = OverlayService(
             id=ServiceId(name),
@@ -279,6 +280,7 @@ class Machines:
             names=(name,),
             addresses=addresses,
             tasks=tuple(map(task_id, tasks)),
+            is_routed_to_holder=is_holder,
         )
         self.publish_table()
 
