@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
 from swarmbus.kit.model.objects import EngineDescription, Task
 from swarmbus.kit.model.specs import Annotations, ServiceSpec
 from swarmbus.kit.model.workloads.leases import LEASE_HOLDER, LEASE_PLUGIN, ROUTE_TO_LABEL
@@ -25,7 +26,7 @@ class LeaseSwarm(MemorySwarm):
             self.add_lease_node(f"n{number + 1}")
 
     def add_lease_node(self, name: str) -> None:
-        engine = EngineDescription(name="fake", plugins=(LEASE_PLUGIN,))
+        engine = EngineDescription(name="fake", plugins=(LEASE_PLUGIN, OVERLAY_PLUGIN))
         self.add_node(name, description=replace(a_node(name).description, engine=engine))
 
     def get_slot_task(self, slot: int) -> Task:

@@ -12,14 +12,15 @@ from swarmbus.dispatcher.core.orchestrator.rebalance import find_best_task_moves
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
 from swarmbus.dispatcher.core.tasks import is_task_running, new_task
 from swarmbus.kit.model.ids import TaskId
-from swarmbus.kit.model.objects import Task
+from swarmbus.kit.model.objects import ManagerStatus, Task
 from swarmbus.kit.model.specs import ContainerSpec, Mount, Placement, ServiceSpec, TaskSpec, UpdateConfig
-from swarmbus.kit.model.states import MountType, NodeState, TaskState, UpdateOrder, UpdateState
+from swarmbus.kit.model.states import MountType, NodeState, Role, TaskState, UpdateOrder, UpdateState
 from swarmbus.kit.model.storage.local_volumes import SLOT_SUFFIX
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.transaction import create
+from swarmbus.operations.upgrade.plan import upgrade_sort_key
 from tests.support.inputs.stored_leases import with_lease
-from tests.support.simulated.convergence import a_service_spec
+from tests.support.simulated.convergence import a_node, a_service_spec
 from tests.support.simulated.diagnosis import why
 from tests.support.simulated.lease_groups import LeaseSwarm, a_group_spec
 
@@ -224,3 +225,12 @@ def test_drain_is_checked_for_quorum_when_first_slot_has_plain_volume_name() -> 
     assert not list(describe_quorum_losses(group.state, first))
     group.change_node(second.id, status=replace(second.status, state=NodeState.DOWN))
     assert "web needs 2 of its 3 slots" in next(describe_quorum_losses(group.state, first))
+
+
+def test_node_upgrade_orders_holders_last_within_each_role() -> None:
+    leader = a_node("leader", role=Role.MANAGER, manager_status=ManagerStatus(leader=True))
+    managers = [a_node(name, role=Role.MANAGER) for name in ("m1", "m2")]
+    workers = [a_node(name, role=Role.WORKER) for name in ("w1", "w2")]
+    holders = {managers[0].id, workers[0].id}
+    ordered = sorted((leader, *managers, *workers), key=lambda node: upgrade_sort_key(node, holders))
+    assert [node.id for node in ordered] == ["w2", "w1", "m2", "m1", "leader"]

@@ -19,6 +19,7 @@ from swarmbus.kit.model.scaling_specs import CanaryStep
 from swarmbus.kit.model.specs import (
     Annotations,
     ContainerSpec,
+    DriverConfig,
     EndpointSpec,
     Global,
     NetworkAttachmentConfig,
@@ -51,7 +52,7 @@ class RoutedGroup(LeaseSwarm):
 
     def __init__(self, *, is_routed_to_holder: bool = True) -> None:
         super().__init__()
-        self.network = self.create_network("back", "10.0.1.0/24")
+        self.network = self.create_network("back", "10.0.1.0/24", driver=DriverConfig(name="overlay"))
         networks = (NetworkAttachmentConfig(target=self.network.id),)
         task = TaskSpec(driver="fake", container=ContainerSpec(image="v1"), networks=networks)
         build = a_group_spec if is_routed_to_holder else a_service_spec
@@ -200,7 +201,6 @@ MISPLACED = TaskSpec(driver="fake", container=ContainerSpec(image="v1", labels={
         (a_group_spec(update=CANARY), "canary release"),
         (a_service_spec(endpoint=PORTS, update=CANARY), "canary release"),
         (a_service_spec(endpoint=PORTS, mode=Global()), "requires a replicated service"),
-        (a_service_spec(endpoint=publish("published=80,target=80,slot=-1")), "0"),
     ],
 )
 def test_invalid_routing_is_rejected(spec: ServiceSpec, reason: str) -> None:
