@@ -44,6 +44,7 @@ from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
 from swarmbus.kit.model.objects import Secret, Service, Task
 from swarmbus.kit.model.specs import ContainerSpec, DriverConfig, Mount, SecretSpec, TaskSpec
 from swarmbus.kit.model.states import Availability, MountType, NodeState, Reachability, Role, TaskState
+from swarmbus.kit.model.status.health_summary import BAD
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.storage.local_volumes import HeldVolume, VolumeKey, get_volume_key
 from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN
@@ -304,7 +305,7 @@ def test_missing_primary_is_issue_after_time_for_failover() -> None:
     cluster.become_leader()
     cluster.advance_time(1)
     issues = cluster.list_issues()
-    assert "primary" in issues
+    assert {"primary", "redundancy"} <= issues.keys()
     assert "volume pin" not in issues[""].remedy, "the absent member may have the only copy of a commit"
 
 
@@ -358,6 +359,26 @@ def test_unfinished_conversion_is_issue(database: Database) -> None:
     assert "conversion" not in cluster.list_issues()
     cluster.advance_time(UNFINISHED_S)
     assert "swarmctl db update" in cluster.list_issues()["conversion"].remedy
+
+
+def test_conversion_that_left_database_stopped_is_severe() -> None:
+    cluster = Cluster()
+    stopped = replace(DATABASE, is_highly_available=False, is_stopped=True, is_stopped_to_convert=True)
+    references = specs.References(image="", secret_ids={x: SecretId(x) for x in specs.list_secret_files(stopped)})
+    cluster.update_service(NAME, specs.build_server_spec(stopped, references))
+    cluster.advance_time(UNFINISHED_S)
+    (issue,) = cluster.list_issues().values()
+    assert (issue.severity, issue.remedy) == (BAD, f"run `swarmctl db update {NAME}`")
+
+
+def test_newer_volume_of_members_is_not_offered_for_adoption() -> None:
+    cluster = Cluster()
+    copies = [HeldVolume(name=f"{NAME}-new-0b0b0b0b_data{each}", made_at=cluster.now) for each in ("", "-2")]
+    cluster.held[NodeId("n4")] = {get_volume_key(each): each for each in copies}
+    cluster.add_host("n4")
+    cluster.settle()
+    remedy = cluster.list_issues()[copies[0].name].remedy
+    assert ("db restore" in remedy, "db adopt" in remedy) == (True, False)
 
 
 @pytest.mark.parametrize("has_spare", [False, True])

@@ -111,7 +111,7 @@ def _find_unfinished_conversion(context: IssueContext, server: Service, database
     name, view = database.name, context.view
     former = definitions.list_former_member_volumes(database.instance) if database.instance.former_generation else ()
     left = [each for each in former if view.find_pinned_volume(VolumeKey(engine="", name=each))]
-    if not (left or definitions.is_converting(database)):
+    if not (left or definitions.is_converting(database) or database.is_stopped_to_convert):
         return
     # An upgrade or a promotion converts the database as one of its steps, and has an issue of its own.
     marks = (each.unfinished for _, each in context.compute_once(_list_servers) if each.stack == database.stack)
@@ -123,8 +123,15 @@ def _find_unfinished_conversion(context: IssueContext, server: Service, database
         text = f"database {name} is not highly available yet, because its conversion is unfinished"
     else:
         text = f"database {name} has not finished its conversion to a single server"
-    remedy = f"run `swarmctl db {'start' if database.is_stopped else 'update'} {name}`"
-    yield build_service_issue("service", server, WARN, text, "conversion", since=server.meta.updated_at, remedy=remedy)
+    remedy = f"run `swarmctl db update {name}`"
+    if database.is_stopped and not database.is_stopped_to_convert:
+        remedy = f"run `swarmctl db start {name}`, and then `swarmctl db update {name}`"
+    if database.is_stopped_to_convert:
+        text = f"database {name} is stopped, because its conversion to a single server was interrupted"
+    severity = BAD if database.is_stopped_to_convert else WARN
+    yield build_service_issue(
+        "service", server, severity, text, "conversion", since=server.meta.updated_at, remedy=remedy
+    )
 
 
 def _find_unfinished_replacement(context: IssueContext, server: Service, database: Database) -> Iterator[Issue]:
@@ -221,10 +228,20 @@ def _find_newer_volumes(context: IssueContext, server: Service, database: Databa
             f"if {name} was promoted or upgraded after the cluster backup, run `swarmctl db stop {name}`, `{adopt}`"
             f"{trust}, and `swarmctl db promote {name}-found --replace {name}`; otherwise, adopt or remove the volume"
         )
+        if _has_standby_volumes(context.view, volume):  # ``db adopt`` rejects a member's volume.
+            remedy = (
+                f"if {name} was promoted or upgraded after the cluster backup, restore the remote copy with `swarmctl db "
+                f"restore {name} --as {name}-found --from LOCATION`, and promote it; otherwise, remove the volume and "
+                "those of its standbys"
+            )
         severity = BAD if name in named else WARN
         yield build_service_issue(
             "volume", server, severity, text, volume.name, since=volume.meta.created_at, remedy=remedy
         )
+
+
+def _has_standby_volumes(view: StoreView, volume: LocalVolume) -> bool:
+    return any(definitions.get_first_member_volume(each.name) == volume.name for each in view.local_volumes.values())
 
 
 def _find_shared_node(view: StoreView, server: Service, database: Database) -> Iterator[Issue]:

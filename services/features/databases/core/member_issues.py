@@ -55,12 +55,12 @@ def find_member_issues(context: IssueContext, service: Service, database: Databa
         return  # Filling the first member can take hours, and the core reports its failures.
     seen = _observe(context, service, database)
     state = replication.assess_replication(seen)
-    issue = _find_outage(context, service, seen, state)
-    if issue is None:  # During an outage, even an old copy may be worth keeping.
+    found = [_find_outage(context, service, seen, state)]
+    if found[0] is None:  # During an outage, even an old copy may be worth keeping.
         yield from _find_old_copies(context, service, database)
-    if issue is None and state.survives_failure is Survival.NO:
-        issue = _find_lost_redundancy(context, service, seen, state, has_managers=few_managers is None)
-    if issue is not None:
+    if state.survives_failure is Survival.NO:  # Also during an outage, or an alert would call this issue resolved.
+        found.append(_find_lost_redundancy(context, service, seen, state, has_managers=few_managers is None))
+    for issue in filter(None, found):
         yield replace(issue, caused_by=find_unavailable_node_key(context, seen.pinned_nodes.values()))
 
 

@@ -174,8 +174,8 @@ def _is_own_volume(view: StoreView, server: Service, slot: int, key: VolumeKey, 
     if not _writes_volume(server.spec, server, slot, key):
         return False
     for other in view.services.values():
-        templates = (other.spec, *view.get_spec_versions(other.id).values())
-        if other.id != server.id and any(can_mount_volume(each.task, key) for each in templates):
+        templates = (other.spec.task, *(each.task for each in view.get_spec_versions(other.id).values()))
+        if other.id != server.id and any(can_mount_volume(each, key) for each in templates):
             return False
     database = definitions.read_database(server)
     # Only an admin can write an unconfined server. An operator could mount older data whose node is already down.

@@ -86,7 +86,7 @@ class Replication(Value, frozen=True, kw_only=True):
 
 
 class Observation(Value, frozen=True, kw_only=True):
-    """What the cluster has about the members of one database."""
+    """The inputs for the judgment of one database."""
 
     now: float
     tasks: Sequence[Task]
