@@ -8,6 +8,8 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import Final
 
+from msgspec.structs import replace
+
 from swarmbus.features.databases.records import HISTORY_DAYS, Engine
 from swarmbus.kit.model.specs import HealthCheck
 from swarmbus.kit.model.value import Value
@@ -71,8 +73,13 @@ HEALTH_CHECKS: Final = {
     for engine, test in _HEALTH_TESTS.items()
 }
 """The health check of each engine's server."""
-MEMBER_HEALTH_CHECK: Final = HEALTH_CHECKS[Engine.POSTGRES]
-"""A member first passes it as the primary, or as a standby that has caught up and that could take over."""
+MEMBER_HEALTH_CHECK: Final = replace(
+    HEALTH_CHECKS[Engine.POSTGRES], test=("CMD-SHELL", f"[ -e {RUN_DIRECTORY}/{READY_FILE} ]")
+)
+"""A member first passes it as the primary, or as a standby that has caught up and that could take over.
+
+It doesn't fail afterward, because a rewind or a clone stops PostgreSQL for a long time. A member whose Patroni hangs exits.
+"""
 MEMBER_API_PORT: Final = 8008
 """The target port of Patroni's API. Without a network, a member listens on ``$PORT_8008``."""
 LEASE_S: Final = 10

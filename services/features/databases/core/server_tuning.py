@@ -15,6 +15,8 @@ MIB: Final = 1 << 20
 GIB: Final = 1 << 30
 READER_ROLE: Final = "swarmbus_reader"
 """Has the application's privileges, but ignores row security, so that exports and row counts include every row."""
+MEMBER_GROUP: Final = "swarmbus_member"
+"""Has the privileges for pg_rewind. Each member of a highly available database has a role of its own in this group."""
 CLIENT_AUTHENTICATION: Final = f"""\
 # swarmbus replaces this file at each start. Only the server's task can reach the Unix socket.
 local all {SUPERUSER},{APP_ROLE},{READER_ROLE} trust
@@ -39,9 +41,13 @@ def choose_memory_bytes(limit_bytes: int, host_bytes: int) -> int:
     return min(limit_bytes, host_bytes) if limit_bytes else host_bytes // 4
 
 
+def choose_connection_limit(memory_bytes: int) -> int:
+    return _clamp(memory_bytes // (20 * MIB), 100, 500)
+
+
 def build_postgres_settings(memory_bytes: int, disk: Disk, shared_memory_bytes: int) -> dict[str, str]:
     """Return the settings that don't change while a server runs. ``shared_memory_bytes`` is the space in /dev/shm."""
-    connections = _clamp(memory_bytes // (20 * MIB), 100, 500)
+    connections = choose_connection_limit(memory_bytes)
     wal_bytes = _clamp(disk.total_bytes // 20, 64 * MIB, 4 * GIB)
     sizes = {
         "shared_buffers": max(memory_bytes // 4, 8 * MIB),

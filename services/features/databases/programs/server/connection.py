@@ -64,14 +64,20 @@ class Connection:
         *,
         timeout_s: float | None = None,
         major_version: int = 0,
+        is_local: bool = False,
     ) -> None:
-        """Connect to the task's socket. ``major_version`` is for a server that doesn't have the task's version."""
+        """Connect to the task's socket. ``major_version`` is for a server that doesn't have the task's version.
+
+        With ``is_local``, commits don't wait for a standby.
+        """
         self.is_in_transaction = False
         self._socket = socket.socket(socket.AF_UNIX)
         self._input = self._socket.makefile("rb")
         settings = {"user": user, "database": database, "application_name": "swarmbus", **_SESSION_SETTINGS}
         if (major_version or task.settings.major_version) >= _TRANSACTION_TIMEOUT_SINCE:
             settings["transaction_timeout"] = "0"
+        if is_local:
+            settings["synchronous_commit"] = "local"
         if user == SUPERUSER:
             settings |= _SUPERUSER_SETTINGS
         try:
@@ -81,7 +87,7 @@ class Connection:
             self._send(b"", struct.pack("!I", _PROTOCOL_VERSION) + pairs.encode() + b"\0")
             self._read_result(None)
         except BaseException:
-            self._close()
+            self.close()
             raise
 
     def __enter__(self) -> Self:
@@ -95,7 +101,7 @@ class Connection:
                     self._send(b"X", b"")
                     self._input.read()
         finally:
-            self._close()
+            self.close()
 
     def execute(self, sql: str | bytes, copy_data: Iterable[bytes] | None = None) -> Result:
         """Run statements, in one transaction unless they control their own. ``copy_data`` is for COPY FROM STDIN."""
@@ -109,7 +115,7 @@ class Connection:
         """Return the first value of the result, or an empty string."""
         return next(iter(self.fetch_column(sql)), "")
 
-    def _close(self) -> None:
+    def close(self) -> None:
         self._input.close()
         self._socket.close()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import signal
 import subprocess
@@ -11,7 +12,9 @@ from contextlib import suppress
 
 import msgspec
 
+from swarmbus.features.databases.core.member_volumes import is_only_copy
 from swarmbus.features.databases.core.server_tuning import READER_ROLE
+from swarmbus.features.databases.programs.member.marker import inspect_volume
 from swarmbus.features.databases.programs.server import valkey
 from swarmbus.features.databases.programs.server.connection import Connection
 from swarmbus.features.databases.programs.server.postgres import serve_postgres
@@ -37,6 +40,10 @@ def run_serve(arguments: Sequence[str]) -> int:
         task.set_ready(is_ready=False)
         serve = serve_postgres if task.settings.engine is Engine.POSTGRES else valkey.serve_valkey
         try:
+            if task.settings.generation:
+                from swarmbus.features.databases.programs.member.supervisor import serve_member  # noqa: PLC0415 - most servers aren't members
+
+                serve_member(lock)
             serve(task, lock)
         finally:
             task.set_ready(is_ready=False)
@@ -113,6 +120,26 @@ def run_import(arguments: Sequence[str]) -> int:
     return 0
 
 
+def run_switch_over(arguments: Sequence[str]) -> int:
+    from swarmbus.features.databases.programs.member.switchover import switch_over  # noqa: PLC0415 - the server doesn't need it
+
+    _check_argument_count(arguments, 1)
+    task = _open_ready_task(Engine.POSTGRES)
+    if not task.settings.generation:
+        raise InvalidArgument(f"database {task.settings.name} is not highly available, so it has no standby")
+    print(switch_over(arguments[0] if arguments else None))
+    return 0
+
+
+def run_describe_seed(arguments: Sequence[str]) -> int:
+    _check_argument_count(arguments, 0)
+    task = ServerTask()
+    # The lock proves that no member runs, which could let another clone it after this check.
+    lock_volume(task.volume, fcntl.LOCK_SH)
+    print("true" if is_only_copy(task.settings, inspect_volume(task)) else "false")
+    return 0
+
+
 def run_write_copy(arguments: Sequence[str]) -> int:
     _check_argument_count(arguments, 0)
     valkey.write_consistent_copy(_open_ready_task(Engine.VALKEY))
@@ -131,6 +158,8 @@ def _open_ready_task(engine: Engine | None = None) -> ServerTask:
         raise InvalidArgument(
             f"database {task.settings.name} uses {task.settings.engine}, but this operation supports only {engine}"
         )
+    if task.settings.generation and (task.data / "standby.signal").exists():
+        raise Unavailable(f"this member of database {task.settings.name} is not the primary; try again on the primary")
     task.require_ready()
     return task
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NoReturn
 
+from swarmbus.features.databases.core.member_volumes import Step, choose_single_step
 from swarmbus.features.databases.core.server_tuning import (
     choose_retained_wal_bytes,
     find_disk_warnings,
     find_wal_warnings,
 )
+from swarmbus.features.databases.programs.member.marker import inspect_volume, take_over
 from swarmbus.features.databases.programs.server.connection import Connection
 from swarmbus.features.databases.programs.server.import_staging import discard_abandoned_import
 from swarmbus.features.databases.programs.server.postgres_origins import (
@@ -19,6 +21,7 @@ from swarmbus.features.databases.programs.server.postgres_origins import (
 )
 from swarmbus.features.databases.programs.server.postgres_process import PRIVATE, run_postgres, write_wal_limit
 from swarmbus.features.databases.programs.server.postgres_setup import (
+    drop_member_roles,
     set_up_app_database,
     set_up_archive_slot,
     set_up_roles,
@@ -40,6 +43,8 @@ SELECT split_part(current_setting('server_version'), ' ', 1), pg_database_size('
 
 
 def serve_postgres(task: ServerTask, lock: int) -> NoReturn:
+    if choose_single_step(task.settings, inspect_volume(task)) is Step.TAKE_OVER:
+        take_over(task, lock)
     if origin := find_origin_to_fill(task):
         fill_volume(task, lock, origin)
     check_major_version(task, task.data, task.settings.major_version)
@@ -48,6 +53,7 @@ def serve_postgres(task: ServerTask, lock: int) -> NoReturn:
     # The first server has no TCP port, so that no client can use an old password or an index that needs a rebuild.
     with run_postgres(task, lock, PRIVATE), Connection(task) as admin:
         set_up_roles(task, admin)
+        drop_member_roles(admin)
         set_up_archive_slot(task, admin)
         discard_abandoned_import(task, admin)
         warnings = set_up_app_database(task)

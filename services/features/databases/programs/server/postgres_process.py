@@ -19,14 +19,21 @@ _STATUS_LINE: Final = 7
 """The index of the line in ``postmaster.pid`` with the server's state."""
 
 
-def write_wal_limit(data: Path, limit_bytes: int) -> None:
-    """Write ``postgresql.conf``. The other settings are arguments, so that a backup doesn't carry them to another host."""
+def write_wal_limit(data: Path, limit_bytes: int, file_name: str = "postgresql.conf") -> bool:
+    """Write the WAL limit, and return whether it has changed.
+
+    A single server's other settings are arguments, so that a backup doesn't carry them to another host.
+    """
     text = f"# swarmbus replaces this file.\nmax_slot_wal_keep_size = {limit_bytes // MIB}MB\n"
-    _write_if_changed(data / "postgresql.conf", text)
+    return _write_if_changed(data / file_name, text)
 
 
 def write_client_authentication(data: Path) -> None:
     _write_if_changed(data / "pg_hba.conf", CLIENT_AUTHENTICATION)
+
+
+def choose_settings(task: ServerTask) -> dict[str, str]:
+    return build_postgres_settings(task.memory_bytes, task.measure_disk(), _measure_shared_memory())
 
 
 @contextmanager
@@ -43,7 +50,7 @@ def run_postgres(
     data.chmod(0o700)
     write_client_authentication(data)
     settings = {
-        **build_postgres_settings(task.memory_bytes, task.measure_disk(), _measure_shared_memory()),
+        **choose_settings(task),
         "port": str(task.port),
         "unix_socket_directories": task.socket_directory,
         "unix_socket_permissions": "0700",
@@ -52,11 +59,11 @@ def run_postgres(
     arguments = (f"--{name}={value}" for name, value in settings.items())
     command = (f"{runtime or task.runtime}/bin/postgres", "-D", str(data), *arguments)
     with ServerProcess(command, (lock, task.run_descriptor)) as server:
-        server.wait_until(lambda: _is_accepting_connections(data))
+        server.wait_until(lambda: is_accepting_connections(data))
         yield server
 
 
-def _is_accepting_connections(data: Path) -> bool:
+def is_accepting_connections(data: Path) -> bool:
     lines = read_text_or_empty(data / "postmaster.pid").splitlines()
     return len(lines) > _STATUS_LINE and lines[_STATUS_LINE].strip() == "ready"
 
@@ -67,6 +74,8 @@ def _measure_shared_memory() -> int:
     return 0
 
 
-def _write_if_changed(path: Path, text: str) -> None:
-    if read_text_or_empty(path) != text:
-        write_atomic(path, text.encode())
+def _write_if_changed(path: Path, text: str) -> bool:
+    if read_text_or_empty(path) == text:
+        return False
+    write_atomic(path, text.encode())
+    return True

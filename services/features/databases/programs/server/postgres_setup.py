@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from swarmbus.features.databases.core.extensions import ALLOWED_EXTENSIONS, TRUSTED_EXTENSIONS
-from swarmbus.features.databases.core.server_tuning import READER_ROLE
+from swarmbus.features.databases.core.server_tuning import MEMBER_GROUP, READER_ROLE
 from swarmbus.features.databases.programs.server.connection import Connection, SqlError, quote_name, quote_text
 from swarmbus.features.databases.programs.server.task import ServerTask, log, read_password
 from swarmbus.features.databases.records import APP_DATABASE, APP_ROLE, ARCHIVE_SLOT, ARCHIVER_ROLE, SUPERUSER
@@ -62,15 +62,22 @@ def set_up_roles(task: ServerTask, admin: Connection) -> None:
 
 
 def _build_password_clause(password: str) -> str:
-    """Return a clause with the password's SCRAM verifier (RFC 5803), so that the server never receives the password."""
-    if not password:
-        return "PASSWORD NULL"
-    salt = secrets.token_bytes(16)
+    return f"PASSWORD '{build_verifier(password, secrets.token_bytes(16))}'" if password else "PASSWORD NULL"
+
+
+def build_verifier(password: str, salt: bytes) -> str:
+    """Return a password's SCRAM verifier (RFC 5803), so that the server never receives the password."""
     salted = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, _SCRAM_ITERATIONS)
     stored_key = hashlib.sha256(hmac.digest(salted, b"Client Key", "sha256")).digest()
     server_key = hmac.digest(salted, b"Server Key", "sha256")
     salt_text, stored_text, server_text = (base64.b64encode(each).decode() for each in (salt, stored_key, server_key))
-    return f"PASSWORD 'SCRAM-SHA-256${_SCRAM_ITERATIONS}:{salt_text}${stored_text}:{server_text}'"
+    return f"SCRAM-SHA-256${_SCRAM_ITERATIONS}:{salt_text}${stored_text}:{server_text}"
+
+
+def drop_member_roles(admin: Connection) -> None:
+    """Drop the roles that the data has from a highly available database, whose backup or primary it was."""
+    if roles := ",".join(admin.fetch_column(f"SELECT rolname FROM pg_roles WHERE rolname ~ '^{MEMBER_GROUP}(_.)?$'")):
+        admin.execute(f"DROP OWNED BY {roles}; DROP ROLE {roles}")
 
 
 def set_up_archive_slot(task: ServerTask, admin: Connection) -> None:
@@ -102,9 +109,9 @@ def create_extension(admin: Connection, name: str, schema: str = "public") -> No
     admin.execute(f"{role}CREATE EXTENSION IF NOT EXISTS {quote_name(name)} SCHEMA {quote_name(schema)} CASCADE")
 
 
-def set_up_app_database(task: ServerTask) -> list[StatusWarning]:
+def set_up_app_database(task: ServerTask, *, is_local: bool = False) -> list[StatusWarning]:
     """Prepare the application's database. A failure is only a warning, because the user needs the server to fix it."""
-    with Connection(task, APP_DATABASE) as admin:
+    with Connection(task, APP_DATABASE, is_local=is_local) as admin:
         return [*refresh_collations(admin), *_create_extensions(admin, task.settings.extensions)]
 
 

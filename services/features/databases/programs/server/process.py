@@ -16,7 +16,7 @@ from typing import Final, NoReturn, Self
 from swarmbus.features.databases.programs.server.task import START_POLL_INTERVAL_S, build_environment, describe_exit
 from swarmbus.kit.errors import Unavailable
 
-_STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 _LINE_BYTES_MAX: Final = 64 << 10
 _LOG_DRAIN_TIMEOUT_S: Final = 5.0
 _FATAL_LINE: Final = re.compile(rb"(?:FATAL|PANIC):  (.*)|^\d+:M .{24} # (.*)")
@@ -30,11 +30,11 @@ class Stopped(BaseException):
 def raise_on_stop_signals() -> None:
     def stop(_number: int, _frame: FrameType | None) -> None:
         # A second signal must not interrupt the shutdown. Child processes would inherit SIG_IGN.
-        for each in _STOP_SIGNALS:
+        for each in STOP_SIGNALS:
             signal.signal(each, lambda *_: None)
         raise Stopped
 
-    for number in _STOP_SIGNALS:
+    for number in STOP_SIGNALS:
         signal.signal(number, stop)
 
 

@@ -26,7 +26,7 @@ from swarmbus.kit.errors import DataLoss, FailedPrecondition, Unavailable
 from swarmbus.kit.model.syntax.value_parsing import format_size
 from swarmbus.kit.runtime.files import sync_directory, sync_file_system
 
-_STAGING_PREFIX: Final = "staging-"
+STAGING_PREFIX: Final = "staging-"
 _LOCK_ATTEMPTS: Final = 50
 _LOCK_INTERVAL_S: Final = 0.1
 
@@ -46,7 +46,7 @@ def lock_volume(volume: Path, mode: int = fcntl.LOCK_EX) -> int:
 
 def find_origin_to_fill(task: ServerTask) -> Origin | None:
     """Return the origin to fill the locked volume from, or None if it has data. Deletes what a killed attempt left."""
-    for leftover in task.volume.glob(f"{_STAGING_PREFIX}*"):
+    for leftover in task.volume.glob(f"{STAGING_PREFIX}*"):
         shutil.rmtree(leftover)
     if task.data.exists():
         return None
@@ -71,7 +71,7 @@ def stage_data(task: ServerTask) -> Iterator[Path]:
     The path's parent is for temporary files.
     """
     # The name is unique, so that a process that survived an earlier attempt can't write to this one.
-    staging = Path(tempfile.mkdtemp(prefix=_STAGING_PREFIX, dir=task.volume))
+    staging = Path(tempfile.mkdtemp(prefix=STAGING_PREFIX, dir=task.volume))
     try:
         yield staging / "data"
         sync_file_system(staging)

@@ -1,0 +1,4 @@
+"""Patroni's store plugin and launcher.
+
+These modules run in the runtime's Python. They can import only the standard library, Patroni, and ``core/member_record.py``.
+"""
