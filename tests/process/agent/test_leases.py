@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import shutil
 import signal
-import socket
 from collections.abc import Iterator
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from swarmbus.agent.drivers.task_files import TaskFileStore
@@ -21,7 +18,8 @@ from swarmbus.kit.messages import store
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.workloads.leases import LEASE_LABEL, NOTE_BYTES_MAX, RECORD_BYTES_MAX, LeaseReply
+from swarmbus.kit.model.workloads.leases import LEASE_LABEL, NOTE_BYTES_MAX, RECORD_BYTES_MAX
+from tests.support.clients.lease_requests import send, wait_for_reply, write_record
 from tests.support.nodes.swarm import CLOCK, Swarm, SwarmNode
 from tests.support.waiting import scaled, wait_until
 
@@ -77,33 +75,6 @@ def find_sockets(swarm: Swarm, name: str, count: int) -> dict[str, Path]:
         for each in tasks
     )
     return {node.name: path for node, path in paths if path.exists()}
-
-
-def send(path: Path, **request: object) -> LeaseReply:
-    try:
-        with socket.socket(socket.AF_UNIX) as connection:
-            connection.settimeout(scaled(60))
-            connection.connect(str(path))
-            connection.sendall(json.dumps({"timeout_s": 20} | request).encode() + b"\n")
-            with connection.makefile("rb") as lines:
-                return msgspec.json.decode(lines.readline() or b'{"error": "closed"}', type=LeaseReply)
-    except ConnectionError as error:
-        return LeaseReply(error=str(error))
-
-
-def wait_for_reply(path: Path, **request: object) -> LeaseReply:
-    return (
-        wait_until(lambda: None if (reply := send(path, **request)).error else reply, f"{request} gets a reply")
-        or LeaseReply()
-    )
-
-
-def write_record(path: Path, record: str) -> None:
-    def is_written() -> bool:
-        send(path, action="write", record=record, record_version=wait_for_reply(path).record_version)
-        return wait_for_reply(path).record == record
-
-    wait_until(is_written, "the record is written")
 
 
 def read_commit_index(node: SwarmNode) -> int:

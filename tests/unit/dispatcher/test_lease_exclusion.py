@@ -60,7 +60,7 @@ class Leader:
             yield from self.sleep(TICK_S)
 
     def commit(self, ops: tuple[Op, ...], results: list[TxResult]) -> Process:
-        yield self.world.choose_delay_s()
+        yield self.world.choose_delay_s() + self.world.rng.choice((0, 0, 0, 2)) * self.world.rng.random()
         result, length = self.world.apply(ops), len(self.world.log)
         yield from self.sleep(self.world.choose_delay_s())
         self.catch_up(length)
@@ -142,7 +142,7 @@ class World:
                 yield 0.1
 
     def use_lease(self, task: Task) -> Process:
-        actions = (*[LeaseAction.ACQUIRE] * 12, LeaseAction.RENEW, LeaseAction.RELEASE, LeaseAction.WRITE)
+        actions = (*[LeaseAction.ACQUIRE] * 12, *[LeaseAction.RELEASE] * self.rng.randrange(3), *LeaseAction)
         while True:
             # A partition or a pause often ends at about the time at which the lease expires.
             yield self.rng.uniform(0.9, 1.3) * DURATION_S if self.rng.random() < 0.15 else self.rng.uniform(0, 1)
