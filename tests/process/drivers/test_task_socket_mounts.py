@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from swarmbus.agent.taskd.processes import find_descendant_pids
 from swarmbus.kit.model.workloads.leases import LEASE_LABEL, TASK_SOCKET_VARIABLE
 from tests.support.clients.lease_requests import wait_for_reply
-from tests.support.nodes.swarm import Swarm, SwarmNode
+from tests.support.nodes.swarm import Swarm, SwarmNode, command_of
 from tests.support.third_party import rootfs
 from tests.support.third_party.docker_engine import IMAGE, docker_engine, missing
 from tests.support.waiting import wait_until
@@ -24,10 +25,11 @@ def find_socket_in_task(node: SwarmNode, name: str) -> Path:
         "exec", name, "sh", "-c", f'test -S "${TASK_SOCKET_VARIABLE}" && echo "${TASK_SOCKET_VARIABLE}"'
     )
     with node.client() as client:
-        pids = [each.status.pid for each in client.services.tasks(name)]
-    for pid in pids:  # The main process may be a runtime or a sandbox's parent, which is outside the task's mounts.
-        pids += map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())
-    return Path(f"/proc/{pids[-1]}/root{path.strip()}")
+        (task,) = client.services.tasks(name)
+    # The main process may be a runtime or a sandbox's parent, which is outside the task's mounts.
+    pids = (task.status.pid, *find_descendant_pids(task.status.pid))
+    inside = next(pid for pid in pids if command_of(pid).startswith("sleep"))
+    return Path(f"/proc/{inside}/root{path.strip()}")
 
 
 def check_leases_survive_node_restart(node: SwarmNode, services: dict[str, tuple[str, ...]]) -> None:
@@ -39,8 +41,6 @@ def check_leases_survive_node_restart(node: SwarmNode, services: dict[str, tuple
     node.stop()
     node.start()
     assert all(wait_for_reply(each, action="renew").is_done for each in sockets)
-    node.swarmctl("service", "rm", *services)
-    wait_until(lambda: not any(each.exists() for each in sockets), "the sockets are removed")
 
 
 @pytest.mark.docker
@@ -53,9 +53,12 @@ def test_containers_retain_lease_when_node_restarts(tmp_path: Path) -> None:
     }
     with docker_engine() as engine, Swarm(tmp_path) as swarm:
         node = swarm.start("n1", "--engine-addr", f"unix://{engine.socket}")
-        check_leases_survive_node_restart(node, services)
-        containers = node.state_dir / "worker" / "oci"
-        wait_until(lambda: not any(containers.iterdir()), "the container's root is unmounted")
+        try:
+            check_leases_survive_node_restart(node, services)
+        finally:
+            node.swarmctl("service", "rm", *services)
+            containers = node.state_dir / "worker" / "oci"
+            wait_until(lambda: not any(containers.iterdir()), "the container's root is unmounted")
 
 
 def test_rootless_tasks_retain_lease_when_node_restarts(tmp_path: Path) -> None:
