@@ -144,13 +144,14 @@ class AgentApp(DeferredReadinessMixin):
             overlay=self._overlay,
             copies=self._create_copy_context(),
         )
-        self._disks = DiskUsageMonitor(
-            lambda: (str(settings.state_dir.absolute()), *self._drivers.get_storage_directories())
-        )
+        self._disks = DiskUsageMonitor(self._list_storage_directories)
         self._usage = TaskUsageMonitor(runtime.clock, self.tasks.entries)
         self._metrics = MetricCommandRunner(runtime.clock, self.tasks.entries)
         self._retained_images = ListedImageRetainer(runtime.clock)
         self._session = self._create_session(outbox, advertised)
+
+    def _list_storage_directories(self) -> tuple[str, ...]:
+        return (str(self._settings.state_dir.absolute()), *self._drivers.get_storage_directories())
 
     def _find_task(self, task_id: TaskId) -> ManagedTask | None:
         return self.tasks.entries.get(task_id)

@@ -28,7 +28,7 @@ def find_socket_in_task(node: SwarmNode, name: str) -> Path:
         (task,) = client.services.tasks(name)
     # The main process may be a runtime or a sandbox's parent, which is outside the task's mounts.
     pids = (task.status.pid, *find_descendant_pids(task.status.pid))
-    inside = next(pid for pid in pids if command_of(pid).startswith("sleep"))
+    inside = next(pid for pid in pids if command_of(pid).startswith(f"{pid} sleep"))
     return Path(f"/proc/{inside}/root{path.strip()}")
 
 

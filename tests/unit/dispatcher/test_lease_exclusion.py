@@ -1,4 +1,4 @@
-"""Checks in virtual time that two tasks never hold a lease at once, under random faults.
+"""Checks in virtual time that two tasks never hold a lease concurrently, under random faults.
 
 The model is harsher than Raft: a deposed leader can still read and commit. Any message can be delayed, lost, or
 delivered twice, leaders freeze, replicas lag, and clocks run at different rates.

@@ -1,4 +1,4 @@
-"""Tests the leader's decisions about leases, records, and notes, and who can see or change what it stores."""
+"""Tests the leader's decisions about leases, records, and notes, and the access of users to stored leases."""
 
 from __future__ import annotations
 

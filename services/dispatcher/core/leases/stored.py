@@ -89,7 +89,7 @@ def get_leased_service_id(obj: Object) -> ServiceId | None:
 
 
 def describe_lease(view: StoreView, service: Service) -> ServiceLease:
-    """Return what every user who can see a service may know about its lease."""
+    """Return the summary of a service's lease that every user who can see the service may read."""
     lease, holder = read_lease(view, service), find_lease_holder(view, service)
     return ServiceLease(
         service_id=service.id,
@@ -104,7 +104,7 @@ def describe_lease(view: StoreView, service: Service) -> ServiceLease:
 
 
 def find_managers_without_leases(view: StoreView, spec: ServiceSpec, before: ServiceSpec | None) -> Iterator[Problem]:
-    """Reject a new lease while a manager runs an earlier release, because nobody could renew it under that leader."""
+    """Reject a new lease while a manager runs an earlier release, because no task could renew it under that leader."""
     if not has_lease(spec.task) or (before is not None and has_lease(before.task)):
         return
     for node in view.nodes.values():

@@ -94,7 +94,7 @@ class LeaseReply(Value, frozen=True, kw_only=True):
     """The caller."""
     duration_s: float = 0.0
     holder_id: str = ""
-    """Empty if the lease is free, because nobody has acquired it, or its holder has released it or exited."""
+    """Empty if the lease is free, because no task has acquired it, or its holder has released it or exited."""
     holder_slot: int = 0
     """The slot of the holder, or of the last holder if the lease is free."""
     is_expired: bool = False
