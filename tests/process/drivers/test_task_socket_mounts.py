@@ -71,3 +71,7 @@ def test_rootless_tasks_retain_lease_when_node_restarts(tmp_path: Path) -> None:
         node.environment["HOME"] = str(node.state_dir)
         services = {level: ("--driver", "process", "--isolation", level) for level in ("none", "process", "sandbox")}
         check_leases_survive_node_restart(node.start(), services)
+        sockets = [find_socket_in_task(node, name) for name in services]
+        node.swarmctl("service", "rm", *services)
+        directory = Path("/", *sockets[0].parts[4:]).parents[2]
+        wait_until(lambda: not directory.exists(), "the node deletes the sockets and their base directory")
