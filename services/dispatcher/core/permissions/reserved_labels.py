@@ -41,7 +41,7 @@ from swarmbus.kit.model.workloads import stack_expiry
 from swarmbus.kit.model.workloads.app_variables import ADMIN_RECORD_LABEL, GENERATED_LABEL, VARIABLES_LABEL
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.model.workloads.isolation import ADVISORY_READ_ONLY_LABEL
-from swarmbus.kit.model.workloads.leases import LEASE_LABEL, LEASE_SCOPE_LABEL
+from swarmbus.kit.model.workloads.leases import LEASE_LABEL, LEASE_SCOPE_LABEL, ROUTE_TO_LABEL
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
 from swarmbus.kit.model.workloads.system_tasks import RESTORE_APPLIED_LABEL
 from swarmbus.kit.model.workloads.task_reports import STATUS_COMMAND_LABEL
@@ -144,6 +144,7 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
     LEASE_SCOPE_LABEL: LabelPermissions(set_on=(LabeledObjectType.CONTAINER,), removable=True),
     # An operator's native process is confined, so its read-only mounts are always enforced.
     ADVISORY_READ_ONLY_LABEL: LabelPermissions(set_on=(LabeledObjectType.CONTAINER,), removable=True),
+    ROUTE_TO_LABEL: ON_SERVICES,
     GENERATED_LABEL: ON_SERVICES,
     ONE_OFF_LABEL: ON_SERVICES,
     PIN_LABEL: LabelPermissions(set_on=(LabeledObjectType.MOUNT,), removable=True),
