@@ -30,6 +30,9 @@ SOURCE_VARIABLE: Final = "SWARMBUS_DATABASE_SOURCE"
 SLOT_VARIABLE: Final = "SWARMBUS_DATABASE_SLOT"
 """The slot of a member of a highly available database."""
 
+FORMER_GENERATION_SETTING: Final = "swarmbus.former_generation"
+"""The PostgreSQL setting with ``ServerSettings.former_generation``, which tells the archiver about missed failovers."""
+
 RUNTIME: Final = "database"
 """The name of the runtime with the engine, whose path is in ``SWARMBUS_RUNTIME_DATABASE``."""
 PREVIOUS_RUNTIME: Final = "previous"

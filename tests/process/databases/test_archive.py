@@ -6,68 +6,19 @@ import os
 import shutil
 import signal
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
-from itertools import count
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from swarmbus.agent.taskd.processes import find_descendant_pids
-from swarmbus.features.databases.records import ArchiveOrigin
-from swarmbus.features.databases.task_contract import ARCHIVE_VARIABLE, SOURCE_VARIABLE, UNRECOVERABLE_EXIT_CODE
+from swarmbus.features.databases.task_contract import ARCHIVE_VARIABLE
+from tests.support.components.archive_lab import ROWS, Lab
 from tests.support.components.database_archiver import DatabaseArchiver
 from tests.support.components.database_server import PROGRAM, DatabaseServer, make_task_directory
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
-ROWS = "select string_agg(name, ' ' order by name) from orders"
-
-
-class Lab:
-    """A database with the table ``orders``, its archiver, and the servers that are restored from archives."""
-
-    def __init__(self, stack: ExitStack, major: int = 18) -> None:
-        self._numbers, self._major = count(), major
-        self.server = stack.enter_context(DatabaseServer(major=major)).create()
-        self.server.query("create table orders (name text primary key)")
-        self.archiver = stack.enter_context(DatabaseArchiver(self.server)).start()
-        self.archiver.catch_up()
-
-    def choose_path(self) -> Path:
-        return self.server.directory / f"task {next(self._numbers)} 100%"
-
-    def insert(self, name: str) -> float:
-        """Commit a row, and return a time between that commit and the next."""
-        return float(self.server.query(f"insert into orders values ('{name}'); select extract(epoch from now())"))
-
-    def switch_segments(self, number: int) -> None:
-        self.server.query_as_superuser("select pg_logical_emit_message(true, '', ''); select pg_switch_wal();" * number)
-
-    def copy(self, source: Path) -> Path:
-        target = make_task_directory(self.choose_path()) / "copy"
-        assert self.server.run("cp", "-r", source, target).returncode == 0
-        return target
-
-    def prepare_restore(self, archive: Path | None) -> DatabaseServer:
-        server = DatabaseServer(major=self._major)
-        server.variables[SOURCE_VARIABLE] = str(archive or self.archiver.volume)
-        return server
-
-    @contextmanager
-    def restore(self, archive: Path | None = None, **origin: object) -> Iterator[DatabaseServer]:
-        with self.prepare_restore(archive) as server:
-            yield server.start(ArchiveOrigin(archive_volume="archive", **origin))
-
-    def restore_rows(self, archive: Path | None = None, **origin: object) -> list[str]:
-        with self.restore(archive, **origin) as server:
-            return server.query(ROWS).split()
-
-    def fail_restore(self, archive: Path | None = None, **origin: object) -> str:
-        with self.prepare_restore(archive) as server:
-            code, error = server.fail_program("serve", origin=ArchiveOrigin(archive_volume="archive", **origin))
-            assert code == UNRECOVERABLE_EXIT_CODE, error
-            assert not server.data.exists()
-        return error
 
 
 @pytest.fixture
@@ -367,7 +318,7 @@ def test_describe_archive_rejects_unknown_directories() -> None:
     with DatabaseServer() as task:
         task.variables[ARCHIVE_VARIABLE] = str(task.volume)
         assert "is not a database's archive" in task.fail_program("describe-archive")[1]
-        for text, expected in (('{"format": 2}', "needs a later release"), ("{", "is damaged")):
+        for text, expected in (('{"format": 3}', "needs a later release"), ("{", "is damaged")):
             (task.volume / "archive.json").write_text(text)
             (task.volume / "archive.json").chmod(0o644)
             assert expected in task.fail_program("describe-archive")[1]

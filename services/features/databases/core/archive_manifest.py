@@ -2,7 +2,7 @@
 
 Invariants:
 
-- The manifest is stored, also in remote backups. A new field needs a default. Raise ``FORMAT`` only if an earlier
+- The manifest is stored, also in remote backups. A new field needs a default. Add a format only if an earlier
   release would restore the wrong data.
 - A base backup is listed only once it is complete and durable. The archiver deletes every other one.
 - The times of commits and of base backups are from the server's clock. The times of attempts are from the archiver's.
@@ -17,6 +17,8 @@ from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.value import Value
 
 FORMAT: Final = 1
+BRANCHED_FORMAT: Final = 2
+"""The format of an archive that has had several timelines, of which a reader of format 1 would see only the last."""
 _LSN: Final = re.compile(r"([0-9A-Fa-f]{1,8})/([0-9A-Fa-f]{1,8})")
 
 
@@ -31,17 +33,41 @@ def format_lsn(lsn: int) -> str:
     return f"{lsn >> 32:X}/{lsn & 0xFFFFFFFF:X}"
 
 
+class Ancestor(Value, frozen=True, kw_only=True):
+    """A timeline that a failover ended."""
+
+    timeline: int
+    end_lsn: int
+
+
 class History(Value, frozen=True, kw_only=True):
-    """Identifies the WAL of one server. Every restore starts a new timeline, and thus a new archive."""
+    """Identifies the WAL of one database. A failover adds a timeline, and a restore starts a new archive."""
 
     system_identifier: str
     timeline: int
     segment_bytes: int
+    ancestors: tuple[Ancestor, ...] = ()
+    """Oldest first."""
+
+    def list_starts(self) -> list[tuple[int, int]]:
+        """Return each timeline with the position at which it starts, oldest first. The first starts at 0."""
+        timelines = (*(each.timeline for each in self.ancestors), self.timeline)
+        return list(zip(timelines, (0, *(each.end_lsn for each in self.ancestors)), strict=True))
 
     def format_segment(self, number: int) -> str:
-        """Return the file name of a WAL segment."""
+        """Return the file name of a WAL segment.
+
+        A segment in which a timeline starts belongs to that timeline, whose file begins with a copy of the earlier WAL.
+        """
         high, low = divmod(number, (1 << 32) // self.segment_bytes)
-        return f"{self.timeline:08X}{high:08X}{low:08X}"
+        timeline = next(
+            (each.timeline for each in self.ancestors if number < each.end_lsn // self.segment_bytes), self.timeline
+        )
+        return f"{timeline:08X}{high:08X}{low:08X}"
+
+    def has_segment(self, name: str) -> bool:
+        """Return whether a segment's file is part of this history, rather than abandoned or superseded."""
+        return name.startswith(self.format_segment(self.parse_segment(name)))
 
     def parse_segment(self, name: str) -> int:
         """Return the number of the WAL segment with this file name."""
@@ -91,5 +117,15 @@ class Manifest(Value, frozen=True, kw_only=True):
     """The position of a recent commit that was on disk. If the WAL ends before it, the archive is damaged."""
     is_rewound: bool = False
     """Whether the server's WAL contradicted the archive. Only WAL that matches again clears this flag."""
+    is_replicated: bool = False
+    """Whether the last server was a member of a highly available database."""
+    acknowledged_lsn: int = 0
+    """If so, every failover keeps the commits that start at or before this position."""
+    former_generation: str = ""
+    """The last server's ``ServerSettings.former_generation``."""
     backup_job: JobState = JobState()
     test_job: JobState = JobState()
+
+    def limit_to_acknowledged(self, lsn: int) -> int:
+        """Return a position, or the last one before it that no failover can abandon."""
+        return min(lsn, self.acknowledged_lsn) if self.is_replicated else lsn

@@ -61,12 +61,18 @@ def select_expired_backups(
 ) -> tuple[BaseBackup, ...]:
     """Return the base backups before the newest one that can restore the start of the history.
 
-    The history ends at the last commit, so it doesn't shrink while the server is down.
+    The history ends at the last commit, so it doesn't shrink while the server is down. A backup that a failover could
+    still abandon replaces no other.
     """
     if coverage.last_commit is None:
         return ()
     horizon = min(now, coverage.last_commit.at) - history_days * DAY_S
-    old_enough = [backup for span in coverage.spans for backup in span.backups if backup.finished_at <= horizon]
+    old_enough = [
+        backup
+        for span in coverage.spans
+        for backup in span.backups
+        if backup.finished_at <= horizon and manifest.limit_to_acknowledged(backup.end_lsn) == backup.end_lsn
+    ]
     return manifest.backups[: manifest.backups.index(old_enough[-1])] if old_enough else ()
 
 

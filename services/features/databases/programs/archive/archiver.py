@@ -8,6 +8,7 @@ Invariants:
 - One archiver at a time writes to an archive, and only its main thread changes the manifest.
 - The process can be killed at any point.
 - A request succeeds only through work that started after it arrived.
+- A position or a base backup is reported as archived only once no failover can abandon it.
 """
 
 from __future__ import annotations
@@ -20,7 +21,6 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Final, NoReturn
 
@@ -96,13 +96,16 @@ class Archiver:
         self._threads = ThreadPoolExecutor(max_workers=2, thread_name_prefix="job")
         self._backup: Future[BaseBackup] | None = None
         self._cleanup: Future[tuple[BaseBackup, ...]] | None = None
+        """Its result is the base backups that it has deleted."""
         self._test: Future[RestoredPosition] | None = None
+        self._overtaken_jobs: set[Future[BaseBackup] | Future[RestoredPosition]] = set()
+        """The running jobs that started before a failover."""
         self._waiters: list[_Waiter] = []
         self._unconfirmed: deque[tuple[float, Heartbeat]] = deque(maxlen=_UNCONFIRMED_MAX)
         """The heartbeats that no survey has found yet, with the times at which they were committed."""
         self._confirmed: Heartbeat | None = None
         now = self._clock.monotonic()
-        self._confirmed_at = self._streamed_at = self._progressed_at = now
+        self._confirmed_at = self._streamed_at = self._progressed_at = self._acknowledged_at = now
         self._survey_at = self._cleanup_at = self._durable_at = now
         self._storage_error = self._cleanup_error = ""
 
@@ -112,6 +115,7 @@ class Archiver:
             stack.callback(os.close, self._lock_archive())
             self._open_archive()
             listener = RequestListener()
+            stack.callback(self._stream.save_acknowledged)
             for close in (self._stream.close, self._threads.shutdown, self._tools.stop_all, listener.close):
                 stack.callback(close)
             while True:
@@ -151,8 +155,13 @@ class Archiver:
         self._manifest = manifest
 
     def _take_turn(self) -> None:
+        branch_count, acknowledged_lsn = self._stream.branch_count, self._stream.acknowledged_lsn
         self._stream.advance()
         now = self._clock.monotonic()
+        if self._stream.branch_count != branch_count:
+            self._forget_positions()
+        if self._stream.acknowledged_lsn != acknowledged_lsn:
+            self._acknowledged_at = now
         if (heartbeat := self._stream.heartbeat) is not None:
             self._streamed_at = now
             if len(self._unconfirmed) < _UNCONFIRMED_MAX:
@@ -173,6 +182,16 @@ class Archiver:
             self._write_status()
         except OSError as error:
             _log.error("cannot write the status file", error=str(error))
+
+    def _forget_positions(self) -> None:
+        """After a failover, the new timeline has other WAL at the positions that the old one reached."""
+        self._unconfirmed.clear()
+        self._confirmed, self._coverage, self._survey_at = None, Coverage(), 0.0
+        self._overtaken_jobs |= {job for job in (self._backup, self._test) if job is not None}
+        for waiter in list(self._waiters):
+            waiter.heartbeat = None
+            if waiter.backup is not None and waiter.backup not in self._manifest.backups:
+                waiter.backup, waiter.is_served = None, False
 
     def _is_commit_awaited(self) -> bool:
         """Return whether a command waits for WAL, rather than for a job that may take hours."""
@@ -202,7 +221,9 @@ class Archiver:
             if now >= self._durable_at:
                 # The saved copy ends before the last commit, so a snapshot is certain to have only the previous one.
                 self._stream.flush(history, commit.lsn)
-                self._save_manifest(replace(self._manifest, durable_lsn=previous.lsn))
+                self._stream.save_acknowledged()
+                durable_lsn = self._manifest.limit_to_acknowledged(previous.lsn)
+                self._save_manifest(replace(self._manifest, durable_lsn=durable_lsn))
                 self._durable_at = now + _DURABLE_INTERVAL_S
 
     def _list_waiters(self, program: Program) -> list[_Waiter]:
@@ -255,17 +276,17 @@ class Archiver:
         expired = schedule.select_expired_backups(self._manifest, self._coverage, self._settings.history_days, now)
         if expired or len(list_directory(self._archive.streaming)) > _STREAMING_FILES_MAX:
             retained = self._manifest.backups[len(expired) :]
-            self._cleanup = self._threads.submit(partial(self._clean_up, history, retained, has_expired=bool(expired)))
+            self._cleanup = self._threads.submit(self._clean_up, history, expired, retained)
 
     def _clean_up(
-        self, history: History, retained: tuple[BaseBackup, ...], *, has_expired: bool
+        self, history: History, expired: tuple[BaseBackup, ...], retained: tuple[BaseBackup, ...]
     ) -> tuple[BaseBackup, ...]:
         # Files are deleted before the manifest changes, which works on a full disk, and is repeated after a kill.
-        if has_expired:
+        if expired:
             self._barman.remove_unlisted_backups([backup.id for backup in retained])
             self._barman.remove_wal_before(history, retained[0].start_lsn // history.segment_bytes)
         self._barman.file_finished_segments()
-        return retained
+        return expired
 
     def _finish_jobs(self) -> None:
         if (backup := self._backup) is not None and backup.done():
@@ -278,17 +299,21 @@ class Archiver:
             if self._cleanup_error:
                 _log.error("failed to clean up the archive", error=self._cleanup_error)
                 self._cleanup_at = self._clock.monotonic() + _CLEANUP_RETRY_S
-            elif (retained := cleanup.result()) != self._manifest.backups:
+            elif expired := cleanup.result():
+                retained = tuple(backup for backup in self._manifest.backups if backup not in expired)
                 gaps = tuple(gap for gap in self._manifest.gaps if gap.last_commit_at >= retained[0].finished_at)
                 self._save_manifest(replace(self._manifest, backups=retained, gaps=gaps))
                 _log.info("expired history deleted", oldest_backup=retained[0].id)
 
     def _finish_backup(self, future: Future[BaseBackup]) -> None:
         error = _describe_error(future.result)
+        if future in self._overtaken_jobs:
+            error = "the database failed over during the backup"
         backups = self._manifest.backups if error else (*self._manifest.backups, future.result())
         job = schedule.record_outcome(self._manifest.backup_job, self._clock.wall(), error)
         self._save_manifest(replace(self._manifest, backups=backups, backup_job=job))
         self._backup, self._survey_at = None, 0.0
+        self._overtaken_jobs.discard(future)
         served = [waiter for waiter in self._list_waiters(Program.BACK_UP) if waiter.is_served]
         if not error:
             _log.info("base backup finished", id=backups[-1].id, size=format_size(backups[-1].size_bytes))
@@ -303,6 +328,15 @@ class Archiver:
 
     def _finish_test(self, future: Future[RestoredPosition]) -> None:
         error = _describe_error(future.result)
+        is_overtaken = future in self._overtaken_jobs
+        self._overtaken_jobs.discard(future)
+        if error and is_overtaken:
+            # The failover may have abandoned the heartbeat that the test looked for.
+            _log.info("test restore interrupted by a failover", error=error)
+            self._test = None
+            for waiter in self._list_waiters(Program.TEST_RESTORE):
+                waiter.is_served = False
+            return
         job = schedule.record_outcome(self._manifest.test_job, self._clock.wall(), error)
         self._save_manifest(replace(self._manifest, test_job=job))
         self._test = None
@@ -337,14 +371,21 @@ class Archiver:
             elif message := self._describe_success(waiter):
                 assert self._manifest.history is not None, "a restorable archive has a history"
                 self._stream.flush(self._manifest.history, self._coverage.spans[-1].last_commit.lsn)
+                self._stream.save_acknowledged()
                 self._reply(waiter, message, is_success=True)
             elif message := self._describe_obstacle(waiter):
                 self._reply(waiter, message, is_success=False)
+
+    def _is_unacknowledged(self, waiter: _Waiter) -> bool:
+        lsn = waiter.backup.end_lsn if waiter.backup else waiter.caller.request.lsn
+        return self._manifest.limit_to_acknowledged(lsn) < lsn and self._stream.acknowledged_lsn < lsn
 
     def _describe_success(self, waiter: _Waiter) -> str:
         request = waiter.caller.request
         # The positions of a server with other data mean nothing in this archive.
         if waiter.heartbeat is None and (self._stream.mismatch or self._manifest.is_rewound or not self._stream.error):
+            return ""
+        if self._is_unacknowledged(waiter):
             return ""
         if request.program is Program.WAIT_FOR_ARCHIVE and self._coverage.can_restore(request.lsn):
             return f"the archive can restore WAL position {format_lsn(request.lsn)}"
@@ -366,6 +407,8 @@ class Archiver:
             return f"the archive has received no commit for {_CALLER_STALL_S / 60:g} minutes"
         if waiter.heartbeat is not None and request.lsn > waiter.heartbeat.lsn:
             return f"the server has not reached WAL position {format_lsn(request.lsn)}"
+        if self._is_unacknowledged(waiter) and now - max(waiter.arrived_at, self._acknowledged_at) > _STREAM_WAIT_S:
+            return "no standby confirms the newest commits, so a failover could still discard them"
         if waiter.backup is not None and not self._coverage.has_current_backup:
             return "the server deleted the WAL that the base backup needs"
         return ""

@@ -18,10 +18,12 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from swarmbus.features.databases.core.archive_manifest import BaseBackup, History, parse_lsn
 from swarmbus.features.databases.core.archive_schedule import RESERVE_BYTES
-from swarmbus.features.databases.programs.archive.files import Archive, list_directory
+from swarmbus.features.databases.core.archive_timelines import RECEIVER_NAME
+from swarmbus.features.databases.programs.archive.files import Archive, list_directory, list_segment_files
 from swarmbus.features.databases.programs.archive.server_session import ServerSession
 from swarmbus.features.databases.programs.archive.tools import Child, Tools
 from swarmbus.features.databases.records import ARCHIVE_SLOT, ARCHIVER_ROLE
@@ -30,7 +32,6 @@ from swarmbus.kit.model.syntax.time_format import format_size
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import make_directory, remove_atomically
 
-RECEIVER_NAME: Final = "swarmbus_archiver"
 _COMMAND: Final = ("python", "-P", "-m", "barman.cli", "--config", "barman.conf")
 _SERVER: Final = "server"
 _BACKUP_TIMEOUT_S: Final = 24 * 3600.0
@@ -94,10 +95,6 @@ class Barman:
         """Start streaming WAL. The receiver exits when its connection closes."""
         return self._tools.start(*_COMMAND, "receive-wal", _SERVER, directory=self._work_dir)
 
-    def reset_receiver(self) -> None:
-        """Make the receiver continue at the slot's position. This deletes the unfinished segment."""
-        self._run("receive-wal", "--reset")
-
     def file_finished_segments(self) -> None:
         self._run("archive-wal")
 
@@ -152,7 +149,8 @@ class Barman:
             raise DataLoss(f"the new backup has an invalid manifest: {error}") from None
         (wal,) = manifest.wal
         with ServerSession(self._tools) as session:
-            if session.read_history() != history or wal.timeline != history.timeline:
+            found = session.read_state().source.history
+            if found != replace(history, ancestors=()) or wal.timeline != history.timeline:
                 raise FailedPrecondition("the server was replaced during the backup")
             finished_at = ceil(session.read_time())
         return BaseBackup(
@@ -172,8 +170,8 @@ class Barman:
 
     def remove_wal_before(self, history: History, first_segment: int) -> None:
         for directory in self._archive.list_wal_directories():
-            for number, entry in self._archive.list_wal_files(history, directory):
-                if number < first_segment:
+            for entry in list_segment_files(directory):
+                if history.parse_segment(entry.name) < first_segment:
                     Path(entry.path).unlink(missing_ok=True)
             if directory.parent == self._archive.wals and not list_directory(directory):
                 directory.rmdir()

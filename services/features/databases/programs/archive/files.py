@@ -6,9 +6,10 @@
     saved/SEGMENT.partial               copies of unfinished segments
     server/base/ID/data                 Barman's base backups
     server/streaming/SEGMENT[.partial]  the WAL that pg_receivewal writes
-    server/wals/PREFIX/SEGMENT          the finished WAL, once Barman has moved it
+    server/wals/PREFIX/SEGMENT          the finished WAL, once Barman has moved it, and the ends of earlier timelines
 
-No file contains the archive's own path, and WAL is stored as PostgreSQL wrote it.
+No file contains the archive's own path, and WAL is stored as PostgreSQL wrote it. The manifest's history selects one
+file name for each segment. Readers ignore the files of other timelines, and PostgreSQL's history files.
 
 A reader needs no lock and no pause, if it reads in the order of this list. That is also the order of the names, in
 which restic reads. The manifest lists only complete base backups, so these were complete before the reader got to
@@ -25,6 +26,7 @@ import re
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from datetime import UTC, datetime
+from itertools import pairwise
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import IO, Final
@@ -33,7 +35,14 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmbus.features.databases.core.archive_coverage import Commit, Coverage, WalRun, find_coverage, find_wal_runs
-from swarmbus.features.databases.core.archive_manifest import FORMAT, History, Manifest, format_lsn, parse_lsn
+from swarmbus.features.databases.core.archive_manifest import (
+    BRANCHED_FORMAT,
+    FORMAT,
+    History,
+    Manifest,
+    format_lsn,
+    parse_lsn,
+)
 from swarmbus.features.databases.programs.archive.tools import Tools
 from swarmbus.kit.errors import DataLoss, FailedPrecondition
 
@@ -73,7 +82,7 @@ class Archive:
                 f"{self.root} is not a database's archive: it has no {self.manifest_file.name}"
             ) from None
         try:
-            if (found := msgspec.json.decode(data, type=_Format).format) != FORMAT:
+            if (found := msgspec.json.decode(data, type=_Format).format) not in {FORMAT, BRANCHED_FORMAT}:
                 raise FailedPrecondition(f"the archive has format {found}, which needs a later release of swarmbus")
             manifest = msgspec.json.decode(data, type=Manifest)
         except msgspec.DecodeError as error:
@@ -82,16 +91,24 @@ class Archive:
             raise DataLoss(f"{self.manifest_file} is damaged: it has an invalid backup ID")
         if manifest.history is not None and not 1 << 20 <= manifest.history.segment_bytes <= 1 << 30:
             raise DataLoss(f"{self.manifest_file} is damaged: it has an invalid segment size")
+        starts = manifest.history.list_starts() if manifest.history else []
+        if not all(older[0] < newer[0] and older[1] < newer[1] for older, newer in pairwise(starts)):
+            raise DataLoss(f"{self.manifest_file} is damaged: its timelines are out of order")
         return manifest
 
     def locate_backup(self, backup_id: str) -> Path:
         return self.base / backup_id / "data"
 
     def list_wal_files(self, history: History, directory: Path) -> Iterator[tuple[int, os.DirEntry[str]]]:
-        """Yield the segments in one directory, finished or not, with their numbers."""
-        for entry in list_directory(directory):
-            if _SEGMENT.fullmatch(entry.name) and int(entry.name[:8], 16) == history.timeline:
+        """Yield the history's segments in one directory, finished or not, with their numbers."""
+        for entry in list_segment_files(directory):
+            if history.has_segment(entry.name):
                 yield history.parse_segment(entry.name), entry
+
+    def list_all_wal_files(self) -> list[Path]:
+        """Return the segments of all timelines, sorted by their names."""
+        paths = {Path(entry.path) for each in self.list_wal_directories() for entry in list_segment_files(each)}
+        return sorted(paths, key=lambda path: (path.name, path))
 
     def list_wal_directories(self) -> Iterator[Path]:
         yield self.saved
@@ -115,13 +132,18 @@ class Archive:
         name = history.format_segment(number)
         finished = (self.streaming / name, self.wals / name[:16] / name)
         # The archiver can finish the segment, and delete its copy, between any two of these attempts.
-        for path in (*finished, self.streaming / f"{name}{PARTIAL}", *finished, self.saved / f"{name}{PARTIAL}"):
+        streamed, filed, saved = (path.with_suffix(PARTIAL) for path in (*finished, self.saved / name))
+        for path in (*finished, streamed, *finished, filed, saved):
             with suppress(FileNotFoundError):
                 file = path.open("rb")
                 if os.fstat(file.fileno()).st_size == history.segment_bytes:
                     return file
                 file.close()
         raise DataLoss(f"WAL segment {name} is missing from the archive")
+
+    def forget_scans(self) -> None:
+        """Make the next survey read the WAL again, because some of it is replaced."""
+        self._known_commits, self._commitless_segments = {}, set()
 
     def survey(self, manifest: Manifest) -> Coverage:
         """Return the current coverage of the files."""
@@ -170,16 +192,18 @@ class Archive:
         with ExitStack() as stack:
             # pg_waldump needs one directory with the final names. Open files stay readable when the archiver moves them.
             directory = Path(stack.enter_context(TemporaryDirectory(prefix="wal-")))
-            for number in numbers:
+            # It also needs one timeline in all names, which it doesn't compare with the content.
+            names = [replace(history, ancestors=()).format_segment(number) for number in numbers]
+            for number, name in zip(numbers, names, strict=True):
                 descriptor = stack.enter_context(self.open_segment(history, number)).fileno()
-                (directory / history.format_segment(number)).symlink_to(f"/proc/{os.getpid()}/fd/{descriptor}")
+                (directory / name).symlink_to(f"/proc/{os.getpid()}/fd/{descriptor}")
             output = self._tools.run(
                 "pg_waldump",
                 "--rmgr=Transaction",
                 f"--start={format_lsn(start_lsn)}",
                 f"--end={format_lsn(numbers.stop * history.segment_bytes)}",
-                directory / history.format_segment(numbers[0]),
-                history.format_segment(numbers[-1]),
+                directory / names[0],
+                names[-1],
                 timeout_s=_SCAN_TIMEOUT_S,
                 is_success=lambda code: code in {0, 1},  # The end of an unfinished segment is an error for pg_waldump.
             )
@@ -187,6 +211,11 @@ class Archive:
             return None
         lsn, time = commits[-1]
         return Commit(lsn=parse_lsn(lsn), at=datetime.fromisoformat(time).replace(tzinfo=UTC).timestamp())
+
+
+def list_segment_files(directory: Path) -> list[os.DirEntry[str]]:
+    """Return the segments of all timelines in a directory."""
+    return [entry for entry in list_directory(directory) if _SEGMENT.fullmatch(entry.name)]
 
 
 def list_directory(directory: Path) -> list[os.DirEntry[str]]:

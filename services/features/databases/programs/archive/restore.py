@@ -27,6 +27,7 @@ import msgspec
 
 from swarmbus.features.databases.core.archive_coverage import RestorePlan, plan_restore
 from swarmbus.features.databases.core.archive_manifest import BaseBackup, History, format_lsn, parse_lsn
+from swarmbus.features.databases.core.archive_timelines import format_timeline_history
 from swarmbus.features.databases.programs.archive.files import Archive, list_directory
 from swarmbus.features.databases.programs.archive.tools import Child, Tools
 from swarmbus.features.databases.records import SUPERUSER, ArchiveOrigin
@@ -40,6 +41,8 @@ from swarmbus.kit.runtime.log import Log
 STEP_TIMEOUT_S: Final = 24 * 3600.0
 """Limits each step whose duration grows with the database."""
 _POLL_S: Final = 0.1
+_ABANDONED_MAX: Final = 1000
+"""Limits the work that a stray file with a high timeline causes."""
 _FULL_DISK_BYTES: Final = 32 << 20
 _SOCKET_DIRECTORY: Final = "/proc/self/cwd"
 """The data directory, for a process that runs in it. Its real path can be too long for a socket."""
@@ -153,6 +156,9 @@ class Restore:
         work_dir.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(prefix="replay-", dir=work_dir.absolute()) as scratch:
             settings = self._write_settings(Path(scratch), shared_buffers)
+            # PostgreSQL reads these two from the data directory, whichever configuration file it is given.
+            (self.target / "standby.signal").unlink(missing_ok=True)
+            (self.target / "postgresql.auto.conf").write_text("")
             (self.target / "recovery.signal").touch()
             # SIGQUIT stops the server immediately, and unlike SIGKILL lets it release its shared memory.
             with self._tools.start("postgres", "-D", self.target, *settings, stop_signal="QUIT") as self._server:
@@ -187,7 +193,7 @@ class Restore:
             "port": _CLIENT_VARIABLES["PGPORT"],
             "unix_socket_directories": _SOCKET_DIRECTORY,
             "restore_command": f"/bin/sh {shlex.quote(str(script)).replace('%', '%%')} %f %p",
-            "recovery_target_timeline": "current",
+            "recovery_target_timeline": self._history.timeline if self._history.ancestors else "current",
             "recovery_target_action": "promote",
             "hot_standby": "off",
             "archive_mode": "off",
@@ -215,11 +221,19 @@ class Restore:
             (scratch / last).open("wb") as copy,
         ):
             shutil.copyfileobj(source, copy)
-        after_last = self._history.format_segment(self.plan.last_segment + 1)
+        if self._history.ancestors:
+            (scratch / f"{self._history.timeline:08X}.history").write_text(format_timeline_history(self._history))
+        # PostgreSQL gives the restored server the first timeline without a history file, which must not be an abandoned one.
+        newest = max((int(path.name[:8], 16) for path in self._archive.list_all_wal_files()), default=0)
+        for timeline in range(self._history.timeline + 1, min(newest, self._history.timeline + _ABANDONED_MAX) + 1):
+            (scratch / f"{timeline:08X}.history").touch()
+        # PostgreSQL tries the timelines from the newest, so it never asks for a superseded file if the right one exists.
+        after_last = self._history.format_segment(self.plan.last_segment + 1)[8:]
         streaming, wals = shlex.quote(str(self._archive.streaming)), shlex.quote(str(self._archive.wals))
         script = scratch / "fetch-wal"
         script.write_text(
-            f"case $1 in *.history | {after_last}) exit 1 ;; esac\n"
+            f"case $1 in ????????{after_last}) exit 1 ;; esac\n"
+            f'case $1 in *.history) exec cat {shlex.quote(str(scratch))}/"$1" > "$2" 2> /dev/null ;; esac\n'
             f'for directory in {shlex.quote(str(scratch))} {streaming} {wals}/"${{1%????????}}"; do\n'
             '    [ -e "$directory/$1" ] && cat "$directory/$1" > "$2" && exit 0\n'
             "done\n"

@@ -2,6 +2,8 @@
 
 One psql process serves all statements, so a heartbeat starts no process. The connection uses the database ``postgres``
 and only ``pg_catalog``, where an application can't create objects.
+
+Invariant: no statement waits for a standby. Such a session would stay on the server even after its client has left.
 """
 
 from __future__ import annotations
@@ -13,10 +15,11 @@ from typing import Final, Self, TypeVar
 
 import msgspec
 
-from swarmbus.features.databases.core.archive_manifest import History
+from swarmbus.features.databases.core.archive_manifest import Ancestor
+from swarmbus.features.databases.core.archive_timelines import RECEIVER_NAME, Source, parse_timeline_history
 from swarmbus.features.databases.programs.archive.tools import Tools
 from swarmbus.features.databases.records import ARCHIVE_SLOT, ARCHIVER_ROLE
-from swarmbus.features.databases.task_contract import ArchiverSettings
+from swarmbus.features.databases.task_contract import FORMER_GENERATION_SETTING, ArchiverSettings
 from swarmbus.kit.errors import Unavailable
 from swarmbus.kit.model.value import Value
 
@@ -36,7 +39,7 @@ def build_client_variables(settings: ArchiverSettings, password: str) -> dict[st
         "PGDATABASE": "postgres",
         "PGCONNECT_TIMEOUT": "10",
         "PGGSSENCMODE": "disable",
-        "PGOPTIONS": "-c search_path=pg_catalog,pg_temp",
+        "PGOPTIONS": "-c search_path=pg_catalog,pg_temp -c synchronous_commit=local",
     }
 
 
@@ -50,18 +53,29 @@ class Heartbeat(Value, frozen=True, kw_only=True):
     safe_wal_bytes: int | None
 
 
+class ServerState(Value, frozen=True, kw_only=True):
+    source: Source
+    """Its history lacks the ancestors."""
+    flushed_lsn: int
+    synchronous_standby_names: str
+    standby_lsns: tuple[int, ...]
+    """The positions that the synchronous standbys have flushed."""
+
+
 class ServerWal(Value, frozen=True, kw_only=True):
     flushed_lsn: int
-    oldest_segment: str
+    oldest_segments: tuple[str, ...]
+    """The oldest file of each timeline."""
     is_slot_active: bool
-    is_slot_usable: bool
-    synchronous_standby_names: str
+    slot_lsn: int | None
+    """The position from which the slot retains WAL, or None if the slot is missing or lost."""
 
 
 class ServerSession:
     """Every method raises Unavailable, after which the session must be closed."""
 
     def __init__(self, tools: Tools) -> None:
+        self._tools = tools
         self._psql = tools.start("psql", "-AtqXw", "--set=ON_ERROR_STOP=1", is_interactive=True)
 
     def __enter__(self) -> Self:
@@ -94,22 +108,39 @@ class ServerSession:
         except msgspec.DecodeError as error:
             raise Unavailable(f"unexpected response from the server: {error}") from None
 
-    def read_history(self) -> History:
+    def read_state(self) -> ServerState:
+        """Fails on a standby."""
         return self._query(
-            "select json_build_object('system_identifier', system_identifier::text,"
+            "select json_build_object('source', json_build_object("
+            "'history', json_build_object('system_identifier', system_identifier::text,"
             " 'timeline', ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int,"
-            " 'segment_bytes', pg_size_bytes(current_setting('wal_segment_size'))) from pg_control_system()",
-            History,
+            " 'segment_bytes', pg_size_bytes(current_setting('wal_segment_size'))),"
+            " 'started_at', pg_postmaster_start_time(),"
+            # Patroni names every member's cluster, and a single server has neither setting.
+            " 'is_replicated', current_setting('cluster_name') <> '' or names <> '',"
+            f" 'former_generation', coalesce(current_setting('{FORMER_GENERATION_SETTING}', true), '')),"
+            " 'flushed_lsn', pg_current_wal_flush_lsn() - '0/0', 'synchronous_standby_names', names,"
+            " 'standby_lsns', array(select flush_lsn - '0/0' from pg_stat_replication where flush_lsn is not null"
+            f" and sync_state in ('sync', 'quorum') and application_name <> '{RECEIVER_NAME}'))"
+            " from pg_control_system(), current_setting('synchronous_standby_names') names",
+            ServerState,
         )
+
+    def read_ancestors(self, timeline: int) -> tuple[Ancestor, ...]:
+        """This needs a connection of its own. The next statement fails if the address has led to another server."""
+        if timeline == 1:
+            return ()
+        command = f"--command=TIMELINE_HISTORY {timeline:d}"
+        output = self._tools.run("psql", "-AtqXw", "--dbname=replication=true", command, timeout_s=_QUERY_TIMEOUT_S)
+        return parse_timeline_history(output.partition("|")[2])
 
     def read_wal(self) -> ServerWal:
         return self._query(
             "select json_build_object('flushed_lsn', pg_current_wal_flush_lsn() - '0/0',"
-            " 'oldest_segment', (select min(name collate \"C\") from pg_ls_waldir() where name ~ '^[0-9A-F]{24}$'"
-            " and left(name, 8) = left(pg_walfile_name(pg_current_wal_lsn()), 8)),"
+            " 'oldest_segments', array(select min(name collate \"C\") from pg_ls_waldir()"
+            " where name ~ '^[0-9A-F]{24}$' group by left(name, 8)),"
             f" 'is_slot_active', exists(select from {_SLOT} and active),"
-            f" 'is_slot_usable', exists(select from {_SLOT} and restart_lsn is not null and wal_status <> 'lost'),"
-            " 'synchronous_standby_names', current_setting('synchronous_standby_names'))",
+            f" 'slot_lsn', (select restart_lsn - '0/0' from {_SLOT} and wal_status <> 'lost'))",
             ServerWal,
         )
 

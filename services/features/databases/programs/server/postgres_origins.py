@@ -48,6 +48,8 @@ _NEW_DATABASE_BYTES: Final = 192 * MIB
 _BUILTIN_LOCALE: Final = ("--locale-provider=builtin", "--builtin-locale=C.UTF-8")
 _BUILTIN_LOCALE_SINCE: Final = 17
 """Earlier versions use the locale C, whose sort order is the same and never changes either."""
+_PATRONI_FILES: Final = ("patroni.dynamic.json", "postgresql.base.conf", "*.conf.backup")
+"""The files in a member's data directory from which Patroni would restore that member's settings."""
 _UNSYNCED: Final = {**PRIVATE, "fsync": "off"}
 """The settings of a server in the staging directory, which is synced once at the end."""
 
@@ -99,6 +101,9 @@ def _reset_configuration(data: Path) -> None:
     """Remove the settings and the replication slots that belong to another server."""
     for name in ("recovery.signal", "standby.signal", "postmaster.opts", RESTORED_TO_FILE):
         (data / name).unlink(missing_ok=True)
+    for pattern in _PATRONI_FILES:
+        for path in data.glob(pattern):
+            path.unlink()
     for name in ("postgresql.conf", "postgresql.auto.conf", "pg_ident.conf"):
         (data / name).write_text("")
     write_client_authentication(data)

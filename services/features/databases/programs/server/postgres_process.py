@@ -11,6 +11,7 @@ from typing import Final
 from swarmbus.features.databases.core.server_tuning import CLIENT_AUTHENTICATION, MIB, build_postgres_settings
 from swarmbus.features.databases.programs.server.process import ServerProcess
 from swarmbus.features.databases.programs.server.task import ServerTask
+from swarmbus.features.databases.task_contract import FORMER_GENERATION_SETTING
 from swarmbus.kit.runtime.files import read_text_or_empty, write_atomic
 
 PRIVATE: Final = {"listen_addresses": "", "autovacuum": "off"}
@@ -54,6 +55,7 @@ def run_postgres(
         "port": str(task.port),
         "unix_socket_directories": task.socket_directory,
         "unix_socket_permissions": "0700",
+        FORMER_GENERATION_SETTING: task.settings.former_generation,
         **settings,
     }
     arguments = (f"--{name}={value}" for name, value in settings.items())
