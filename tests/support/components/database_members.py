@@ -45,6 +45,10 @@ class LeaseState:
     def record(self) -> MemberRecord:
         return decode_record(self.reply.record)
 
+    @property
+    def is_expired(self) -> bool:
+        return time.monotonic() - self._renewed_at > self.reply.duration_s
+
     def change_leader(self) -> None:
         with self.lock:
             self._seen_at.clear()

@@ -1,6 +1,6 @@
 """Builds the configuration of a member's Patroni.
 
-Nothing of it is in the record. Each task applies its own, so a change takes effect through a rolling update, and nobody
+Nothing of it is in the record. Each task applies its own, so a change takes effect through a rolling update, and no client
 can change a setting through Patroni's API.
 """
 
@@ -60,6 +60,9 @@ def build_patroni_config(
         "unix_socket_permissions": "0700",
         "superuser_reserved_connections": "8",
         "wal_retrieve_retry_interval": "500ms",
+        # After a partition, a dead connection keeps its standby from reconnecting for this long.
+        "wal_sender_timeout": "15s",
+        "wal_receiver_timeout": "15s",
         # A standby takes over sooner than a crash recovery ends.
         "restart_after_crash": "off",
     }
@@ -110,7 +113,7 @@ def _build_dynamic_config(settings: ServerSettings, tuning: Mapping[str, str]) -
     connections = choose_connection_limit(limit) if limit else _CONNECTIONS_WITHOUT_MEMORY_LIMIT
     # Permanent slots don't depend on notes, which a leader change loses. Every member keeps them, up to the WAL limit.
     slots = (*MEMBER_NAMES, *((ARCHIVE_SLOT,) if settings.has_archiver else ()))
-    kept_mib = max(int(tuning["min_wal_size"].removesuffix("MB")), 16)
+    retained_mib = max(int(tuning["min_wal_size"].removesuffix("MB")), 16)
     return {
         # These are Patroni's minimums. The plugin uses the lease's duration and its own timeouts instead.
         "ttl": 20,
@@ -127,6 +130,6 @@ def _build_dynamic_config(settings: ServerSettings, tuning: Mapping[str, str]) -
         "member_slots_ttl": 0,
         "slots": {name: {"type": "physical"} for name in slots},
         "postgresql": {
-            "parameters": {"max_connections": connections, "wal_level": "replica", "wal_keep_size": f"{kept_mib}MB"}
+            "parameters": {"max_connections": connections, "wal_level": "replica", "wal_keep_size": f"{retained_mib}MB"}
         },
     }

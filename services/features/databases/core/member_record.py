@@ -92,7 +92,7 @@ def _select_fields(kind: type[MemberRecord | MemberNote], text: str) -> dict[str
 
 
 def choose_electorate(record: MemberRecord, name: str, *, is_seed: bool) -> Electorate:
-    """Return the sync key that a member's Patroni gets while nobody holds the lease.
+    """Return the sync key that a member's Patroni gets while no task holds the lease.
 
     Patroni makes the last standby the only voter even if that standby lags, and it leaves no voter if both standbys are
     away. The first would lose the commits that only the other standby confirmed. The second would wait for the last

@@ -38,7 +38,7 @@ class Volume(Value, frozen=True, kw_only=True):
 
 
 class Peers(Value, frozen=True, kw_only=True):
-    """What the store shows of a generation."""
+    """The state of a generation in the store."""
 
     has_data: bool = False
     """Whether the record, or the note of another member, proves that the generation has data."""
@@ -78,16 +78,16 @@ def choose_member_step(
     if marker is not None and marker.generation == settings.generation:
         return Step.RUN if volume.has_data and not volume.is_unusable else Step.CLONE
     if marker is not None and marker.generation != settings.former_generation:
-        raise _refuse(settings, slot, "has a copy from another period of high availability")
+        raise _reject(settings, slot, "has a copy from another period of high availability")
     if slot != SEED_SLOT:
         if marker is None and volume.has_data:
-            raise _refuse(settings, slot, "has data that no member created")
+            raise _reject(settings, slot, "has data that no member created")
         return Step.CLONE
     if not volume.has_data and not has_origin:
         return Step.CLONE
     if peers is not None and peers.has_data:
         if volume.has_data:
-            raise _refuse(settings, slot, "has a single server's data, although the members already have other data")
+            raise _reject(settings, slot, "has a single server's data, although the members already have other data")
         return Step.CLONE
     if peers is None or not peers.has_all_notes:
         return Step.WAIT
@@ -102,14 +102,14 @@ def is_only_copy(settings: ServerSettings, volume: Volume) -> bool:
     return is_seed and volume.has_data and not volume.is_unusable
 
 
-def _refuse(settings: ServerSettings, slot: int, reason: str) -> FailedPrecondition:
+def _reject(settings: ServerSettings, slot: int, reason: str) -> FailedPrecondition:
     return FailedPrecondition(
         f"the volume of member {slot} of database {settings.name} {reason}, so the member neither uses nor replaces "
         "it; if you don't need that data, remove the volume"
     )
 
 
-class Room(Enum):
+class Space(Enum):
     """Whether a clone fits into a volume."""
 
     ENOUGH = auto()
@@ -117,10 +117,12 @@ class Room(Enum):
     TOO_LITTLE = auto()
 
 
-def find_room_for_clone(needed_bytes: int, free_bytes: int, copy_bytes: int, *, has_two_other_copies: bool) -> Room:
+def find_space_for_clone(needed_bytes: int, free_bytes: int, copy_bytes: int, *, has_two_other_copies: bool) -> Space:
     if free_bytes >= needed_bytes:
-        return Room.ENOUGH
-    return Room.AFTER_DELETING if has_two_other_copies and free_bytes + copy_bytes >= needed_bytes else Room.TOO_LITTLE
+        return Space.ENOUGH
+    return (
+        Space.AFTER_DELETING if has_two_other_copies and free_bytes + copy_bytes >= needed_bytes else Space.TOO_LITTLE
+    )
 
 
 class Progress(Value, frozen=True, kw_only=True):

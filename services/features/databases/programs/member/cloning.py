@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from swarmbus.features.databases.core.member_record import get_member_name
-from swarmbus.features.databases.core.member_volumes import Room, find_room_for_clone
+from swarmbus.features.databases.core.member_volumes import Space, find_space_for_clone
 from swarmbus.features.databases.core.server_tuning import MIB
 from swarmbus.features.databases.programs.member.marker import inspect_volume, set_unusable, write_marker
 from swarmbus.features.databases.programs.member.member_task import MemberTask
@@ -53,7 +53,7 @@ def clone_primary(task: MemberTask, lock: int, state: SharedState) -> None:
     size = run_tool(task.runtime / "bin/psql", "-XAtwc", _PRIMARY_QUERY, variables=login).strip()
     if not size.isdigit():
         raise Unavailable(f"member {state.reply.holder_slot} is no longer the primary")
-    _make_room(task, state, int(size) + _WAL_ALLOWANCE_BYTES)
+    _free_space(task, state, int(size) + _WAL_ALLOWANCE_BYTES)
     marker = inspect_volume(task).marker
     if marker is None or marker.generation != task.settings.generation or task.name in state.record.superseded:
         # The old copy must never appear to belong to this generation, or to the primary's history.
@@ -73,21 +73,21 @@ def clone_primary(task: MemberTask, lock: int, state: SharedState) -> None:
         finish_interrupted_clone(task)
 
 
-def _make_room(task: MemberTask, state: SharedState, needed_bytes: int) -> None:
+def _free_space(task: MemberTask, state: SharedState, needed_bytes: int) -> None:
     free_bytes, record = task.measure_disk().free_bytes, state.record
     is_replicated = (
         record.is_sole_voter_current
         and record.leader == get_member_name(state.reply.holder_slot)
         and task.name not in record.voters
     )
-    room = find_room_for_clone(
+    space = find_space_for_clone(
         needed_bytes, free_bytes, measure_directory(task.data), has_two_other_copies=is_replicated
     )
-    if room is Room.TOO_LITTLE:
+    if space is Space.TOO_LITTLE:
         raise ResourceExhausted(
             f"the copy needs {format_size(needed_bytes)} of disk space, but the node has {format_size(free_bytes)} free"
         )
-    if room is Room.AFTER_DELETING:
+    if space is Space.AFTER_DELETING:
         _delete_copy(task)
 
 

@@ -109,7 +109,8 @@ class Monitor:
         self._stopped = threading.Event()
         self._admin: Connection | None = None
         self._voters: Sequence[str] = ()
-        self._progress = Progress()
+        self._progress: dict[float, Progress] = {}
+        """By time limit, because a standby that keeps crashing alternates between two kinds of positions."""
         self._setup: threading.Thread | None = None
         self._setup_warnings: Sequence[StatusWarning] | None = None
         """None until this primary has set up the application's database."""
@@ -167,6 +168,9 @@ class Monitor:
         is_current = is_streaming == "t" and lag_bytes is not None and lag_bytes < _CAUGHT_UP_BYTES
         if is_current:
             self._clone_warnings = ()
+            self._progress.pop(UNSTARTED_S, None)
+        if lag_bytes is not None and lag_bytes <= 0:
+            self._progress.clear()
         if is_current and self._task.name in self._voters:
             self._task.set_ready(is_ready=True)
 
@@ -179,20 +183,21 @@ class Monitor:
         self._track(state, segment[0] if segment else "", UNSTARTED_S, is_idle=not is_busy)
 
     def _track(self, state: SharedState | None, position: str, limit_s: float, *, is_idle: bool) -> None:
+        progress = self._progress.get(limit_s, Progress())
         is_waiting = (
             is_idle
-            and position in {"", self._progress.position}
+            and position in {"", progress.position}
             and state is not None
             and state.primary is not None
             # A rewind waits for the primary's first checkpoint.
             and "checkpoint_after_promote" not in state.primary.member
             and self._task.can_reach(state.reply.holder_slot)
         )
-        self._progress = track_progress(self._progress, position, _INTERVAL_S, is_waiting=is_waiting)
-        self.is_stalled = is_waiting and self._progress.stalled_s >= limit_s
+        self._progress[limit_s] = progress = track_progress(progress, position, _INTERVAL_S, is_waiting=is_waiting)
+        self.is_stalled = is_waiting and progress.stalled_s >= limit_s
 
     def _check_primary(self, admin: Connection, state: SharedState | None) -> None:
-        task, self._progress, self.is_stalled = self._task, Progress(), False
+        task, self._progress, self.is_stalled = self._task, {}, False
         if not self._has_set_up_roles:
             set_up_roles(task, admin)
             self._has_set_up_roles, self._setup_warnings = True, None
@@ -241,7 +246,8 @@ class Monitor:
             facts[STANDBYS_FACT] = msgspec.json.encode([msgspec.structs.asdict(each) for each in standbys]).decode()
         if restored_to := read_text_or_empty(task.data / RESTORED_TO_FILE):
             facts[RESTORED_TO_FACT] = restored_to
-        task.write_status(warnings, facts)
+        with suppress(OSError):  # A full disk makes the report stale, which is an issue.
+            task.write_status(warnings, facts)
         self._reported, self._reported_at = summary, now
         if admin is not None and role is MemberRole.PRIMARY:
             discard_abandoned_import(task, admin)

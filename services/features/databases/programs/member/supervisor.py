@@ -81,7 +81,9 @@ def serve_member(lock: int) -> NoReturn:
         is_own = volume.marker is not None and volume.marker.generation == task.settings.generation
         state = read_state(task.build_note(has_data=is_own and volume.has_data))
         has_origin = bool(os.environ.get(ORIGIN_VARIABLE))
-        step = choose_member_step(task.settings, task.slot, volume, state and state.peers, has_origin=has_origin)
+        step = choose_member_step(
+            task.settings, task.slot, volume, state.peers if state else None, has_origin=has_origin
+        )
         with suppress(OSError):
             task.write_status(warnings, {ROLE_FACT: MemberRole.WAITING})
         match step:
@@ -149,7 +151,7 @@ def _run_patroni(task: MemberTask, lock: int, warnings: list[StatusWarning]) -> 
         with other_end:
             patroni = subprocess.Popen(
                 command,
-                stdin=other_end,
+                stdin=other_end.fileno(),
                 stdout=subprocess.DEVNULL,
                 env=build_environment(),
                 pass_fds=(lock,),
@@ -166,10 +168,10 @@ def _run_patroni(task: MemberTask, lock: int, warnings: list[StatusWarning]) -> 
             processes.abort_postgres(task.data)
             processes.reap_orphans(patroni)
             release_lease(task.build_note(has_data=True))
-    monitor.join()
     raise_on_stop_signals()
     if stop.is_set():
         raise Stopped
+    monitor.join()
     if inspect_volume(task).is_unusable:
         return False
     if not is_stalled:

@@ -10,7 +10,7 @@ Patroni's internals, which is why the lock files pin one version, and why this s
 import importlib.util
 import sys
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 PATRONI_VERSION: Final = "4.1.6"
 
@@ -32,7 +32,8 @@ def _main(config_file: str) -> None:
     from swarmbus.features.databases.programs.member.plugin import lease_store, safeguards  # noqa: PLC0415
 
     dcs.get_dcs = lease_store.LeaseStore
-    ha = importlib.import_module("patroni.ha")  # Its import fails unless it follows that of patroni.postgresql.
+    # This import fails unless it follows that of patroni.postgresql.
+    ha: Any = importlib.import_module("patroni.ha")
     ha.Ha = safeguards.MemberHa
     ha.Rewind = safeguards.MemberRewind
     postgresql.Postgresql = safeguards.MemberPostgresql

@@ -235,7 +235,7 @@ def _mark_unusable(volume: Path) -> Path:
 
 
 def _exit_for_clone(reason: str) -> None:
-    """Exit at once, from any thread. The member's program stops the remaining processes."""
+    """Exit immediately, from any thread. The member's program stops the remaining processes."""
     print(f"this member needs a new copy: {reason}", file=sys.stderr, flush=True)
     os._exit(1)
 

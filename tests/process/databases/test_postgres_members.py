@@ -1,0 +1,226 @@
+"""The members of a highly available database, with the real Patroni and PostgreSQL, and without a cluster."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Iterator
+
+import pytest
+from msgspec.structs import replace
+
+from swarmbus.features.databases.core.member_record import ANY_MEMBER, MARKER_FILE, UNUSABLE_FILE
+from swarmbus.features.databases.records import EmptyOrigin
+from swarmbus.features.databases.task_contract import APP_PASSWORD_FILE, MEMBER_PASSWORD_FILE, UNRECOVERABLE_EXIT_CODE
+from tests.support.components.database_members import DatabaseMembers, Member
+from tests.support.components.database_server import APP_PASSWORD, ARCHIVER_PASSWORD
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+
+
+@pytest.fixture(scope="module")
+def shared() -> Iterator[DatabaseMembers]:
+    with DatabaseMembers() as members:
+        members.create().settle()[0].query("create table notes (text text)")
+        yield members
+
+
+@pytest.fixture
+def members(shared: DatabaseMembers) -> DatabaseMembers:
+    shared.state.cut_off.clear()
+    for each in shared.all:
+        if not each.is_running:
+            each.launch()
+    return shared
+
+
+def write(member: Member, text: str) -> None:
+    member.query(f"insert into notes values ('{text}')")
+
+
+def has_row(member: Member, text: str) -> bool:
+    return member.connect(f"select count(*) > 0 from notes where text = '{text}'").stdout.strip() == b"t"
+
+
+def is_writable(member: Member) -> bool:
+    return member.connect("select pg_is_in_recovery()").stdout.strip() == b"f"
+
+
+def wait_for_successor(members: DatabaseMembers, old: Member) -> Member:
+    members.wait_for(lambda: members.find_primary() not in {None, old}, "another primary")
+    return members.find_primary()
+
+
+def test_programs_run_only_on_primary_and_switch_over(members: DatabaseMembers) -> None:
+    primary, standby, target = members.settle()
+    write(primary, "before the switchover")
+    assert primary.run_program("position").strip()
+    for program in ("sql", "position", "export", "import", "switch-over"):
+        assert "is not the primary" in standby.fail_program(program)[1]
+    assert "the slot must be 1 to 3" in primary.fail_program("switch-over", "4")[1]
+    assert primary.run_program("switch-over", str(target.slot)) == b"%d\n" % target.slot
+    assert has_row(target, "before the switchover")
+    assert members.settle()[0] is target
+    for each in members.all:
+        assert each.query("select count(*) from pg_replication_slots where slot_name = 'archiver'") == "1"
+        assert b"FATAL" in each.connect("select 1", "postgres", APP_PASSWORD, "postgres").stderr
+
+
+def test_commit_waits_for_member_when_only_archiver_streams(members: DatabaseMembers) -> None:
+    primary, *standbys = members.settle()
+    for each in standbys:
+        each.stop()
+    members.wait_for(lambda: primary.query("show synchronous_standby_names") == ANY_MEMBER, "no named standby")
+    target = ("-h", "127.0.0.1", "-p", str(primary.port))
+    receive = (primary.runtime / "bin/pg_receivewal", *target, "-U", "archiver", "--synchronous", "-D", ".")
+    insert = (primary.runtime / "bin/psql", *target, "-U", "app", "-c", "insert into notes values ('blocked')")
+    with (
+        primary.spawn(*receive, variables={"PGPASSWORD": ARCHIVER_PASSWORD}) as archiver,
+        primary.spawn(*insert, variables={"PGPASSWORD": APP_PASSWORD}) as writer,
+    ):
+        try:
+            query = (
+                "select sync_state from pg_stat_replication where flush_lsn >= pg_current_wal_flush_lsn() "
+                "and exists (select from pg_stat_activity where wait_event = 'SyncRep')"
+            )
+            members.wait_for(lambda: primary.query_as_superuser(query) == "async", "a commit that the archiver has")
+            assert writer.poll() is None
+            standbys[0].launch()
+            members.wait_for(lambda: writer.poll() == 0, "the commit")
+        finally:
+            archiver.kill()
+            writer.kill()
+
+
+def test_primary_serves_without_managers_until_standby_is_unreachable(members: DatabaseMembers) -> None:
+    primary, standby, _ = members.settle()
+    started_at = primary.query("select pg_postmaster_start_time()")
+    members.state.cut_off |= {1, 2, 3}
+    members.wait_for(lambda: members.state.is_expired, "the end of the lease")
+    write(primary, "without a quorum")
+    members.state.change_leader()
+    members.state.cut_off.clear()
+    assert members.settle()[0].query("select pg_postmaster_start_time()") == started_at
+    members.state.cut_off |= {1, 2, 3}
+    standby.kill()
+    members.wait_for(lambda: not is_writable(primary), "the demotion")
+
+
+def test_primary_stops_before_failover_when_patroni_is_frozen(members: DatabaseMembers) -> None:
+    primary, *_ = members.settle()
+    write(primary, "before the freeze")
+    primary.signal_processes(signal.SIGSTOP, "launcher.py")
+    try:
+        successor = wait_for_successor(members, primary)
+        assert not is_writable(primary)
+        write(successor, "after the freeze")
+    finally:
+        primary.signal_processes(signal.SIGCONT, "launcher.py")
+    members.settle()
+    members.wait_for(lambda: has_row(primary, "after the freeze"), "the former primary to follow")
+    assert has_row(successor, "before the freeze")
+
+
+def test_lagging_standby_never_leads_when_it_is_the_only_voter(members: DatabaseMembers) -> None:
+    primary, current, lagging = members.settle()
+    lagging.signal_processes(signal.SIGSTOP, "walreceiver")
+    write(primary, "on two members")
+    current.stop()
+    members.wait_for(lambda: members.state.record.voters == [f"member_{lagging.slot}"], "one voter")
+    lagging.kill()
+    primary.kill()
+    members.state.remove_task(primary.task_id)
+    logged = len(lagging.log)
+    lagging.launch()
+    members.wait_for(lambda: "not the healthiest" in lagging.log[logged:], "a lost election")
+    current.launch()
+    assert members.settle()[0] is current
+    assert has_row(current, "on two members")
+
+
+def test_crashed_primary_fails_over_and_interrupted_rewind_is_cloned(members: DatabaseMembers) -> None:
+    primary, *_ = members.settle()
+    write(primary, "before the crash")
+    primary.signal_processes(signal.SIGKILL, "checkpointer")
+    assert has_row(wait_for_successor(members, primary), "before the crash")
+    primary.kill()
+    (primary.volume / UNUSABLE_FILE).touch()
+    (primary.data / "global/pg_control").unlink(missing_ok=True)
+    primary.launch(EmptyOrigin())
+    members.settle()
+    assert has_row(primary, "before the crash")
+    assert set(os.listdir(primary.volume)) == {MARKER_FILE, "postgres"}
+
+
+def test_standby_is_cloned_when_its_wal_is_gone(members: DatabaseMembers) -> None:
+    primary, _, behind = members.settle()
+    behind.stop()
+    name = f"member_{behind.slot}"
+    switch = "insert into notes values ('filler'); select pg_switch_wal(); checkpoint;"
+    advance = "select pg_replication_slot_advance(slot_name, pg_current_wal_lsn()) from pg_replication_slots"
+    inactive = f"select not active from pg_replication_slots where slot_name = '{name}'"
+    members.wait_for(lambda: primary.query_as_superuser(inactive) == "t", "an unused slot")
+    primary.query_as_superuser(f"{switch * 8} {advance} where not active; {switch}")
+    write(primary, "after the gap")
+    behind.launch()
+    members.settle()
+    assert "can't catch up" in behind.log
+    members.wait_for(lambda: has_row(behind, "after the gap"), "the new copy")
+
+
+def test_rolling_update_changes_passwords_memory_and_extensions(members: DatabaseMembers) -> None:
+    for each in reversed(members.settle()):
+        each.stop()
+        each.set_secret(MEMBER_PASSWORD_FILE, "rotated")
+        each.set_secret(APP_PASSWORD_FILE, "rotated too")
+        each.settings = replace(each.settings, memory_bytes=2400 << 20, extensions=("citext",))
+        each.launch()
+        primary, *_ = members.settle()
+    sql = "select 'A'::citext = 'a', current_setting('max_connections')"
+    expected = b"t|120\n"
+    members.wait_for(lambda: primary.connect(sql, password="rotated too").stdout == expected, "the new settings")
+    primary.query_as_superuser(f"alter role app password $${APP_PASSWORD}$$")
+    for each in members.all:
+        each.set_secret(APP_PASSWORD_FILE, APP_PASSWORD)
+
+
+def test_single_server_becomes_seed_and_single_again() -> None:
+    with DatabaseMembers() as members:
+        first, second, third = members.all
+        member_settings, single = first.settings, replace(first.settings, generation="", members=())
+        first.settings = single
+        first.create().query("create table notes (text text)")
+        first.stop()
+        first.settings = member_settings
+        assert first.run_program("describe-seed") == b"true\n"
+        for each in members.all:
+            each.launch()
+        write(members.settle()[0], "replicated")
+        for each in members.all:
+            each.mark_stopping()
+        for each in (third, second, first):
+            each.stop()
+        assert first.run_program("describe-seed") == b"false\n"
+
+        # After a cluster restore, a member doesn't lead until it has compared itself with another.
+        members.state.reply = replace(members.state.reply, record="", holder_slot=0)
+        logged = len(first.log)
+        first.launch()
+        members.wait_for(lambda: "not the healthiest" in first.log[logged:], "a lost election")
+        second.launch()
+        members.settle()[0].run_program("switch-over", "1")
+        members.settle()
+        for each in (second, first):
+            each.stop()
+
+        first.settings = single
+        code, error = first.fail_program("serve")
+        assert (code, "belongs to a member" in error) == (UNRECOVERABLE_EXIT_CODE, True)
+        first.settings = replace(single, former_generation=member_settings.generation)
+        (first.data / "standby.signal").touch()
+        first.start()
+        write(first, "single")
+        assert has_row(first, "replicated")
+        assert first.query("select count(*) from pg_roles where rolname like '%member%'") == "0"
+        assert first.query("select slot_name from pg_replication_slots") == "archiver"
+        assert os.listdir(first.volume) == ["postgres"]

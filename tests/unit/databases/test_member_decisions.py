@@ -1,0 +1,130 @@
+"""The rules that decide which copy of a highly available database may start, vote, lead, or be replaced."""
+
+from __future__ import annotations
+
+import dataclasses
+
+import pytest
+
+from swarmbus.features.databases.core import member_record as records
+from swarmbus.features.databases.core import member_volumes as volumes
+from swarmbus.features.databases.core.member_record import Electorate, MemberRecord
+from swarmbus.features.databases.core.member_volumes import Marker, Peers, Progress, Space, Step, Volume
+from swarmbus.features.databases.programs.member.plugin.launcher import PATRONI_VERSION
+from swarmbus.features.databases.records import Engine
+from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS, read_lock
+from swarmbus.features.databases.task_contract import ServerSettings
+from swarmbus.kit.errors import FailedPrecondition
+
+A, B, C = records.MEMBER_NAMES
+SETTINGS = ServerSettings(
+    name="db", engine=Engine.POSTGRES, major_version=18, generation="new", former_generation="old"
+)
+EMPTY, UNMARKED = Volume(), Volume(has_data=True)
+OWN, FORMER, FOREIGN = (Volume(marker=Marker(generation=each), has_data=True) for each in ("new", "old", "other"))
+
+
+@pytest.mark.parametrize(
+    ("slot", "volume", "peers", "has_origin", "step"),
+    [
+        (1, EMPTY, Peers(), True, Step.FILL),
+        (1, EMPTY, Peers(), False, Step.CLONE),
+        (1, EMPTY, Peers(has_data=True), True, Step.CLONE),
+        (1, EMPTY, Peers(has_all_notes=False), True, Step.WAIT),
+        (1, EMPTY, None, True, Step.WAIT),
+        (1, Volume(marker=OWN.marker), Peers(), True, Step.CLONE),
+        (2, EMPTY, Peers(), True, Step.CLONE),
+        (1, UNMARKED, Peers(), False, Step.SEED),
+        (1, UNMARKED, None, False, Step.WAIT),
+        (1, FORMER, Peers(), False, Step.TAKE_OVER),
+        (2, FORMER, Peers(), False, Step.CLONE),
+        (3, OWN, None, False, Step.RUN),
+        (1, Volume(marker=OWN.marker, has_data=True, is_unusable=True), Peers(), True, Step.CLONE),
+    ],
+)
+def test_member_step_follows_volume_and_peers(
+    slot: int, volume: Volume, peers: Peers | None, has_origin: bool, step: Step
+) -> None:
+    assert volumes.choose_member_step(SETTINGS, slot, volume, peers, has_origin=has_origin) is step
+
+
+@pytest.mark.parametrize(("slot", "volume"), [(1, UNMARKED), (2, UNMARKED), (1, FORMER), (1, FOREIGN), (3, FOREIGN)])
+def test_member_never_replaces_data_of_unknown_origin(slot: int, volume: Volume) -> None:
+    with pytest.raises(FailedPrecondition, match="neither uses nor replaces"):
+        volumes.choose_member_step(SETTINGS, slot, volume, Peers(has_data=True), has_origin=True)
+
+
+def test_single_server_takes_over_only_complete_copy_of_former_generation() -> None:
+    assert volumes.choose_single_step(SETTINGS, UNMARKED) is Step.RUN
+    assert volumes.choose_single_step(SETTINGS, FORMER) is Step.TAKE_OVER
+    for volume in (
+        FOREIGN,
+        Volume(marker=FORMER.marker),
+        Volume(marker=FORMER.marker, has_data=True, is_unusable=True),
+    ):
+        with pytest.raises(FailedPrecondition, match="belongs to a member"):
+            volumes.choose_single_step(SETTINGS, volume)
+
+
+def test_only_copy_is_unmarked_data_or_seed() -> None:
+    seed = Volume(marker=Marker(generation="new", is_seed=True), has_data=True)
+    found = [each for each in (EMPTY, UNMARKED, OWN, FORMER, seed) if volumes.is_only_copy(SETTINGS, each)]
+    assert found == [UNMARKED, seed]
+
+
+def test_copy_is_deleted_before_clone_only_when_two_others_exist() -> None:
+    assert volumes.find_space_for_clone(10, 10, 0, has_two_other_copies=False) is Space.ENOUGH
+    assert volumes.find_space_for_clone(10, 5, 5, has_two_other_copies=True) is Space.AFTER_DELETING
+    assert volumes.find_space_for_clone(10, 5, 5, has_two_other_copies=False) is Space.TOO_LITTLE
+    assert volumes.find_space_for_clone(10, 5, 4, has_two_other_copies=True) is Space.TOO_LITTLE
+
+
+def test_stall_counts_only_idle_time_at_one_position() -> None:
+    progress = Progress(position="5", stalled_s=3)
+    assert volumes.track_progress(progress, "", 1, is_waiting=True).stalled_s == 4
+    assert volumes.track_progress(progress, "5", 1, is_waiting=False).stalled_s == 3
+    assert volumes.track_progress(progress, "6", 1, is_waiting=True).stalled_s == 0
+
+
+def test_empty_record_needs_two_members_unless_seed_is_unreplicated() -> None:
+    assert records.choose_electorate(MemberRecord(), A, is_seed=True) == Electorate(A, [], 0)
+    leader, voters, quorum = records.choose_electorate(MemberRecord(), A, is_seed=False)
+    assert (leader in records.MEMBER_NAMES, voters, quorum) == (False, [A, B, C], 1)
+
+
+def test_sole_voter_leads_alone_only_while_it_is_known_to_be_current() -> None:
+    record = records.with_voters(MemberRecord(), Electorate(A, [B], 0))
+    assert records.choose_electorate(record, B, is_seed=False) == Electorate(A, [B, C], 1)
+    record = dataclasses.replace(record, is_sole_voter_current=True)
+    assert records.choose_electorate(record, B, is_seed=False) == Electorate(A, [B], 0)
+    assert records.with_voters(record, Electorate(A, [B], 0)) == record
+    record = records.with_voters(record, Electorate(A, [], 0))
+    assert records.choose_electorate(record, B, is_seed=False) == Electorate(A, [B, C], 1)
+
+
+def test_promotion_supersedes_member_whose_timeline_number_it_reuses() -> None:
+    record = records.with_promotion(records.with_promotion(MemberRecord(), A, 2), B, 3)
+    assert (record.leader, record.voters, record.superseded) == (B, [A, C], [])
+    assert records.with_promotion(record, B, 3) == record
+    assert records.with_promotion(record, C, 3).superseded == [B]
+
+
+def test_later_timeline_outranks_higher_lsn() -> None:
+    assert records.rank_position(2, 900, 3, 100) > 900
+    assert 0 < records.rank_position(3, 100, 2, 900) < 100
+    assert records.rank_position(3, 100, 3, 150) == 150
+
+
+@pytest.mark.parametrize("value", [None, "", "*", "ANY 1 (*)"])
+def test_standby_names_always_need_member(value: str | None) -> None:
+    assert records.restrict_standby_names(value) == "ANY 1 (member_1,member_2,member_3)"
+
+
+def test_record_ignores_fields_of_later_release() -> None:
+    assert records.decode_record('{"leader": "member_2", "later": 1}') == MemberRecord(leader=B)
+
+
+@pytest.mark.parametrize("major", ENGINE_VERSIONS[Engine.POSTGRES])
+def test_plugin_matches_locked_patroni(major: int) -> None:
+    for runtime in read_lock(Engine.POSTGRES, major).values():
+        assert [each.version for each in runtime.packages if each.name == "patroni"] == [PATRONI_VERSION]
