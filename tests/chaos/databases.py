@@ -133,6 +133,9 @@ def inject(database: ReplicatedDatabase, fault: Fault) -> Outcome:
     primary, leader, former = database.find_primary(), database.find_leader(), database.get_newest_primary()
     hosts = {harm: (primary + harm.member) % MEMBERS for harm in fault.harms}
     cut_off = {host for harm, host in hosts.items() if harm.kind in HOST_KINDS | PARTIAL_KINDS}
+    cut_off |= {(host + 1) % MEMBERS for harm, host in hosts.items() if harm.kind is Kind.CUT_ONE_LINK}
+    if len(cut_off) == MEMBERS:
+        cut_off = set()
     description = " + ".join(
         harm.describe() + ("" if harm.kind in QUORUM_KINDS else f" n{host + 1}{' (leader)' * (host == leader)}")
         for harm, host in hosts.items()

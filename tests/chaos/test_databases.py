@@ -12,6 +12,7 @@ from functools import partial
 
 import pytest
 
+from swarmbus.features.databases.core.member_record import ANY_MEMBER
 from swarmbus.features.databases.records import MEMBERS
 from swarmbus.kit.model.states import NodeState
 from tests.chaos.databases import Fault, Harm, Kind, inject
@@ -91,11 +92,8 @@ class TestRootless:
                     hosts.kill(partial(hosts.list_postgres, host))
                 stopped_at = time.monotonic()
                 # Patroni changes synchronous_standby_names once the members' entries expire.
-                wait_until(
-                    lambda: "*" in database.query("SHOW synchronous_standby_names")[0],
-                    "no standby is named",
-                    RECOVERY_S,
-                )
+                show = "SHOW synchronous_standby_names"
+                wait_until(lambda: database.query(show) == [ANY_MEMBER], "Patroni has no standby left", RECOVERY_S)
                 assert database.is_archiver_streaming()
                 assert [x for x in database.read_history() if x.primary and x.started_at > stopped_at] == []
             database.wait_until_recovered()
