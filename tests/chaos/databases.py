@@ -256,8 +256,12 @@ def play(database: ReplicatedDatabase, faults: Iterable[Fault], log: Logger) -> 
     pauses: dict[str, list[float]] = {}
     try:
         for number, fault in enumerate(faults, 1):
+            timeline = database.get_newest_primary().timeline
             outcome = inject(database, fault)
             pauses.setdefault(fault.group, []).append(outcome.pause_s)
+            # The writers would never fill a segment. Each timeline would then leave one more for pg_rewind to copy.
+            if database.get_newest_primary().timeline != timeline:
+                database.query("SELECT pg_switch_wal()")
             log(f"{time.strftime('%H:%M:%S')} {number:3} {outcome.description}")
     finally:
         log(f"{'fault':26}count  median pause  longest pause")

@@ -23,7 +23,7 @@ from pathlib import Path
 
 import msgspec
 
-from swarmbus.features.databases.records import APP_ROLE, ARCHIVER_ROLE, MEMBERS, SUPERUSER, Engine
+from swarmbus.features.databases.records import APP_DATABASE, APP_ROLE, ARCHIVER_ROLE, MEMBERS, SUPERUSER, Engine
 from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS
 from swarmbus.features.databases.task_contract import PROGRAM, RUN_DIRECTORY, Program
 from swarmbus.kit.errors import SwarmError
@@ -65,7 +65,8 @@ class ReplicatedDatabase:
         psql = (
             f'cd {RUN_DIRECTORY} && "$SWARMBUS_RUNTIME_DATABASE/bin/psql" -h /proc/self/cwd -p "$PORT" -U {SUPERUSER}'
         )
-        self._run_in_primary("sh", "-c", f"{psql} -c 'GRANT pg_read_all_stats TO {APP_ROLE}'")
+        grants = f"GRANT pg_read_all_stats TO {APP_ROLE}; GRANT EXECUTE ON FUNCTION pg_switch_wal TO {APP_ROLE}"
+        self._run_in_primary("sh", "-c", f"{psql} -d {APP_DATABASE} -c '{grants}'")
         self._start_writers()
         self.wait_until_recovered()
 
