@@ -10,15 +10,15 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import select
 import signal
 import socket
 import sys
 import threading
-import time
 from pathlib import Path
 
 PORT = 8000
-INTERVAL_S = 0.2
+RENEWAL_INTERVAL_S = 0.2
 
 
 def serve_client(client: socket.socket, slot: str) -> None:
@@ -50,7 +50,7 @@ def main(directory: Path, slot: str) -> None:
             sock.connect(os.environ["SWARMBUS_TASK_SOCKET"])
             sock.sendall(json.dumps({"action": action}).encode() + b"\n")
             sock.recv(1 << 16)
-        time.sleep(INTERVAL_S)
+        select.select([], [], [], RENEWAL_INTERVAL_S)
 
 
 if __name__ == "__main__":

@@ -160,7 +160,7 @@ def test_update_completes_when_no_task_runs_and_new_tasks_need_each_other() -> N
     group.assert_updated()
 
 
-def test_update_replaces_all_slots_at_once_when_scope_changes() -> None:
+def test_update_replaces_all_slots_concurrently_when_scope_changes() -> None:
     group = Group()
     group.require_peer()
     group.update_service("web", with_lease(group.service().spec, scope="next"))

@@ -138,7 +138,7 @@ def test_routes_drop_holder_when_scope_changes() -> None:
 
 
 @pytest.mark.parametrize("is_routed_to_holder", [False, True])
-def test_slot_port_leads_to_its_task_from_start_until_exit(is_routed_to_holder: bool) -> None:
+def test_slot_port_routes_to_its_task_from_start_until_exit(is_routed_to_holder: bool) -> None:
     group = RoutedGroup(is_routed_to_holder=is_routed_to_holder)
     assert [group.list_slots(port) for port in (SHARED, *SLOT_PORTS)] == [[], [1], [2], [3]]
     assert group.get_route(8002).holder_id is None

@@ -2,8 +2,8 @@
 
 Such a service is a group of members that tolerates the loss of one, so these rules replace ``parallelism``:
 
-1. Slots that serve nobody are replaced at once: those without a running task, and those whose task is locked out of the
-   lease. Their new tasks may need each other to become healthy, so replacing them one at a time could deadlock.
+1. Slots without a running task, and those whose task is locked out of the lease, are all replaced immediately.
+   Their new tasks may need each other to become healthy, so replacing them one at a time could deadlock.
 2. A running task stops only while every other slot is running.
 3. The lease holder stops last, so that the lease changes hands only once.
 

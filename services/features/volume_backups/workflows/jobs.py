@@ -56,8 +56,8 @@ from swarmbus.kit.model.states import MountType, RestartCondition, TaskState
 from swarmbus.kit.model.storage.local_volumes import (
     NODE_ENGINE_NAME,
     VolumeKey,
-    find_local_volume_mounts,
     get_volume_engine,
+    list_volume_sources,
 )
 from swarmbus.kit.model.syntax.wildcards import extract_slot_number
 from swarmbus.kit.model.task_declarations import declare_system_task, update_declaration
@@ -130,8 +130,8 @@ def find_volume_consumers(services: Iterable[Service], key: VolumeKey) -> list[S
         task = service.spec.task
         if get_volume_engine(task.driver) != key.engine:
             continue
-        for mount in find_local_volume_mounts(task):
-            pattern = SLOT.sub("\0", service.name.join(SERVICE.split(mount.source)))
+        for source in list_volume_sources(task):
+            pattern = SLOT.sub("\0", service.name.join(SERVICE.split(source)))
             if pattern == key.name or extract_slot_number(pattern, "\0", key.name) is not None:
                 found.append(service)
     return found
