@@ -14,6 +14,8 @@ from swarmbus.features.databases.records import EmptyOrigin
 from swarmbus.features.databases.task_contract import APP_PASSWORD_FILE, MEMBER_PASSWORD_FILE, UNRECOVERABLE_EXIT_CODE
 from tests.support.components.database_members import DatabaseMembers, Member
 from tests.support.components.database_server import APP_PASSWORD, ARCHIVER_PASSWORD
+from tests.support.hosts import small_disk
+from tests.support.hosts.file_ownership import UNPRIVILEGED_UID
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
 
@@ -90,6 +92,25 @@ def test_commit_waits_for_member_when_only_archiver_streams(members: DatabaseMem
         finally:
             archiver.kill()
             writer.kill()
+
+
+def test_stopping_primary_hands_over_when_archiver_is_frozen(members: DatabaseMembers) -> None:
+    primary, *_ = members.settle()
+    primary.query_as_superuser("alter system set wal_sender_timeout = 0; select pg_reload_conf()")
+    target = ("-h", "127.0.0.1", "-p", str(primary.port), "-U", "archiver")
+    receive = (primary.runtime / "bin/pg_receivewal", *target, "-D", primary.work_dir / "database-run")
+    with primary.spawn(*receive, variables={"PGPASSWORD": ARCHIVER_PASSWORD}) as archiver:
+        try:
+            query = "select state from pg_stat_replication where usename = 'archiver'"
+            members.wait_for(lambda: primary.query_as_superuser(query) == "streaming", "the archiver")
+            archiver.send_signal(signal.SIGSTOP)
+            primary.query("select pg_logical_emit_message(true, '', repeat('x', 20 << 20))")
+            primary.stop()
+        finally:
+            archiver.kill()
+    (primary.data / "postgresql.auto.conf").write_text("")
+    assert "Timeout during postmaster stop" not in primary.log
+    write(members.settle()[0], "after the handover")
 
 
 def test_primary_serves_without_managers_until_standby_is_unreachable(members: DatabaseMembers) -> None:
@@ -182,6 +203,26 @@ def test_rolling_update_changes_passwords_memory_and_extensions(members: Databas
     primary.query_as_superuser(f"alter role app password $${APP_PASSWORD}$$")
     for each in members.all:
         each.set_secret(APP_PASSWORD_FILE, APP_PASSWORD)
+
+
+@pytest.mark.skipif(not small_disk.is_possible(), reason="mounting a file system requires root")
+def test_primary_with_full_disk_fails_over_and_rejoins() -> None:
+    with DatabaseMembers() as members, small_disk.SmallDisk(members.all[0].volume, 400 << 20) as disk:
+        first = members.all[0]
+        os.chown(first.volume, UNPRIVILEGED_UID, UNPRIVILEGED_UID)
+        try:
+            members.create()
+            first.query("create table notes (text text); insert into notes values ('before the disk filled')")
+            with disk.full():
+                first.connect("select pg_logical_emit_message(true, '', repeat('x', 10 << 20));" * 10)
+                successor = wait_for_successor(members, first)
+                write(successor, "while it was full")
+            assert has_row(successor, "before the disk filled")
+            if not first.is_running:
+                first.launch()
+            members.wait_for(lambda: has_row(first, "while it was full"), "the former primary to follow")
+        finally:
+            first.kill()
 
 
 def test_single_server_becomes_seed_and_single_again() -> None:

@@ -19,6 +19,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
+import psutil
 from patroni import ha
 from patroni.collections import CaseInsensitiveSet
 from patroni.postgresql import Postgresql
@@ -33,6 +34,9 @@ _DETACHED_TAG: Final = "detached_after_lease"
 _DETACH_TIMEOUT_S: Final = 1.5
 _POLL_INTERVAL_S: Final = 0.05
 _FAILSAFE_TIMEOUT_S: Final = 2.0
+_ARCHIVER_GRACE_S: Final = 0.5
+_SENDER_SIGNALS_MAX: Final = 20
+_OTHER_SENDERS: Final = "SELECT pid FROM pg_stat_replication WHERE application_name <> ALL (%s)"
 _REPEAT_INTERVAL_S: Final = 60.0
 _REMEMBERED_MESSAGES_MAX: Final = 256
 # A standby that has restarted reports too low a position until it has replayed its own WAL.
@@ -58,6 +62,13 @@ class MemberPostgresql(Postgresql):
         """Return the setting as Patroni would have written it."""
         names: str = super().synchronous_standby_names()
         return "ANY 1 (*)" if names == member_record.ANY_MEMBER else names
+
+    def _before_stop(self) -> None:
+        """Disconnect a lagging archiver, which would delay the last checkpoint. The standbys keep its slot."""
+        with suppress(Exception):
+            rows = self.query(_OTHER_SENDERS, list(member_record.MEMBER_NAMES), retry=False)
+            senders = [psutil.Process(pid) for (pid,) in rows]
+            threading.Thread(target=_stop_senders, args=(senders,), name="sender shutdown", daemon=True).start()
 
 
 class MemberRewind(Rewind):
@@ -221,6 +232,16 @@ class MemberHa(ha.Ha):
             return ha._FailsafeResponse(member.name, is_accepted, json.loads(response.headers.get("lsn", "null")))
         _logger.warning("%s doesn't respond", member.name)
         return ha._FailsafeResponse(member.name, False, None)
+
+
+def _stop_senders(senders: list[Any]) -> None:
+    time.sleep(_ARCHIVER_GRACE_S)
+    # After the first signal, a sender can block again while it sends its error message.
+    for _ in range(_SENDER_SIGNALS_MAX):
+        for each in senders:
+            with suppress(psutil.Error):
+                each.terminate()
+        time.sleep(_POLL_INTERVAL_S)
 
 
 def _mark_unusable(volume: Path) -> Path:
