@@ -12,10 +12,12 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.features.databases.core.archive_manifest import parse_lsn
-from swarmbus.features.databases.records import ARCHIVE_SLOT
-from tests.support.components.archive_lab import ROWS, Lab, Member, ReplicatedLab
+from swarmbus.features.databases.records import ARCHIVE_SLOT, ArchiveOrigin
+from swarmbus.features.databases.task_contract import SOURCE_VARIABLE
+from tests.support.components.archive_lab import ROWS, Forwarder, Lab, Member, ReplicatedLab
 from tests.support.components.database_archiver import DatabaseArchiver
-from tests.support.components.database_server import PROGRAM, make_task_directory
+from tests.support.components.database_members import DatabaseMembers
+from tests.support.components.database_server import PROGRAM, DatabaseServer, make_task_directory
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(400)]
@@ -269,3 +271,29 @@ def test_archiver_follows_single_server_to_new_timeline_only_after_it_was_member
         wait_until(lambda: not lab.archiver.find_warning("archive-mismatch"), "the former member")
         lab.archiver.catch_up()
         assert lab.restore_rows() == ["a", "b"]
+
+
+def test_archive_of_patroni_members_has_every_row_after_failover() -> None:
+    with ExitStack() as stack:
+        members = stack.enter_context(DatabaseMembers()).create()
+        primary, *_ = members.settle()
+        address = Forwarder(stack, primary.port)
+        archiver = stack.enter_context(DatabaseArchiver(primary))
+        archiver.configure(port=address.port)
+        primary.query("create table orders (name text primary key); insert into orders values ('a')")
+        archiver.start().catch_up()
+        assert archiver.manifest.is_replicated
+
+        primary.query("insert into orders values ('b')")
+        primary.kill()
+        members.state.remove_task(primary.task_id)
+        archiver.server, _ = members.settle()
+        address.target = archiver.server.port
+        archiver.server.query("insert into orders values ('c')")
+        position = archiver.catch_up()
+
+        assert len(archiver.describe().periods) == 1
+        with DatabaseServer() as restored:
+            restored.variables[SOURCE_VARIABLE] = str(archiver.volume)
+            restored.start(ArchiveOrigin(archive_volume="archive", reaches_lsn=position))
+            assert restored.query(f"insert into orders values ('d'); {ROWS}") == "a b c d"
