@@ -47,7 +47,7 @@ def test_archive_restores_times_before_between_and_after_failovers(lab: Replicat
     lab.catch_up()
     assert lab.archiver.manifest.format == 1
 
-    # Both timelines end in the same unfinished segment. No command asks for the last row.
+    # Both timelines end in the same unfinished segment. No command requests the last row.
     lab.primary.stop()
     lab.fail_over(b, c, d)
     between = b.insert("3")

@@ -159,7 +159,7 @@ class Archiver:
         self._stream.advance()
         now = self._clock.monotonic()
         if self._stream.branch_count != branch_count:
-            self._forget_positions()
+            self._discard_positions()
         if self._stream.acknowledged_lsn != acknowledged_lsn:
             self._acknowledged_at = now
         if (heartbeat := self._stream.heartbeat) is not None:
@@ -183,7 +183,7 @@ class Archiver:
         except OSError as error:
             _log.error("cannot write the status file", error=str(error))
 
-    def _forget_positions(self) -> None:
+    def _discard_positions(self) -> None:
         """After a failover, the new timeline has other WAL at the positions that the old one reached."""
         self._unconfirmed.clear()
         self._confirmed, self._coverage, self._survey_at = None, Coverage(), 0.0

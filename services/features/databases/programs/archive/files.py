@@ -141,7 +141,7 @@ class Archive:
                 file.close()
         raise DataLoss(f"WAL segment {name} is missing from the archive")
 
-    def forget_scans(self) -> None:
+    def discard_scans(self) -> None:
         """Make the next survey read the WAL again, because some of it is replaced."""
         self._known_commits, self._commitless_segments = {}, set()
 

@@ -227,7 +227,7 @@ class Restore:
         newest = max((int(path.name[:8], 16) for path in self._archive.list_all_wal_files()), default=0)
         for timeline in range(self._history.timeline + 1, min(newest, self._history.timeline + _ABANDONED_MAX) + 1):
             (scratch / f"{timeline:08X}.history").touch()
-        # PostgreSQL tries the timelines from the newest, so it never asks for a superseded file if the right one exists.
+        # PostgreSQL tries the timelines from the newest, so it never requests a superseded file if the right one exists.
         after_last = self._history.format_segment(self.plan.last_segment + 1)[8:]
         streaming, wals = shlex.quote(str(self._archive.streaming)), shlex.quote(str(self._archive.wals))
         script = scratch / "fetch-wal"

@@ -249,7 +249,7 @@ class WalStream:
             _log.info("following a failover", timeline=history.timeline, position=format_lsn(plan.branch_lsn))
             self.branch_count += 1
             self._saved_lsn = 0
-            self._archive.forget_scans()
+            self._archive.discard_scans()
             # Once the abandoned WAL is deleted, nothing else shows that a backup depended on it.
             self._save_manifest(replace(before, backups=plan.manifest.backups, backup_job=plan.manifest.backup_job))
             copies = self._copy_shared_wal(before.history, history, plan.branch_lsn)
