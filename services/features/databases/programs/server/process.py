@@ -8,7 +8,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from types import FrameType
 from typing import Final, NoReturn, Self
@@ -52,8 +52,10 @@ class ServerProcess:
             env=build_environment(),
             pass_fds=tuple(descriptors),
         )
-        self._log_reader = threading.Thread(target=self._forward_log, name="server log", daemon=True)
-        self._log_reader.start()
+        # In Python 3.11, a signal that interrupts Thread.join makes each later call return immediately. The
+        # interpreter would then exit while the thread writes, which aborts the process.
+        self._log_ended = threading.Event()
+        threading.Thread(target=self._forward_log, name="server log", daemon=True).start()
 
     def __enter__(self) -> Self:
         return self
@@ -66,7 +68,7 @@ class ServerProcess:
         except Stopped:
             self._process.wait()
             raise
-        self._log_reader.join(_LOG_DRAIN_TIMEOUT_S)
+        self._log_ended.wait(_LOG_DRAIN_TIMEOUT_S)
         if kind is None and self._process.returncode:
             self._raise_exit_error()
 
@@ -78,8 +80,8 @@ class ServerProcess:
     def keep_running(self, duration_s: float) -> None:
         """Return after a time. Raises Unavailable as soon as the server exits."""
         # The log ends with the server's last process. Unlike Popen.wait, this wait doesn't poll.
-        self._log_reader.join(duration_s)
-        if self._process.poll() is not None or not self._log_reader.is_alive():
+        self._log_ended.wait(duration_s)
+        if self._process.poll() is not None or self._log_ended.is_set():
             self._raise_exit_error()
 
     def reload(self) -> None:
@@ -87,13 +89,15 @@ class ServerProcess:
 
     def _raise_exit_error(self) -> NoReturn:
         code = self._process.wait()
-        self._log_reader.join(_LOG_DRAIN_TIMEOUT_S)
+        self._log_ended.wait(_LOG_DRAIN_TIMEOUT_S)
         reason = f" after the error: {self._last_error}" if self._last_error and code > 0 else ""
         raise Unavailable(f"{self._name} stopped unexpectedly: {describe_exit(code)}{reason}")
 
     def _forward_log(self) -> None:
         assert self._process.stdout is not None, "the output is a pipe"
-        with self._process.stdout as output:
+        with ExitStack() as stack:
+            stack.callback(self._log_ended.set)
+            output = stack.enter_context(self._process.stdout)
             while line := output.readline(_LINE_BYTES_MAX):
                 if (match := _FATAL_LINE.search(line)) and b"the database system is" not in line:
                     self._last_error = (match[1] or match[2] or b"").decode(errors="replace")[:500]
