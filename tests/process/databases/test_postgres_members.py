@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.features.databases.core.member_record import ANY_MEMBER, MARKER_FILE, UNUSABLE_FILE
+from swarmbus.features.databases.programs.member.processes import find_postgres_processes
 from swarmbus.features.databases.records import EmptyOrigin
 from swarmbus.features.databases.task_contract import APP_PASSWORD_FILE, MEMBER_PASSWORD_FILE, UNRECOVERABLE_EXIT_CODE
 from tests.support.components.database_members import DatabaseMembers, Member
@@ -140,6 +141,15 @@ def test_primary_stops_before_failover_when_patroni_is_frozen(members: DatabaseM
     members.settle()
     members.wait_for(lambda: has_row(primary, "after the freeze"), "the former primary to follow")
     assert has_row(successor, "before the freeze")
+
+
+@pytest.mark.parametrize("title", ["launcher.py", "databases.programs"])
+def test_primary_stops_when_patroni_or_its_supervisor_is_killed(members: DatabaseMembers, title: str) -> None:
+    primary, *_ = members.settle()
+    primary.signal_processes(signal.SIGKILL, title)
+    members.wait_for(lambda: not primary.is_running and not find_postgres_processes(primary.data), "the exit")
+    members.state.remove_task(primary.task_id)
+    write(members.settle()[0], f"without {title}")
 
 
 def test_lagging_standby_never_leads_when_it_is_the_only_voter(members: DatabaseMembers) -> None:

@@ -75,7 +75,7 @@ def serve_member(lock: int) -> NoReturn:
     processes.adopt_orphans()
     processes.abort_postgres(task.data)
     finish_interrupted_clone(task)
-    failures, warnings = 0, list[StatusWarning]()
+    failures, warnings, was_waiting = 0, list[StatusWarning](), False
     while True:
         volume = inspect_volume(task)
         is_own = volume.marker is not None and volume.marker.generation == task.settings.generation
@@ -97,6 +97,9 @@ def serve_member(lock: int) -> NoReturn:
                 warnings = found if failures > _CLONE_ATTEMPTS_WITHOUT_WARNING else []
                 threading.Event().wait(min(_WAIT_INTERVAL_S * failures**2, _CLONE_DELAY_S_MAX))
             case Step.CLONE | Step.WAIT:
+                if not was_waiting:
+                    log("waiting for the managers" if step is Step.WAIT else "waiting for a primary to clone")
+                was_waiting = True
                 threading.Event().wait(_WAIT_INTERVAL_S)
             case Step.FILL:
                 if origin := find_origin_to_fill(task):

@@ -4,7 +4,8 @@ Standard input is a socket to the member's program, which gets the time until wh
 
 Patroni has no interface for plugins. It finds stores only in its own directory, which is read-only here, and it creates
 its other parts by name. So this script replaces those names with subclasses before Patroni starts. That depends on
-Patroni's internals, which is why the lock files pin one version, and why this script rejects any other.
+Patroni's internals, which is why the lock files pin one version, and why this script rejects any other. A service keeps
+its runtime when its nodes are upgraded, so a release that locks a later Patroni must still accept this one.
 """
 
 import importlib.util
