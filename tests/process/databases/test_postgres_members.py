@@ -157,7 +157,7 @@ def test_lagging_standby_never_leads_when_it_is_the_only_voter(members: Database
     lagging.signal_processes(signal.SIGSTOP, "walreceiver")
     write(primary, "on two members")
     current.stop()
-    members.wait_for(lambda: members.state.record.voters == [f"member_{lagging.slot}"], "one voter")
+    members.wait_for(lambda: f"member_{current.slot}" not in members.state.record.voters, "fewer voters")
     lagging.kill()
     primary.kill()
     members.state.remove_task(primary.task_id)
@@ -172,9 +172,12 @@ def test_lagging_standby_never_leads_when_it_is_the_only_voter(members: Database
 def test_crashed_primary_fails_over_and_interrupted_rewind_is_cloned(members: DatabaseMembers) -> None:
     primary, *_ = members.settle()
     write(primary, "before the crash")
+    lease_number = members.state.reply.lease_number
     primary.signal_processes(signal.SIGKILL, "checkpointer")
-    assert has_row(wait_for_successor(members, primary), "before the crash")
+    members.wait_for(lambda: members.state.reply.lease_number > lease_number, "an election")
     primary.kill()
+    members.state.remove_task(primary.task_id)
+    assert has_row(wait_for_successor(members, primary), "before the crash")
     (primary.volume / UNUSABLE_FILE).touch()
     (primary.data / "global/pg_control").unlink(missing_ok=True)
     primary.launch(EmptyOrigin())

@@ -15,6 +15,7 @@ from swarmbus.features.databases.core.member_record import MemberNote, MemberRec
 from swarmbus.features.databases.core.member_volumes import Peers
 from swarmbus.features.databases.programs.server.task import get_variable
 from swarmbus.features.databases.records import MEMBERS
+from swarmbus.kit import portable
 from swarmbus.kit.model.workloads.leases import TASK_SOCKET_VARIABLE, LeaseAction, LeaseReply, LeaseRequest
 
 _TIMEOUT_S: Final = 2.0
@@ -69,7 +70,7 @@ def change_record(state: SharedState, change: Callable[[MemberRecord], MemberRec
 def _call(request: LeaseRequest) -> SharedState | None:
     path = Path(get_variable(TASK_SOCKET_VARIABLE))
     try:
-        directory = os.open(path.parent, os.O_PATH)  # The whole path may be too long for a socket's address.
+        directory = os.open(path.parent, portable.O_PATH)  # The whole path may be too long for a socket's address.
         try:
             with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as replies:
                 connection.settimeout(_TIMEOUT_S + 0.5)

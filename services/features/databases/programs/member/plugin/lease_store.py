@@ -27,6 +27,7 @@ from patroni.postgresql.mpp import get_mpp
 
 from swarmbus.features.databases.core import member_record
 from swarmbus.features.databases.core.member_record import Electorate, MemberNote, MemberRecord
+from swarmbus.kit import portable
 
 _TIMEOUT_S: Final = 2.0
 _RENEWAL_INTERVAL_S: Final = 1.0
@@ -36,7 +37,7 @@ _MARGIN_S: Final = 1.0
 """The time that the member's program has to stop PostgreSQL, and the allowance for clocks with different rates."""
 _CYCLE_S_MAX: Final = 8.0
 """Renewals stop if Patroni's loop hangs for this long, as it does if PostgreSQL is frozen."""
-_HEAD_START_S: Final = 4.0
+_HEAD_START_S: Final = 8.0
 """The time for which only the target of a switchover acquires the lease."""
 _WRITE_ATTEMPTS: Final = 5
 
@@ -93,7 +94,7 @@ class LeaseStore(dcs.AbstractDCS):
         request = {"action": action, "note": member_record.encode(note), "timeout_s": _TIMEOUT_S, **values}
         directory, name = os.path.split(self._settings["socket"])
         try:
-            descriptor = os.open(directory, os.O_PATH)  # The whole path may be too long for a socket's address.
+            descriptor = os.open(directory, portable.O_PATH)  # The whole path may be too long for a socket's address.
             try:
                 with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as replies:
                     connection.settimeout(_TIMEOUT_S + 0.5)
