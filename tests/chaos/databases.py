@@ -2,7 +2,7 @@
 
     python -m tests.chaos.databases [--faults 100] [--seed N] [--rootless] [--minutes 60] [--kind KIND]
 
-It needs root. After each fault, all three members must recover by themselves, no acknowledged row may be missing, and no
+It needs root. After each fault, all three members must recover automatically, no acknowledged row may be missing, and no
 two primaries may have been writable. Writes must resume while a single fault lasts, and a lost quorum must not interrupt
 them. At the end, a restore from the archive must have every acknowledged row.
 

@@ -186,10 +186,14 @@ class ReplicatedDatabase:
                     with node.client() as client:
                         if client.nodes.get(node.name).status.state is not NodeState.READY:
                             return f"{node.name} is not ready"
+            # A node that was down replaces its writer's task, which the next fault could prevent.
+            expected = {NAME: MEMBERS, "writer": MEMBERS} if self._has_task_writers else {NAME: MEMBERS}
             with self.cluster.manager.client() as client:
-                tasks = [each for each in client.services.tasks(NAME) if not each.status.state.terminal]
-            running = [x for x in tasks if x.status.state is x.desired_state is TaskState.RUNNING]
-            return "" if len(running) == MEMBERS else f"{len(running)} members are running"
+                for service, wanted in expected.items():
+                    tasks = client.services.tasks(service)
+                    if (count := sum(x.status.state is x.desired_state is TaskState.RUNNING for x in tasks)) != wanted:
+                        return f"{count} tasks of {service} are running"
+            return ""
 
         def is_recovered() -> bool:
             nonlocal problem
@@ -285,13 +289,13 @@ def replicated_database(
             hosts.add_node()
         database = ReplicatedDatabase(cluster, hosts, runtime, has_task_writers=not is_rootless)
         stack.callback(database.stop_writers)
-        with keeping_logs(database):
+        with saving_logs(database):
             database.create()
             yield database
 
 
 @contextmanager
-def keeping_logs(database: ReplicatedDatabase) -> Iterator[None]:
+def saving_logs(database: ReplicatedDatabase) -> Iterator[None]:
     try:
         yield
     except Exception as error:
