@@ -83,7 +83,9 @@ async def _add_members(context: Context, database: Database, base: Database, tim
     # The members must inherit neither an origin, nor a volume that the single server rejects.
     await lifecycle.wait_until_ready(context, base, timeout_s=timeout_s)
     await _remove_former_members(context, base, timeout_s)
-    context.output.print_to_stderr(f"restarting {database.name} as the primary, and copying its data to two standbys")
+    context.output.print_to_stderr(
+        f"restarting {database.name} as the primary; writes wait until a standby has copied its data"
+    )
     members = await lifecycle.with_new_generation(context, database)
     await lifecycle.apply_database(context, members, refresh_runtime=True, replaces=base.instance, base=base)
     return members
