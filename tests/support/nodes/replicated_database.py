@@ -169,7 +169,7 @@ class ReplicatedDatabase:
 
     def is_archiver_streaming(self) -> bool:
         condition = f"usename = '{ARCHIVER_ROLE}' AND state = 'streaming'"
-        return bool(self.query(f"SELECT FROM pg_stat_replication WHERE {condition}"))
+        return bool(self.query(f"SELECT 1 FROM pg_stat_replication WHERE {condition}"))
 
     def wait_until_recovered(self, lost_hosts: Collection[int] = ()) -> None:
         """Wait until every writer writes, the nodes and members run, and both standbys could take over."""
@@ -183,7 +183,7 @@ class ReplicatedDatabase:
                 return f"{count} standbys are synchronous and have reached {position}"
             for host, node in enumerate(self.hosts.nodes):
                 if host not in lost_hosts:
-                    with node.client() as client:
+                    with (node if host < MEMBERS else self.cluster.manager).client() as client:
                         if client.nodes.get(node.name).status.state is not NodeState.READY:
                             return f"{node.name} is not ready"
             # A node that was down replaces its writer's task, which the next fault could prevent.
