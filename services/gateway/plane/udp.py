@@ -348,9 +348,10 @@ class UdpSession:
         self.was_unreachable = True
         target, now = self.target, self._connections.loop.now
         self.published.pool.record_failure(target, now, timed_out=True)
-        self.published.record_failure_reason(
-            f"no task responds: nothing is listening on {target.addr}:{target.port}", now
-        )
+        if target.task_id in self.published.pool.targets:
+            self.published.record_failure_reason(
+                f"no task responds: nothing is listening on {target.addr}:{target.port}", now
+            )
         target.switch_to_alternate_address()
         self.close()
 

@@ -294,6 +294,8 @@ class DataPlaneWorkerPool:
         match message:
             case messages.RouteTableApplied():
                 self._applied[number] = message
+                if self.problems.has_unserved_routes(number):  # The table may have removed the task that failed.
+                    self._links[number].send(messages.HealthRequest())
                 self._acknowledge_table_if_applied()
             case messages.WorkerCounters():
                 future = self._counts.pop(number, None)

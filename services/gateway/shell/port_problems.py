@@ -40,6 +40,9 @@ class PortProblemTracker:
         self._health[worker] = health
         return health.faults - (0 if before is None else before.faults)
 
+    def has_unserved_routes(self, worker: int) -> bool:
+        return worker in self._health and bool(self._health[worker].unserved)
+
     def refresh(self, routes: Iterable[Route], closed: Mapping[str, str]) -> None:
         """Recompute the problems of these routes. ``closed`` maps each port that isn't open to the reason."""
         loss = self._loss if self._clock.monotonic() < self._loss_reported_until else ""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from swarmbus.gateway.core.load_balancing.load_balancer import BackendPool, BackendTarget, RandomSource
+from swarmbus.gateway.plane.load_balancing.published_port import PublishedPort
 from swarmbus.gateway.plane.messages import WorkerHealthReport, decode
 from swarmbus.gateway.shell.port_problems import PortProblemTracker, collect_port_problems
 from swarmbus.kit.messages.routes import CAUSE_CHARACTERS_MAX, PROBLEMS_MAX, PortProblem, Route
@@ -30,6 +32,16 @@ def test_refusal_that_one_worker_reports_is_cause_of_port_problem() -> None:
     tracker.apply(1, decode(b'["Health",0,{"80/tcp":"refused"},["80/tcp"]]'))
     tracker.refresh([route(80, "a")], {})
     assert tracker.found == (PortProblem(port="80/tcp", service_id="a", cause="refused", is_refused=True),)
+
+
+def test_late_failure_of_task_that_left_route_is_not_recorded() -> None:
+    port = PublishedPort("5432/tcp", BackendPool(RandomSource(1)))
+    port.pool.replace([BackendTarget("new", "127.0.0.1", 2)])
+    port.record_failure_reason("the old task refused", 0.0, "old", is_refused=True)
+    assert not port.unserved
+    port.record_failure_reason("the new task timed out", 0.0, "new")
+    port.record_failure_reason("the old task refused", 0.0, "old", is_refused=True)
+    assert (port.unserved, port.failed_task, port.is_refused) == ("the new task timed out", "new", False)
 
 
 def test_port_problem_report_is_size_limited_and_lists_proxy_worker_failure_first() -> None:

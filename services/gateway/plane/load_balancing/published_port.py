@@ -239,6 +239,8 @@ class PublishedPort:
         return any(listener.sock.getsockname()[0] in {host, wildcard} for listener in self.listeners)
 
     def record_failure_reason(self, reason: str, now: float, task_id: str = "", *, is_refused: bool = False) -> None:
+        if task_id and task_id not in self.pool.targets:
+            return  # The attempt outlasted the task's place in the route, so no probe would clear the reason.
         self.unserved, self.failed_task, self.is_refused = reason, task_id, is_refused
         self.unserved_until = now + UNSERVED_S
 
