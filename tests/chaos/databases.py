@@ -69,8 +69,8 @@ QUORUM_KINDS = {Kind.LOSE_QUORUM, Kind.FLAP_QUORUM}
 HOST_KINDS = {Kind.KILL_HOST, Kind.FREEZE_HOST, Kind.PARTITION, Kind.DROP_INBOUND, Kind.DROP_OUTBOUND}
 """These also cut off the host's own clients."""
 MOMENTARY_KINDS = {Kind.KILL_PATRONI, Kind.KILL_POSTGRES}
-PARTIAL_KINDS = {Kind.CUT_ONE_LINK, Kind.FULL_DISK}
-"""The primary may keep its lease, although some or all writes fail."""
+PARTIAL_KINDS = {Kind.CUT_ONE_LINK}
+"""The primary may keep its lease, although some writes fail."""
 
 
 class Harm(NamedTuple):
@@ -132,7 +132,7 @@ def inject(database: ReplicatedDatabase, fault: Fault) -> Outcome:
     """Inject a fault into a healthy database, heal it, wait for the recovery, and check the guarantees."""
     primary, leader, former = database.find_primary(), database.find_leader(), database.get_newest_primary()
     hosts = {harm: (primary + harm.member) % MEMBERS for harm in fault.harms}
-    cut_off = {host for harm, host in hosts.items() if harm.kind in HOST_KINDS | PARTIAL_KINDS}
+    cut_off = {host for harm, host in hosts.items() if harm.kind in HOST_KINDS | PARTIAL_KINDS | {Kind.FULL_DISK}}
     cut_off |= {(host + 1) % MEMBERS for harm, host in hosts.items() if harm.kind is Kind.CUT_ONE_LINK}
     if len(cut_off) == MEMBERS:
         cut_off = set()

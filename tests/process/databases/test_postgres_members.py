@@ -219,7 +219,8 @@ def test_rolling_update_changes_passwords_memory_and_extensions(members: Databas
 
 
 @pytest.mark.skipif(not small_disk.is_possible(), reason="mounting a file system requires root")
-def test_primary_with_full_disk_fails_over_and_rejoins() -> None:
+@pytest.mark.parametrize("needs_wal", [False, True], ids=["switchover", "crash"])
+def test_primary_with_full_disk_is_replaced_and_rejoins(needs_wal: bool) -> None:
     with DatabaseMembers() as members, small_disk.SmallDisk(members.all[0].volume, 400 << 20) as disk:
         first = members.all[0]
         os.chown(first.volume, UNPRIVILEGED_UID, UNPRIVILEGED_UID)
@@ -227,10 +228,12 @@ def test_primary_with_full_disk_fails_over_and_rejoins() -> None:
             members.create()
             first.query("create table notes (text text); insert into notes values ('before the disk filled')")
             with disk.full():
-                first.connect("select pg_logical_emit_message(true, '', repeat('x', 10 << 20));" * 10)
+                if needs_wal:
+                    first.connect("select pg_logical_emit_message(true, '', repeat('x', 10 << 20));" * 10)
                 successor = wait_for_successor(members, first)
                 write(successor, "while it was full")
             assert has_row(successor, "before the disk filled")
+            assert needs_wal or "the disk is full, so this primary hands over" in first.log
             if not first.is_running:
                 first.launch()
             members.wait_for(lambda: has_row(first, "while it was full"), "the former primary to follow")

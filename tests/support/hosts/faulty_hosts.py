@@ -11,6 +11,7 @@ import os
 import shutil
 import signal
 import subprocess
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -148,8 +149,21 @@ class FaultyHosts:
 
     @contextmanager
     def with_full_disk(self, host: int) -> Iterator[None]:
-        with self._disks[host].full():
-            yield
+        """Keep a host's disk full, even if its programs delete files."""
+        disk, ended = self._disks[host], threading.Event()
+
+        def refill() -> None:
+            while not ended.wait(0.2):
+                disk.fill()
+
+        with disk.full():
+            thread = threading.Thread(target=refill, name="disk filler")
+            thread.start()
+            try:
+                yield
+            finally:
+                ended.set()
+                thread.join()
 
     @contextmanager
     def _dropping(self, host: int, rules: dict[str, str]) -> Iterator[None]:

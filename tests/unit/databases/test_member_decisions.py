@@ -8,12 +8,13 @@ import pytest
 
 from swarmbus.features.databases.core import member_record as records
 from swarmbus.features.databases.core import member_volumes as volumes
-from swarmbus.features.databases.core.member_record import Electorate, MemberRecord
+from swarmbus.features.databases.core.member_record import Electorate, MemberNote, MemberRecord
+from swarmbus.features.databases.core.member_space import FULL_BYTES, choose_standby_with_space
 from swarmbus.features.databases.core.member_volumes import Marker, Peers, Progress, Space, Step, Volume
 from swarmbus.features.databases.programs.member.plugin.launcher import PATRONI_VERSION
 from swarmbus.features.databases.records import Engine
 from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS, read_lock
-from swarmbus.features.databases.task_contract import ServerSettings
+from swarmbus.features.databases.task_contract import ServerSettings, Standby
 from swarmbus.kit.errors import FailedPrecondition
 
 A, B, C = records.MEMBER_NAMES
@@ -118,6 +119,25 @@ def test_later_timeline_outranks_higher_lsn() -> None:
 @pytest.mark.parametrize("value", [None, "", "*", "ANY 1 (*)"])
 def test_standby_names_always_need_member(value: str | None) -> None:
     assert records.restrict_standby_names(value) == "ANY 1 (member_1,member_2,member_3)"
+
+
+@pytest.mark.parametrize(
+    ("free_bytes", "synchronous", "target"),
+    [
+        ((1 << 30, 5 << 30), {2, 3}, 3),
+        ((256 << 20, 0), {2, 3}, 2),
+        ((255 << 20, FULL_BYTES), {2, 3}, None),
+        ((0, 0), {2, 3}, None),
+        ((1 << 30, 1 << 30), {2}, None),
+        ((1 << 30,), {2, 3}, None),
+    ],
+)
+def test_full_primary_hands_over_only_to_standby_with_much_more_space(
+    free_bytes: tuple[int, ...], synchronous: set[int], target: int | None
+) -> None:
+    standbys = [Standby(slot=slot, lag_bytes=0, is_synchronous=slot in synchronous) for slot in (2, 3)]
+    notes = {slot: MemberNote(free_bytes=records.round_free_bytes(each)) for slot, each in enumerate(free_bytes, 2)}
+    assert choose_standby_with_space(standbys, notes) == target
 
 
 def test_record_ignores_fields_of_later_release() -> None:

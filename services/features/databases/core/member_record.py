@@ -58,6 +58,8 @@ class MemberNote:
     """Patroni's member key. It is empty while Patroni doesn't run."""
     status: str = ""
     """Patroni's status key, from the primary."""
+    free_bytes: int = 0
+    """The volume's free space, from ``round_free_bytes``, or 0 if it is unknown."""
 
     @property
     def is_primary(self) -> bool:
@@ -72,6 +74,11 @@ class Electorate(NamedTuple):
 
 def get_member_name(slot: int) -> str:
     return MEMBER_NAMES[slot - 1]
+
+
+def round_free_bytes(free_bytes: int) -> int:
+    """Round down to a power of two, so that a note rarely changes."""
+    return 1 << free_bytes.bit_length() >> 1
 
 
 def encode(value: MemberRecord | MemberNote) -> str:

@@ -106,7 +106,7 @@ class Monitor:
         self._task, self._wal_limit_bytes = task, wal_limit_bytes
         self._clone_warnings = clone_warnings
         """Why the last attempt to replace this copy failed."""
-        self._stopped = threading.Event()
+        self.stopped = threading.Event()
         self._admin: Connection | None = None
         self._voters: Sequence[str] = ()
         self._progress: dict[float, Progress] = {}
@@ -122,13 +122,13 @@ class Monitor:
         self._thread.start()
 
     def stop(self) -> None:
-        self._stopped.set()
+        self.stopped.set()
 
     def join(self) -> None:
         self._thread.join()
 
     def _run(self) -> None:
-        while not self._stopped.wait(_INTERVAL_S):
+        while not self.stopped.wait(_INTERVAL_S):
             try:
                 self._check()
             except (SwarmError, OSError) as error:
@@ -221,7 +221,7 @@ class Monitor:
             self._setup_warnings = set_up_app_database(self._task, is_local=True)
         except (SwarmError, OSError) as error:
             log(f"warning: failed to set up the database: {error}")
-            self._stopped.wait(STATUS_INTERVAL_S)
+            self.stopped.wait(STATUS_INTERVAL_S)
         for warning in self._setup_warnings or ():
             log(f"warning: {warning.message}")
 

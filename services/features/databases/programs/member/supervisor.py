@@ -33,6 +33,7 @@ from swarmbus.features.databases.programs.member.marker import inspect_volume, t
 from swarmbus.features.databases.programs.member.member_task import MemberTask
 from swarmbus.features.databases.programs.member.monitor import Monitor, set_up_member_roles
 from swarmbus.features.databases.programs.member.store import SharedState, read_state, release_lease
+from swarmbus.features.databases.programs.member.switchover import watch_disk
 from swarmbus.features.databases.programs.server.connection import Connection
 from swarmbus.features.databases.programs.server.postgres_origins import check_major_version, fill_volume
 from swarmbus.features.databases.programs.server.postgres_process import (
@@ -161,6 +162,7 @@ def _run_patroni(task: MemberTask, lock: int, warnings: list[StatusWarning]) -> 
                 start_new_session=True,
             )
         monitor = Monitor(task, wal_limit_bytes, warnings)
+        threading.Thread(target=watch_disk, args=(task, monitor.stopped), name="disk watch", daemon=True).start()
         try:
             is_stalled = _watch(task, patroni, channel, monitor, stop)
         finally:

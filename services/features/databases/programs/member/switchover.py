@@ -14,18 +14,22 @@ import msgspec
 
 from swarmbus.features.databases.core.member_config import API_USER
 from swarmbus.features.databases.core.member_record import get_member_name
+from swarmbus.features.databases.core.member_space import FULL_BYTES, FULL_S, choose_standby_with_space
 from swarmbus.features.databases.programs.member.member_task import MemberTask
 from swarmbus.features.databases.programs.member.monitor import list_standbys
+from swarmbus.features.databases.programs.member.processes import is_writable
 from swarmbus.features.databases.programs.member.store import SharedState, read_state
 from swarmbus.features.databases.programs.server.connection import Connection
-from swarmbus.features.databases.programs.server.task import build_environment
+from swarmbus.features.databases.programs.server.task import build_environment, log
 from swarmbus.features.databases.records import MEMBERS
-from swarmbus.kit.errors import InvalidArgument, Unavailable
+from swarmbus.kit.errors import InvalidArgument, SwarmError, Unavailable
 from swarmbus.kit.runtime.clock import SystemClock
 
 _READY_TIMEOUT_S: Final = 15.0
 _TIMEOUT_S: Final = 120.0
 _POLL_INTERVAL_S: Final = 0.25
+_DISK_INTERVAL_S: Final = 0.5
+_RETRY_INTERVAL_S: Final = 20.0
 _LAG_BYTES_MAX: Final = 64 << 20
 """Writes pause until the target has replayed its WAL."""
 _COMMIT: Final = "SELECT pg_logical_emit_message(true, 'swarmbus', 'switchover')"
@@ -38,9 +42,7 @@ def switch_over(wanted: str | None) -> int:
         raise InvalidArgument(f"the slot must be 1 to {MEMBERS}, not {wanted!r}")
     target = task.slot
     if wanted != str(task.slot):
-        target, lease_number = _choose_target(task, None if wanted is None else int(wanted))
-        _request_switchover(task, target)
-        _wait_for_new_holder(task, target, lease_number)
+        target = _hand_over(task, None if wanted is None else int(wanted))
     command = (task.runtime / "bin/psql", "-XAtwc", _COMMIT)
     for _ in _poll(_TIMEOUT_S):
         with suppress(subprocess.TimeoutExpired):
@@ -48,6 +50,36 @@ def switch_over(wanted: str | None) -> int:
             if not subprocess.run(command, env=environment, capture_output=True, timeout=10, check=False).returncode:
                 return target
     raise Unavailable(f"member {target} of database {task.settings.name} took over, but can't commit a transaction")
+
+
+def watch_disk(task: MemberTask, stopped: threading.Event) -> None:
+    """Hand over whenever this member is a primary with a full disk, and a standby has space."""
+    had_space_at = SystemClock().monotonic()
+    while not stopped.wait(_DISK_INTERVAL_S):
+        try:
+            if task.measure_disk().free_bytes >= FULL_BYTES:
+                had_space_at = SystemClock().monotonic()
+            elif SystemClock().monotonic() - had_space_at >= FULL_S and (target := _find_standby_with_space(task)):
+                log(f"warning: the disk is full, so this primary hands over to member {target}")
+                _hand_over(task, target)
+        except (SwarmError, OSError) as error:
+            with suppress(OSError):
+                log(f"warning: failed to hand over from a full disk: {error}")
+            stopped.wait(_RETRY_INTERVAL_S)
+
+
+def _find_standby_with_space(task: MemberTask) -> int | None:
+    if not is_writable(task.data) or (state := read_state()) is None or not state.is_holder:
+        return None
+    with Connection(task, timeout_s=_READY_TIMEOUT_S) as admin:
+        return choose_standby_with_space(list_standbys(admin, state.record.voters), state.notes)
+
+
+def _hand_over(task: MemberTask, wanted: int | None) -> int:
+    target, lease_number = _choose_target(task, wanted)
+    _request_switchover(task, target)
+    _wait_for_new_holder(task, target, lease_number)
+    return target
 
 
 def _poll(timeout_s: float) -> Iterator[SharedState]:

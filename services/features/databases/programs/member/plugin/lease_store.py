@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import socket
 import threading
 import time
@@ -235,7 +236,10 @@ class LeaseStore(dcs.AbstractDCS):
         return False
 
     def touch_member(self, data: dict[str, Any]) -> bool:
-        self._note = replace(self._note, member=json.loads(json.dumps(data)))
+        free_bytes = 0
+        with suppress(OSError):
+            free_bytes = member_record.round_free_bytes(shutil.disk_usage(self.volume).free)
+        self._note = replace(self._note, member=json.loads(json.dumps(data)), free_bytes=free_bytes)
         if self._note != self._sent_note and not self._has_failed:
             with suppress(DCSError):
                 self._call()
