@@ -116,6 +116,8 @@ class Program(StrEnum):
     """
     DESCRIBE_SEED = "describe-seed"
     """In a task with slot 1's volume: prints ``true`` if no other member can have later data, and otherwise ``false``."""
+    DESCRIBE_GENERATION = "describe-generation"
+    """In a task with a server's volume: prints the generation in its marker, or an empty line."""
     WRITE_COPY = "write-copy"
     """In a Valkey server's task: writes the consistent copy for a volume backup, as that backup's ``before`` hook."""
     REMOVE_COPY = "remove-copy"

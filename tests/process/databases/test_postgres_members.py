@@ -9,10 +9,24 @@ from collections.abc import Iterator
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.features.databases.core.member_record import ANY_MEMBER, MARKER_FILE, UNUSABLE_FILE
+from swarmbus.features.databases.core.member_record import (
+    ANY_MEMBER,
+    MARKER_FILE,
+    RETIRED_FILE,
+    UNUSABLE_FILE,
+    MemberNote,
+    encode,
+)
 from swarmbus.features.databases.programs.member.processes import find_postgres_processes
+from swarmbus.features.databases.programs.server.postgres_setup import build_verifier
 from swarmbus.features.databases.records import EmptyOrigin
-from swarmbus.features.databases.task_contract import APP_PASSWORD_FILE, MEMBER_PASSWORD_FILE, UNRECOVERABLE_EXIT_CODE
+from swarmbus.features.databases.task_contract import (
+    APP_PASSWORD_FILE,
+    MEMBER_PASSWORD_FILE,
+    UNRECOVERABLE_EXIT_CODE,
+    ServerSettings,
+)
+from swarmbus.kit.model.workloads.leases import LeaseTask
 from tests.support.components.database_members import DatabaseMembers, Member
 from tests.support.components.database_server import APP_PASSWORD, ARCHIVER_PASSWORD
 from tests.support.hosts import small_disk
@@ -241,6 +255,38 @@ def test_primary_with_full_disk_is_replaced_and_rejoins(needs_wal: bool) -> None
             first.kill()
 
 
+def check_seed_leads_alone_until_clone_is_complete(members: DatabaseMembers) -> None:
+    first = members.all[0]
+    # A member that has only announced itself doesn't keep the seed from leading alone after a cluster restore.
+    note = encode(MemberNote(verifier=build_verifier("unused", b"salt")))
+    members.state.tasks["cloning"] = LeaseTask(task_id="cloning", slot=2, note=note)
+    first.launch()
+    members.wait_for(first.is_healthy, "the seed")
+    members.wait_for(lambda: "member_2" in first.query("select rolname from pg_roles"), "the second role")
+    first.stop()
+    members.state.remove_task("cloning")
+    members.state.reply = replace(members.state.reply, record="", holder_slot=0)
+    assert first.run_program("describe-seed") == b"true\n"
+
+
+def check_outdated_standbys_do_not_start(members: DatabaseMembers, member_settings: ServerSettings) -> None:
+    first, second, third = members.all
+    # The members' definition returns, although the standbys lack the single server's commit.
+    members.state.reply = replace(members.state.reply, record="", holder_slot=0)
+    single, first.settings, logged = first.settings, member_settings, len(first.log)
+    first.launch()
+    members.wait_for(lambda: "--ha=false" in first.log[logged:], "the warning")
+    for each in (second, third):
+        each.launch()
+        members.wait_for(lambda each=each: not each.is_running, "the standby's exit")
+        assert (each.process.returncode, "--ha=false" in each.log) == (UNRECOVERABLE_EXIT_CODE, True)
+    first.stop()
+    assert first.run_program("describe-seed") == b"true\n"
+    first.settings = single
+    first.start()
+    assert has_row(first, "single")
+
+
 def test_single_server_becomes_seed_and_single_again() -> None:
     with DatabaseMembers() as members:
         first, second, third = members.all
@@ -250,6 +296,7 @@ def test_single_server_becomes_seed_and_single_again() -> None:
         first.stop()
         first.settings = member_settings
         assert first.run_program("describe-seed") == b"true\n"
+        check_seed_leads_alone_until_clone_is_complete(members)
         for each in members.all:
             each.launch()
         write(members.settle()[0], "replicated")
@@ -273,6 +320,7 @@ def test_single_server_becomes_seed_and_single_again() -> None:
         first.settings = single
         code, error = first.fail_program("serve")
         assert (code, "belongs to a member" in error) == (UNRECOVERABLE_EXIT_CODE, True)
+        assert first.run_program("describe-generation").decode().strip() == member_settings.generation
         first.settings = replace(single, former_generation=member_settings.generation)
         (first.data / "standby.signal").touch()
         first.start()
@@ -280,4 +328,6 @@ def test_single_server_becomes_seed_and_single_again() -> None:
         assert has_row(first, "replicated")
         assert first.query("select count(*) from pg_roles where rolname like '%member%'") == "0"
         assert first.query("select slot_name from pg_replication_slots") == "archiver"
-        assert os.listdir(first.volume) == ["postgres"]
+        assert sorted(os.listdir(first.volume)) == ["postgres", RETIRED_FILE]
+        first.stop()
+        check_outdated_standbys_do_not_start(members, member_settings)

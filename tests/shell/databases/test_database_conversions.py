@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 from msgspec.structs import replace
 
@@ -10,8 +12,9 @@ from swarmbus.dispatcher.core.permissions.check import PermissionCheck
 from swarmbus.dispatcher.core.volume_affinity import iter_pinned_volume_slots
 from swarmbus.features.databases.core import definitions, specs
 from swarmbus.features.databases.core.declarations import DeclaredDatabase, apply_declaration, describe_changes
-from swarmbus.features.databases.records import Database, Engine
-from swarmbus.features.databases.workflows import adoption, availability, lifecycle, management, removal
+from swarmbus.features.databases.core.unfinished import describe_unfinished
+from swarmbus.features.databases.records import Database, Engine, Operation, Unfinished
+from swarmbus.features.databases.workflows import adoption, availability, lifecycle, management, promote, removal
 from swarmbus.kit.errors import Conflict, FailedPrecondition, SwarmError
 from swarmbus.kit.messages.control import CreateServiceRequest, UpdateServiceRequest
 from swarmbus.kit.model.ids import SecretId, ServiceId
@@ -22,6 +25,7 @@ from swarmbus.kit.model.storage.local_volumes import SLOT_SUFFIX, VolumeKey
 from swarmbus.kit.model.workloads.leases import LEASE_PLUGIN
 from swarmbus.kit.model.workloads.runtime_images import RUNTIME_PLUGIN
 from swarmbus.kit.state.transaction import build_update_op, create
+from swarmbus.operations.context import Context
 from tests.shell.databases import test_database_permissions as permissions
 from tests.support.components.user_requests import OPERATOR, SITE_OPERATOR, build_spec, build_state
 from tests.support.inputs.stored_leases import build_lease_objects
@@ -160,6 +164,25 @@ def test_volume_of_member_is_not_adopted(volume: str) -> None:
         cluster.run(lambda context: adoption._check_not_member(context, volume, "found"))
 
 
+@pytest.mark.parametrize(("marked", "expected"), [("1b1b", "1b1b"), ("", None), ("0c0c", None), ("{{.Node.ID}}", None)])
+def test_members_resume_only_generation_that_single_server_rejects(marked: str, expected: str | None) -> None:
+    resumed = definitions.find_resumed_instance(replace(INSTANCE, former_generation="0c0c"), marked)
+    assert (resumed and resumed.generation) == expected
+
+
+def test_resumed_member_gets_node_that_has_its_volume() -> None:
+    cluster = Cluster(4)
+    add_copies(cluster, "n4", key=VolumeKey(engine="", name=VOLUMES[1]))
+    assert cluster.run(lambda context: lifecycle.pin_existing_copy(context, VOLUMES[1]))
+    assert not cluster.run(lambda context: lifecycle.pin_existing_copy(context, VOLUMES[2]))
+    assert cluster.run(lambda context: lifecycle.find_volume_node(context, VOLUMES[1])) == "n4"
+
+
+def test_upgrade_cannot_be_discarded_after_its_data_has_gained_standbys() -> None:
+    copy = replace(SINGLE, name="prod-v18", unfinished=Unfinished(operation=Operation.UPGRADE, other="prod"))
+    assert "db rm" not in describe_unfinished(copy, [MEMBERS])
+
+
 def test_stack_file_removes_standbys_only_with_explicit_false() -> None:
     declared, database = DeclaredDatabase(engine=Engine.POSTGRES), replace(MEMBERS, declared_as="db")
     assert apply_declaration(database, declared, "db") == database
@@ -187,3 +210,27 @@ def test_slot_suffix_gives_operator_no_volume_of_other_service(taken: str, is_pr
 def test_operator_cannot_use_other_template(source: str) -> None:
     with pytest.raises(SwarmError):
         PermissionCheck(OPERATOR, build_state()).check_change(None, mount_volume("site_db", source))
+
+
+def test_repeated_promotion_keeps_members_that_name_has_gained_since() -> None:
+    cluster, pending = Cluster(), Unfinished(operation=Operation.PROMOTE, other="prod", retired="prod-old")
+    cluster.store(MEMBERS)
+    cluster.give_lease(1)
+    candidate = replace(SINGLE, name="copy", port=30600, is_stopped=True, unfinished=pending)
+    secret_ids = {name: SecretId(name) for name in specs.list_secret_files(candidate)}
+    cluster.add_objects(candidate)
+    cluster.add_service(specs.build_server_spec(candidate, replace(REFERENCES, secret_ids=secret_ids)))
+    running = cluster.list_running()
+
+    async def promote_until_candidate_is_removed(context: Context) -> None:
+        async with asyncio.TaskGroup() as group:
+            promotion = group.create_task(promote.promote_database(context, "copy", "prod", force=True))
+            is_removed = asyncio.Event()
+            cluster.on_events.append(
+                lambda _: None if ServiceId("copy") in cluster.state.services else is_removed.set()
+            )
+            await is_removed.wait()
+            promotion.cancel()  # The remaining steps run programs in the members.
+
+    cluster.run(promote_until_candidate_is_removed)
+    assert (definitions.read_database(cluster.server), cluster.list_running()) == (MEMBERS, running)

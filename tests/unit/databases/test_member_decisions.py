@@ -23,6 +23,8 @@ SETTINGS = ServerSettings(
 )
 EMPTY, UNMARKED = Volume(), Volume(has_data=True)
 OWN, FORMER, FOREIGN = (Volume(marker=Marker(generation=each), has_data=True) for each in ("new", "old", "other"))
+SEED = Volume(marker=Marker(generation="new", is_seed=True), has_data=True)
+RETIRED = Volume(has_data=True, is_retired=True)
 
 
 @pytest.mark.parametrize(
@@ -39,7 +41,15 @@ OWN, FORMER, FOREIGN = (Volume(marker=Marker(generation=each), has_data=True) fo
         (1, UNMARKED, None, False, Step.WAIT),
         (1, FORMER, Peers(), False, Step.TAKE_OVER),
         (2, FORMER, Peers(), False, Step.CLONE),
-        (3, OWN, None, False, Step.RUN),
+        (1, OWN, None, False, Step.RUN),
+        (3, OWN, None, False, Step.WAIT),
+        (3, OWN, Peers(), False, Step.RUN),
+        (1, SEED, Peers(), False, Step.RUN),
+        (2, SEED, Peers(has_data=True, leader=A), False, Step.WAIT),
+        (2, SEED, Peers(has_data=True, is_replicated=True), False, Step.JOIN),
+        (1, RETIRED, Peers(), False, Step.WARN),
+        (1, RETIRED, Peers(has_data=True), False, Step.WARN),
+        (1, Volume(marker=OWN.marker, has_data=True, is_retired=True), Peers(), False, Step.WARN),
         (1, Volume(marker=OWN.marker, has_data=True, is_unusable=True), Peers(), True, Step.CLONE),
     ],
 )
@@ -55,6 +65,23 @@ def test_member_never_replaces_data_of_unknown_origin(slot: int, volume: Volume)
         volumes.choose_member_step(SETTINGS, slot, volume, Peers(has_data=True), has_origin=True)
 
 
+def test_standby_with_empty_record_waits_for_first_member() -> None:
+    def choose(peers: Peers, waited_s: float = 0.0) -> Step:
+        return volumes.choose_member_step(SETTINGS, 2, OWN, peers, has_origin=False, waited_s=waited_s)
+
+    assert choose(Peers(has_first_note=False)) is Step.WAIT
+    assert choose(Peers(has_first_note=False), volumes.FIRST_NOTE_WAIT_S) is Step.RUN
+    assert choose(Peers(has_first_note=False, leader=A)) is Step.RUN
+    with pytest.raises(FailedPrecondition, match="db update db --ha=false"):
+        choose(Peers(is_retired=True))
+    assert choose(Peers(is_retired=True, leader=C)) is Step.RUN
+
+
+def test_retired_volume_is_kept_when_others_have_led_without_it() -> None:
+    with pytest.raises(FailedPrecondition, match="keep the volume"):
+        volumes.choose_member_step(SETTINGS, 1, RETIRED, Peers(has_data=True, leader=B), has_origin=False)
+
+
 def test_single_server_takes_over_only_complete_copy_of_former_generation() -> None:
     assert volumes.choose_single_step(SETTINGS, UNMARKED) is Step.RUN
     assert volumes.choose_single_step(SETTINGS, FORMER) is Step.TAKE_OVER
@@ -63,14 +90,14 @@ def test_single_server_takes_over_only_complete_copy_of_former_generation() -> N
         Volume(marker=FORMER.marker),
         Volume(marker=FORMER.marker, has_data=True, is_unusable=True),
     ):
-        with pytest.raises(FailedPrecondition, match="belongs to a member"):
+        with pytest.raises(FailedPrecondition, match=r"belongs to a member.*db update db --ha`"):
             volumes.choose_single_step(SETTINGS, volume)
 
 
 def test_only_copy_is_unmarked_data_or_seed() -> None:
-    seed = Volume(marker=Marker(generation="new", is_seed=True), has_data=True)
-    found = [each for each in (EMPTY, UNMARKED, OWN, FORMER, seed) if volumes.is_only_copy(SETTINGS, each)]
-    assert found == [UNMARKED, seed]
+    interrupted = Volume(marker=OWN.marker, has_data=True, is_retired=True)
+    found = [each for each in (EMPTY, UNMARKED, OWN, FORMER, SEED, interrupted) if volumes.is_only_copy(SETTINGS, each)]
+    assert found == [UNMARKED, SEED, interrupted]
 
 
 def test_copy_is_deleted_before_clone_only_when_two_others_exist() -> None:

@@ -188,6 +188,15 @@ def has_same_volumes(one: Instance, other: Instance) -> bool:
     return replace(one, generation=other.generation, former_generation=other.former_generation) == other
 
 
+def find_resumed_instance(instance: Instance, marked: str) -> Instance | None:
+    """Return the instance of the members that have marked a single server's volume, if that server can't start on it.
+
+    ``marked`` is the marker's generation, which a confined server can have chosen.
+    """
+    is_foreign = marked not in {"", instance.former_generation} and _OPTIONAL_TOKEN.fullmatch(marked)
+    return replace(instance, generation=marked) if is_foreign else None
+
+
 def is_converting(database: Database) -> bool:
     """Return whether a database has yet to become highly available, or single, as the user chose."""
     return database.is_highly_available != bool(database.instance.generation)

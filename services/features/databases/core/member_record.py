@@ -5,7 +5,7 @@ imports only the standard library.
 
 Every acknowledged commit is on two of the three members. So the better of any two copies has all of them, provided that
 neither can still receive WAL, and that no two histories share a timeline number. A member leads without a second copy
-only if it was the last primary, if it was that primary's only standby, or if no other copy has ever existed.
+only if it was the last primary, if it was that primary's only standby, or if no other copy has ever run.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ MARKER_FILE: Final = "member.json"
 """The file in a member's volume with its ``Marker``. It is outside the data directory, so backups don't have it."""
 UNUSABLE_FILE: Final = "needs-clone"
 """Exists in a member's volume while its copy must neither start nor vote, such as during a rewind."""
+RETIRED_FILE: Final = "retired-generations"
+"""The file in slot 1's volume with a line for each generation whose data a single server has taken over."""
 _UNKNOWN_LEADER: Final = "unknown"
 
 
@@ -52,6 +54,10 @@ class MemberRecord:
 @dataclass(frozen=True, kw_only=True)
 class MemberNote:
     has_data: bool = False
+    is_seed: bool = False
+    """``Marker.is_seed``."""
+    is_retired: bool = False
+    """``Volume.is_retired``."""
     verifier: str = ""
     """The SCRAM verifier of the member's password, which the primary gives to the member's role."""
     member: dict[str, Any] = field(default_factory=dict)

@@ -4,6 +4,8 @@ Invariants:
 
 - Only slot 1 creates or adopts data, and only while nothing shows that its generation has data elsewhere.
 - Data without a marker is never replaced or rewound.
+- Slot 1 never rejoins a generation that it has left to become a single server.
+- No clone of the seed runs until the seed has recorded that it can no longer lead alone.
 - A copy is deleted before its replacement is complete only if two other members have every commit.
 """
 
@@ -12,11 +14,14 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import Final
 
+from swarmbus.features.databases.core.member_record import get_member_name
 from swarmbus.features.databases.task_contract import ServerSettings
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.value import Value
 
 SEED_SLOT: Final = 1
+FIRST_NOTE_WAIT_S: Final = 30.0
+"""The time for which the others wait for slot 1 after the record was emptied, because it may have left them."""
 STALLED_S: Final = 30.0
 """The time after which a running standby that gets no WAL from a reachable primary is cloned again."""
 UNSTARTED_S: Final = 90.0
@@ -28,13 +33,15 @@ class Marker(Value, frozen=True, kw_only=True):
 
     generation: str
     is_seed: bool = False
-    """Whether no other member has been able to clone this copy yet."""
+    """In slot 1, whether no other copy has run yet. In another slot, whether slot 1 may still assume that."""
 
 
 class Volume(Value, frozen=True, kw_only=True):
     marker: Marker | None = None
     has_data: bool = False
     is_unusable: bool = False
+    is_retired: bool = False
+    """Whether a single server has taken over this copy of the generation, so that the other copies are outdated."""
 
 
 class Peers(Value, frozen=True, kw_only=True):
@@ -43,6 +50,13 @@ class Peers(Value, frozen=True, kw_only=True):
     has_data: bool = False
     """Whether the record, or the note of another member, proves that the generation has data."""
     has_all_notes: bool = True
+    leader: str = ""
+    """``MemberRecord.leader``."""
+    has_first_note: bool = True
+    is_retired: bool = False
+    """Whether slot 1's note has ``is_retired``."""
+    is_replicated: bool = False
+    """Whether the note of another member proves that the seed no longer leads alone."""
 
 
 class Step(Enum):
@@ -55,6 +69,10 @@ class Step(Enum):
     """Make a single server's data the first copy of the generation."""
     TAKE_OVER = auto()
     """Turn the last primary of the former generation into a single server's data."""
+    JOIN = auto()
+    """Record that this clone of the seed may run."""
+    WARN = auto()
+    """Keep running only so that the note tells the others that the generation is retired."""
 
 
 def choose_single_step(settings: ServerSettings, volume: Volume) -> Step:
@@ -65,18 +83,31 @@ def choose_single_step(settings: ServerSettings, volume: Volume) -> Step:
         return Step.TAKE_OVER
     raise FailedPrecondition(
         f"the volume of database {settings.name} belongs to a member of a highly available database, and may lack the "
-        "latest commits, so a single server doesn't start on it; restore the service's highly available definition, "
-        f"or run `swarmctl db restore {settings.name} --as NEW_NAME`"
+        "latest commits, so a single server doesn't start on it; to start its members again, run "
+        f"`swarmctl db update {settings.name} --ha`"
     )
 
 
 def choose_member_step(
-    settings: ServerSettings, slot: int, volume: Volume, peers: Peers | None, *, has_origin: bool
+    settings: ServerSettings, slot: int, volume: Volume, peers: Peers | None, *, has_origin: bool, waited_s: float = 0.0
 ) -> Step:
     """Return a member's next step. ``peers`` is None if the store doesn't respond. Raises FailedPrecondition."""
     marker = volume.marker
+    has_other_leader = peers is not None and peers.leader not in {"", get_member_name(SEED_SLOT)}
+    if volume.is_retired and has_other_leader:
+        raise FailedPrecondition(
+            f"database {settings.name} became a single server on the volume of member {slot}, but the other members "
+            "have since started without it, and lack that server's commits; keep the volume, and to recover those "
+            f"commits, run `swarmctl db restore {settings.name} --as NEW_NAME`"
+        )
+    if volume.is_retired:
+        return Step.WARN
+    if peers is not None and peers.is_retired and not has_other_leader:
+        raise FailedPrecondition("; ".join(describe_retirement(settings)))
     if marker is not None and marker.generation == settings.generation:
-        return Step.RUN if volume.has_data and not volume.is_unusable else Step.CLONE
+        if not volume.has_data or volume.is_unusable:
+            return Step.CLONE
+        return Step.RUN if slot == SEED_SLOT else _choose_clone_step(marker, peers, waited_s)
     if marker is not None and marker.generation != settings.former_generation:
         raise _reject(settings, slot, "has a copy from another period of high availability")
     if slot != SEED_SLOT:
@@ -96,10 +127,27 @@ def choose_member_step(
     return Step.SEED if volume.has_data else Step.FILL
 
 
+def _choose_clone_step(marker: Marker, peers: Peers | None, waited_s: float) -> Step:
+    if peers is None:
+        return Step.WAIT
+    if marker.is_seed:
+        return Step.JOIN if peers.is_replicated else Step.WAIT
+    return Step.RUN if peers.leader or peers.has_first_note or waited_s >= FIRST_NOTE_WAIT_S else Step.WAIT
+
+
+def describe_retirement(settings: ServerSettings) -> tuple[str, str]:
+    """Return the reason that the members of a retired generation don't start, and the remedy."""
+    return (
+        f"database {settings.name} became a single server after this definition was stored, so only the volume of "
+        f"member {SEED_SLOT} has the latest commits",
+        f"run `swarmctl db update {settings.name} --ha=false`",
+    )
+
+
 def is_only_copy(settings: ServerSettings, volume: Volume) -> bool:
     """Return whether slot 1's volume proves that no other member can have later data."""
     is_seed = volume.marker in {None, Marker(generation=settings.generation, is_seed=True)}
-    return is_seed and volume.has_data and not volume.is_unusable
+    return (is_seed or volume.is_retired) and volume.has_data and not volume.is_unusable
 
 
 def _reject(settings: ServerSettings, slot: int, reason: str) -> FailedPrecondition:

@@ -267,7 +267,7 @@ def _with_members(spec: specs.ServiceSpec, database: Database) -> specs.ServiceS
 
 
 def build_inspection_spec(database: Database, server: specs.ServiceSpec) -> specs.ServiceSpec:
-    """Return the spec of a temporary task that has the runtime and the first volume of a stopped database."""
+    """Return the spec of a temporary task that has the runtime and the first volume of a database."""
     container = replace(
         server.task.container,
         env=(*server.task.container.env, f"PORT={ENGINE_PORTS[database.engine]}"),

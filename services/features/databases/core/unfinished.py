@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Iterable
 from typing import assert_never
 
+from swarmbus.features.databases.core.definitions import has_same_volumes
 from swarmbus.features.databases.records import Database, Operation
 
 
@@ -24,7 +25,9 @@ def describe_unfinished(database: Database, databases: Iterable[Database]) -> st
         case Operation.UPGRADE:
             command = f"swarmctl db upgrade {other} --version {database.instance.major_version}"
             text = f"the upgrade of {other} is unfinished: if its command has exited, run `{command}`"
-            if any(each.name == pending.other and each.instance == database.instance for each in databases):
+            if any(
+                each.name == pending.other and has_same_volumes(each.instance, database.instance) for each in databases
+            ):
                 return text
             return (
                 f"{text}. To keep the old version instead, run `swarmctl db rm {name}` and `swarmctl db start {other}`"

@@ -16,7 +16,7 @@ from swarmbus.features.databases.workflows.management import finish_change, pars
 from swarmbus.features.databases.workflows.removal import drop_log_hint, remove_database
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.model.security.users import UserRole
-from swarmbus.kit.model.storage.local_volumes import NODE_ENGINE_NAME, VolumeKey
+from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_volume_copies
 
@@ -71,13 +71,5 @@ async def _claim_volumes(context: Context, new: Database) -> None:
     for volume in definitions.list_instance_volumes(new.instance):
         if users := [each.name for each in services if volume in definitions.list_mounted_volumes(each.spec)]:
             raise FailedPrecondition(f"cannot adopt volume {volume}: it is used by {', '.join(users)}")
-        entries = await list_volume_copies(context, VolumeKey(engine="", name=volume))
-        copies = [each.volume for each in entries if not each.volume.missing]
-        if not copies and volume == new.instance.data_volume:
+        if not await lifecycle.pin_existing_copy(context, volume) and volume == new.instance.data_volume:
             raise NotFound(f"no node has a volume {volume!r}: run `swarmctl volume ls` to list volumes")
-        if any(each.kept for each in copies):
-            continue
-        if len(copies) > 1:
-            raise FailedPrecondition(f"several nodes have volume {volume}: run `swarmctl volume pin {volume} NODE`")
-        for copy in copies:
-            await context.client.volumes.pin(f"{NODE_ENGINE_NAME}/{volume}", copy.node_id)

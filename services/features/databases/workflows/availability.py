@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from swarmbus.features.databases.core import definitions, specs
 from swarmbus.features.databases.core.placement import check_high_availability
-from swarmbus.features.databases.records import Database
+from swarmbus.features.databases.records import Database, Instance
 from swarmbus.features.databases.task_contract import PROGRAM, Program
 from swarmbus.features.databases.workflows import lifecycle, removal
 from swarmbus.features.databases.workflows.temporary_tasks import run_temporary_task
@@ -80,15 +80,36 @@ async def check_conversion(context: Context, database: Database) -> None:
 
 async def _add_members(context: Context, database: Database, base: Database, timeout_s: float | None) -> Database:
     await check_conversion(context, database)
-    # The members must inherit neither an origin, nor a volume that the single server rejects.
-    await lifecycle.wait_until_ready(context, base, timeout_s=timeout_s)
-    await _remove_former_members(context, base, timeout_s)
-    context.output.print_to_stderr(
-        f"restarting {database.name} as the primary; writes wait until a standby has copied its data"
-    )
-    members = await lifecycle.with_new_generation(context, database)
+    if (resumed := await _find_earlier_members(context, base)) is not None:
+        context.output.print_to_stderr(f"starting the members of {database.name} on the volumes that they had")
+        for volume in definitions.list_member_volumes(resumed):
+            await lifecycle.pin_existing_copy(context, volume)
+        members = await lifecycle.with_instance(context, database, resumed)
+    else:
+        # The members must inherit neither an origin, nor a volume that the single server rejects.
+        await lifecycle.wait_until_ready(context, base, timeout_s=timeout_s)
+        await _remove_former_members(context, base, timeout_s)
+        context.output.print_to_stderr(
+            f"restarting {database.name} as the primary; writes wait until a standby has copied its data"
+        )
+        members = await lifecycle.with_new_generation(context, database)
     await lifecycle.apply_database(context, members, refresh_runtime=True, replaces=base.instance, base=base)
     return members
+
+
+async def _find_earlier_members(context: Context, single: Database) -> Instance | None:
+    """Return the instance that the volumes have, if a cluster restore or a rollback has undone its definition."""
+    volume = single.instance.data_volume
+    if await lifecycle.list_members(context, single) or await lifecycle.describe_volume_outage(context, volume):
+        return None
+    marked = await _inspect_first_volume(context, single, Program.DESCRIBE_GENERATION)
+    return definitions.find_resumed_instance(single.instance, marked)
+
+
+async def _inspect_first_volume(context: Context, database: Database, program: Program) -> str:
+    spec = specs.build_inspection_spec(database, (await context.client.services.get(database.name)).spec)
+    output = await run_temporary_task(context, spec, (*PROGRAM, program.value), f"read the volume of {database.name}")
+    return output.decode(errors="replace").strip()
 
 
 async def make_single(
@@ -159,9 +180,7 @@ async def _has_every_commit(context: Context, database: Database) -> bool:
     server = await context.client.services.get(database.name)
     if definitions.read_origin(server.spec) is not None:
         return True
-    command, action = (*PROGRAM, Program.DESCRIBE_SEED.value), f"read the volume of {database.name}"
-    output = await run_temporary_task(context, specs.build_inspection_spec(database, server.spec), command, action)
-    return output.strip() == b"true"
+    return await _inspect_first_volume(context, database, Program.DESCRIBE_SEED) == "true"
 
 
 async def _remove_former_members(context: Context, database: Database, timeout_s: float | None) -> None:

@@ -67,10 +67,10 @@ from swarmbus.kit.model.specs import Replicated, SecretSpec, ServiceSpec
 from swarmbus.kit.model.states import NodeState, TaskState, UpdateState
 from swarmbus.kit.model.status.progress import Progress, Stage
 from swarmbus.kit.model.status.volume_availability import describe_unavailability
-from swarmbus.kit.model.storage.local_volumes import VolumeKey
+from swarmbus.kit.model.storage.local_volumes import NODE_ENGINE_NAME, VolumeKey
 from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN, CONFINEMENT_REQUIREMENTS, is_confined
 from swarmbus.operations.context import Context
-from swarmbus.operations.local_volumes import find_pinned_copy
+from swarmbus.operations.local_volumes import find_pinned_copy, list_volume_copies
 
 POLL_S: Final = 0.1
 PLACEMENT_WAIT_S: Final = 30.0
@@ -242,6 +242,17 @@ async def with_new_generation(context: Context, database: Database, taken_ports:
     """Return the definition with which a single database's data is replicated. Nothing is changed."""
     instance = replace(database.instance, generation=secrets.token_hex(8))
     return await with_instance(context, replace(database, is_highly_available=True), instance, taken_ports)
+
+
+async def pin_existing_copy(context: Context, volume: str) -> bool:
+    """Pin a volume to the node that has it, and return whether one does. A cluster backup lacks the later pins."""
+    entries = await list_volume_copies(context, VolumeKey(engine="", name=volume))
+    copies = [each.volume for each in entries if not each.volume.missing]
+    if copies and not any(each.kept for each in copies):
+        if len(copies) > 1:
+            raise FailedPrecondition(f"several nodes have volume {volume}: run `swarmctl volume pin {volume} NODE`")
+        await context.client.volumes.pin(f"{NODE_ENGINE_NAME}/{volume}", copies[0].node_id)
+    return bool(copies)
 
 
 async def apply_database(

@@ -44,7 +44,7 @@ async def promote_database(context: Context, name: str, replaced: str, *, force:
         error = FailedPrecondition(f"cannot promote {name}: it is an unfinished {pending.operation} of {pending.other}")
         error.add_note("`swarmctl db ls` shows how to finish it")
         raise error
-    if candidate.instance != old.instance:
+    if not definitions.has_same_volumes(candidate.instance, old.instance):
         await check_replaceable(context, old)
         await _check_candidate(context, candidate, old)
         question = (
@@ -69,16 +69,18 @@ async def switch_instance(context: Context, candidate: Database, old: Database, 
     # A prompt, a last copy, or an upgrade can take long.
     candidate, old = await lifecycle.reread_database(context, candidate), await lifecycle.reread_database(context, old)
     retired, serving = pending.retired, replace(old, is_stopped=False, is_stopped_to_convert=False)
-    if old.instance != candidate.instance:
+    # After an interruption, the name may already have the data, and may have gained or lost its standbys since.
+    if not definitions.has_same_volumes(old.instance, candidate.instance):
         others = [each for each in await lifecycle.list_databases(context) if each.name != old.name]
-        stored = next((each for each in others if each.instance == old.instance), None)
+        stored = next((each for each in others if definitions.has_same_volumes(each.instance, old.instance)), None)
         retired = stored.name if stored else await choose_unused_name(context, old, "-old")
         marked = replace(
             candidate, is_stopped=True, expires_at=None, unfinished=replace(pending, other=old.name, retired=retired)
         )
         await remove_expiry(context, candidate)
         await lifecycle.apply_database(context, marked, base=candidate)
-        await lifecycle.apply_database(context, await _build_retired(context, old, stored, retired))
+        previous = await _build_retired(context, old, stored, retired)
+        await lifecycle.apply_database(context, previous, replaces=stored.instance if stored else None)
         serving = replace(
             await lifecycle.with_instance(context, serving, candidate.instance),
             extensions=tuple(dict.fromkeys((*old.extensions, *candidate.extensions))),
@@ -169,9 +171,9 @@ async def _check_candidate(context: Context, candidate: Database, old: Database)
 async def _build_retired(context: Context, old: Database, stored: Database | None, name: str) -> Database:
     if stored is None:
         new = await lifecycle.new_database(context, name, old.engine, stack=old.stack, source=old)
-        new = await lifecycle.with_instance(context, copy_settings(old, new), old.instance)
-        stored = replace(new, is_highly_available=bool(old.instance.generation), former_name=old.name)
-    return replace(stored, is_stopped=True)
+        stored = replace(copy_settings(old, new), former_name=old.name)
+    stored = await lifecycle.with_instance(context, stored, old.instance)
+    return replace(stored, is_highly_available=bool(old.instance.generation), is_stopped=True)
 
 
 def copy_settings(source: Database, target: Database) -> Database:

@@ -35,7 +35,7 @@ async def upgrade_database(context: Context, name: str, major_version: int) -> t
         error = FailedPrecondition(f"{name} already has version {major_version}")
         error.add_note(f"to finish the change of its standbys, run `swarmctl db update {name}`")
         raise error
-    if copy is None or copy.instance != old.instance:
+    if copy is None or not definitions.has_same_volumes(copy.instance, old.instance):
         await promote.check_replaceable(context, old)
         if copy is None:
             copy = await _plan_copy(context, old, major_version)

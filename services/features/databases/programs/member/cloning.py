@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from swarmbus.features.databases.core.member_record import get_member_name
-from swarmbus.features.databases.core.member_volumes import Space, find_space_for_clone
+from swarmbus.features.databases.core.member_volumes import SEED_SLOT, Space, find_space_for_clone
 from swarmbus.features.databases.core.server_tuning import MIB
 from swarmbus.features.databases.programs.member.marker import inspect_volume, set_unusable, write_marker
 from swarmbus.features.databases.programs.member.member_task import MemberTask
@@ -58,7 +58,7 @@ def clone_primary(task: MemberTask, lock: int, state: SharedState) -> None:
     if marker is None or marker.generation != task.settings.generation or task.name in state.record.superseded:
         # The old copy must never appear to belong to this generation, or to the primary's history.
         set_unusable(task, is_unusable=True)
-        write_marker(task)
+        write_marker(task, is_seed=task.slot != SEED_SLOT and (state.primary is None or state.primary.is_seed))
     if task.name in state.record.superseded:
         others = [each for each in state.record.superseded if each != task.name]
         if not change_record(state, lambda record: replace(record, superseded=others)):

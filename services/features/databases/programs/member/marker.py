@@ -7,7 +7,7 @@ import shutil
 import msgspec
 
 from swarmbus.features.databases.core.member_config import WAL_LIMIT_FILE
-from swarmbus.features.databases.core.member_record import MARKER_FILE, MEMBER_NAMES, UNUSABLE_FILE
+from swarmbus.features.databases.core.member_record import MARKER_FILE, MEMBER_NAMES, RETIRED_FILE, UNUSABLE_FILE
 from swarmbus.features.databases.core.member_volumes import Marker, Volume
 from swarmbus.features.databases.programs.server.postgres_origins import check_major_version
 from swarmbus.features.databases.programs.server.postgres_process import PRIVATE, run_postgres
@@ -24,7 +24,18 @@ def inspect_volume(task: ServerTask) -> Volume:
         marker = None
     except msgspec.DecodeError as error:
         raise DataLoss(f"the file {path} in the volume of database {task.settings.name} is damaged: {error}") from None
-    return Volume(marker=marker, has_data=task.data.exists(), is_unusable=(task.volume / UNUSABLE_FILE).exists())
+    generation = task.settings.generation
+    return Volume(
+        marker=marker,
+        has_data=task.data.exists(),
+        is_unusable=(task.volume / UNUSABLE_FILE).exists(),
+        is_retired=(marker is None or marker.generation == generation) and generation in _list_retired(task),
+    )
+
+
+def _list_retired(task: ServerTask) -> list[str]:
+    path = task.volume / RETIRED_FILE
+    return path.read_text(errors="replace").split() if path.exists() else []
 
 
 def write_marker(task: ServerTask, *, is_seed: bool = False) -> None:
@@ -44,6 +55,8 @@ def take_over(task: ServerTask, lock: int) -> None:
     """Remove what belongs to a member. The marker goes last, so the next start repeats an interrupted attempt."""
     log("converting the data of a member into that of a single server")
     check_major_version(task, task.data, task.settings.major_version)
+    retired = {*_list_retired(task), task.settings.former_generation}
+    write_atomic(task.volume / RETIRED_FILE, "".join(f"{each}\n" for each in sorted(retired)).encode())
     write_atomic(task.data / "postgresql.conf", b"")
     for name in (WAL_LIMIT_FILE, "patroni.dynamic.json", *(each.name for each in task.data.glob("*.conf.backup"))):
         (task.data / name).unlink(missing_ok=True)

@@ -12,6 +12,7 @@ from typing import Final
 
 from swarmbus.features.databases.core.member_config import get_member_role
 from swarmbus.features.databases.core.member_record import MemberNote, get_member_name
+from swarmbus.features.databases.programs.member.marker import inspect_volume
 from swarmbus.features.databases.programs.server.postgres_setup import build_verifier
 from swarmbus.features.databases.programs.server.task import ServerTask, decode_variable, read_password
 from swarmbus.features.databases.records import MEMBERS
@@ -39,7 +40,9 @@ class MemberTask(ServerTask):
         self.verifier = build_verifier(self.password, salt)
 
     def build_note(self, *, has_data: bool) -> MemberNote:
-        return MemberNote(has_data=has_data, verifier=self.verifier)
+        volume = inspect_volume(self)
+        is_seed = volume.marker is not None and volume.marker.is_seed
+        return MemberNote(has_data=has_data, is_seed=is_seed, is_retired=volume.is_retired, verifier=self.verifier)
 
     def build_login(self, slot: int) -> Mapping[str, str]:
         """Return the variables with which a client program connects to another member."""

@@ -203,8 +203,8 @@ class Monitor:
             self._has_set_up_roles, self._setup_warnings = True, None
         if state is not None:
             verifiers = {slot: note.verifier for slot, note in state.notes.items() if slot != task.slot}
-            # No other copy can exist before this point, because no other member has a role.
-            if verifiers and (marker := inspect_volume(task).marker) and marker.is_seed:
+            # A complete clone waits for this, and can then vote.
+            if state.has_clone and (marker := inspect_volume(task).marker) and marker.is_seed:
                 write_marker(task)
             set_up_member_roles(admin, {**verifiers, task.slot: task.verifier})
         if self._setup_warnings is None and not (self._setup and self._setup.is_alive()):

@@ -12,7 +12,7 @@ import msgspec
 
 from swarmbus.features.databases.core import member_record
 from swarmbus.features.databases.core.member_record import MemberNote, MemberRecord
-from swarmbus.features.databases.core.member_volumes import Peers
+from swarmbus.features.databases.core.member_volumes import SEED_SLOT, Peers
 from swarmbus.features.databases.programs.server.task import get_variable
 from swarmbus.features.databases.records import MEMBERS
 from swarmbus.kit import portable
@@ -46,9 +46,22 @@ class SharedState:
         return note if is_held and note is not None and note.is_primary else None
 
     @property
+    def has_clone(self) -> bool:
+        """Whether a member other than the seed has data."""
+        return any(note.has_data for slot, note in self.notes.items() if slot != SEED_SLOT)
+
+    @property
     def peers(self) -> Peers:
         has_data = bool(self.reply.record) or any(each.has_data for each in self.notes.values())
-        return Peers(has_data=has_data, has_all_notes=self.reply.has_all_notes)
+        first = self.notes.get(SEED_SLOT)
+        return Peers(
+            has_data=has_data,
+            has_all_notes=self.reply.has_all_notes,
+            leader=self.record.leader,
+            has_first_note=first is not None,
+            is_retired=first is not None and first.is_retired,
+            is_replicated=any(each.has_data and not each.is_seed for each in self.notes.values()),
+        )
 
 
 def read_state(note: MemberNote | None = None) -> SharedState | None:

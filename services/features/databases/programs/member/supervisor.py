@@ -25,7 +25,7 @@ from swarmbus.features.databases.core.member_config import (
     MemberPaths,
     build_patroni_config,
 )
-from swarmbus.features.databases.core.member_volumes import Step, choose_member_step
+from swarmbus.features.databases.core.member_volumes import Step, choose_member_step, describe_retirement
 from swarmbus.features.databases.core.server_tuning import choose_retained_wal_bytes
 from swarmbus.features.databases.programs.member import processes
 from swarmbus.features.databases.programs.member.cloning import clone_primary, finish_interrupted_clone
@@ -70,20 +70,15 @@ _CLONE_ATTEMPTS_WITHOUT_WARNING: Final = 4
 
 
 def serve_member(lock: int) -> NoReturn:
-    task = MemberTask()
-    if not any(task.runtime.glob("lib/python3.*/site-packages/patroni")):
-        raise FailedPrecondition(f"the runtime of database {task.settings.name} has no Patroni; update the database")
-    processes.adopt_orphans()
-    processes.abort_postgres(task.data)
-    finish_interrupted_clone(task)
-    failures, warnings, was_waiting = 0, list[StatusWarning](), False
+    task = _open_task()
+    failures, warnings, was_waiting, waited_s = 0, list[StatusWarning](), False, 0.0
     while True:
         volume = inspect_volume(task)
         is_own = volume.marker is not None and volume.marker.generation == task.settings.generation
         state = read_state(task.build_note(has_data=is_own and volume.has_data))
         has_origin = bool(os.environ.get(ORIGIN_VARIABLE))
         step = choose_member_step(
-            task.settings, task.slot, volume, state.peers if state else None, has_origin=has_origin
+            task.settings, task.slot, volume, state.peers if state else None, has_origin=has_origin, waited_s=waited_s
         )
         with suppress(OSError):
             task.write_status(warnings, {ROLE_FACT: MemberRole.WAITING})
@@ -99,9 +94,18 @@ def serve_member(lock: int) -> NoReturn:
                 threading.Event().wait(min(_WAIT_INTERVAL_S * failures**2, _CLONE_DELAY_S_MAX))
             case Step.CLONE | Step.WAIT:
                 if not was_waiting:
-                    log("waiting for the managers" if step is Step.WAIT else "waiting for a primary to clone")
-                was_waiting = True
+                    log(
+                        "waiting for the managers or for member 1"
+                        if step is Step.WAIT
+                        else "waiting for a primary to clone"
+                    )
+                was_waiting, waited_s = True, waited_s + _WAIT_INTERVAL_S if state else 0.0
                 threading.Event().wait(_WAIT_INTERVAL_S)
+            case Step.WARN:
+                warnings = warnings or _warn_of_retirement(task)
+                threading.Event().wait(_WAIT_INTERVAL_S)
+            case Step.JOIN:
+                write_marker(task)
             case Step.FILL:
                 if origin := find_origin_to_fill(task):
                     fill_volume(task, lock, origin)
@@ -111,6 +115,22 @@ def serve_member(lock: int) -> NoReturn:
                 take_over(task, lock)
             case _:
                 assert_never(step)
+
+
+def _open_task() -> MemberTask:
+    task = MemberTask()
+    if not any(task.runtime.glob("lib/python3.*/site-packages/patroni")):
+        raise FailedPrecondition(f"the runtime of database {task.settings.name} has no Patroni; update the database")
+    processes.adopt_orphans()
+    processes.abort_postgres(task.data)
+    finish_interrupted_clone(task)
+    return task
+
+
+def _warn_of_retirement(task: MemberTask) -> list[StatusWarning]:
+    message, remedy = describe_retirement(task.settings)
+    log(f"warning: {message}; {remedy}")
+    return [StatusWarning(code="outdated-definition", message=message, remedy=remedy)]
 
 
 def _try_clone(task: MemberTask, lock: int, state: SharedState | None) -> list[StatusWarning]:

@@ -140,6 +140,13 @@ def run_describe_seed(arguments: Sequence[str]) -> int:
     return 0
 
 
+def run_describe_generation(arguments: Sequence[str]) -> int:
+    _check_argument_count(arguments, 0)
+    marker = inspect_volume(ServerTask()).marker
+    print("" if marker is None else marker.generation)
+    return 0
+
+
 def run_write_copy(arguments: Sequence[str]) -> int:
     _check_argument_count(arguments, 0)
     valkey.write_consistent_copy(_open_ready_task(Engine.VALKEY))

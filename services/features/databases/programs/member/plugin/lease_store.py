@@ -57,13 +57,16 @@ class LeaseStore(dcs.AbstractDCS):
         """The monotonic time until which this member may be the primary."""
         self._cycle_started_at = self._unlocked_at = time.monotonic()
         self._is_locked = self._is_holder = self._has_failed = False
-        self._note = MemberNote(has_data=True, verifier=self._settings["verifier"])
+        self._note = MemberNote(has_data=True, is_seed=self._is_seed(), verifier=self._settings["verifier"])
         self._sent_note = self._note
         self._notes: dict[int, MemberNote] = {}
         self._status = ""
         self._lease_lock = threading.RLock()
         self._program = socket.socket(fileno=os.dup(0))
         threading.Thread(target=self._keep_lease, name="lease renewal", daemon=True).start()
+
+    def _is_seed(self) -> bool:
+        return bool(json.loads((self.volume / member_record.MARKER_FILE).read_bytes()).get("is_seed"))
 
     def start_cycle(self) -> None:
         self._cycle_started_at = time.monotonic()
@@ -145,6 +148,9 @@ class LeaseStore(dcs.AbstractDCS):
         return loader(path)
 
     def _postgresql_cluster_loader(self, _path: str) -> Any:
+        is_seed = self._note.is_seed and self._is_seed()
+        if is_seed != self._note.is_seed:
+            self._note = replace(self._note, is_seed=is_seed)
         reply = self._call()
         record = self.record = member_record.decode_record(reply["record"])
         members = self._list_members(reply)
@@ -154,7 +160,6 @@ class LeaseStore(dcs.AbstractDCS):
         self._is_locked, self.lease_number = leader is not None, reply["lease_number"]
         electorate, failover = Electorate(record.leader, record.voters, record.quorum), None
         if leader is None:
-            is_seed = json.loads((self.volume / member_record.MARKER_FILE).read_bytes()).get("is_seed", False)
             electorate = member_record.choose_electorate(record, self._name, is_seed=is_seed)
         elif leader.name == self._name and record.switchover_lease == self.lease_number:
             # Only the primary sees a switchover. Its target would otherwise promote without comparing positions.
