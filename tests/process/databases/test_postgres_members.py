@@ -26,7 +26,7 @@ from swarmbus.features.databases.task_contract import (
     UNRECOVERABLE_EXIT_CODE,
     ServerSettings,
 )
-from swarmbus.kit.model.workloads.leases import LeaseTask
+from swarmbus.kit.model.workloads.leases import LeaseRequest, LeaseTask
 from tests.support.components.database_members import DatabaseMembers, Member
 from tests.support.components.database_server import APP_PASSWORD, ARCHIVER_PASSWORD
 from tests.support.hosts import small_disk
@@ -259,10 +259,15 @@ def check_seed_leads_alone_until_clone_is_complete(members: DatabaseMembers) -> 
     first = members.all[0]
     # A member that has only announced itself doesn't keep the seed from leading alone after a cluster restore.
     note = encode(MemberNote(verifier=build_verifier("unused", b"salt")))
-    members.state.tasks["cloning"] = LeaseTask(task_id="cloning", slot=2, note=note)
+    members.state.tasks["cloning"] = LeaseTask(task_id="cloning", slot=2)
+
+    def has_second_role() -> bool:
+        members.state.handle("cloning", LeaseRequest(note=note))
+        return "member_2" in first.query("select rolname from pg_roles")
+
     first.launch()
     members.wait_for(first.is_healthy, "the seed")
-    members.wait_for(lambda: "member_2" in first.query("select rolname from pg_roles"), "the second role")
+    members.wait_for(has_second_role, "the second role")
     first.stop()
     members.state.remove_task("cloning")
     members.state.reply = replace(members.state.reply, record="", holder_slot=0)
