@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 import yaml
 
-from swarmbus.kit.model.storage.local_volumes import PIN_LABEL
+from swarmbus.kit.model.storage.local_volumes import PIN_LABEL, SLOT_SUFFIX
 from tests.reference.simulated import SimulatedCluster, run_scenario
 
 DATA = "/var/lib/postgresql/data"
@@ -68,6 +68,21 @@ def test_second_database_service_is_rejected_until_first_one_stops(source: str, 
         await user.run(create("postgres", source, kind, node))
         assert "would both run PostgreSQL" in await user.run("service scale db=1", fails=True)
         assert "would both run PostgreSQL" in await user.run("service rollback db", fails=True)
+
+    check(scenario)
+
+
+def test_slot_suffix_does_not_allow_second_writer() -> None:
+    async def scenario(user: User) -> None:
+        mount = shlex.quote(f"type=volume,target={DATA},source=data{SLOT_SUFFIX}")
+        members = f"service create -d --name db --mount {mount}"
+        for mode in ("--replicas 4", "--mode global"):
+            assert "at most 3 replicas" in await user.run(f"{members} {mode} postgres:17", fails=True)
+        await user.run(f"{members} --replicas 3 postgres:17")
+        assert "at most 3 replicas" in await user.run("service scale db=4", fails=True)
+        assert "switches from" not in await user.run("service update -d --env-add A=1 db")
+        for volume in ("data", "data-2", "data-3"):
+            assert "would both run PostgreSQL" in await user.run(create("other", volume), fails=True)
 
     check(scenario)
 

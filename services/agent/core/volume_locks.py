@@ -156,7 +156,10 @@ def _describe_other_server(new: VolumeWriterTask, other: VolumeWriterTask) -> st
         return ""
     if other.slot[1] != new.slot[1] and SLOT in files.data.name:
         return ""
-    if other.slot[0] == new.slot[0] and other.slot != new.slot and files.engine != POSTGRESQL:
+    is_replica = other.slot[0] == new.slot[0] and other.slot != new.slot
+    if is_replica and files.other_slots and {other.slot[1], new.slot[1]} & {2, 3}:
+        return ""  # With ``SLOT_SUFFIX``, only these two slots have their own volumes.
+    if is_replica and files.engine != POSTGRESQL:
         return ""  # Replicas of other engines lock their files, or serve as caches.
     return f"blocked until task {other.task_id} has exited, because it runs {files.engine} on {files.data}"
 

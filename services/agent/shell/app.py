@@ -3,17 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import platform
-import socket
 from collections.abc import Callable
-from pathlib import Path
 
 from swarmbus.agent.config import AgentSettings
 from swarmbus.agent.core.credentials import Credentials
 from swarmbus.agent.core.node_description import (
     DriverFacts,
-    HostFacts,
     describe_node,
     get_host_platform,
     parse_generic_resources,
@@ -30,6 +25,7 @@ from swarmbus.agent.shell.drivers import TaskDriverRegistry
 from swarmbus.agent.shell.firewall import TaskFirewall
 from swarmbus.agent.shell.foreign_writers import ForeignWriterDetector
 from swarmbus.agent.shell.health import HealthCheckRunner
+from swarmbus.agent.shell.host_facts import read_host_facts
 from swarmbus.agent.shell.host_firewall import HostFirewallMonitor
 from swarmbus.agent.shell.host_records import HostRecords
 from swarmbus.agent.shell.image_retention import ListedImageRetainer, retain_images
@@ -56,15 +52,12 @@ from swarmbus.kit.model.objects import NodeDescription
 from swarmbus.kit.model.security.host_volumes import to_host_volume_plugins
 from swarmbus.kit.model.status.node_conditions import ENGINE_DRIVER
 from swarmbus.kit.runtime.drivers.volume_driver import VolumeDriverRegistry
-from swarmbus.kit.runtime.host.address_monitor import read_routes
 from swarmbus.kit.runtime.host.local_address import own_address
 from swarmbus.kit.runtime.host.overlay_support import missing_overlay_requirement
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 
 WILDCARD_ADDRESSES = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 - these addresses are only compared, and no socket binds to them
-NANO = 1_000_000_000
-_CGROUP_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 
 
 class AgentApp(DeferredReadinessMixin):
@@ -344,28 +337,3 @@ class AgentApp(DeferredReadinessMixin):
             log=Log("driver"),
             tasks=self._owner,
         )
-
-
-def read_host_facts(settings: AgentSettings) -> HostFacts:
-    """Return the host's name, platform, CPUs, and memory, with overrides from the settings."""
-    library, version = platform.libc_ver()
-    return HostFacts(
-        hostname=settings.hostname or socket.gethostname(),
-        architecture=platform.machine(),
-        os=platform.system(),
-        nano_cpus=settings.nano_cpus or len(os.sched_getaffinity(0)) * NANO,
-        memory_bytes=settings.memory_bytes or _read_memory_capacity(),
-        glibc=version if library == "glibc" else "",
-        routes=read_routes(),
-    )
-
-
-def _read_memory_capacity() -> int:
-    """Return the host's memory, or the enclosing cgroup's limit if that is lower."""
-    memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    for name in _CGROUP_LIMITS:
-        path = Path(name)
-        text = path.read_text(encoding="ascii").strip() if path.exists() else ""
-        if text.isdecimal():
-            memory = min(memory, int(text))
-    return memory

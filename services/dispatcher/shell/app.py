@@ -363,6 +363,8 @@ class DispatcherApp:
         # Hold the state lock while loading, so that no store change is missed between loading the state and subscribing
         # to changes.
         async with self._replica.state_lock:
+            if self._leadership.status is None:
+                return  # The connection to Raft was lost while this waited for the lock.
             term = LeaderTerm(
                 settings=self._settings,
                 runtime=self._runtime,

@@ -30,14 +30,20 @@ CLAIMS_MAX: Final = 64
 
 class LeaseServer:
     def __init__(
-        self, state: StoreState, runtime: AppDependencies, store: StoreClient, reads: ReadBarrier, tasks: TaskOwner
+        self,
+        state: StoreState,
+        runtime: AppDependencies,
+        store: StoreClient,
+        reads: ReadBarrier,
+        tasks: TaskOwner,
+        forced_count: int,
     ) -> None:
         self._state = state
         self._now = runtime.clock.monotonic
         self._store = store
         self._reads = reads
         self._tasks = tasks
-        self._keeper = LeaseKeeper(runtime.ids.new("keeper"), state, self._now())
+        self._keeper = LeaseKeeper(runtime.ids.new("keeper"), state, self._now(), forced_count)
         self._claiming: set[ServiceId] = set()
         self._needs_ticks = asyncio.Event()
         self._log = Log("leases")

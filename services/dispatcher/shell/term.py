@@ -144,7 +144,8 @@ class LeaderTerm:
         self.logs = LogStreams(state, runtime.ids, self.agents)
         self.exec_streams = ExecStreams(state, runtime.ids, store, reads, self.agents, self._count_command)
         self.images = ImageLookupBroker(state, runtime.ids, self.agents)
-        self.leases = LeaseServer(state, runtime, store, reads, self._tasks)
+        assert leadership.status is not None, "a term starts only after Raft has reported its leader"
+        self.leases = LeaseServer(state, runtime, store, reads, self._tasks, leadership.status.forced_count)
         self.volumes = VolumeOperationRunner(state, store, reads, volume_drivers, on_lost=self.fail)
         self.members = RaftMemberRemover(
             make_local_dialer(runtime.bus, settings.socket("raft")),

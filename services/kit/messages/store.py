@@ -150,6 +150,8 @@ class RaftStatus(Value, frozen=True, kw_only=True):
 
     Empty while this member has committed entries that it hasn't applied.
     """
+    forced_count: int = 0
+    """The number of times that a new cluster was forced, each of which may have lost committed writes."""
 
 
 class Barrier(Value, frozen=True, kw_only=True):

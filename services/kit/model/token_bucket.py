@@ -9,10 +9,10 @@ class TokenBucket:
         self._burst_s = (burst - 1) * self._interval_s
         self._full_at = float("-inf")
 
-    def take(self, now: float) -> float:
-        """Take a token and return 0, or return the seconds until one is available."""
+    def take(self, now: float, cost: float = 1.0) -> float:
+        """Take a token and return 0, or return the seconds until one is available. A higher cost delays later calls."""
         wait_s = self._full_at - self._burst_s - now
         if wait_s > 0:
             return wait_s
-        self._full_at = max(self._full_at, now) + self._interval_s
+        self._full_at = max(self._full_at, now) + cost * self._interval_s
         return 0.0

@@ -69,13 +69,15 @@ class MembershipChange(Value, frozen=True, kw_only=True):
 class MembershipConfiguration(Value, frozen=True, kw_only=True):
     members: dict[NodeId, MemberRecord] = {}
     removed: dict[NodeId, MemberRecord] = {}
+    forced_count: int = 0
+    """The number of times that a new cluster was forced, each of which may have lost committed entries."""
 
     @property
     def ids(self) -> frozenset[NodeId]:
         return frozenset(self.members)
 
     def with_change(self, change: MembershipChange) -> MembershipConfiguration:
-        """Return the configuration after a change. A redundant change produces an equal configuration."""
+        """Return the configuration after a change. A redundant change produces the same members."""
         members, removed = dict(self.members), dict(self.removed)
         node_id = change.member.node_id
         match change.kind:
@@ -101,7 +103,8 @@ class MembershipConfiguration(Value, frozen=True, kw_only=True):
                 removed.pop(node_id, None)
         while len(removed) > REMOVED_MAX:
             del removed[next(iter(removed))]
-        return MembershipConfiguration(members=members, removed=removed)
+        forced_count = self.forced_count + (change.kind is MembershipChangeKind.ONLY)
+        return MembershipConfiguration(members=members, removed=removed, forced_count=forced_count)
 
 
 class MembershipHistory:

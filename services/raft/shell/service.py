@@ -177,6 +177,7 @@ class StoreService:
             ready=member.ready,
             members=tuple(self._build_member_status(record, leader) for record in self._roster.members()),
             managers=tuple(sorted(self._machine.managers)) if member.is_caught_up else (),
+            forced_count=member.log.membership.latest.forced_count,
         )
 
     def _build_member_status(self, record: MemberRecord, leader: NodeId | None) -> store.Member:

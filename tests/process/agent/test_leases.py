@@ -95,7 +95,7 @@ def test_tasks_share_lease_record_and_notes_without_raft_writes(swarm: Swarm) ->
     first, second = find_sockets(swarm, "pair", 2).values()
     held = wait_for_reply(first, action="acquire")
     assert (held.is_done, held.holder_id, held.lease_number) == (True, held.task_id, 1)
-    record, note = "\x01" * RECORD_BYTES_MAX, "\x02" * NOTE_BYTES_MAX
+    record, note = "\x01" * (RECORD_BYTES_MAX // 6), "\x02" * NOTE_BYTES_MAX
     write_record(second, record)
     seen = wait_for_reply(second, action="acquire", note=note)
     assert (seen.is_done, seen.holder_id, seen.is_expired) == (False, held.task_id, False)

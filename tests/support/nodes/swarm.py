@@ -382,7 +382,7 @@ class Swarm:
         left = [line for node in self.nodes.values() if not node.was_killed for line in node.left_behind()]
         _kill_processes_of(self._directory)
         for node in self.nodes.values():  # killed tasks leave their secrets in memory
-            shutil.rmtree(TaskFileStore.of(node.state_dir).base_directory, ignore_errors=True)
+            _remove_task_files(node.state_dir)
             _remove_network(node.state_dir / "certificates")
         shutil.rmtree(self._directory, ignore_errors=True)
         assert not left, f"processes were left behind: {left}"
@@ -406,6 +406,15 @@ class Swarm:
             return None
         names = {each.description.hostname for each in leaders}
         return next((self.nodes[name] for name in names if name in self.nodes and self.nodes[name].running), None)
+
+
+def _remove_task_files(state_dir: Path) -> None:
+    """Delete a node's task files. The directory's default name has the ID of the user that the node ran as."""
+    base = TaskFileStore.of(state_dir).base_directory
+    shutil.rmtree(base, ignore_errors=True)
+    if state_dir.exists():
+        name = base.name.replace(f"-{os.geteuid()}-", f"-{state_dir.stat().st_uid}-", 1)
+        shutil.rmtree(base.with_name(name), ignore_errors=True)
 
 
 def _kill_processes_of(directory: Path) -> None:

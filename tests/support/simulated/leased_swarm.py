@@ -36,8 +36,8 @@ class LeasedSwarm(MemorySwarm):
             for event in events:
                 self.keeper.on_store_event(self.state, event, self.keeper_now)
 
-    def change_keeper(self) -> None:
-        self.keeper = LeaseKeeper(self.ids.new("keeper"), self.state, self.keeper_now)
+    def change_keeper(self, forced_count: int = 0) -> None:
+        self.keeper = LeaseKeeper(self.ids.new("keeper"), self.state, self.keeper_now, forced_count)
 
     def wait(self, seconds: float) -> None:
         """Let time pass for the keeper, but not for the control loops."""

@@ -14,7 +14,7 @@ from swarmbus.dispatcher.core.tasks import is_task_running, new_task
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import ManagerStatus, Task
 from swarmbus.kit.model.specs import ContainerSpec, Mount, Placement, ServiceSpec, TaskSpec, UpdateConfig
-from swarmbus.kit.model.states import MountType, NodeState, Role, TaskState, UpdateOrder, UpdateState
+from swarmbus.kit.model.states import FailureAction, MountType, NodeState, Role, TaskState, UpdateOrder, UpdateState
 from swarmbus.kit.model.storage.local_volumes import SLOT_SUFFIX
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.transaction import create
@@ -147,6 +147,17 @@ def test_update_stops_nothing_while_node_of_member_is_not_ready(state: NodeState
     group.set_node_state(node, NodeState.READY)
     group.responsive_nodes.add(node)
     group.assert_updated()
+
+
+def test_holder_waits_for_slot_whose_update_is_retried() -> None:
+    group = Group(a_group_spec())
+    group.behavior = lambda task: TaskState.REJECTED if task.slot == 2 and group.images([task]) == ["v2"] else None
+    group.set_image("web", "v2", UpdateConfig(order=UpdateOrder.START_FIRST, failure_action=FailureAction.CONTINUE))
+    group.advance_time(60)
+    assert group.stopped == [3]
+    group.behavior = lambda task: None
+    group.advance_time(600)
+    assert group.stopped == [3, 2, 1]
 
 
 def test_update_completes_when_no_task_runs_and_new_tasks_need_each_other() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control import extensions
+from swarmbus.dispatcher.core.control import extensions, nodes
 from swarmbus.dispatcher.core.control.backup import objects_to_back_up, plan_backup_restore
 from swarmbus.dispatcher.core.leases.keeper import WRITES_BURST
 from swarmbus.dispatcher.core.leases.stored import LEASES, describe_lease, find_lease_holder
@@ -18,7 +18,7 @@ from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import EngineDescription, Resource, Service
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.states import Role, TaskState
-from swarmbus.kit.model.workloads.leases import LeaseAction
+from swarmbus.kit.model.workloads.leases import RECORD_BYTES_MAX, LeaseAction
 from swarmbus.kit.state.tables import Table, encode_object
 from swarmbus.kit.state.transaction import build_remove_op, build_update_op
 from tests.support.components.user_requests import OPERATOR, SITE_OPERATOR, build_spec, build_state, send
@@ -263,3 +263,59 @@ def test_lease_needs_support_of_task_node_and_all_managers() -> None:
     swarm.scale("web", 2)
     with pytest.raises(InvalidArgument, match="newer release on manager old"):
         swarm.create_service(with_lease(a_service_spec("other")))
+
+
+def test_node_without_lease_support_is_not_promoted_while_lease_exists() -> None:
+    swarm = LeasedSwarm()
+    description = replace(a_node("old").description, engine=EngineDescription(plugins=("Isolation/privileged",)))
+    swarm.add_node("old", role=Role.WORKER, description=description)
+
+    def promote(name: str) -> None:
+        node = next(each for each in swarm.state.nodes.values() if each.id == name)
+        spec = replace(node.spec, desired_role=Role.MANAGER)
+        request = control.UpdateNodeRequest(node_id=node.id, version=node.meta.version, spec=spec)
+        assert nodes.update_node(swarm.state, request, None).ops
+
+    promote("n2")
+    with pytest.raises(FailedPrecondition, match="lease of web: upgrade the node first"):
+        promote("old")
+    swarm.remove_service("web")
+    promote("old")
+
+
+def test_forced_recovery_empties_record_and_locks_out_holder_until_expiry() -> None:
+    swarm = hold_lease()
+    swarm.change_keeper(forced_count=1)
+    seen = swarm.send(swarm.second)
+    assert (seen.record, seen.holder_id, seen.holder_slot) == ("", "", 0)
+    assert not any(swarm.send(swarm.second, WRITE, record="old", record_version=each).is_done for each in (1, 2, 3))
+    assert not swarm.send(swarm.first, RENEW).is_done
+    swarm.wait(DURATION_S)
+    assert not swarm.send(swarm.second, ACQUIRE).is_done
+    swarm.wait(1)
+    assert swarm.send(swarm.second, ACQUIRE).is_done
+    assert swarm.send(swarm.second, WRITE, record="new", record_version=seen.record_version).is_done
+    swarm.change_keeper(forced_count=1)
+    assert swarm.send(swarm.second, RENEW).record == "new"
+
+
+def test_forced_recovery_clears_last_slot_of_free_lease() -> None:
+    swarm = hold_lease()
+    assert swarm.send(swarm.first, RELEASE).is_done
+    swarm.change_keeper(forced_count=1)
+    swarm.wait(0)
+    assert describe_lease(swarm.state, swarm.service()).last_holder_slot == 0
+
+
+def test_large_record_uses_up_limits_sooner() -> None:
+    swarm, record = LeasedSwarm(), "x" * RECORD_BYTES_MAX
+    for version in range(7):
+        assert swarm.send(swarm.first, WRITE, record=record, record_version=version).is_done
+    with pytest.raises(ResourceExhausted):
+        swarm.send(swarm.first, WRITE, record=record, record_version=7)
+    for _ in range(4):
+        assert all(swarm.send(swarm.first, action).is_done for action in (ACQUIRE, RELEASE))
+    with pytest.raises(ResourceExhausted):
+        swarm.send(swarm.first, ACQUIRE)
+    swarm.wait(4)
+    assert swarm.send(swarm.second, ACQUIRE).is_done

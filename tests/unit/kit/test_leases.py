@@ -48,6 +48,7 @@ def test_misplaced_lease_labels_are_rejected() -> None:
         pytest.param(b'{"other": ' + b"[" * 100_000, id="deep"),
         pytest.param(json.dumps({"note": "é" * (leases.NOTE_BYTES_MAX // 2 + 1)}).encode(), id="note"),
         pytest.param(json.dumps({"record": "x" * (leases.RECORD_BYTES_MAX + 1)}).encode(), id="record"),
+        pytest.param(json.dumps({"record": "\x01" * (leases.RECORD_BYTES_MAX // 5)}).encode(), id="escapes"),
     ],
 )
 def test_invalid_lease_request_is_rejected(line: bytes) -> None:

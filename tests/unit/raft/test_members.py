@@ -82,6 +82,7 @@ def test_force_new_cluster_keeps_one_member_and_marks_others_removed() -> None:
         configuration = configuration.with_change(change(MembershipChangeKind.ADD, name))
     alone = configuration.with_change(change(MembershipChangeKind.ONLY, "b"))
     assert alone.ids == ids("b")
+    assert alone.with_change(change(MembershipChangeKind.ADD, "d")).forced_count == 1
     assert set(alone.removed) == {"a", "c"}
     assert not any(gone.may_return for gone in alone.removed.values()), (
         "removed members may have newer entries than the remaining member"

@@ -11,6 +11,7 @@ from swarmbus.dispatcher.core.control.drain_quorum import describe_quorum_losses
 from swarmbus.dispatcher.core.control.local_volumes import describe_volumes_lost_with_node, list_users_after_return
 from swarmbus.dispatcher.core.control.object_lookup import find_node, format_name_list
 from swarmbus.dispatcher.core.control.results import ENVELOPE_BYTES, RequestResult, check_version
+from swarmbus.dispatcher.core.leases.stored import lacks_lease_support
 from swarmbus.dispatcher.core.orchestrator.lost_nodes import NODE_REMOVED_ERROR, with_node_revoked
 from swarmbus.dispatcher.core.tasks import is_standalone_container_task, with_task_state
 from swarmbus.dispatcher.core.volume_protection import get_volume_protection
@@ -23,6 +24,7 @@ from swarmbus.kit.model.states import Availability, NodeState, Reachability, Rol
 from swarmbus.kit.model.storage.local_volumes import can_mount_volume, get_volume_key
 from swarmbus.kit.model.validation.validate import validate_node_spec
 from swarmbus.kit.model.workloads.constraints import has_returned, is_on_standby
+from swarmbus.kit.model.workloads.leases import has_lease
 from swarmbus.kit.state.transaction import BYTES_MAX, OPS_MAX, Op, build_remove_op, build_update_op
 from swarmbus.kit.state.view import StoreView
 
@@ -52,6 +54,8 @@ def update_node(view: StoreView, request: UpdateNodeRequest, raft: RaftStatus | 
     reject(validate_node_spec(request.spec))
     if node.backed_up_at is not None and request.spec.desired_role is Role.MANAGER:
         raise FailedPrecondition(f"cannot promote node {node.name or node.id}: first join its host to this cluster")
+    if node.spec.desired_role is Role.WORKER and request.spec.desired_role is Role.MANAGER:
+        _check_lease_support(view, node)
     if node.spec.desired_role is Role.MANAGER and request.spec.desired_role is Role.WORKER:
         check_demotion(node, raft, _count_managers(view))
     is_being_drained = (
@@ -63,6 +67,15 @@ def update_node(view: StoreView, request: UpdateNodeRequest, raft: RaftStatus | 
         raise FailedPrecondition(f"{'; '.join(losses)}: {hint} {node.name or node.id}")
     fresh = replace(node, spec=request.spec, manager_status=None)
     return RequestResult(ops=(build_update_op(fresh),), obj=fresh)
+
+
+def _check_lease_support(view: StoreView, node: Node) -> None:
+    """Reject a manager that, as the leader, would serve no lease and send a holder's clients to every task."""
+    if lacks_lease_support(node) and (names := {x.name for x in view.services.values() if has_lease(x.spec.task)}):
+        raise FailedPrecondition(
+            f"cannot promote node {node.name or node.id}, because its release doesn't support the lease of "
+            f"{format_name_list(names)}: upgrade the node first"
+        )
 
 
 def _count_managers(view: StoreView) -> int:

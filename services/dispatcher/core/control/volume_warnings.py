@@ -38,7 +38,7 @@ from swarmbus.kit.model.states import UpdateOrder
 from swarmbus.kit.model.storage.local_volumes import find_local_volume_mounts
 from swarmbus.kit.model.workloads.constraints import parse_constraint, satisfies_constraint
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
-from swarmbus.kit.model.workloads.writers import locate_database, map_written_data
+from swarmbus.kit.model.workloads.writers import identify_data, locate_database, map_written_data
 from swarmbus.kit.state.view import StoreView, get_node_name
 
 SLOTS_MAX = 100
@@ -218,11 +218,12 @@ def _changed_data_notices(spec: ServiceSpec, before: ServiceSpec | None, gone: I
     name, written, files = spec.annotations.name, map_written_data(spec), locate_database(spec)
     for old in gone if before is None else (before,):
         previous, old_files = map_written_data(old), locate_database(old)
-        by_target = {mount.target: data for data, mount in previous.items()}
+        by_target = {mount.target: data for data, mount in reversed(previous.items())}
         if files is not None and old_files is not None and files.engine == old_files.engine:
             by_target[written[files.data].target] = old_files.data  # The data directory can depend on the version.
         for data, mount in written.items():
-            if (replaced := by_target.get(mount.target, data)) == data:
+            is_other_slots = data in identify_data(spec, mount)[1:]
+            if (replaced := by_target.get(mount.target, data)) == data or is_other_slots:
                 continue
             if before is not None:
                 yield f"{name} switches from {replaced} to {data}, and no data is copied"

@@ -109,14 +109,15 @@ def find_server(view: StoreView, service: Service) -> Server | None:
 def index_writers(view: StoreView, services: Iterable[Service]) -> Writers:
     writers: dict[DataSource, list[Server]] = {}
     for server in filter(None, (find_server(view, each) for each in services)):
-        writers.setdefault(server.files.data, []).append(server)
+        for data in server.files.all_data:
+            writers.setdefault(data, []).append(server)
     return writers
 
 
 def list_conflicts(server: Server, writers: Writers) -> Iterator[Service]:
     """Yield the other services that run a database server on the same files."""
     service = server.service
-    for other in writers.get(server.files.data, ()):
+    for other in dict.fromkeys(each for data in server.files.all_data for each in writers.get(data, ())):
         if (
             other.service.id != service.id
             # The services of a migration are created on standby, and must be rejected before anything is stopped.
@@ -133,7 +134,8 @@ def _has_replicas_on_same_files(server: Server, *, is_new: bool) -> bool:
     The replicas of a new service can each get their own copy on a node, which never starts a second one.
     """
     spec, files = server.service.spec, server.files
-    is_apart = SLOT in files.data.name or (server.is_local and (is_new or spec.task.placement.max_replicas == 1))
+    is_slots_own = SLOT in files.data.name or bool(files.other_slots)
+    is_apart = is_slots_own or (server.is_local and (is_new or spec.task.placement.max_replicas == 1))
     return files.engine == POSTGRESQL and max_concurrent_tasks(spec) > 1 and not is_apart
 
 

@@ -35,6 +35,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.leases.stored import (
     LEASES,
     StoredLease,
+    after_forced_recovery,
     get_leased_service_id,
     read_lease,
     without_holder,
@@ -54,6 +55,7 @@ from swarmbus.kit.model.workloads.leases import (
     LeaseTask,
     get_lease_duration_s,
     get_lease_scope,
+    measure_record_bytes,
 )
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.transaction import Op, build_update_op, create
@@ -68,6 +70,8 @@ get the rest of their time after it resumes.
 WRITES_PER_S: Final = 5.0
 WRITES_BURST: Final = 50
 """The limit on a service's record writes, and separately on its acquisitions. Renewals and releases have none."""
+WRITE_UNIT_BYTES: Final = 8 << 10
+"""A larger record makes a request count as several. No limit is shared, so a flood can't delay another service."""
 
 
 class LeaseCall(Struct, frozen=True, kw_only=True):
@@ -113,9 +117,10 @@ class _ServiceMemory(Struct, kw_only=True):
 
 
 class LeaseKeeper:
-    def __init__(self, keeper_id: str, view: StoreView, now: float) -> None:
+    def __init__(self, keeper_id: str, view: StoreView, now: float, forced_count: int = 0) -> None:
         """``keeper_id`` must be unique among all terms of all managers. Every ``now`` is in monotonic seconds."""
         self._prefix = f"{keeper_id}/"
+        self._forced_count = forced_count
         self._timer_count = 0
         self._stored = set(filter(None, map(get_leased_service_id, view.resources.values())))
         self._timers: dict[ServiceId, _Timer] = {}
@@ -151,9 +156,11 @@ class LeaseKeeper:
         self._advance_time(now)
         claims: dict[ServiceId, tuple[Op, ...]] = {}
         for service_id in sorted(self._stored & view.services.keys()):
-            lease = read_lease(view, view.services[service_id])
+            lease = self._read_lease(view, view.services[service_id])
             if lease.holder_id and self._find_timer(service_id, lease) is None:
                 claims[service_id] = _build_ops(view, service_id, self._with_new_timer(lease))
+            elif lease.forced_count != (LEASES.read(view, service_id) or lease).forced_count:
+                claims[service_id] = _build_ops(view, service_id, lease)
         return claims
 
     def decide(self, view: StoreView, call: LeaseCall, now: float) -> LeaseDecision:
@@ -167,7 +174,7 @@ class LeaseKeeper:
         known = notes.get(caller.task.id)
         text = known.text if request.note is None and known is not None else request.note
         notes[caller.task.id] = _Note(text=text, last_request_at=self._time_s)
-        lease = read_lease(view, caller.service)
+        lease = self._read_lease(view, caller.service)
         is_holder = lease.holder_id == caller.task.id and not lease.is_locked_out
         match request.action:
             case LeaseAction.READ:
@@ -185,6 +192,14 @@ class LeaseKeeper:
             case _:
                 assert_never(request.action)
 
+    def _read_lease(self, view: StoreView, service: Service) -> StoredLease:
+        lease = read_lease(view, service)
+        if lease.forced_count == self._forced_count:
+            return lease
+        if LEASES.find(view, service.id) is None:
+            return replace(lease, forced_count=self._forced_count)
+        return after_forced_recovery(lease, self._forced_count)
+
     # -- actions
 
     def _renew(self, view: StoreView, caller: _Caller, lease: StoredLease) -> LeaseDecision:
@@ -200,7 +215,8 @@ class LeaseKeeper:
         is_available = lease.holder_id in {"", task.id} or self._is_expired(caller.service.id, lease)
         if not is_available or not is_task_active(task):
             return self._reply(view, caller, lease, is_done=False)
-        self._spend_budget(caller, LeaseAction.ACQUIRE)
+        # The acquisition rewrites the record, and so does its release, which is never refused.
+        self._spend_budget(caller, LeaseAction.ACQUIRE, 2 * measure_record_bytes(lease.record))
         if timer is not None:
             timer.is_contested = True
         acquired = replace(
@@ -227,15 +243,16 @@ class LeaseKeeper:
     ) -> LeaseDecision:
         if request.record_version != lease.record_version:
             return self._reply(view, caller, lease, is_done=False)
-        self._spend_budget(caller, LeaseAction.WRITE)
+        self._spend_budget(caller, LeaseAction.WRITE, measure_record_bytes(request.record))
         return self._store(view, caller, replace(lease, record=request.record, record_version=lease.record_version + 1))
 
-    def _spend_budget(self, caller: _Caller, action: LeaseAction) -> None:
+    def _spend_budget(self, caller: _Caller, action: LeaseAction, size_bytes: int) -> None:
         budgets = self._services[caller.service.id].budgets
-        if budgets.setdefault(action, TokenBucket(WRITES_PER_S, WRITES_BURST)).take(self._time_s):
+        cost = max(1.0, size_bytes / WRITE_UNIT_BYTES)
+        if budgets.setdefault(action, TokenBucket(WRITES_PER_S, WRITES_BURST)).take(self._time_s, cost):
             raise ResourceExhausted(
                 f"the tasks of service {caller.service.name} sent more than {WRITES_PER_S:g} {action} requests per "
-                "second: try again later"
+                "second, or fewer with a large record: try again later"
             )
 
     # -- timers

@@ -16,7 +16,7 @@ from swarmbus.kit.errors import Problem
 from swarmbus.kit.messages.leases import ServiceLease
 from swarmbus.kit.model.extensions import LEASES_KIND
 from swarmbus.kit.model.ids import ServiceId, TaskId
-from swarmbus.kit.model.objects import Object, Service, Task
+from swarmbus.kit.model.objects import Node, Object, Service, Task
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import Role, TaskState
 from swarmbus.kit.model.value import Value
@@ -39,15 +39,18 @@ class StoredLease(Value, frozen=True, kw_only=True):
     duration_s: float = 0.0
     """The duration in the holder's spec, which can differ from the service's during an update."""
     is_locked_out: bool = False
-    """Whether the holder belongs to an earlier scope. It can't renew, but its lease must still expire."""
+    """Whether the holder predates the scope or a forced recovery. It can't renew, but its lease must still expire."""
     lease_number: int = 0
     timer_id: str = ""
     """The timer, in one leader's memory, that decides when the holder's lease expires (see ``keeper.py``)."""
     record: str = ""
     record_version: int = 0
+    forced_count: int = 0
+    """The number of times that a new cluster had been forced when a keeper last wrote this."""
 
 
 LEASES: Final = RecordKind(LEASES_KIND, "the lease and the record of each service", StoredLease)
+_LOST_WRITES_MAX: Final = 1 << 32
 
 
 def read_lease(view: StoreView, service: Service) -> StoredLease:
@@ -60,6 +63,23 @@ def read_lease(view: StoreView, service: Service) -> StoredLease:
         lease = replace(lease, holder_slot=0, is_locked_out=bool(lease.holder_id))
     holder = view.tasks.get(TaskId(lease.holder_id))
     return without_holder(lease) if holder is not None and has_exited(holder) else lease
+
+
+def after_forced_recovery(lease: StoredLease, forced_count: int) -> StoredLease:
+    """Return a lease without the facts that writes lost in a forced recovery may have changed.
+
+    The stored holder may have been replaced since, so it must acquire the lease again. The counters skip every value
+    that a task may have seen.
+    """
+    return replace(
+        lease,
+        holder_slot=0,
+        is_locked_out=bool(lease.holder_id),
+        lease_number=lease.lease_number + _LOST_WRITES_MAX,
+        record="",
+        record_version=lease.record_version + _LOST_WRITES_MAX,
+        forced_count=forced_count,
+    )
 
 
 def without_holder(lease: StoredLease) -> StoredLease:
@@ -103,13 +123,19 @@ def describe_lease(view: StoreView, service: Service) -> ServiceLease:
     )
 
 
+def lacks_lease_support(node: Node) -> bool:
+    """Return whether a node is known to run a release without leases."""
+    plugins = node.description.engine.plugins
+    return bool(plugins) and LEASE_PLUGIN not in plugins
+
+
 def find_managers_without_leases(view: StoreView, spec: ServiceSpec, before: ServiceSpec | None) -> Iterator[Problem]:
     """Reject a new lease while a manager runs an earlier release, because no task could renew it under that leader."""
     if not has_lease(spec.task) or (before is not None and has_lease(before.task)):
         return
     for node in view.nodes.values():
-        plugins = node.description.engine.plugins
-        if node.role is Role.MANAGER and node.backed_up_at is None and plugins and LEASE_PLUGIN not in plugins:
+        is_manager = Role.MANAGER in {node.role, node.spec.desired_role}
+        if is_manager and node.backed_up_at is None and lacks_lease_support(node):
             reason = f"needs a newer release on manager {node.name or node.id}"
             yield Problem(
                 path=f"task.container.labels[{LEASE_LABEL}]", reason=reason, hint="upgrade all managers first"

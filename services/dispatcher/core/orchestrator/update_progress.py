@@ -185,9 +185,10 @@ class Progress:
             yield slot, self._get_tasks_by_id(self._slots[slot].old)
 
     def list_unfinished_slots(self) -> list[SlotKey]:
-        """Return the slots that still have an old task or a staged one. Those whose update has started come first."""
+        """Return the slots that still have an old task or a staged one: first the started ones, and last the retries."""
         started = (slot for slot, part in self._slots.items() if part.is_half_done or part.staged_task)
-        return [*sorted(started, key=_slot_sort_key), *(slot for _, slot in self._todo)]
+        waiting = sorted(self.retry_times, key=_slot_sort_key)
+        return [*sorted(started, key=_slot_sort_key), *(slot for _, slot in self._todo), *waiting]
 
     @property
     def has_old_tasks_to_stop(self) -> bool:

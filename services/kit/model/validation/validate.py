@@ -43,7 +43,7 @@ from swarmbus.kit.model.validation.validate_external_servers import check_extern
 from swarmbus.kit.model.validation.validate_ingress import check_ingress_config
 from swarmbus.kit.model.validation.validate_port_policies import check_port_policies
 from swarmbus.kit.model.validation.validate_routing import check_single_task_routing
-from swarmbus.kit.model.validation.validate_scaling import check_scaling_settings
+from swarmbus.kit.model.validation.validate_scaling import check_scaling_settings, check_slot_suffix
 from swarmbus.kit.model.validation.validate_templates import check_container_templates
 from swarmbus.kit.model.validation.validate_tls import HTTPS
 from swarmbus.kit.model.workloads.confinement import find_confinement_problems
@@ -115,6 +115,7 @@ def find_service_errors(spec: specs.ServiceSpec, before: specs.ServiceSpec | Non
     check_scaling_settings(problems, spec, REPLICAS_MAX)
     check_status_command(problems, spec)
     check_lease_labels(problems, spec)
+    check_slot_suffix(problems, spec)
     check_single_task_routing(problems, spec)
     if isinstance(spec.mode, specs.ReplicatedJob | specs.GlobalJob) and spec.update != specs.UpdateConfig():
         problems.add(

@@ -14,6 +14,7 @@ from swarmbus.kit.model.states import DataPlane, Protocol, PublishMode, RestartC
 from swarmbus.kit.model.storage.local_volumes import (
     NO_PIN_OPTION,
     SLOT,
+    SLOT_SUFFIX,
     find_local_volume_mounts,
     get_requested_pinning,
 )
@@ -156,3 +157,15 @@ def _check_canary_volumes(problems: Problems, path: str, spec: ServiceSpec, repl
             is_pinned = has_one_writer and spec.update.order is not UpdateOrder.START_FIRST
         if is_pinned:
             problems.add(path, describe_canary_volume_conflict(mount.source), hint=CANARY_VOLUME_HINT)
+
+
+def check_slot_suffix(problems: Problems, spec: ServiceSpec) -> None:
+    """Reject ``SLOT_SUFFIX`` if a service can have a slot other than 1 to 3, which would get the volume of slot 1."""
+    autoscaled = 0 if spec.autoscale is None else spec.autoscale.max_replicas
+    if isinstance(spec.mode, Replicated) and max(spec.mode.replicas, autoscaled) <= 3:
+        return
+    for index, mount in enumerate(spec.task.container.mounts):
+        if mount.source.endswith(SLOT_SUFFIX):
+            reason = "has separate volumes only for a replicated service with at most 3 replicas"
+            hint = f"use at most 3 replicas, or end the name with -{{{{{SLOT}}}}}"
+            problems.add(f"task.container.mounts[{index}].source", reason, mount.source, hint)

@@ -146,14 +146,19 @@ def check_lease_labels(problems: Problems, spec: ServiceSpec) -> None:
         problems.add(scope_path, f"must have at most {SCOPE_LENGTH_MAX} characters")
 
 
+def measure_record_bytes(record: str) -> int:
+    """Return a record's size in the store, where JSON's escapes take up to six bytes for a character."""
+    return len(msgspec.json.encode(record)) - len('""')
+
+
 def decode_lease_request(line: bytes) -> LeaseRequest:
     """Parse a request. Unknown keys are ignored. Raises InvalidArgument, which quotes neither record nor note."""
     try:
         request = msgspec.json.decode(line, type=LeaseRequest)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise InvalidArgument(f"invalid lease request: {str(error)[:200]}") from None
-    if len(request.record.encode()) > RECORD_BYTES_MAX:
-        raise InvalidArgument.at("record", f"must have at most {RECORD_BYTES_MAX} bytes")
+    if measure_record_bytes(request.record) > RECORD_BYTES_MAX:
+        raise InvalidArgument.at("record", f"must have at most {RECORD_BYTES_MAX} bytes, including JSON's escapes")
     if len((request.note or "").encode()) > NOTE_BYTES_MAX:
         raise InvalidArgument.at("note", f"must have at most {NOTE_BYTES_MAX} bytes")
     if not 0 < request.timeout_s <= TIMEOUT_S_MAX:

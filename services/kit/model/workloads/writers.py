@@ -22,7 +22,7 @@ from swarmbus.kit.model.objects import SpecVersion
 from swarmbus.kit.model.specs import GlobalJob, Mount, Replicated, ReplicatedJob, ServiceSpec
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.databases import guess_engine, recognize_database
-from swarmbus.kit.model.storage.local_volumes import DOCKER, get_requested_pinning, get_volume_engine
+from swarmbus.kit.model.storage.local_volumes import DOCKER, get_requested_pinning, get_volume_engine, list_source_names
 from swarmbus.kit.model.storage.mounted_data import locate_data
 from swarmbus.kit.model.syntax.image_names import split_image
 
@@ -60,10 +60,16 @@ class DatabaseFiles(NamedTuple):
     """Its path inside ``data``, or None if only the server's configuration has it."""
     is_certain: bool = True
     """False if only the mount's target suggests a server. A backup tool can have the same mount."""
+    other_slots: tuple[DataSource, ...] = ()
+    """With ``SLOT_SUFFIX``, the volumes of slots 2 and 3. ``data`` is then that of slot 1."""
+
+    @property
+    def all_data(self) -> tuple[DataSource, ...]:
+        return (self.data, *self.other_slots)
 
     def overlaps(self, other: DatabaseFiles) -> bool:
         is_apart = None not in {self.directory, other.directory} and self.directory != other.directory
-        return (self.engine, self.data) == (other.engine, other.data) and not is_apart
+        return self.engine == other.engine and not set(self.all_data).isdisjoint(other.all_data) and not is_apart
 
 
 def map_written_data(template: Template) -> dict[DataSource, Mount]:
@@ -71,13 +77,22 @@ def map_written_data(template: Template) -> dict[DataSource, Mount]:
     found: dict[DataSource, Mount] = {}
     for mount in template.task.container.mounts:
         is_written = not mount.read_only and get_requested_pinning(mount) is not False
-        if is_written and (data := identify_data(template, mount)) is not None:
+        for data in identify_data(template, mount) if is_written else ():
             found.setdefault(data, mount)
     return found
 
 
-def identify_data(template: Template, mount: Mount) -> DataSource | None:
-    """Return the data of a mount, or None if it is temporary, a system path, or a configuration file."""
+def identify_data(template: Template, mount: Mount) -> tuple[DataSource, ...]:
+    """Return the data of a mount, which is nothing if it is temporary, a system path, or a configuration file.
+
+    A volume with ``SLOT_SUFFIX`` has one entry for each slot.
+    """
+    if (data := _identify_source(template, mount)) is None:
+        return ()
+    return tuple(data._replace(name=name) for name in list_source_names(data.name))
+
+
+def _identify_source(template: Template, mount: Mount) -> DataSource | None:
     if mount.type not in {MountType.VOLUME, MountType.BIND} or not mount.source or _UNIQUE_FIELD.search(mount.source):
         return None
     source = _SERVICE_NAME.sub(lambda _: template.annotations.name, mount.source)
@@ -94,6 +109,13 @@ def identify_data(template: Template, mount: Mount) -> DataSource | None:
 def locate_database(template: Template) -> DatabaseFiles | None:
     """Return the files of the database server that a service runs, if it is clear which mount has them."""
     written = map_written_data(template)
+    if (files := _locate_files(template, written)) is None:
+        return None
+    first, *others = identify_data(template, written[files.data])
+    return files._replace(data=first, other_slots=tuple(others))
+
+
+def _locate_files(template: Template, written: dict[DataSource, Mount]) -> DatabaseFiles | None:
     server = recognize_database(template.task) if written else None
     targets = {posixpath.normpath(mount.target): data for data, mount in written.items()}
     if server is not None and server.directory:
