@@ -76,9 +76,9 @@ def keep_current_data(restored: ServiceSpec, current: ServiceSpec, is_fixed: boo
     """
     written = map_written_data(current)
     before = {mount.target: identify_data(restored, mount) for mount in restored.task.container.mounts}
-    mounts = {identify_data(current, mount): mount for mount in written.values()}
-    replaced = {mount.target: mount for data, mount in mounts.items() if before.get(mount.target, data) != data}
-    added = [mount for data, mount in mounts.items() if mount.target not in before and data not in before.values()]
+    by_data = {identify_data(current, mount): mount for mount in written.values()}
+    replaced = {mount.target: mount for data, mount in by_data.items() if before.get(mount.target, data) != data}
+    added = [mount for data, mount in by_data.items() if mount.target not in before and data not in before.values()]
     old, new = locate_database(restored), locate_database(current)
     is_moved = old is not None and new is not None and old.data == new.data and old.directory != new.directory
     if not (replaced or added or is_moved):

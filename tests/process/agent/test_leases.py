@@ -172,3 +172,15 @@ def test_lease_fails_over_when_holder_and_leader_die_together(swarm: Swarm) -> N
     survivor = next(iter(sockets.values()))
     wait_until(lambda: send(survivor, action="acquire", timeout_s=3).is_done, "another task acquires the lease")
     assert wait_for_reply(survivor).lease_number == held.lease_number + 1
+
+
+def test_forced_new_cluster_empties_record(tmp_path: Path) -> None:
+    with Swarm(tmp_path / "forced") as alone:
+        node = alone.start("n1", "--hostname", "n1")
+        create_service(node, "one", "2s", "--", "sleep", "9999")
+        (path,) = find_sockets(alone, "one", 1).values()
+        write_record(path, "outdated")
+        node.kill()
+        node.start("--force-new-cluster")
+        (path,) = find_sockets(alone, "one", 1).values()
+        assert not wait_for_reply(path).record
