@@ -5,8 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
+from msgspec.structs import replace
 
+from swarmbus.client.client import Client
+from swarmbus.features.databases.core import definitions
+from swarmbus.features.databases.records import Instance, Operation, Unfinished
+from swarmbus.features.databases.workflows import lifecycle
+from swarmbus.operations.context import CallbackReporter, Context
 from tests.support.nodes.database_cluster import MARKS, DatabaseCluster, database_cluster
+from tests.support.running import run_async
 from tests.support.waiting import wait_until
 
 pytestmark = MARKS
@@ -27,6 +34,20 @@ def list_data_volumes(cluster: DatabaseCluster, prefix: str) -> list[str]:
 def get_primary_slot(cluster: DatabaseCluster, name: str) -> int:
     with cluster.manager.client() as client:
         return int(client.services.lease(name).holder_slot)
+
+
+def get_instance(cluster: DatabaseCluster, name: str) -> Instance:
+    with cluster.manager.client() as client:
+        return definitions.parse_database(client.services.get(name).spec).instance
+
+
+async def store_promoted_candidate(cluster: DatabaseCluster, name: str, replaced: str, instance: Instance) -> None:
+    """Store what a promotion leaves if it is interrupted after the other name got the instance."""
+    async with Client(cluster.manager.control_socket) as client:
+        context = Context(client, CallbackReporter(None))
+        pending = Unfinished(operation=Operation.PROMOTE, other=replaced, retired=f"{replaced}-old")
+        new = await lifecycle.new_database(context, name)
+        await lifecycle.apply_database(context, replace(new, instance=instance, is_stopped=True, unfinished=pending))
 
 
 def remove(cluster: DatabaseCluster, prefix: str, *names: str, user: str = "") -> None:
@@ -70,12 +91,22 @@ def test_conversions_keep_every_row(cluster: DatabaseCluster) -> None:
     cluster.swarmctl("db", "create", "main")
     cluster.sql("main", "create table items as select 1 as id")
     assert "--ha" in cluster.swarmctl("db", "switchover", "main", code=1).stderr
-    (first,) = list_data_volumes(cluster, "main")
+    (first,), single = list_data_volumes(cluster, "main"), get_instance(cluster, "main")
 
     cluster.swarmctl("db", "update", "main", "--ha")
     assert list_data_volumes(cluster, "main") == [first, f"{first}-2", f"{first}-3"]
     cluster.swarmctl("db", "switchover", "main")
     cluster.sql("main", "insert into items values (2)")
+
+    members = get_instance(cluster, "main")
+    cluster.swarmctl("service", "rollback", "main", "--detach")
+    assert get_instance(cluster, "main") == single
+    cluster.swarmctl("db", "update", "main", "--ha")
+    assert (get_instance(cluster, "main"), cluster.sql("main", "select sum(id) from items")) == (members, "3")
+
+    run_async(store_promoted_candidate(cluster, "main-new", "main", single))
+    cluster.swarmctl("db", "promote", "main-new", "--replace", "main")
+    assert get_instance(cluster, "main") == members
 
     cluster.swarmctl("db", "update", "main", "--ha=false")
     assert list_data_volumes(cluster, "main") == [first]

@@ -7,6 +7,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.control.local_volumes import describe_volumes_lost_with_node
 from swarmbus.dispatcher.core.control.services import create_service, update_service
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
 from swarmbus.dispatcher.core.volume_affinity import iter_pinned_volume_slots
@@ -100,6 +101,27 @@ def test_programs_run_in_holder_of_lease() -> None:
     for slot in (2, 3, 1):
         cluster.give_lease(slot)
         assert cluster.run(lambda context: lifecycle.find_server_task(context, MEMBERS)).slot == slot
+
+
+def test_listed_primary_that_cannot_commit_is_neither_ready_nor_confirmed() -> None:
+    cluster = Cluster()  # Its tasks run no programs, like those of a host that has just failed.
+    cluster.store(MEMBERS)
+    cluster.give_lease(2)
+    with pytest.raises(SwarmError):
+        cluster.run(lambda context: availability.switch_over(context, "prod", cluster.list_running()[2].node_id))
+    with pytest.raises(TimeoutError):
+        cluster.run(lambda context: asyncio.wait_for(lifecycle.wait_until_ready(context, MEMBERS), 0.5))
+
+
+def test_volume_of_member_is_last_copy_only_without_another_primary() -> None:
+    cluster = Cluster()
+    cluster.store(MEMBERS)
+    node_id = cluster.list_running()[2].node_id
+    for slot, is_last_copy in ((1, False), (2, True)):
+        cluster.give_lease(slot)
+        assert (
+            VOLUMES[1] in describe_volumes_lost_with_node(cluster.state, node_id, omits_replicated=True)
+        ) == is_last_copy
 
 
 @pytest.mark.parametrize(("holders", "expected"), [((2, 1), True), ((1, 2), False)])

@@ -289,13 +289,17 @@ def abandon_volume(view: StoreView, request: RemoveLocalVolumeRequest, now: floa
     return RequestResult(ops=ops[:OPS_MAX], obj=volume)
 
 
-def describe_volumes_lost_with_node(view: StoreView, node_id: NodeId) -> str:
+def describe_volumes_lost_with_node(view: StoreView, node_id: NodeId, *, omits_replicated: bool = False) -> str:
     """Describe the pinned volumes that would be lost with a node, and the slots that use them.
 
-    Returns an empty string if there are none. A volume that has returned to Docker Swarm with its stack isn't lost.
+    Returns an empty string if there are none. A volume that has returned to Docker Swarm with its stack isn't lost, and
+    with ``omits_replicated``, neither is one whose data other running tasks have.
     """
     pinned = (each for each in view.local_volumes.values() if each.node_id == node_id and each.kept)
     volumes = [each for each in pinned if each.held.made_at and list_users_after_return(view, each) != []]
+    if omits_replicated:
+        owners = ((each, find_volume_owner(view, get_volume_key(each.held))) for each in volumes)
+        volumes = [each for each, owner in owners if owner is None or not owner.is_replicated]
     users: dict[LocalVolumeId, dict[str, None]] = {volume.id: {} for volume in volumes}
     if volumes:
         for volume, slot in _iter_pinned_volume_slots(view):

@@ -122,12 +122,13 @@ def _suggest_down_node_fix(context: IssueContext, node: Node) -> str:
             f"its manager still responds, but its agent does not: run `supervisor doctor` on {name} to find the cause"
         )
     start = f"start {name} again. If it is permanently lost, "
-    volumes = describe_volumes_lost_with_node(view, node.id)
+    volumes = describe_volumes_lost_with_node(view, node.id, omits_replicated=True)
     losses = [f"the last copy of {volumes}"] if volumes else []
     if get_volume_protection().describe_data_on_node(view, node.id):
         losses.append("the backups that it stores")
     if not losses:
-        return f"{start}run `swarmctl node rm {'' if member is None else '--force '}{name}`"
+        needs_force = member is not None or describe_volumes_lost_with_node(view, node.id)
+        return f"{start}run `swarmctl node rm {'--force ' if needs_force else ''}{name}`"
     first = "restore its volumes from their backups first, if they have any. Then " if volumes else ""
     return f"{start}{first}run `swarmctl node rm --force {name}`, which abandons {' and '.join(losses)}"
 

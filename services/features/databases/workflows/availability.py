@@ -227,10 +227,9 @@ async def switch_over(context: Context, name: str, node: str | None = None) -> s
 async def _switch_to(context: Context, database: Database, slot: int) -> Task:
     """Hand over to a slot, or with 0 to any standby. Returns the new primary."""
     old = await lifecycle.find_server_task(context, database)
-    if old.slot == slot:
-        return old
+    # The primary confirms its own role too, because the store lists it for a while after its host fails.
     await lifecycle.run_in_task(context, old, (*PROGRAM, Program.SWITCH_OVER.value, *([str(slot)] if slot else [])))
     new = await lifecycle.find_server_task(context, database)
-    if new.slot == old.slot or slot not in {0, new.slot}:
+    if new.slot != slot and (slot or new.slot == old.slot):
         raise FailedPrecondition(f"member {new.slot} of {database.name} became the primary instead: try again")
     return new

@@ -513,7 +513,7 @@ async def wait_until_ready(context: Context, database: Database, *, timeout_s: f
 
     After a restore or an upgrade, this restarts the server once without the volume that it was filled from. Raises
     FailedPrecondition with the server's last log lines if it can't start, and DeadlineExceeded after ``timeout_s``.
-    A highly available database is ready with a primary and one standby.
+    A highly available database is ready once its primary has committed, which takes one standby.
     """
     if database.instance.generation:
         await _wait_for_primary(context, database, timeout_s)
@@ -544,30 +544,39 @@ async def _wait_for_primary(context: Context, database: Database, timeout_s: flo
         while not failing.done():
             with suppress(SwarmError):  # The other wait reports an error that lasts.
                 members = await list_members(context, database)
-                if len(members) > MEMBERS // 2 and await _select_primary(context, database, members):
+                primary = await _select_primary(context, database, members) if len(members) > MEMBERS // 2 else None
+                if primary is not None and await _can_commit(context, database, primary, failing):
                     failing.cancel()
                     return
             await asyncio.sleep(2 * POLL_S)
     raise failing.result()
 
 
+async def _can_commit(context: Context, database: Database, primary: Task, deadline: asyncio.Task[SwarmError]) -> bool:
+    """Return whether a member commits before it loses the lease. The store lists it for a while after its host fails."""
+
+    async def commit() -> bool:
+        try:
+            await run_in_task(context, primary, (*PROGRAM, Program.POSITION.value))
+        except SwarmError as error:
+            # An operator's application can use an admin's database, in which the operator can't run programs.
+            return isinstance(error, PermissionDenied)
+        return True
+
+    async with asyncio.TaskGroup() as group:
+        attempt = group.create_task(commit(), name="test commit")
+        while not (await asyncio.wait((attempt,), timeout=5 * POLL_S))[0]:
+            with suppress(SwarmError):
+                if deadline.done() or await _select_primary(context, database, (primary,)) is None:
+                    attempt.cancel()
+                    return False
+    return attempt.result()
+
+
 async def wait_for_members(context: Context, database: Database, *, timeout_s: float | None = None) -> None:
     """Wait until every member runs the current spec and is healthy, and the primary has committed a transaction."""
     await wait_for_service(context, database.name, timeout_s=timeout_s)
-    deadline = context.clock.monotonic() + FAILOVER_WAIT_S
-    while True:
-        try:
-            async with asyncio.timeout(FAILOVER_WAIT_S):  # Without a standby, a commit blocks.
-                await run_in_server(context, database, Program.POSITION)
-        except (FailedPrecondition, TimeoutError) as error:
-            if context.clock.monotonic() > deadline:
-                reason = str(error) or "no standby confirms them"
-                failure = FailedPrecondition(f"the members of {database.name} run, but take no commits: {reason}")
-                failure.add_note(f"run `swarmctl why {database.name}`")
-                raise failure from None
-            await asyncio.sleep(5 * POLL_S)
-        else:
-            return
+    await _wait_for_primary(context, database, timeout_s)
 
 
 async def wait_for_service(context: Context, name: str, *, timeout_s: float | None = None) -> None:
@@ -625,7 +634,7 @@ async def _select_primary(context: Context, database: Database, members: Sequenc
 
 
 def _build_no_primary_error(database: Database) -> FailedPrecondition:
-    return FailedPrecondition(f"database {database.name} has no primary: run `swarmctl why {database.name}`")
+    return FailedPrecondition(f"database {database.name} has no writable primary: run `swarmctl why {database.name}`")
 
 
 async def find_archiver_task(context: Context, database: Database) -> Task:

@@ -166,9 +166,9 @@ async def finish_change(
 
     Unless ``needs_all_members`` is set, a member whose node is unavailable causes only a warning.
     """
-    archiver, outage = definitions.get_archiver_name(database.name), ""
+    archiver = definitions.get_archiver_name(database.name)
     if waits and not database.is_stopped and database.instance.generation:
-        outage = await _wait_for_members(context, database, timeout_s, needs_all=needs_all_members)
+        await _wait_for_members(context, database, timeout_s, needs_all=needs_all_members)
     elif waits and not database.is_stopped:
         await lifecycle.wait_until_ready(context, database, timeout_s=timeout_s)
     await apply_backups(context, database)
@@ -179,35 +179,44 @@ async def finish_change(
     if database.is_stopped:
         await lifecycle.wait_until_stopped(context, archiver)
         return
-    if outage and (lack := await lifecycle.describe_member_outage(context, database.instance.archive_volume)):
-        context.output.print_to_stderr(f"warning: {database.name} is not backed up, because {lack}")
-        return
     try:
-        await lifecycle.wait_for_service(context, archiver, timeout_s=timeout_s)
+        if not await _warn_of_archive_outage(context, database):
+            await lifecycle.wait_for_service(context, archiver, timeout_s=timeout_s)
     except FailedPrecondition as error:
-        error.add_note(f"{database.name} accepts connections, but is not backed up")
-        raise
+        if not await _warn_of_archive_outage(context, database):  # A node can fail during the wait.
+            error.add_note(f"{database.name} accepts connections, but is not backed up")
+            raise
 
 
-async def _wait_for_members(context: Context, database: Database, timeout_s: float | None, *, needs_all: bool) -> str:
-    """Wait for the members that can run. Returns the reason that one can't, or an empty string."""
+async def _warn_of_archive_outage(context: Context, database: Database) -> bool:
+    """Return whether a highly available database's archive is unavailable, as it is if it shares a member's node."""
+    volume = database.instance.archive_volume
+    if outage := database.instance.generation and await lifecycle.describe_member_outage(context, volume):
+        context.output.print_to_stderr(f"warning: {database.name} is not backed up, because {outage}")
+    return bool(outage)
+
+
+async def _wait_for_members(context: Context, database: Database, timeout_s: float | None, *, needs_all: bool) -> None:
+    """Wait for the members that can run, and warn if one can't."""
     name, volumes = database.name, definitions.list_member_volumes(database.instance)
-    if outage := await lifecycle.describe_member_outage(context, *volumes):
-        if needs_all:
-            raise FailedPrecondition(f"database {name} lacks a member, because {outage}: run `swarmctl why {name}`")
-        await lifecycle.wait_until_ready(context, database, timeout_s=timeout_s)
-        context.output.print_to_stderr(
-            f"warning: {name} lacks a member, because {outage}; an update of its members may be unfinished: run "
-            f"`swarmctl why {name}`"
-        )
-        return outage
-    try:
-        await lifecycle.wait_for_members(context, database, timeout_s=timeout_s)
-    except (FailedPrecondition, DeadlineExceeded) as error:
-        if needs_all:
-            error.add_note(f"to continue with a single server instead, run `swarmctl db update {name} --ha=false`")
-        raise
-    return ""
+    if not (outage := await lifecycle.describe_member_outage(context, *volumes)):
+        try:
+            await lifecycle.wait_for_members(context, database, timeout_s=timeout_s)
+        except (FailedPrecondition, DeadlineExceeded) as error:
+            if needs_all:
+                error.add_note(f"to continue with a single server instead, run `swarmctl db update {name} --ha=false`")
+            # A node can fail during the wait.
+            if needs_all or not (outage := await lifecycle.describe_member_outage(context, *volumes)):
+                raise
+        else:
+            return
+    if needs_all:
+        raise FailedPrecondition(f"database {name} lacks a member, because {outage}: run `swarmctl why {name}`")
+    await lifecycle.wait_until_ready(context, database, timeout_s=timeout_s)
+    context.output.print_to_stderr(
+        f"warning: {name} lacks a member, because {outage}; an update of its members may be unfinished: run "
+        f"`swarmctl why {name}`"
+    )
 
 
 async def fetch_status(context: Context, name: str) -> DatabaseStatus:
