@@ -64,6 +64,8 @@ class MembershipChangeKind(StrEnum):
 class MembershipChange(Value, frozen=True, kw_only=True):
     kind: MembershipChangeKind
     member: MemberRecord
+    is_counted: bool = False
+    """Whether this adds to ``forced_count``. An earlier release's entry must not, as some managers have compacted it."""
 
 
 class MembershipConfiguration(Value, frozen=True, kw_only=True):
@@ -103,7 +105,7 @@ class MembershipConfiguration(Value, frozen=True, kw_only=True):
                 removed.pop(node_id, None)
         while len(removed) > REMOVED_MAX:
             del removed[next(iter(removed))]
-        forced_count = self.forced_count + (change.kind is MembershipChangeKind.ONLY)
+        forced_count = self.forced_count + change.is_counted
         return MembershipConfiguration(members=members, removed=removed, forced_count=forced_count)
 
 

@@ -180,7 +180,7 @@ def force_new_cluster(directory: Path, log: Log, survivor: MemberRecord, disk: D
     if done.exists():
         return False
     disk.remove(directory / MEETINGS)
-    change = MembershipChange(kind=MembershipChangeKind.ONLY, member=survivor)
+    change = MembershipChange(kind=MembershipChangeKind.ONLY, member=survivor, is_counted=True)
     log.append(Entry(encode_membership(change), log.entries.last_index + 1, max(log.term, log.entries.last_term)))
     log.sync()
     disk.write_atomic(done, b"")

@@ -192,6 +192,16 @@ def test_members_resume_only_generation_that_single_server_rejects(marked: str, 
     assert (resumed and resumed.generation) == expected
 
 
+def test_members_resume_only_with_second_volume_or_proof_of_seed() -> None:
+    cluster = Cluster()
+    add_copies(cluster, "n1", key=VolumeKey(engine="", name=VOLUMES[0]))
+    with pytest.raises(SwarmError):  # No task can show that the first volume is the seed.
+        cluster.run(lambda context: availability._pin_earlier_members(context, MEMBERS))
+    add_copies(cluster, "n3", key=VolumeKey(engine="", name=VOLUMES[2]))
+    cluster.run(lambda context: availability._pin_earlier_members(context, MEMBERS))
+    assert cluster.run(lambda context: lifecycle.find_volume_node(context, VOLUMES[2])) == "n3"
+
+
 def test_resumed_member_gets_node_that_has_its_volume() -> None:
     cluster = Cluster(4)
     add_copies(cluster, "n4", key=VolumeKey(engine="", name=VOLUMES[1]))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.raft.core.members import (
     REMOVED_MAX,
@@ -82,7 +84,9 @@ def test_force_new_cluster_keeps_one_member_and_marks_others_removed() -> None:
         configuration = configuration.with_change(change(MembershipChangeKind.ADD, name))
     alone = configuration.with_change(change(MembershipChangeKind.ONLY, "b"))
     assert alone.ids == ids("b")
-    assert alone.with_change(change(MembershipChangeKind.ADD, "d")).forced_count == 1
+    assert alone.forced_count == 0, "an earlier release wrote the entry"
+    forced = alone.with_change(replace(change(MembershipChangeKind.ONLY, "b"), is_counted=True))
+    assert forced.with_change(change(MembershipChangeKind.ADD, "d")).forced_count == 1
     assert set(alone.removed) == {"a", "c"}
     assert not any(gone.may_return for gone in alone.removed.values()), (
         "removed members may have newer entries than the remaining member"

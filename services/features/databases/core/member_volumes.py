@@ -146,7 +146,8 @@ def describe_retirement(settings: ServerSettings) -> tuple[str, str]:
 
 def is_only_copy(settings: ServerSettings, volume: Volume) -> bool:
     """Return whether slot 1's volume proves that no other member can have later data."""
-    is_seed = volume.marker in {None, Marker(generation=settings.generation, is_seed=True)}
+    marker = volume.marker  # A single server's settings have no generation to compare.
+    is_seed = marker is None or (marker.is_seed and settings.generation in {"", marker.generation})
     return (is_seed or volume.is_retired) and volume.has_data and not volume.is_unusable
 
 

@@ -81,10 +81,9 @@ async def check_conversion(context: Context, database: Database) -> None:
 async def _add_members(context: Context, database: Database, base: Database, timeout_s: float | None) -> Database:
     await check_conversion(context, database)
     if (resumed := await _find_earlier_members(context, base)) is not None:
-        context.output.print_to_stderr(f"starting the members of {database.name} on the volumes that they had")
-        for volume in definitions.list_member_volumes(resumed):
-            await lifecycle.pin_existing_copy(context, volume)
         members = await lifecycle.with_instance(context, database, resumed)
+        await _pin_earlier_members(context, members)
+        context.output.print_to_stderr(f"starting the members of {database.name} on the volumes that they had")
     else:
         # The members must inherit neither an origin, nor a volume that the single server rejects.
         await lifecycle.wait_until_ready(context, base, timeout_s=timeout_s)
@@ -104,6 +103,18 @@ async def _find_earlier_members(context: Context, single: Database) -> Instance 
         return None
     marked = await _inspect_first_volume(context, single, Program.DESCRIBE_GENERATION)
     return definitions.find_resumed_instance(single.instance, marked)
+
+
+async def _pin_earlier_members(context: Context, database: Database) -> None:
+    """Pin the members' volumes. Raises FailedPrecondition if too few of them exist to elect a primary."""
+    volumes = definitions.list_member_volumes(database.instance)
+    found = [each for each in volumes if await lifecycle.pin_existing_copy(context, each)]
+    if len(found) < 2 and await _inspect_first_volume(context, database, Program.DESCRIBE_SEED) != "true":
+        error = FailedPrecondition(
+            f"database {database.name} needs volume {' or '.join(volumes[1:])} to elect a primary"
+        )
+        error.add_note(f"bring back a node that has one, or run `swarmctl db restore {database.name} --as NEW_NAME`")
+        raise error
 
 
 async def _inspect_first_volume(context: Context, database: Database, program: Program) -> str:
