@@ -92,6 +92,8 @@ def test_conversions_keep_every_row(cluster: DatabaseCluster) -> None:
     cluster.sql("main", "create table items as select 1 as id")
     assert "--ha" in cluster.swarmctl("db", "switchover", "main", code=1).stderr
     (first,), single = list_data_volumes(cluster, "main"), get_instance(cluster, "main")
+    with cluster.manager.client() as client:
+        single_spec = client.services.get("main").spec
 
     cluster.swarmctl("db", "update", "main", "--ha")
     assert list_data_volumes(cluster, "main") == [first, f"{first}-2", f"{first}-3"]
@@ -99,7 +101,9 @@ def test_conversions_keep_every_row(cluster: DatabaseCluster) -> None:
     cluster.sql("main", "insert into items values (2)")
 
     members = get_instance(cluster, "main")
-    cluster.swarmctl("service", "rollback", "main", "--detach")
+    with cluster.manager.client() as client:  # A cluster restore also brings back an earlier spec.
+        server = client.services.get("main")
+        client.services.put(server.id, server.meta.version, single_spec)
     assert get_instance(cluster, "main") == single
     cluster.swarmctl("db", "update", "main", "--ha")
     assert (get_instance(cluster, "main"), cluster.sql("main", "select sum(id) from items")) == (members, "3")
