@@ -101,7 +101,7 @@ def test_conversions_keep_every_row(cluster: DatabaseCluster) -> None:
     cluster.sql("main", "insert into items values (2)")
 
     members = get_instance(cluster, "main")
-    with cluster.manager.client() as client:  # A cluster restore also brings back an earlier spec.
+    with cluster.manager.client() as client:  # A cluster restore also stores an earlier spec.
         server = client.services.get("main")
         client.services.put(server.id, server.meta.version, single_spec)
     assert get_instance(cluster, "main") == single

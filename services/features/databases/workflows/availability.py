@@ -97,7 +97,7 @@ async def _add_members(context: Context, database: Database, base: Database, tim
 
 
 async def _find_earlier_members(context: Context, single: Database) -> Instance | None:
-    """Return the instance that the volumes have, if a cluster restore or a rollback has undone its definition."""
+    """Return the instance that the volumes have, if a cluster restore has undone its definition."""
     volume = single.instance.data_volume
     if await lifecycle.list_members(context, single) or await lifecycle.describe_volume_outage(context, volume):
         return None
