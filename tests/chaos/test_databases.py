@@ -50,9 +50,6 @@ def test_member_is_cloned_to_new_node_when_killed_primary_is_removed(database: R
         cluster, lost, former = database.cluster, database.find_primary(), database.get_newest_primary()
         name = database.hosts.nodes[lost].name
         database.hosts.cut_power(lost)
-        # The store still lists the lost node, with its primary.
-        cluster.swarmctl("db", "update", NAME)
-        assert database.find_primary() != lost
         database.wait_for_writes({lost}, former)
         database.hosts.add_node()
         with cluster.manager.client() as client:

@@ -47,6 +47,9 @@ class FaultyHosts:
 
     def add_node(self) -> SwarmNode:
         node = self._cluster.prepare_node()
+        # `ip netns exec` gives each run its own mounts, so a restarted node could lose the names of its namespaces.
+        _, _, _, host, *as_user = node.wrapper
+        node.wrapper = ("nsenter", f"--net={NAMESPACES_DIR / host}", *as_user)
         self.nodes.append(node)
         if self._has_small_disks:
             owner = node.state_dir.stat() if node.state_dir.exists() else None
