@@ -183,8 +183,8 @@ REGRESSIONS = (
     _regression(
         "services/dispatcher/core/control/backup.py",
         "a cluster backup omits local volumes and their pins",
-        "        if obj.id not in old and not (",
-        "        if obj.id not in old and not isinstance(obj, LocalVolume) and not (",
+        "in first if obj.id not in old and not (",
+        "in first if obj.id not in old and not isinstance(obj, LocalVolume) and not (",
         "unit/dispatcher/test_cluster_restores.py::test_restored_service_waits_until_its_host_rejoins",
     ),
     _regression(

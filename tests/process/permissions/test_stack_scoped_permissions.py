@@ -40,6 +40,7 @@ from swarmbus.kit.messages import (
     identity,
     images,
     issues,
+    leases,
     logs,
     metrics_history,
     networks,
@@ -241,6 +242,7 @@ REQUESTS: dict[str, Callable[[Outside], list[Any]]] = {
     control.REMOVE_NODE.name: about("node", lambda ref, o: control.RemoveNodeRequest(node_id=ref, force=True)),
     control.LIST_SERVICES.name: listed,
     control.GET_SERVICE.name: get("service"),
+    leases.GET_LEASE.name: get("service"),
     control.CREATE_SERVICE.name: new(control.CreateServiceRequest, ServiceSpec, task=TaskSpec(driver="fake")),
     control.UPDATE_SERVICE.name: lambda outside: [
         *about("service", update_service)(outside),

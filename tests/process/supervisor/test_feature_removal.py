@@ -32,7 +32,8 @@ import importlib, pathlib, sys, swarmbus
 package = pathlib.Path(swarmbus.__file__).parent
 for path in package.rglob("*.py"):
     name = ".".join(("swarmbus", *path.relative_to(package).with_suffix("").parts)).removesuffix(".__init__")
-    if path.stem not in {"__main__", "begin"} and not name.startswith(sys.argv[1]):
+    # Patroni's plugin runs in a database's runtime, which has packages that nodes lack.
+    if path.stem not in {"__main__", "begin"} and path.parent.name != "plugin" and not name.startswith(sys.argv[1]):
         importlib.import_module(name)
 print(package.parent)
 """
