@@ -312,6 +312,7 @@ def test_every_reserved_label_in_source_code_has_permission_rule() -> None:
         *("swarmbus.drivers", "swarmbus.service", "swarmbus.stand-ins", "swarmbus.deb", "swarmbus.caller"),
         *("swarmbus.log"),
         "swarmbus.migration",  # a label of services in Docker Swarm
+        "swarmbus.former_generation",  # a setting of PostgreSQL
         "swarmbus.migrated.",  # a label of nodes, which only admins can change
     }
     found = {
