@@ -9,7 +9,7 @@ read when taskd starts the task and when an exec command starts. Only the agent'
 can change it controls the environment of the next command.
 
 A task with a lease also has a socket, in ``ID.lease/socket/``. The agent's user owns both directories, so a task can't
-redirect the agent with a symbolic link. Nobody else can enter the outer one: a sandbox or container mounts the inner one.
+redirect the agent with a symbolic link. No other user can enter the outer one: a sandbox or container mounts the inner.
 
 The directories of all tasks are in one base directory. Any user can create entries in ``/dev/shm``, so another user may
 take the base directory's name first. In that case, the agent picks a random name and records it in the state directory.

@@ -118,7 +118,7 @@ class Database(Value, frozen=True, kw_only=True):
     """Whether the database has an overlay network of its own, which attached services join."""
     is_confined: bool = False
     is_highly_available: bool = False
-    """What the user chose. ``Instance.generation`` has what runs, which differs during a conversion or an upgrade."""
+    """The user's choice. ``Instance.generation`` has the state, which differs during a conversion or an upgrade."""
     member_ports: tuple[int, ...] = ()
     """Without a network, the ports at 127.0.0.1 that lead to single members: PostgreSQL's and Patroni's for each slot."""
     is_public: bool = False

@@ -19,8 +19,8 @@ def insert(primary: Primary | None, started_at: float, ended_at: float, writer: 
 
 
 def test_only_acknowledged_rows_can_be_lost() -> None:
-    kept, lost, failed, in_doubt = insert(OLD, 1, 2), insert(OLD, 2, 3), insert(None, 3, 4), insert(None, 4, 5)
-    assert find_lost_rows([kept, lost, failed, in_doubt], {kept.row, in_doubt.row}) == [lost]
+    stored, lost, failed, in_doubt = insert(OLD, 1, 2), insert(OLD, 2, 3), insert(None, 3, 4), insert(None, 4, 5)
+    assert find_lost_rows([stored, lost, failed, in_doubt], {stored.row, in_doubt.row}) == [lost]
 
 
 @pytest.mark.parametrize("newer", [NEW, RESTARTED])

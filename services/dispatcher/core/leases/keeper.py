@@ -215,7 +215,7 @@ class LeaseKeeper:
         is_available = lease.holder_id in {"", task.id} or self._is_expired(caller.service.id, lease)
         if not is_available or not is_task_active(task):
             return self._reply(view, caller, lease, is_done=False)
-        # The acquisition rewrites the record, and so does its release, which is never refused.
+        # The acquisition rewrites the record, and so does its release, which is never rejected.
         self._spend_budget(caller, LeaseAction.ACQUIRE, 2 * measure_record_bytes(lease.record))
         if timer is not None:
             timer.is_contested = True

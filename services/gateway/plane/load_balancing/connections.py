@@ -92,7 +92,7 @@ class BackendConnectAttempt(Protocol):
         """Handle the expiry of the connect timeout."""
 
     def redial(self) -> None:
-        """Cancel the attempt, because its task must get no more clients, and select a task again."""
+        """Cancel the attempt, because its task no longer gets clients, and select a task again."""
 
 
 class ConnectionTracker:
