@@ -15,6 +15,7 @@ import asyncio
 import contextlib
 import io
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -284,7 +285,9 @@ class SwarmNode:
         """Return the node's processes, except those that outlive it by design: tasks and helper processes."""
         commands = [command_of(pid) for pid in processes_of(self.state_dir)]
         helpers = ("taskd", "gateway.plane", "dns_standby", "databases.programs")
-        return [line for line in commands if "swarmbus." in line and not any(each in line for each in helpers)]
+        # An option such as PostgreSQL's --swarmbus.former_generation is not a module name.
+        modules = [line for line in commands if re.search(r"(?<!--)swarmbus\.", line)]
+        return [line for line in modules if not any(each in line for each in helpers)]
 
     def log_tail(self) -> str:
         """Return the last lines of the log."""
