@@ -14,7 +14,7 @@ from swarmbus.cli.formatting.tables import build_service_rows
 from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.cli.subcommands.service_flags import add_service_create_flags, add_service_update_flags
 from swarmbus.features.releases.core.one_off_spec import build_one_off_spec
-from swarmbus.features.releases.workflows.stack.directory_deploy import _get_current_scaling
+from swarmbus.features.releases.workflows.stack.app_stack_file import _get_current_scaling
 from swarmbus.features.releases.workflows.stack.plan import DeploymentPlan, format_plan, plan_services
 from swarmbus.features.volume_backups.workflows.restore_tests import VolumeUser, restore_test_spec
 from swarmbus.kit.errors import InvalidArgument

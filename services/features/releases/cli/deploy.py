@@ -13,10 +13,10 @@ from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_h
 from swarmbus.cli.subcommands.image_resolution import add_image_arguments, parse_image_resolve_mode
 from swarmbus.features.releases.cli import stack
 from swarmbus.features.releases.cli.deploy_command import create_deployment, report_deployment, show_plan
+from swarmbus.features.releases.workflows.stack.app_stack_file import find_stack_file
 from swarmbus.features.releases.workflows.stack.directory_deploy import (
     check_app_name,
     deploy_app,
-    find_stack_file,
     load_app_directory,
     roll_back,
 )

@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from shutil import which
 from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.features.releases.core.attachments import list_attachments
 from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.stack.app_detection import (
     AppDefinition,
     default_stack_name,
-    detect_app_definition,
-    needs_other_language,
     read_app_definition,
 )
 from swarmbus.features.releases.workflows.stack.app_source import (
@@ -28,9 +24,12 @@ from swarmbus.features.releases.workflows.stack.app_source import (
     is_same_app,
     update_origin_label,
 )
+from swarmbus.features.releases.workflows.stack.app_stack_file import (
+    apply_app_manifest,
+    find_stack_file,
+    require_stack_name,
+)
 from swarmbus.features.releases.workflows.stack.build import Programs
-from swarmbus.features.releases.workflows.stack.confinement import confine_native_processes
-from swarmbus.features.releases.workflows.stack.declared_variables import add_declared_variables, select_trusted_specs
 from swarmbus.features.releases.workflows.stack.deploy_output import (
     format_app_summary,
     format_plan_changes,
@@ -44,10 +43,8 @@ from swarmbus.features.releases.workflows.stack.options import (
     read_stack_file,
 )
 from swarmbus.features.releases.workflows.stack.plan import DeploymentPlan
-from swarmbus.features.releases.workflows.stack.providers import list_attached_variables
 from swarmbus.features.releases.workflows.stack.rollback import roll_back_stack
 from swarmbus.features.releases.workflows.stack.rollback_target import guess_stack_name, report_rejection
-from swarmbus.features.releases.workflows.stack.variables_record import AppVariables, fetch_variables
 from swarmbus.features.releases.workflows.stack.versions import (
     PROGRAM,
 )
@@ -58,15 +55,12 @@ from swarmbus.kit.errors import (
     SwarmError,
 )
 from swarmbus.kit.model.objects import Service
-from swarmbus.kit.model.security.host_access import task_host_access
-from swarmbus.kit.model.specs import Replicated, ServiceSpec
+from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import is_app_process
-from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
-from swarmbus.spec.apps.app_json import read_app_manifest
 from swarmbus.spec.apps.production_checks import warn_about_missing_services
 from swarmbus.spec.stack.file import StackFile
-from swarmbus.spec.stack.procfile import collect_command_warnings, render_stack_file
+from swarmbus.spec.stack.procfile import collect_command_warnings
 
 _LISTED_MAX: Final = 5
 
@@ -74,35 +68,6 @@ _LISTED_MAX: Final = 5
 def check_app_name(name: str) -> None:
     """Raise InvalidArgument if a name is not valid for an application."""
     check_stack_name(name, "--name")
-
-
-async def find_stack_file(context: Context, directory: Path, name: str, *, is_offline: bool = False) -> AppDefinition:
-    """Return the stack file of a directory. For a Procfile, the text is that of the equivalent stack file.
-
-    That file has the replica counts and the scaling settings from the cluster, unless ``is_offline`` is set.
-    """
-    found = await asyncio.to_thread(read_app_definition, directory)
-    if found is not None and not found.programs:
-        return found
-    name = name or _stack_name_from_directory(directory)
-    existing = () if is_offline else await list_stack_services(context, name)
-    # A Procfile that already runs as native processes keeps doing so, because the nodes may have its language.
-    is_native = any(each.spec.task.driver == "process" and is_app_process(each.spec) for each in existing)
-    if found is None or (not is_native and await asyncio.to_thread(needs_other_language, directory, found.programs)):
-        no_docker = "" if is_offline else await _explain_no_docker(context, existing)
-        found = await asyncio.to_thread(detect_app_definition, directory, no_docker)
-    replicas = _get_current_replica_counts(name, existing)
-    scaling = _get_current_scaling(context, name, existing, is_native=not found.container_port)
-    return found._replace(text=render_stack_file(name, found.programs, replicas, found.container_port, scaling))
-
-
-async def _explain_no_docker(context: Context, existing: Sequence[Service]) -> str:
-    """Return the reason not to use a Dockerfile, or an empty string. A deployed application keeps its driver."""
-    if drivers := {each.spec.task.driver for each in existing if PROGRAM in each.spec.annotations.labels}:
-        return "the application already runs as a native process" if "process" in drivers else ""
-    if not any("docker" in node.description.drivers for node in await context.client.nodes.list(stale=True)):
-        return "no node runs Docker"
-    return "" if await asyncio.to_thread(which, "docker") else "the docker command is not installed on this computer"
 
 
 async def load_app_directory(
@@ -123,7 +88,7 @@ async def load_app_directory(
     file = await load_stack(context, sources, options, default_stack_name(directory))
     existing = await list_stack_services(context, file.name)
     file = await asyncio.to_thread(_with_origin_labels, directory, file, existing, replaces=options.take_over)
-    file = await _apply_app_manifest(context, directory, file, existing)
+    file = await apply_app_manifest(context, directory, file, existing)
     missing = warn_about_missing_services(directory, found.programs) if found.programs else ()
     for remark in (
         *collect_command_warnings(found.programs, directory),
@@ -135,30 +100,6 @@ async def load_app_directory(
         file = replace(file, retired=frozenset(each.name for each in existing if is_app_process(each.spec)))
     version = await asyncio.to_thread(compute_version_name, directory, context.clock)
     return file, SourceDeploySettings(f"{found.file} at {version}", partial(_format_deploy_summary, file, found.file))
-
-
-async def _apply_app_manifest(
-    context: Context, directory: Path, file: StackFile, existing: Sequence[Service]
-) -> StackFile:
-    manifest = await asyncio.to_thread(read_app_manifest, directory)
-    stored = await fetch_variables(context.client, file.name) if manifest.variables else AppVariables()
-    already_set = stored.values
-    # A default from app.json would take precedence over an attachment, and a required variable would seem to be missing.
-    attached = {name for each in existing for found in list_attachments(each.spec) for name in found.variables}
-    attached |= list_attached_variables(file, stored)
-    manifest = manifest._replace(variables=tuple(each for each in manifest.variables if each.name not in attached))
-    deployed = [each.spec for each in existing if is_app_process(each.spec)]
-    if generated := [each.name for each in manifest.variables if each.is_generated]:
-        # Confine the processes first, because that determines which of them are admin-only.
-        file = await confine_native_processes(context, file, {each.name: each.spec for each in existing})
-        admin_only = await fetch_admin_only(context, file.services)
-        specs = filter(is_app_process, file.services)
-        choices = [select_trusted_specs(each, deployed, already_set, admin_only, generated) for each in specs]
-        deployed = [spec for spec in deployed if all(spec in trusted for trusted in choices)]
-    file, lines = add_declared_variables(file, manifest, deployed, already_set)
-    for line in lines:
-        context.output.print_to_stderr(line)
-    return file
 
 
 def _with_origin_labels(directory: Path, file: StackFile, existing: Sequence[Service], *, replaces: bool) -> StackFile:
@@ -253,42 +194,6 @@ def _local_app_name(directory: Path) -> str:
     try:
         found = read_app_definition(directory)
     except InvalidArgument:
-        return _stack_name_from_directory(directory)
+        return require_stack_name(directory)
     named = "" if found is None or found.programs else guess_stack_name([found.text])
-    return named or _stack_name_from_directory(directory)
-
-
-def _stack_name_from_directory(directory: Path) -> str:
-    # There is no default name, because all such directories would then deploy to the same stack.
-    if not (name := default_stack_name(directory)):
-        reason = "is required because the directory name contains no letters from a to z"
-        raise InvalidArgument.at("--name", reason, directory.absolute().name)
-    return name
-
-
-def _get_current_replica_counts(name: str, existing: Iterable[Service]) -> dict[str, int]:
-    """Return the current replica counts, which are preserved because a Procfile can't specify them."""
-    return {
-        each.name.removeprefix(f"{name}_"): each.spec.mode.replicas
-        for each in existing
-        if isinstance(each.spec.mode, Replicated)
-    }
-
-
-def _get_current_scaling(
-    context: Context, name: str, existing: Iterable[Service], *, is_native: bool
-) -> dict[str, ServiceSpec]:
-    """Return the specs whose autoscaling, metrics, canary steps, and access controls are preserved, by process type."""
-    specs = {}
-    for service in existing:
-        spec = service.spec
-        # An operator may have written the metric commands, so they must not gain a native process's host access.
-        if spec.metrics and is_native and not task_host_access(spec.task):
-            warning = f"warning: the metrics of {service.name} are not kept, because it gains access to its host"
-            context.output.print_to_stderr(warning)
-            spec = replace(spec, metrics={})
-        # The same applies to a login service or a trusted proxy. ``check_dropped_settings`` reports their loss.
-        if is_native and spec.task.driver != "process":
-            spec = replace(spec, endpoint=replace(spec.endpoint, ports=()))
-        specs[service.name.removeprefix(f"{name}_")] = spec
-    return specs
+    return named or require_stack_name(directory)
