@@ -1,0 +1,76 @@
+"""Defines what an application needs besides its code. Its source files and its platform manifests both yield these."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import StrEnum
+from types import MappingProxyType
+from typing import NamedTuple
+
+
+class DatabaseKind(StrEnum):
+    POSTGRES = "postgres"
+    REDIS = "redis"
+    MYSQL = "mysql"
+    MONGODB = "mongodb"
+
+
+class DatabaseNeed(NamedTuple):
+    """A database server that an application uses."""
+
+    kind: DatabaseKind
+    source: str
+    """The evidence, as shown to the user, such as ``psycopg in requirements.txt``."""
+    variables: Mapping[str, str] = MappingProxyType({})
+    """The variables in which the application expects the address, each with a template for ``db attach --env``.
+
+    A template can contain ``{url}``, ``{host}``, ``{port}``, ``{name}``, ``{user}``, and ``{password}``. One without
+    them is a literal that selects this database, such as ``postgres`` for ``DB_ENGINE``. Empty if no name is known.
+    """
+    is_optional: bool = False
+    """Whether the application works without it, and loses no data, as with a cache or a driver that it doesn't use."""
+    name: str = ""
+    """The name in a manifest, which distinguishes several databases of one kind."""
+    major_version: int = 0
+    extensions: tuple[str, ...] = ()
+
+
+class VariableRole(StrEnum):
+    SECRET = "secret"
+    """Any long random value works, such as a session key. A credential for another service is never this."""
+    HOST = "host"
+    """The value contains the site's host name or URL."""
+    PRODUCTION = "production"
+    """A fixed value makes the application run in production, such as ``DEBUG=False``."""
+    OTHER = "other"
+    """Only the user knows the value."""
+
+
+class VariableNeed(NamedTuple):
+    """An environment variable that an application reads."""
+
+    name: str
+    role: VariableRole
+    source: str
+    """The file that reads or lists it."""
+    value: str = ""
+    """For ``PRODUCTION``, the value. For ``HOST``, a template with ``{host}`` or ``{url}``. For ``SECRET``, the format:
+    empty for hexadecimal digits, or ``fernet``. It never comes from an example file, whose values are for development.
+    """
+    is_required: bool = True
+    """Whether the application fails or is unsafe without it. False for a name that only an example file lists."""
+
+
+class Migration(NamedTuple):
+    command: str
+    """A shell command that runs in the application's directory, without input, and is safe to repeat."""
+    source: str
+
+
+class AppNeeds(NamedTuple):
+    databases: tuple[DatabaseNeed, ...] = ()
+    variables: tuple[VariableNeed, ...] = ()
+    migration: Migration | None = None
+    """None if there is none, or if one of the application's commands already runs it."""
+    sqlite_files: tuple[str, ...] = ()
+    """The SQLite files that the application uses if it gets none of ``databases``, relative to its directory."""
