@@ -13,7 +13,7 @@ from swarmbus.features.releases.workflows.stack.declared_variables import (
     retain_generated_secrets,
 )
 from swarmbus.kit.model.workloads.app_variables import with_app_variables
-from swarmbus.spec.apps.app_json import read_app_manifest
+from swarmbus.spec.apps.manifests.reader import read_app_manifest
 from swarmbus.spec.stack.file import StackFile, parse_stack_files
 
 STACK = """
@@ -93,5 +93,5 @@ def test_new_variables_in_app_json_cause_warning_instead_of_being_set_on_redeplo
 )
 def test_invalid_app_json_causes_warning(tmp_path: Path, text: str) -> None:
     (tmp_path / "app.json").write_text(text)
-    variables, (warning,), _ = read_app_manifest(tmp_path)
+    variables, (warning,), *_ = read_app_manifest(tmp_path)
     assert (variables, "is ignored" in warning) == ((), True)

@@ -26,6 +26,8 @@ ADMIN_RECORD_LABEL: Final = "swarmbus.env.admin"
 """The label of a record that an admin created. The gateway doesn't let other users set it."""
 GENERATED_LABEL: Final = "swarmbus.env.generated"
 """The label that lists the names of a service's generated secrets, separated by spaces."""
+RELEASE_COMMAND: Final = "RELEASE_COMMAND"
+"""The variable that acts as the release line of an application that has neither such a line nor a stack file."""
 _RECORD_NAME: Final = re.compile(r"(?P<app>.+)_swarmbus\.env\.(?P<revision>[1-9][0-9]{0,8})")
 
 

@@ -34,7 +34,7 @@ from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
-from swarmbus.spec.apps.app_json import read_app_manifest
+from swarmbus.spec.apps.manifests.reader import read_app_manifest
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.procfile import render_stack_file
 

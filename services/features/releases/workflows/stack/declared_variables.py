@@ -30,7 +30,8 @@ from swarmbus.kit.model.workloads.app_variables import (
     without_app_variables,
 )
 from swarmbus.operations.admin_only import AdminOnly
-from swarmbus.spec.apps.app_json import APP_JSON, AppManifest
+from swarmbus.spec.apps.manifests.app_json import APP_JSON
+from swarmbus.spec.apps.manifests.model import AppManifest
 from swarmbus.spec.stack.file import StackFile
 
 SECRET_BYTES: Final = 32

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.spec.apps.manifests.model import AppManifest, DeclaredVariable
 from swarmbus.spec.apps.source_tree import read_json_object
 
 APP_JSON: Final = "app.json"
@@ -20,23 +21,7 @@ _UNSUPPORTED: Final = {
 """The settings that would affect a deployment, each with its replacement."""
 
 
-class DeclaredVariable(NamedTuple):
-    name: str
-    value: str = ""
-    """The default, or an empty string if there is none."""
-    is_generated: bool = False
-    """Whether the value is a random secret."""
-    is_required: bool = True
-
-
-class AppManifest(NamedTuple):
-    variables: tuple[DeclaredVariable, ...] = ()
-    warnings: tuple[str, ...] = ()
-    is_unreadable: bool = False
-    """Whether an error hides all of the file's variables."""
-
-
-def read_app_manifest(directory: Path) -> AppManifest:
+def read_app_json(directory: Path) -> AppManifest:
     """Return a directory's ``app.json``. Errors are only warnings, because other tools also use that file name."""
     try:
         data = read_json_object(directory / APP_JSON) if (directory / APP_JSON).is_file() else {}
