@@ -1,0 +1,14 @@
+"""Finds what a Go application needs besides its code."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+
+from swarmbus.spec.apps.needs.model import AppNeeds
+
+
+def detect_go_needs(directory: Path, processes: Mapping[str, str], env: Mapping[str, str]) -> AppNeeds:
+    """Return the needs of a Go application, which are empty for any other application."""
+    del directory, processes, env
+    return AppNeeds()

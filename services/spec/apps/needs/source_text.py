@@ -1,0 +1,18 @@
+"""Reads the untrusted files of a repository, within a size limit."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+FILE_BYTES_MAX: Final = 256 << 10
+
+
+def read_source_text(path: Path) -> str:
+    """Return a file's text, or an empty string if the file is missing, unreadable, or too large to be handwritten."""
+    try:
+        if not path.is_file() or path.stat().st_size > FILE_BYTES_MAX:
+            return ""
+        return path.read_text(encoding="utf-8-sig", errors="replace")
+    except (OSError, ValueError):
+        return ""
