@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import msgspec
 import pytest
@@ -18,16 +18,19 @@ from swarmbus.features.databases.core.attaching import (
 from swarmbus.features.databases.core.declarations import NOUN, DeclaredDatabase
 from swarmbus.features.databases.core.definitions import build_instance
 from swarmbus.features.databases.core.replacements import check_not_converted, check_not_renamed, check_same_engine
+from swarmbus.features.databases.core.variable_templates import parse_templates
 from swarmbus.features.databases.records import Database, Engine
 from swarmbus.features.releases.core.attachments import (
     ATTACHMENTS_LABEL,
     Attachment,
     AttachmentRequest,
+    parse_requests,
     without_attachments,
 )
 from swarmbus.features.releases.workflows.stack.last_applied import compute_fingerprint
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.validation.secret_variables import find_referenced_secrets
 from swarmbus.kit.model.validation.validate import validate_service_spec
 from swarmbus.kit.model.workloads.app_variables import with_app_variables
 from swarmbus.operations.admin_only import HOST_ACCESS_ONLY
@@ -214,3 +217,59 @@ def test_new_database_that_replaces_service_with_data_is_rejected(old: str, is_r
         assert "db import" in raised.value.__notes__[0]
     else:
         check_not_converted(DB, current, parse("web: {image: a}"), ["shop_web"])
+
+
+PASSWORD = '{{secret "shop_db-password"}}'
+NAMED = AttachmentRequest(noun=NOUN, name="shop_db", prefix="DATABASE", templates={"LD_PRELOAD": "/a.so"})
+
+
+def test_templates_add_and_override_variables_and_are_removable() -> None:
+    (spec,) = parse("web: {image: a}")
+    first = replace(LINK, templates=parse_templates(["DB_HOST", "DB_PASS", "DB_USERNAME", "POSTGRES_DB", "DB=old"]))
+    second = replace(LINK, templates={"DB": "postgres", "DATABASE_URL": "x://{user}:{password}@{host}:{port}/{name}"})
+    attached = set_attachments(spec, [first, second], CATALOG, None)
+    expected = {"DB_HOST": "shop_db", "DB_PASS": PASSWORD, "DB_USERNAME": "app", "POSTGRES_DB": "app", "DB": "postgres"}
+    expected |= {"DATABASE_URL": f"x://app:{PASSWORD}@shop_db:5432/app", "PGHOST": "shop_db"}
+    assert expected.items() <= read_environment(attached).items()
+    assert not validate_service_spec(attached)
+    assert set_attachments(attached, list_attached_databases(attached), CATALOG, None) == attached
+    assert set_attachments(spec, [LINK], Catalog({}, {}, {}), attached) == attached
+    assert without_attachments(attached) == spec
+
+
+@pytest.mark.parametrize("text", ['{{secret "other"}}', '{{{password}secret "other"}}', "{{password}}", "{{.Node.ID}}"])
+def test_template_cannot_call_template_functions(text: str) -> None:
+    attached = set_attachments(parse("web: {image: a}")[0], [replace(LINK, templates={"A": text})], CATALOG, None)
+    assert not validate_service_spec(attached)
+    assert {*find_referenced_secrets(read_environment(attached)["A"])} <= {("secret", "shop_db-password")}
+
+
+@pytest.mark.parametrize("argument", ["DB", "A={hostname}", "A B=1", "A/B=1", "=1", "A=\0", "A=" + "a" * 300])
+def test_invalid_template_is_rejected(argument: str) -> None:
+    with pytest.raises(InvalidArgument):
+        parse_templates([argument])
+
+
+def test_templates_are_stored_as_values_of_separate_entries() -> None:
+    assert NAMED.entries == {"@database/shop_db/DATABASE/": "", "@database/shop_db/DATABASE//LD_PRELOAD": "/a.so"}
+    assert parse_requests({**NAMED.entries, "A": "1", "@database/gone/DATABASE//A": "1"}) == (NAMED,)
+
+
+def test_unapproved_template_reaches_admin_only_service_only_if_unchanged() -> None:
+    def attach(wanted: AttachmentRequest, unapproved: Collection[str], *current: ServiceSpec) -> ServiceSpec:
+        by_name = {each.annotations.name: each for each in current}
+        inputs = StackAttachments("shop", CATALOG, by_name, [wanted], unapproved, HOST_ACCESS_ONLY)
+        return inputs.attach(parse("web: {x-driver: process, command: a}"), {})[0]
+
+    approved, key = attach(NAMED, ()), NAMED.format_template_key("LD_PRELOAD")
+    assert attach(NAMED, NAMED.entries, approved) == approved
+    operators = set_attachments(parse("web: {image: a}")[0], list_attached_databases(approved), CATALOG, None)
+    for wanted, current in ((NAMED, operators), (replace(NAMED, templates={"LD_PRELOAD": "/b.so"}), approved)):
+        with pytest.raises(PermissionDenied, match="unlike LD_PRELOAD"):
+            attach(wanted, (key,), current)
+
+
+def test_declared_link_never_has_templates_from_label() -> None:
+    link = replace(LINK, is_declared=True, templates={"LD_PRELOAD": "/a.so"})
+    spec = set_attachments(parse("web: {image: a}")[0], [link], CATALOG, None)
+    assert not StackAttachments("shop", CATALOG, {}, [], (), HOST_ACCESS_ONLY).list_declared(spec)[0].templates

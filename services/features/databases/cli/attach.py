@@ -6,13 +6,16 @@ A database's own programs are commands of the same group, so this module loads t
 from __future__ import annotations
 
 import argparse
-from collections.abc import Awaitable, Callable
+import shlex
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import CommandParser
+from swarmbus.features.databases.core.variable_templates import parse_templates
 from swarmbus.kit.errors import SwarmError
 
 if TYPE_CHECKING:
@@ -35,25 +38,40 @@ def _add_attach_arguments(parser: CommandParser) -> None:
         metavar="PREFIX",
         help="set PREFIX_URL (default: DATABASE or REDIS, or the database's name if another database has that prefix)",
     )
+    add_env_flag(parser)
+
+
+def add_env_flag(parser: CommandParser) -> None:
+    parser.add_argument(
+        "-e",
+        "--env",
+        action="append",
+        default=[],
+        metavar="NAME[=TEMPLATE]",
+        help="also set a variable to text with any of {url}, {host}, {port}, {name}, {user}, and {password} (default: "
+        "the field that NAME ends with); can be repeated",
+    )
 
 
 async def choose_stack(context: Context, flags: argparse.Namespace) -> str | None:
     """Check the target of ``db create --attach`` before anything is created, and return the value for ``--stack``."""
     from swarmbus.features.databases.workflows import attachments  # noqa: PLC0415 - see the module's docstring
 
+    parse_templates(flags.env)
     target = await attachments.find_target(context, flags.attach)
     await attachments.check_not_preview(context, target.stack, flags.name)
     chosen: str | None = flags.stack
     return target.stack if chosen is None and flags.name.startswith(f"{target.stack}_") else chosen
 
 
-async def attach_new_database(context: Context, name: str, app: str) -> None:
+async def attach_new_database(context: Context, name: str, app: str, env: Sequence[str]) -> None:
     from swarmbus.features.databases.workflows.attachments import attach_database  # noqa: PLC0415 - see the module's docstring
 
     try:
-        await attach_database(context, name, app)
+        await attach_database(context, name, app, variables=parse_templates(env))
     except SwarmError as error:
-        error.add_note(f"database {name} was created; to attach it, run `swarmctl db attach {name} {app}`")
+        flags = "".join(f" --env {shlex.quote(each)}" for each in env)
+        error.add_note(f"database {name} was created; to attach it, run `swarmctl db attach {name} {app}{flags}`")
         raise
 
 
@@ -62,9 +80,8 @@ async def _attach(context: Context, flags: argparse.Namespace) -> CommandExitCod
     from swarmbus.features.databases.workflows.attachments import attach_database  # noqa: PLC0415 - see the module's docstring
 
     prefix = "" if flags.prefix is None else parse_prefix(flags.prefix, "--as")
-    return await _release(
-        context, flags, lambda each: attach_database(context, flags.database, flags.app, prefix=prefix, deployment=each)
-    )
+    attach = partial(attach_database, context, flags.database, flags.app, variables=parse_templates(flags.env))
+    return await _release(context, flags, lambda each: attach(prefix=prefix, deployment=each))
 
 
 async def _detach(context: Context, flags: argparse.Namespace) -> CommandExitCode:

@@ -134,7 +134,9 @@ def _add_create_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--attach", metavar="APP", help="then attach the database to an application, a stack, or a service"
     )
+    attach.add_env_flag(parser)
     _add_setting_flags(parser)
+    parser.declare_requirement("--env", requires="--attach")
     parser.declare_requirement("--backup-secret", requires="--backup-to")
     parser.declare_conflict("--attach", "--detach")
 
@@ -153,7 +155,7 @@ async def _create_database(context: Context, flags: argparse.Namespace) -> None:
         for line in output.describe_new_database(await management.fetch_status(context, database.name)):
             context.output.print_to_stderr(line)
     if flags.attach is not None:
-        await attach.attach_new_database(context, database.name, flags.attach)
+        await attach.attach_new_database(context, database.name, flags.attach, flags.env)
     context.output.on_interrupt = ""
 
 

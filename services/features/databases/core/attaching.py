@@ -3,7 +3,7 @@
 The leader checks a write against the permissions of the user who deploys. An attachment request may come from another
 user, so one that an admin didn't store must give its author nothing new:
 
-- It never reaches a service that only admins can change.
+- Neither the request nor one of its templates reaches a service that only admins can change.
 - It reaches another stack's database only if the stack's operators can already read that database's password.
 
 An operator can also write a service's label, so a link in it counts only if that spec already mounts the password.
@@ -11,13 +11,17 @@ An operator can also write a service's label, so a link in it counts only if tha
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple, Protocol
+
+from msgspec.structs import replace
 
 from swarmbus.features.databases.core.declarations import NOUN, parse_prefix
 from swarmbus.features.databases.core.definitions import get_app_secret_name
 from swarmbus.features.databases.core.replacements import recognize_engine
 from swarmbus.features.databases.core.specs import build_attachment
+from swarmbus.features.databases.core.variable_templates import check_templates
 from swarmbus.features.databases.records import Database
 from swarmbus.features.releases.core import attachments
 from swarmbus.features.releases.core.attachments import Attachment, AttachmentRequest
@@ -50,7 +54,7 @@ class StackAttachments(NamedTuple):
     current: Mapping[str, ServiceSpec]
     requests: Sequence[AttachmentRequest]
     unapproved: Collection[str]
-    """The keys of the requests that a user other than an admin or the current one may have stored."""
+    """The keys of the requests' entries that a user other than an admin or the current one may have stored."""
     privileges: Privileges
 
     def attach(self, specs: Sequence[ServiceSpec], declared: Mapping[str, Iterable[Attachment]]) -> list[ServiceSpec]:
@@ -60,14 +64,15 @@ class StackAttachments(NamedTuple):
             name, wanted = spec.annotations.name, list(declared.get(spec.annotations.name, ()))
             for request in self.list_requests(name, specs):
                 self._check_request(request, spec)
-                wanted.append(Attachment(noun=NOUN, name=request.name, prefix=request.prefix))
+                self._check_templates(request, spec)
+                wanted.append(to_link(request))
             attached.append(set_attachments(spec, wanted, self.catalog, self.current.get(name)))
         return attached
 
     def list_declared(self, spec: ServiceSpec | None) -> list[Attachment]:
         """Return the links that the stack's file gave a service. A file can declare only the stack's own databases."""
         databases = self.catalog.databases
-        links = (each for each in list_attached_databases(spec) if each.is_declared)
+        links = (replace(each, templates={}) for each in list_attached_databases(spec) if each.is_declared)
         return [each for each in links if each.name not in databases or databases[each.name].stack == self.stack]
 
     def list_requests(self, service: str, specs: Collection[ServiceSpec]) -> list[AttachmentRequest]:
@@ -112,6 +117,38 @@ class StackAttachments(NamedTuple):
         )
         raise error
 
+    def _check_templates(self, request: AttachmentRequest, spec: ServiceSpec) -> None:
+        """Reject a template that would let an operator set a variable such as ``LD_PRELOAD`` in an admin's service."""
+        name, privilege = spec.annotations.name, self.privileges.describe(spec)
+        current, approved = self.current.get(name), dict[str, str]()
+        if current is not None and self.privileges.describe(current, is_current=True):
+            links = (
+                x for x in list_attached_databases(current) if (x.name, x.prefix) == (request.name, request.prefix)
+            )
+            approved = next((each.templates for each in links), {})
+        unapproved = [
+            f"{variable}={text}"
+            for variable, text in request.templates.items()
+            if request.format_template_key(variable) in self.unapproved and approved.get(variable) != text
+        ]
+        if privilege and unapproved:
+            check_templates(request.templates)  # The error must not print control characters.
+            names = ", ".join(each.partition("=")[0] for each in unapproved)
+            error = PermissionDenied(
+                f"service {name} {privilege}, so it can receive only variables that an admin set, unlike {names}"
+            )
+            arguments = f"{request.name} {request.service or self.stack}"
+            flags = " ".join(f"--env {shlex.quote(each)}" for each in unapproved)
+            error.add_note(
+                f"as an admin, review and run `swarmctl db attach {arguments} --as {request.prefix} {flags}`, "
+                f"or run `swarmctl db detach {arguments}`"
+            )
+            raise error
+
+
+def to_link(request: AttachmentRequest) -> Attachment:
+    return Attachment(noun=NOUN, name=request.name, prefix=request.prefix, templates=request.templates)
+
 
 def list_attached_databases(spec: ServiceSpec | None) -> list[Attachment]:
     if spec is None:
@@ -131,17 +168,21 @@ def set_attachments(
             error = FailedPrecondition(f"{name} would get {each.prefix}_URL from both {other.name} and {each.name}")
             error.add_note("detach one of them, or give it another prefix: `--as PREFIX`, or `as:` in x-database")
             raise error
+        by_prefix[each.prefix] = replace(other, templates=dict(sorted((other.templates | each.templates).items())))
+        check_templates(by_prefix[each.prefix].templates)
     spec = attachments.without_attachments(spec)
     is_on_network = bool(by_prefix) and _needs_network(spec)
     for prefix, each in sorted(by_prefix.items()):
-        link = Attachment(noun=NOUN, name=each.name, prefix=prefix, is_declared=each.is_declared)
+        link = Attachment(
+            noun=NOUN, name=each.name, prefix=prefix, is_declared=each.is_declared, templates=each.templates
+        )
         database = catalog.databases.get(each.name)
         if database is None:
             spec = _copy_attachment(spec, link, current)
             continue
         if is_on_network and not database.has_network:
             raise _build_network_error(name, database)
-        built = build_attachment(database, prefix, is_on_network=is_on_network)
+        built = build_attachment(database, prefix, is_on_network, each.templates)
         secret_id = SecretId(catalog.secret_ids.get(built.secret, built.secret))
         secret = SecretReference(secret_id=secret_id, secret_name=built.secret, target=FileTarget(name=built.secret))
         network = catalog.network_ids.get(built.network, built.network)
@@ -165,11 +206,12 @@ def describe_effects(
             yield f"{prefix}_URL of {name} changes from database {old.name} to {now[prefix].name}"
     is_process = is_app_process(spec) or (current is not None and is_app_process(current))
     for prefix, each in now.items():
-        url = f"{prefix}_URL"
-        if is_process and url in environment:
-            yield f"{name} keeps {url} from `swarmctl env set`, instead of the URL of database {each.name}"
-        elif url not in each.variables:
-            yield f"{name} keeps its own {url}, instead of the URL of database {each.name}"
+        for variable, noun in {**dict.fromkeys(each.templates, "value"), f"{prefix}_URL": "URL"}.items():
+            instead = f"instead of the {noun} of database {each.name}"
+            if is_process and variable in environment:
+                yield f"{name} keeps {variable} from `swarmctl env set`, {instead}"
+            elif variable not in each.variables:
+                yield f"{name} keeps its own {variable}, {instead}"
 
 
 def is_temporary(database: Database) -> bool:
@@ -223,4 +265,4 @@ def _copy_attachment(spec: ServiceSpec, link: Attachment, current: ServiceSpec |
     values = dict(entry.partition("=")[::2] for entry in reversed(current.task.container.env))
     variables = {name: values[name] for name in old.variables if name in values}
     network = old.network if any(each.target == old.network for each in current.task.networks) else ""
-    return attachments.add_attachment(spec, link, variables, secret, network)
+    return attachments.add_attachment(spec, replace(link, templates=old.templates), variables, secret, network)

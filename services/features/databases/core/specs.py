@@ -36,6 +36,7 @@ from swarmbus.features.databases.core.definitions import (
 from swarmbus.features.databases.core.definitions import read_database as read_database
 from swarmbus.features.databases.core.extensions import ALLOWED_EXTENSIONS, is_extension_name
 from swarmbus.features.databases.core.placement import ENGINE_ARCHITECTURES
+from swarmbus.features.databases.core.variable_templates import PASSWORD_MARK, expand_template
 from swarmbus.features.databases.records import (
     ADMIN_LABEL,
     APP_DATABASE,
@@ -379,17 +380,24 @@ def format_url(database: Database, password: str, *, is_on_network: bool = False
     return f"postgresql://{APP_ROLE}:{password}@{host}:{port}/{APP_DATABASE}"
 
 
-def build_attachment(database: Database, prefix: str, is_on_network: bool) -> Attachment:
+def build_attachment(
+    database: Database, prefix: str, is_on_network: bool, templates: Mapping[str, str] | None = None
+) -> Attachment:
     """Return the settings of a client, whose URL is in ``PREFIX_URL``. An empty prefix means the engine's usual one.
 
     Only the database with the usual prefix sets the ``PG…`` variables, because libpq reads them for every connection.
+    ``templates`` must have passed ``check_templates``. They take precedence over the usual variables.
     """
     secret, prefix = get_app_secret_name(database.name), prefix or URL_PREFIXES[database.engine]
     password = f'{{{{secret "{secret}"}}}}'
-    variables = {f"{prefix}_URL": format_url(database, password, is_on_network=is_on_network)}
+    host, port = get_address(database, is_on_network=is_on_network)
+    user, name = ("default", "0") if database.engine is Engine.VALKEY else (APP_ROLE, APP_DATABASE)
+    url = format_url(database, PASSWORD_MARK, is_on_network=is_on_network)
+    fields = {"url": url, "host": host, "port": str(port), "name": name, "user": user, "password": PASSWORD_MARK}
+    usual = {f"{prefix}_URL": "{url}"}
     if database.engine is Engine.POSTGRES and prefix == URL_PREFIXES[Engine.POSTGRES]:
-        host, port = get_address(database, is_on_network=is_on_network)
-        variables |= {"PGHOST": host, "PGPORT": str(port), "PGUSER": APP_ROLE, "PGPASSWORD": password}
-        variables["PGDATABASE"] = APP_DATABASE
+        usual |= {"PGHOST": "{host}", "PGPORT": "{port}", "PGUSER": "{user}", "PGPASSWORD": "{password}"}
+        usual["PGDATABASE"] = "{name}"
+    variables = {key: expand_template(text, fields, password) for key, text in {**usual, **(templates or {})}.items()}
     network = get_network_name(database.name) if is_on_network and database.has_network else ""
     return Attachment(variables=variables, secret=secret, network=network)

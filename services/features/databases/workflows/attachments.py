@@ -13,6 +13,7 @@ from swarmbus.features.databases.core import attaching
 from swarmbus.features.databases.core.attaching import Catalog, StackAttachments, list_attached_databases
 from swarmbus.features.databases.core.declarations import NOUN, choose_prefix, parse_prefix
 from swarmbus.features.databases.core.specs import read_database
+from swarmbus.features.databases.core.variable_templates import check_templates
 from swarmbus.features.databases.records import Database
 from swarmbus.features.releases.core.attachments import Attachment, AttachmentRequest, parse_requests
 from swarmbus.features.releases.records import VariableChanges
@@ -64,12 +65,20 @@ async def find_target(context: Context, app: str) -> Target:
 
 
 async def attach_database(
-    context: Context, name: str, app: str, *, prefix: str = "", deployment: Deployment | None = None
+    context: Context,
+    name: str,
+    app: str,
+    *,
+    prefix: str = "",
+    variables: Mapping[str, str] | None = None,
+    deployment: Deployment | None = None,
 ) -> bool:
     """Attach a database, and wait for the services. Return whether a release was started. Raises a SwarmError.
 
-    ``deployment`` has the options for that release, and receives its failures. Without it, a failure is raised.
+    ``variables`` has the templates of additional variables, which are added to those of earlier calls. ``deployment``
+    has the options for the release, and receives its failures. Without it, a failure is raised.
     """
+    check_templates(templates := dict(variables or {}))
     prefix, target = prefix and parse_prefix(prefix, "--as"), await find_target(context, app)
     catalog = await fetch_catalog(context)
     if (database := catalog.databases.get(name)) is None:
@@ -81,7 +90,7 @@ async def attach_database(
         context.output.print_to_stderr(f"warning: {warning}")
     if not target.stack:
         await _update_service(
-            context, target.service, catalog, lambda old: _add_link(old, database, prefix), deployment
+            context, target.service, catalog, lambda old: _add_link(old, database, prefix, templates), deployment
         )
         return False
     services = await list_stack_services(context, target.stack)
@@ -89,9 +98,14 @@ async def attach_database(
 
     def find_changes(old: AppVariables) -> dict[str, str | None]:
         others = [x for x in select_requests(old) if not (x.service and target.service) or x.service == target.service]
-        links = [*(x for spec in covered for x in list_attached_databases(spec)), *map(_to_link, others)]
+        links = [*(x for spec in covered for x in list_attached_databases(spec)), *map(attaching.to_link, others)]
         chosen = _choose_prefix(database, prefix, links, target.stack)
-        return {AttachmentRequest(noun=NOUN, name=name, prefix=chosen, service=target.service).key: ""}
+        request = AttachmentRequest(noun=NOUN, name=name, prefix=chosen, service=target.service, templates=templates)
+        earlier = next((each.templates for each in others if each.key == request.key), None)
+        check_templates((earlier or {}) | templates)
+        # An earlier release's `db detach` leaves the templates behind.
+        stale = [key for key in old.values if earlier is None and key.startswith(request.format_template_key(""))]
+        return {**dict.fromkeys(stale), **request.entries}
 
     return await _change_requests(context, target.stack, f"db attach {name}", find_changes, deployment)
 
@@ -123,7 +137,7 @@ async def detach_database(context: Context, name: str, app: str, *, deployment: 
                     f"the stack file attaches {name} to {app}: remove it from depends_on, and deploy"
                 )
             raise NotFound(f"database {name} is not attached to {app}")
-        return {each.key: None for each in removed}
+        return {key: None for each in removed for key in each.entries}
 
     is_released = await _change_requests(context, target.stack, f"db detach {name}", find_changes, deployment)
     if any(each.is_declared for each in links):
@@ -182,7 +196,7 @@ async def _change_requests(
 
     after = variables_record.apply_changes(before, stored)
     planned = await plan_specs(after)
-    added = parse_requests(key for key, value in changes.items() if value is not None)
+    added = parse_requests({key: value for key, value in changes.items() if value is not None})
     for request in added:
         await _check_new_request(context, stack, request, planned, is_admin=is_admin)
     changed = [PlannedService(name=each.name, spec=spec) for each, spec in planned if spec != each.spec]
@@ -200,7 +214,7 @@ async def _change_requests(
         for line in attaching.describe_effects(spec, service.spec, after.environment):
             note(line)
     for request in added:
-        note(f"attaching {request.name} to {request.service or stack} as {request.prefix}_URL")
+        note(f"attaching {request.name} to {request.service or stack} as {_list_names(attaching.to_link(request))}")
     if not planned:
         note(
             f"{stack} is not deployed yet; its first deployment will use the database"
@@ -276,7 +290,7 @@ async def _update_service(
     for line in attaching.describe_effects(service.spec, old.spec):
         context.output.print_to_stderr(line)
     for each in list_attached_databases(service.spec):
-        context.output.print_to_stderr(f"{each.name} is attached to {name} as {each.prefix}_URL")
+        context.output.print_to_stderr(f"{each.name} is attached to {name} as {_list_names(each)}")
     if deployment is None:
         await context.client.services.wait(service.id)
     elif deployment.options.wait:
@@ -284,15 +298,15 @@ async def _update_service(
         await context.client.services.wait(service.id, timeout_s=deployment.options.timeout_s, on_progress=show)
 
 
-def _add_link(old: Sequence[Attachment], database: Database, prefix: str) -> list[Attachment]:
-    return [
-        *old,
-        Attachment(noun=NOUN, name=database.name, prefix=_choose_prefix(database, prefix, old, database.stack)),
-    ]
+def _add_link(
+    old: Sequence[Attachment], database: Database, prefix: str, templates: dict[str, str]
+) -> list[Attachment]:
+    chosen = _choose_prefix(database, prefix, old, database.stack)
+    return [*old, Attachment(noun=NOUN, name=database.name, prefix=chosen, templates=templates)]
 
 
-def _to_link(request: AttachmentRequest) -> Attachment:
-    return Attachment(noun=NOUN, name=request.name, prefix=request.prefix)
+def _list_names(link: Attachment) -> str:
+    return ", ".join(dict.fromkeys((f"{link.prefix}_URL", *link.templates)))
 
 
 def _choose_prefix(database: Database, wanted: str, links: Sequence[Attachment], stack: str) -> str:

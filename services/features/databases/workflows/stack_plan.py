@@ -113,7 +113,8 @@ async def plan_rollback(context: Context, restored: Sequence[ServiceSpec], stack
 def list_variables(file: StackFile, requests: Iterable[AttachmentRequest]) -> Iterator[str]:
     for declared in (each.settings for each in file.provided if each.noun == NOUN and each.is_selected):
         yield f"{declared.prefix or URL_PREFIXES[declared.engine]}_URL"
-    yield from (f"{each.prefix}_URL" for each in requests if each.noun == NOUN)
+    for request in (each for each in requests if each.noun == NOUN):
+        yield from (f"{request.prefix}_URL", *request.templates)
 
 
 class _DeploymentPlanner:
@@ -157,8 +158,8 @@ class _DeploymentPlanner:
 
         steps = tuple(self._steps.values())
         volumes = (VolumeKey(engine="", name=each.new.instance.data_volume) for each in steps if each.new.is_preview)
-        changes: dict[str, str | None] = {each.key: None for each in stored if each not in self._requests}
-        changes |= {each.key: "" for each in self._requests if each not in stored}
+        changes: dict[str, str | None] = {key: None for x in stored if x not in self._requests for key in x.entries}
+        changes |= {key: text for x in self._requests if x not in stored for key, text in x.entries.items()}
         substitutes = VariableChanges(values=changes, unapproved=tuple(self._unapproved & changes.keys()))
         written = [await self._with_conversion(each) for each in steps if each.is_write]
         return ProviderPlan(
@@ -370,8 +371,9 @@ class _DeploymentPlanner:
                 elif name in self._existing:
                     self._adopt(self._existing[name])
                 requests.append(replace(request, name=name))
-                if request.key in (self._stack.inherited if request in inherited else self._stack.variables).unapproved:
-                    self._unapproved.add(requests[-1].key)
+                unapproved = (self._stack.inherited if request in inherited else self._stack.variables).unapproved
+                keys = zip(request.entries, requests[-1].entries, strict=True)
+                self._unapproved.update(new_key for key, new_key in keys if key in unapproved)
         return requests
 
     def _name_substitute(self, source: Database) -> str:

@@ -135,7 +135,8 @@ def _describe_attachments(variables: AppVariables, services: Sequence[Service]) 
             applied.add((each.noun, each.name, each.prefix))
     yield from (f"{text} in {', '.join(sorted(names))}" for text, names in sorted(receivers.items()))
     for request in (each for each in variables.requests if (each.noun, each.name, each.prefix) not in applied):
-        yield f"{request.noun} {request.name} (attached by command) sets {request.prefix}_URL from the next deployment"
+        names = ", ".join(dict.fromkeys((f"{request.prefix}_URL", *request.templates)))
+        yield f"{request.noun} {request.name} (attached by command) sets {names} from the next deployment"
 
 
 COMMANDS = (

@@ -51,6 +51,8 @@ class Attachment(Value, frozen=True, kw_only=True):
     network: str = ""
     """The network's ID, or its name until the network exists."""
     container_labels: tuple[str, ...] = ()
+    templates: dict[str, str] = {}
+    """The variables that a command requested in addition to the usual ones, in the provider's syntax."""
 
 
 class AttachmentRequest(Value, frozen=True, kw_only=True):
@@ -61,17 +63,33 @@ class AttachmentRequest(Value, frozen=True, kw_only=True):
     prefix: str
     service: str = ""
     """The only service to attach, or empty for the whole application."""
+    templates: dict[str, str] = {}
+    """The additional variables, in the provider's syntax."""
 
     @property
     def key(self) -> str:
         """The name of the entry in the variables record. It has every field, because a viewer can read only names."""
         return f"{REQUEST_MARK}{self.noun}/{self.name}/{self.prefix}/{self.service}"
 
+    @property
+    def entries(self) -> dict[str, str]:
+        """All of its entries in the variables record. Each template has its own, so that it is approved separately."""
+        return {self.key: "", **{self.format_template_key(name): text for name, text in self.templates.items()}}
 
-def parse_requests(names: Iterable[str]) -> tuple[AttachmentRequest, ...]:
-    """Return the requests among the names in a variables record."""
-    split = (each.removeprefix(REQUEST_MARK).split("/") for each in sorted(names) if each.startswith(REQUEST_MARK))
-    return tuple(AttachmentRequest(noun=x[0], name=x[1], prefix=x[2], service=x[3]) for x in split if len(x) == 4)
+    def format_template_key(self, variable: str) -> str:
+        return f"{self.key}/{variable}"
+
+
+def parse_requests(entries: Mapping[str, str]) -> tuple[AttachmentRequest, ...]:
+    """Return the requests among the entries of a variables record."""
+    keys = sorted(each for each in entries if each.startswith(REQUEST_MARK))
+    templates: dict[str, dict[str, str]] = {key: {} for key in keys if key.count("/") == 3}
+    for key in keys:
+        request, _, variable = key.rpartition("/")
+        if request in templates:
+            templates[request][variable] = entries[key]
+    split = ((key.removeprefix(REQUEST_MARK).split("/"), own) for key, own in templates.items())
+    return tuple(AttachmentRequest(noun=x[0], name=x[1], prefix=x[2], service=x[3], templates=own) for x, own in split)
 
 
 def list_stored_requests(configs: Iterable[Config]) -> dict[str, tuple[AttachmentRequest, ...]]:
@@ -80,12 +98,14 @@ def list_stored_requests(configs: Iterable[Config]) -> dict[str, tuple[Attachmen
         (each.spec.annotations for each in configs if each.superseded_by is None), key=parse_record_revision
     )
     newest = {each.labels[STACK_LABEL]: each for each in records if parse_record_revision(each)}
-    return {stack: parse_requests(each.labels.get(VARIABLES_LABEL, "").split()) for stack, each in newest.items()}
+    names = {stack: each.labels.get(VARIABLES_LABEL, "").split() for stack, each in newest.items()}
+    return {stack: parse_requests(dict.fromkeys(own, "")) for stack, own in names.items()}
 
 
 def describe_entry(name: str) -> str:
     """Describe an entry of a variables record, which is a variable or a request."""
-    return next((f"the attachment of {each.noun} {each.name}" for each in parse_requests((name,))), name)
+    requests = parse_requests({name: ""})
+    return next((f"the attachment of {each.noun} {each.name}" for each in requests), name.rpartition("/")[2])
 
 
 def list_attachments(spec: ServiceSpec) -> tuple[Attachment, ...]:

@@ -127,10 +127,10 @@ async def _fetch_inherited_requests(context: Context, file: StackFile) -> AppVar
     ranked = sorted(related, key=lambda name: (not has_stack_prefix(file.name, name), name))
     for original in dict.fromkeys((file.default_name, *ranked)):
         if original not in {"", file.name} and (found := await fetch_variables(context.client, original)).requests:
-            keys = {
-                each.key: replace(each, service=each.service and file.name + each.service.removeprefix(original)).key
-                for each in found.requests
-            }
+            keys: dict[str, str] = {}
+            for each in found.requests:
+                copy = replace(each, service=each.service and file.name + each.service.removeprefix(original))
+                keys.update(zip(each.entries, copy.entries, strict=True))
             unapproved = frozenset(new for old, new in keys.items() if old in found.unapproved)
-            return AppVariables(values=dict.fromkeys(keys.values(), ""), unapproved=unapproved)
+            return AppVariables(values={new: found.values[old] for old, new in keys.items()}, unapproved=unapproved)
     return AppVariables()

@@ -40,7 +40,7 @@ class AppVariables(Value, frozen=True, kw_only=True):
     """The contents of a variables record."""
 
     values: dict[str, str] = {}
-    """The variables, and an empty entry for each attachment request."""
+    """The variables, and the entries of each attachment request."""
     unapproved: frozenset[str] = frozenset()
     """The names of the variables that a user other than an admin may have set."""
 
