@@ -137,7 +137,7 @@ def _detect_app_objects(directory: Path, files: list[Path]) -> list[StartCommand
     texts = {
         each: read_optional_text(directory / each) for each in files if not each.name.startswith(("test", "conft"))
     }
-    trees = {file: _parse_module(text) for file, text in texts.items() if _MENTIONS_APP.search(text)}
+    trees = {file: parse_module(text) for file, text in texts.items() if _MENTIONS_APP.search(text)}
     nodes = [node for tree in trees.values() for node in tree.body]
     subclasses = {
         node.name: name
@@ -160,7 +160,7 @@ def _detect_app_objects(directory: Path, files: list[Path]) -> list[StartCommand
     ]
 
 
-def _parse_module(text: str) -> ast.Module:
+def parse_module(text: str) -> ast.Module:
     """Parse a module. If it uses syntax of a newer Python, parse the top-level statements that this Python accepts."""
     if (tree := _parse_statements(text)) is not None:
         return tree
