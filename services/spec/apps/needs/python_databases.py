@@ -1,0 +1,282 @@
+"""Finds the databases of a Python application, and the variables that point it to them."""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from swarmbus.spec.apps.needs.model import DatabaseKind, DatabaseNeed
+from swarmbus.spec.apps.needs.python_evaluator import Evaluator
+from swarmbus.spec.apps.needs.python_program import SETTINGS_VARIABLE, Program
+from swarmbus.spec.apps.needs.python_values import NONE, ROOT, Value, collect_reads, walk_values
+from swarmbus.spec.apps.needs.variable_names import find_database_field, map_database_variables
+
+_DRIVERS: Final = {
+    DatabaseKind.POSTGRES: (
+        *("psycopg2", "psycopg2-binary", "psycopg2cffi", "psycopg", "psycopg-binary", "asyncpg", "pg8000"),
+        *("django-heroku", "django-on-heroku"),
+    ),
+    DatabaseKind.MYSQL: ("mysqlclient", "pymysql", "mysql-connector-python", "aiomysql", "asyncmy", "flask-mysqldb"),
+    DatabaseKind.MONGODB: ("pymongo", "motor", "mongoengine", "beanie", "flask-pymongo", "flask-mongoengine"),
+    DatabaseKind.REDIS: (
+        "redis",
+        "django-redis",
+        "channels-redis",
+        "aioredis",
+        "flask-redis",
+        "rq",
+        "django-rq",
+        "arq",
+    ),
+}
+_SCHEMES: Final = {DatabaseKind.POSTGRES: "postgresql", DatabaseKind.MYSQL: "mysql"}
+_TRIAL_FIELDS: Final = {
+    "host": "trial-host",
+    "port": "5432",
+    "user": "trial-user",
+    "password": "trial",
+    "name": "trial",
+}
+_ADDRESS: Final = "://{user}:{password}@{host}:{port}/{name}"
+_DJANGO_FIELDS: Final = {
+    "HOST": "{host}",
+    "PORT": "{port}",
+    "USER": "{user}",
+    "PASSWORD": "{password}",
+    "NAME": "{name}",
+}
+_KEYWORD_FIELDS: Final = {**_DJANGO_FIELDS, "DBNAME": "{name}", "DATABASE": "{name}", "USERNAME": "{user}"}
+_SELECTOR_NAME: Final = re.compile(r"(?:^|_)(?:DB|DATABASE|SQL|ENGINE)|POSTGRES|MYSQL|PG")
+_SQLALCHEMY_CALL: Final = re.compile(r"(?:sqlalchemy|sqlmodel)\..*create_(async_)?engine")
+_CONNECT_CALL: Final = re.compile(
+    r"(?:psycopg\w*|asyncpg|pg8000|pymysql|MySQLdb|mysql|aiomysql)\.(?:.*\.)?(?:connect|create_pool|\w*ConnectionPool)"
+    r"|databases\.Database|playhouse\.db_url\.connect|peewee\.(?:Postgresql|MySQL)Database|cs50\.SQL"
+    r"|tortoise\..*(?:register_tortoise|RegisterTortoise|init)"
+)
+_REDIS_CALL: Final = re.compile(r"(?:aio)?redis\.(?:.*\.)?(?:\w*Redis|from_url|ConnectionPool)")
+_SQLITE_CALL: Final = re.compile(r"(?:aio)?sqlite3?\.connect|peewee\.SqliteDatabase")
+_SQLITE_URL: Final = re.compile(r"sqlite(?:\+\w+)?:///?([^?]+)")
+
+
+def find_main_database(program: Program, env: Mapping[str, str], run: Evaluator) -> DatabaseNeed | None:
+    """Return the SQL database that variables can point the application to, preferring PostgreSQL."""
+    for kind in _SCHEMES:
+        if source := _find_driver(program, kind):
+            search = _map_django_variables if program.manage_script else _map_client_variables
+            if (variables := search(program, env, kind)) is not None:
+                # Only PostgreSQL can be created, so another kind is no improvement on a working SQLite database.
+                is_alternative = kind is DatabaseKind.MYSQL and bool(list_sqlite_files(program, run))
+                return DatabaseNeed(kind, source, variables, is_optional=is_alternative or not variables)
+    return None
+
+
+def build_trial_variables(need: DatabaseNeed) -> dict[str, str]:
+    """Return values like those that the application gets once the database is attached."""
+    return {name: _fill(template, need.kind) for name, template in need.variables.items()}
+
+
+def _fill(template: str, kind: DatabaseKind) -> str:
+    return template.replace("{url}", _SCHEMES.get(kind, kind.value) + _ADDRESS).format_map(_TRIAL_FIELDS)
+
+
+def _find_driver(program: Program, kind: DatabaseKind) -> str:
+    names = (each for each in _DRIVERS[kind] if each in program.packages)
+    return next((f"{each} in {program.package_sources[each]}" for each in names), "")
+
+
+def _evaluate_attached(program: Program, env: Mapping[str, str], kind: DatabaseKind) -> Evaluator:
+    """Evaluate the application with a value for every variable that is named like a part of the database's address."""
+
+    def supply(name: str) -> str | None:
+        template = map_database_variables(kind, [name]).get(name)
+        return template and _fill(template, kind)
+
+    return program.evaluate(env, supply, is_deep=not program.manage_script)
+
+
+def _map_django_variables(program: Program, env: Mapping[str, str], kind: DatabaseKind) -> dict[str, str] | None:
+    run = _evaluate_attached(program, env, kind)
+    if any(re.fullmatch(r"django_(?:on_)?heroku\.settings", each.name) for each in run.calls):
+        return {"DATABASE_URL": "{url}"}
+    if "DATABASES" not in run.settings:
+        return _map_names(run, kind)
+    for selector in _list_selectors(run, env, kind):
+        trial = _evaluate_attached(program, {**env, **selector}, kind) if selector else run
+        database = trial.settings.get("DATABASES", NONE).get("default")
+        engine = database.get("ENGINE")
+        is_selected = re.fullmatch(rf"[\w.]+\.(?:{_SCHEMES[kind]}(?:_psycopg2)?|postgis)", engine.text)
+        if (is_selected and engine.text.count("django.db") < 2) or not (
+            engine.is_known or selector or engine.reads - database.get("HOST").reads
+        ):
+            variables = _map_fields({key: database.get(key) for key in _DJANGO_FIELDS})
+            if {"{url}", "{host}"} & set(variables.values()):
+                return _add_conditions(program, {**env, **selector}, trial, kind, variables) | _fill_selector(
+                    selector, kind
+                )
+        if not program.modules.has_spare_steps:
+            break
+    return None
+
+
+def _fill_selector(selector: Mapping[str, str], kind: DatabaseKind) -> dict[str, str]:
+    return {name: "{url}" if text == _fill("{url}", kind) else text for name, text in selector.items()}
+
+
+def _list_selectors(run: Evaluator, env: Mapping[str, str], kind: DatabaseKind) -> Iterator[dict[str, str]]:
+    """Yield the variables, such as ``DB=postgres``, that might select a kind of database. The first trial has none."""
+    yield {}
+    engine, scheme = run.settings["DATABASES"].get("default").get("ENGINE"), _SCHEMES[kind]
+    for name, read in run.environment.reads.items():
+        if name in env or name == SETTINGS_VARIABLE or find_database_field(name):
+            continue
+        choices = [each for each in read.literals if re.fullmatch(rf"(?i)[\w.]*(?:{kind.value}|pg|psql|prod)\w*", each)]
+        if name in engine.reads or (name in run.settings["DATABASES"].reads and not read.is_switch):
+            choices += [scheme, f"django.db.backends.{scheme}", _fill("{url}", kind)]
+        if read.is_switch and (_SELECTOR_NAME.search(name) or re.search(r"DYNO|HEROKU|RENDER$|PROD|DOCKER", name)):
+            choices += ["False", "0"] if "SQLITE" in name else ["True", "true", "1"]
+        yield from ({name: each} for each in choices)
+
+
+def _map_fields(fields: Mapping[str, Value]) -> dict[str, str]:
+    """Return the template of each variable that feeds these connection settings. One that feeds several is a URL."""
+    found = {}
+    for name in sorted(collect_reads(fields.values())):
+        fed = [key for key, each in fields.items() if name in each.reads]
+        named = find_database_field(name)
+        if len(fed) == 1 and len(fields[fed[0]].reads) == 1 and not (named and named.template == "{url}"):
+            found[name] = _KEYWORD_FIELDS[fed[0]]
+        elif named or (len(fed) > 1 and all(len(fields[each].reads) == 1 for each in fed)):
+            found[name] = named.template if named else "{url}"
+    return found
+
+
+def _add_conditions(
+    program: Program, env: Mapping[str, str], run: Evaluator, kind: DatabaseKind, variables: Mapping[str, str]
+) -> dict[str, str]:
+    """Add the other parts of the address that the application requires, or tests before it uses ``variables``."""
+    reads = run.environment.reads
+    named = map_database_variables(kind, reads)
+    found = {**{name: each for name, each in named.items() if reads[name].is_required}, **variables}
+    tested = {name: each for name, each in named.items() if reads[name].is_switch and name not in found}
+    if tested and program.manage_script:
+        trial = program.evaluate({**env, **{name: _fill(each, kind) for name, each in found.items()}})
+        if not collect_reads([trial.settings.get("DATABASES", NONE)]) >= variables.keys():
+            found |= tested
+    return found
+
+
+def _list_addresses(run: Evaluator) -> Iterator[tuple[str, Mapping[str, Value]]]:
+    """Yield each client's name, and its connection settings. The key ``URL`` has a complete address."""
+    for key in ("SQLALCHEMY_DATABASE_URI", "SQLALCHEMY_ENGINES"):
+        if key in run.settings:
+            yield "sqlalchemy.create_engine", {"URL": run.settings[key]}
+    for call in run.calls:
+        if _SQLALCHEMY_CALL.fullmatch(call.name) or _CONNECT_CALL.fullmatch(call.name):
+            fields = {key.upper(): each for key, each in call.keywords.items() if key.upper() in _KEYWORD_FIELDS}
+            position = 2 if "psycopg2.pool" in call.name else -1 if "tortoise." in call.name else 0
+            url = call.find_argument(position, "url", "dsn", "conninfo", "db_url", "config")
+            yield call.name, fields if "HOST" in fields or url is None else {"URL": url}
+
+
+def _map_client_variables(program: Program, env: Mapping[str, str], kind: DatabaseKind) -> dict[str, str] | None:
+    run = _evaluate_attached(program, env, kind)
+    clients = list(_list_addresses(run))
+    if clients and all(
+        each.is_known and not collect_reads([each]) for _, fields in clients for each in fields.values()
+    ):
+        return None
+    client, fields = next((each for each in clients if collect_reads(each[1].values())), ("", {}))
+    if (url := fields.get("URL")) is None:
+        variables = _map_fields(fields) or _map_names(run, kind)
+    else:
+        names = collect_reads([url])
+        variables = map_database_variables(kind, sorted(names))
+        if (
+            not variables
+            and len(names) == 1
+            and (not url.text or "://" in run.environment.reads[min(names)].default.text)
+        ):
+            variables = {min(names): "{url}"}
+        elif url.text.startswith("sqlite"):
+            return None
+    variables = _add_conditions(program, env, run, kind, variables)
+    scheme = _choose_scheme(program, kind, client or next((name for name, _ in clients), ""))
+    # An application that inserts the driver's name itself gets the plain URL.
+    if scheme != _SCHEMES[kind] and not (url and "+" in url.text.partition("://")[0]):
+        return {name: scheme + _ADDRESS if each == "{url}" else each for name, each in variables.items()}
+    return variables
+
+
+def _choose_scheme(program: Program, kind: DatabaseKind, client: str) -> str:
+    """Return the URL scheme that selects an installed driver. SQLAlchemy's default for PostgreSQL is psycopg2."""
+    packages, scheme = program.packages, _SCHEMES[kind]
+    if "tortoise" in client or (not client and "tortoise-orm" in packages):
+        return "postgres" if kind is DatabaseKind.POSTGRES else scheme
+    if not (
+        _SQLALCHEMY_CALL.fullmatch(client) if client else packages & {"sqlalchemy", "sqlmodel", "flask-sqlalchemy"}
+    ):
+        return scheme
+    is_async = "async" in client if client else "asyncpg" in packages
+    if not is_async and any(each.startswith(("psycopg2", "mysqlclient")) for each in packages):
+        return scheme
+    drivers = ("asyncpg", "psycopg", "aiomysql", "asyncmy") if is_async else ("psycopg", "pg8000", "pymysql")
+    return next((f"{scheme}+{each}" for each in drivers if each in packages and each in _DRIVERS[kind]), scheme)
+
+
+def _map_names(run: Evaluator, kind: DatabaseKind) -> dict[str, str]:
+    return map_database_variables(kind, run.environment.reads)
+
+
+def find_mongodb(program: Program, run: Evaluator) -> DatabaseNeed | None:
+    if not (source := _find_driver(program, DatabaseKind.MONGODB)):
+        return None
+    return DatabaseNeed(DatabaseKind.MONGODB, source, _map_names(run, DatabaseKind.MONGODB))
+
+
+def find_redis(program: Program, env: Mapping[str, str], run: Evaluator) -> DatabaseNeed | None:
+    """Return the need for Redis, which is optional unless the application uses it even without any variable."""
+    if not (source := _find_driver(program, DatabaseKind.REDIS)):
+        return None
+    trial = _evaluate_attached(program, env, DatabaseKind.REDIS)
+    reads = run.environment.reads | trial.environment.reads
+    variables = _map_names(trial, DatabaseKind.REDIS) | {
+        name: "{url}"
+        for name, read in reads.items()
+        if read.default.text.startswith(("redis://", "rediss://"))
+        or (not read.default.text and re.search(r"(?:CACHE|REDIS\w*)_(?:URL|LOCATION)$|RESULT_BACKEND$", name))
+        if "TEST" not in name and "TLS" not in name
+    }
+    variables = {name: each for name, each in variables.items() if not reads[name].default.text.startswith("amqp")}
+    settings = [each for name, each in run.settings.items() if not name.startswith("REDIS")]
+    is_used = (
+        any(reads[name].is_required for name in variables)
+        or any(_REDIS_CALL.fullmatch(each.name) for each in run.calls)
+        or any(
+            re.search(r"^rediss?://|Redis(?:Cache|Channel)", each.text) for x in settings for each in walk_values([x])
+        )
+    )
+    if is_used and not variables and not any(each.reads for each in run.calls if _REDIS_CALL.fullmatch(each.name)):
+        return DatabaseNeed(DatabaseKind.REDIS, source, is_optional=True)
+    return DatabaseNeed(DatabaseKind.REDIS, source, variables, is_optional=not (is_used and variables))
+
+
+def list_sqlite_files(program: Program, run: Evaluator) -> tuple[str, ...]:
+    """Return the SQLite files inside the application's directory that an evaluation opens."""
+    root, paths = ROOT / program.modules.root, []
+    databases = run.settings.get("DATABASES", NONE).data
+    for each in databases.values() if isinstance(databases, dict) else ():
+        if re.search(r"sqlite|spatialite", each.get("ENGINE").text):
+            paths.append((root, each.get("NAME").text))
+    is_old = re.search(r"(?i)flask.sqlalchemy *[=~]= *[012]\.", program.modules.read("requirements.txt"))
+    flask_root = ROOT / posixpath.dirname(next((x.file for x in run.calls if x.name == "flask.Flask"), ""))
+    for _, fields in _list_addresses(run):
+        url = fields.get("URL", NONE)
+        if found := _SQLITE_URL.match(url.text):
+            is_flask = url is run.settings.get("SQLALCHEMY_DATABASE_URI")
+            paths.append(((flask_root if is_old else root / "instance") if is_flask else root, found[1]))
+    opened = (each.find_argument(0, "database") for each in run.calls if _SQLITE_CALL.fullmatch(each.name))
+    paths += [(root, each.text) for each in opened if each is not None]
+    absolute = (posixpath.normpath(parent / path) for parent, path in paths if re.fullmatch(r"[\w ./-]+", path))
+    return tuple(dict.fromkeys(each.removeprefix(f"{ROOT}/") for each in absolute if each.startswith(f"{ROOT}/")))
