@@ -9,6 +9,7 @@ from typing import Final
 
 from swarmbus.features.releases.core.rollout.display import PORT_HINT
 from swarmbus.features.releases.core.rollout.failures import PortFailure, StartupFailed, TaskFailure
+from swarmbus.features.releases.core.rollout.log_hints import SEARCHED_LINES, list_log_hints
 from swarmbus.features.releases.core.rollout.responses import Reach, find_allowed_hosts
 from swarmbus.features.releases.workflows.stack.versions import format_short_image
 from swarmbus.kit.errors import NotFound
@@ -29,18 +30,6 @@ LINES: Final = 12
 JOB_LINES: Final = 50
 """The number of log lines shown for a failed job, whose earlier output shows how far a migration got."""
 _INTERNAL_FRAME: Final = re.compile(r"\s+at (?:.* \()?node:.*[\d)]$")
-_LOG_HINTS: Final = {
-    r"(?i)^(?=.*(?<!\w)\.env(?![\w.-])).*(?:not found|no such file|not exist|failed to find|error loading)": (
-        ".env is never uploaded; start the application without that file, and set its variables with "
-        "`swarmctl env set APP --env-file .env`"
-    ),
-    r"no such table: ": (
-        "each task has its own SQLite database; create its tables in a Procfile line such as "
-        "`web: SETUP_COMMAND && START_COMMAND`, and store it on a volume"
-    ),
-    r'relation "\S+" does not exist': "run the migrations in a Procfile line such as `release: MIGRATE_COMMAND`",
-}
-"""Hints for errors in a task's output that the application doesn't have on its developer's computer."""
 
 
 async def describe_failure(context: Context, service: Service, failure: TaskFailure | PortFailure) -> StartupFailed:
@@ -56,7 +45,7 @@ async def _describe_task_failure(context: Context, service: Service, failure: Ta
         status is not None and status.state is UpdateState.ROLLBACK_COMPLETED and progress.stage is Stage.FAILED
     )
     update = UpdateReason() if status is None else get_update_reason(status)
-    lines = await _fetch_log_lines(context, failure.task_id, JOB_LINES if progress.job else LINES)
+    lines = await _fetch_log_lines(context, failure.task_id)
     outcome, task = "rolled back" if is_rolled_back else "failed", None
     try:
         task = (await context.client.tasks.get(failure.task_id)).task
@@ -73,7 +62,7 @@ async def _describe_task_failure(context: Context, service: Service, failure: Ta
     error = StartupFailed(
         f"{name}: {outcome}: {reason}" + (f" ({failure.crashes} attempts)" if failure.crashes > 1 else "")
     )
-    _add_log_lines(error, service, lines)
+    _add_log_lines(error, service, lines, JOB_LINES if progress.job else LINES)
     for hint in _list_task_hints(service, task):
         error.add_note(f"  hint: {hint}")
     if is_rolled_back and progress.desired:
@@ -111,7 +100,7 @@ def _list_task_hints(service: Service, task: Task | None) -> Iterator[str]:
 
 async def describe_exit(context: Context, service: Service, task: Task) -> StartupFailed:
     """Return the error for a task that has exited, although its service is meant to keep running."""
-    lines = await _fetch_log_lines(context, task.id, LINES)
+    lines = await _fetch_log_lines(context, task.id)
     error = StartupFailed(f"{service.name}: failed: {await _describe_task_exit(context, service.name, task, lines)}")
     _add_log_lines(error, service, lines)
     error.add_note(f"  hint: run `swarmctl logs {task.id}` for the full output")
@@ -140,7 +129,7 @@ async def _describe_port_failure(context: Context, service: Service, failure: Po
     error = StartupFailed(
         f"{service.name}: failed: {result}" + (f", for {failure.waited_s:.0f} s" if failure.waited_s >= 1 else "")
     )
-    _add_log_lines(error, service, await _fetch_log_lines(context, failure.task_id, LINES))
+    _add_log_lines(error, service, await _fetch_log_lines(context, failure.task_id))
     if result.reach is Reach.REFUSED and service.spec.task.driver == "process":
         error.add_note(f"  hint: {PORT_HINT}")
     elif result.reach is Reach.REFUSED:
@@ -168,19 +157,19 @@ def _append_host(hosts: str, host: str) -> str:
     return f"{hosts}{separator}{host}" if hosts else host
 
 
-async def _fetch_log_lines(context: Context, task_id: str, count: int) -> list[str]:
+async def _fetch_log_lines(context: Context, task_id: str) -> list[str]:
     """Return a task's last lines, without Node.js's internal stack frames, which would displace the error message."""
-    lines = await context.client.last_log_lines(task_id, count + LINES)
-    return [line for line in lines if not _INTERNAL_FRAME.match(line)][-count:]
+    lines = await context.client.last_log_lines(task_id, SEARCHED_LINES)
+    return [line for line in lines if not _INTERNAL_FRAME.match(line)]
 
 
-def _add_log_lines(error: StartupFailed, service: Service, lines: Sequence[str]) -> None:
-    for line in lines:
+def _add_log_lines(error: StartupFailed, service: Service, lines: Sequence[str], count: int = LINES) -> None:
+    """Add the last ``count`` lines, and the hints for all of them."""
+    for line in lines[-count:]:
         error.add_note(f"    {line}")
     if is_app_process(service.spec):
-        for pattern, hint in _LOG_HINTS.items():
-            if any(re.search(pattern, line) for line in lines):
-                error.add_note(f"  hint: {hint}")
+        for hint in list_log_hints(service.spec, lines):
+            error.add_note(f"  hint: {hint}")
 
 
 async def _describe_task_exit(context: Context, name: str, task: Task, lines: Sequence[str]) -> str:
@@ -192,7 +181,7 @@ async def _describe_task_exit(context: Context, name: str, task: Task, lines: Se
 def _describe_exit(task: Task, lines: Sequence[str]) -> str:
     """Return the cause of a task's failure. ``lines`` is its last output, which is empty if its node didn't respond in time."""
     status = task.status
-    if fix := suggest_missing_program_fix(status, lines, is_app=True):
+    if fix := suggest_missing_program_fix(status, lines[-LINES:], is_app=True):
         return f"exited with code {status.exit_code}: {fix}"
     reason = get_status_reason(status)
     if reason.code is ReasonCode.EXITED or not status.error:

@@ -1,0 +1,184 @@
+"""Recognizes the errors of database drivers and of configuration libraries in an application's output.
+
+The output is untrusted, so every name that is extracted from it has a limited length and no shell syntax.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from swarmbus.spec.apps.needs.model import DatabaseKind
+from swarmbus.spec.apps.needs.variable_names import is_variable_name
+
+MISSING_VARIABLES_MAX: Final = 20
+
+_PORTS: Final = {
+    DatabaseKind.POSTGRES: "5432",
+    DatabaseKind.REDIS: "6379",
+    DatabaseKind.MYSQL: "3306",
+    DatabaseKind.MONGODB: "27017",
+}
+_CONNECTION_FAILURE: Final = re.compile(
+    r"(?i)ECONNREFUSED|ENOTFOUND|EAI_AGAIN|connection refused|connect call failed|can't (?:reach|connect)"
+    r"|could not connect|connection (?:to server .*)?failed|error -?\d+ connecting|cannot assign requested address"
+    r"|no such host|name or service not known|failure in name resolution|no such file or directory"
+)
+_UNKNOWN_HOST: Final = re.compile(
+    r"""(?:could not translate host name|failed to resolve host|Unknown (?:MySQL )?server host|ENOTFOUND|EAI_AGAIN"""
+    r"""|\blookup|Can't reach database server at|Error -\d connecting to|MySQL server on) ["'`]?([\w-]{1,63})(?![\w.-])"""
+)
+"""Matches only a name without dots, as a Compose service has."""
+_HOST_KINDS: Final = {
+    r"redis|valkey|cache": DatabaseKind.REDIS,
+    r"mysql|maria": DatabaseKind.MYSQL,
+    r"mongo": DatabaseKind.MONGODB,
+    r"postgres|pgsql|database|(?:^|[_-])(?:db|pg)(?:$|[_-])": DatabaseKind.POSTGRES,
+}
+_DRIVERS: Final = {
+    DatabaseKind.MYSQL: r"(?i)mysql|mariadb",
+    DatabaseKind.MONGODB: r"(?i)mongo",
+    DatabaseKind.POSTGRES: r"psycopg|asyncpg|node_modules/pg",
+}
+_NO_ADDRESS: Final = {
+    DatabaseKind.POSTGRES: (
+        r"settings\.DATABASES is improperly configured|SASL: .*client password must be a string"
+        r"|Either 'SQLALCHEMY_DATABASE_URI' or|Expected string or URL object, got None"
+        r"|Could not parse (?:SQLAlchemy|rfc1738) URL from (?:string ''|given URL string)"
+        r"|no PostgreSQL user name specified|Knex: Timeout acquiring a connection|SequelizeConnectionRefusedError"
+        r"|AggregateError[\s\S]{0,600}node_modules/pg(?:-pool)?/|asyncpg/connect_utils[\s\S]{0,3000}socket\.gaierror"
+    ),
+    DatabaseKind.REDIS: r"\[ioredis\] Unhandled error event: AggregateError|MaxRetriesPerRequestError",
+    DatabaseKind.MYSQL: r"Can't connect to (?:local )?(?:MySQL )?server (?:on|through socket)",
+    DatabaseKind.MONGODB: r"The `uri` parameter to `openUri\(\)` must be a string|Mongo\w*ServerSelectionError",
+}
+"""The errors that don't include the port."""
+_NAME: Final = r"([A-Z][A-Z0-9_]{1,63})"
+_MISSING_VARIABLE: Final = (
+    rf"""(?m)^.{{0,80}}KeyError: ['"]{_NAME}['"]""",
+    rf"UndefinedValueError: {_NAME} not found",
+    rf"Set the {_NAME} environment variable",
+    rf"""(?i:environment variable not found|missing (?:required )?env(?:ironment)? var(?:iable)?):? ["'`]?{_NAME}\b""",
+    rf"""(?i:environment variable) ["'`]?{_NAME}["'`]? (?:is )?(?:not set|not defined|missing|required)""",
+    rf"""\b{_NAME}["'`]? (?:env(?:ironment)? var(?:iable)? )?(?:is not set|is required|must be set|is missing)""",
+    rf"The {_NAME} setting must not be empty",
+    rf'Configuration key "{_NAME}" does not exist',
+    rf"Cannot resolve environment variable: {_NAME}",
+    rf"env must have required property '{_NAME}'",
+    rf"""{_NAME}"?: \[\s*['"](?:Required|Invalid input: expected \w+, received undefined)""",
+    rf"""(?:received"?: ['"]undefined['"],|"invalid_type",)\s*"?path"?: \[\s*['"]{_NAME}['"]""",
+)
+_PYDANTIC_FIELD: Final = re.compile(r"(?m)^([A-Za-z]\w{1,63})\n +[Ff]ield required")
+_ENVALID_SECTION: Final = re.compile(r"Missing environment variables:\n((?: +\w+: .*\n?)+)")
+_MIGRATIONS: Final = {
+    r"django[./]db": "python manage.py migrate --noinput",
+    r"(?i)prisma": "npx prisma migrate deploy",
+    r"flask_sqlalchemy|flask[./]app": "flask db upgrade",
+    r"sqlalchemy": "alembic upgrade head",
+    r"(?i)sequelize": "npx sequelize-cli db:migrate",
+    r"(?i)drizzle": "npx drizzle-kit migrate",
+    r"(?i)knex": "npx knex migrate:latest",
+}
+_MISSING_DRIVER: Final = re.compile(
+    r"""(?:No module named|Cannot find (?:module|package)|Error loading|Please install) ['"]?"""
+    r"(psycopg2|psycopg|asyncpg|MySQLdb|pymysql|pymongo|redis|ioredis|pg|mysql2|mongodb|mongoose)(?![\w./-])"
+)
+_PACKAGES: Final = {"psycopg2": "psycopg2-binary", "psycopg": "psycopg[binary]", "MySQLdb": "mysqlclient"}
+_DENIED_EXTENSION: Final = re.compile(r'permission denied to create extension "(\w[\w-]{0,62})"')
+_UNAVAILABLE_EXTENSION: Final = re.compile(r'extension \\?"([\w-]{1,63})\\?" is not available')
+_EXTENSION_OBJECTS: Final = {
+    r'type "(?:public\.)?vector"': "vector",
+    r'type "(?:public\.)?citext"': "citext",
+    r'type "(?:public\.)?hstore"': "hstore",
+    r'type "(?:public\.)?ltree"': "ltree",
+    r"function (?:public\.)?uuid_generate_v\w+\(\)": "uuid-ossp",
+    r'operator class "gi(?:n|st)_trgm_ops"|function similarity\(.*\)': "pg_trgm",
+    r"function (?:gen_salt|gen_random_bytes|digest)\(.*\)": "pgcrypto",
+    r"function unaccent\(.*\)": "unaccent",
+}
+
+
+class Unreachable(NamedTuple):
+    """A database server for which an application has no address, or only its developer's."""
+
+    kind: DatabaseKind
+    host: str = ""
+    """The name that can't be resolved, if any."""
+
+
+def find_unreachable_servers(text: str) -> list[Unreachable]:
+    found: dict[DatabaseKind, Unreachable] = {}
+    for line in text.splitlines():
+        match = _UNKNOWN_HOST.search(line)
+        host = match[1] if match and match[1] != "localhost" else ""
+        kind = _find_kind_by_port(line) if _CONNECTION_FAILURE.search(line) else None
+        if kind := kind or _find_kind_by_host(host, text):
+            found.setdefault(kind, Unreachable(kind, host))
+    kinds = [kind for kind, pattern in _NO_ADDRESS.items() if re.search(pattern, text)]
+    # Django, SQLAlchemy, Knex, and Sequelize report the same error for any kind of server.
+    if found.keys() - {DatabaseKind.REDIS} or DatabaseKind.MYSQL in kinds:
+        kinds = [each for each in kinds if each is not DatabaseKind.POSTGRES]
+    return [*found.values(), *(Unreachable(each) for each in kinds if each not in found)]
+
+
+def _find_kind_by_port(line: str) -> DatabaseKind | None:
+    return next(
+        (kind for kind, port in _PORTS.items() if re.search(rf"(?:[:.`]|port |', ){port}(?![\d.]\d|\d)", line)), None
+    )
+
+
+def _find_kind_by_host(host: str, text: str) -> DatabaseKind | None:
+    kind = next((kind for pattern, kind in _HOST_KINDS.items() if re.search(pattern, host.lower())), None)
+    if kind is DatabaseKind.POSTGRES:
+        return next((each for each, pattern in _DRIVERS.items() if re.search(pattern, text)), kind)
+    return kind
+
+
+def has_connection_failure(text: str, port: str) -> bool:
+    return any(_CONNECTION_FAILURE.search(line) and re.search(rf"\b{port}\b", line) for line in text.splitlines())
+
+
+def find_missing_variables(text: str) -> list[str]:
+    names = [name for pattern in _MISSING_VARIABLE for name in re.findall(pattern, text)]
+    if re.search(r"validation errors? for \w*(?:Settings|Config)", text):
+        names += map(str.upper, _PYDANTIC_FIELD.findall(text))
+    for section in _ENVALID_SECTION.findall(text):
+        names += re.findall(rf"(?m)^ +{_NAME}:", section)
+    return [*filter(is_variable_name, dict.fromkeys(names))][:MISSING_VARIABLES_MAX]
+
+
+def has_missing_table(text: str) -> bool:
+    """Return whether a database server lacks a table. SQLite's error doesn't count."""
+    return bool(
+        re.search(
+            r"""relation \\?"\S+" does not exist|The table `\S+` does not exist|Table '\S+' doesn't exist""", text
+        )
+    )
+
+
+def guess_migration(text: str) -> str:
+    """Return the usual migration command of the library that reported an error, or an empty string."""
+    return next((command for pattern, command in _MIGRATIONS.items() if re.search(pattern, text)), "")
+
+
+def find_missing_driver(text: str) -> str:
+    """Return the package of a driver that failed to load, or an empty string."""
+    if "Error loading psycopg2 or psycopg module" in text:
+        return _PACKAGES["psycopg"]
+    if "Postgres package has not been found installed" in text:
+        return "pg"
+    modules = _MISSING_DRIVER.findall(text)
+    return _PACKAGES.get(modules[-1], modules[-1]) if modules else ""
+
+
+def find_unavailable_extension(text: str) -> str:
+    return found[1] if (found := _UNAVAILABLE_EXTENSION.search(text)) else ""
+
+
+def find_missing_extensions(text: str) -> Iterator[str]:
+    text = text.replace('\\"', '"')
+    yield from _DENIED_EXTENSION.findall(text)
+    yield from (
+        name for pattern, name in _EXTENSION_OBJECTS.items() if re.search(f"(?:{pattern}) does not exist", text)
+    )

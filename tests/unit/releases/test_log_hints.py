@@ -1,0 +1,120 @@
+"""Tests that the errors of real drivers and libraries lead to a command for the service's state."""
+
+from __future__ import annotations
+
+import pytest
+
+from swarmbus.features.databases.core.attaching import Catalog, set_attachments
+from swarmbus.features.databases.core.definitions import build_instance
+from swarmbus.features.databases.records import Database, Engine
+from swarmbus.features.releases.core.attachments import Attachment
+from swarmbus.features.releases.core.rollout.log_hints import list_log_hints
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.workloads.app_variables import with_app_variables
+from swarmbus.spec.stack.file import parse_stack_files
+
+(BARE,) = parse_stack_files([("stack.yaml", "services: {web: {x-driver: process, command: a}}")], "shop", {}).services
+DATABASE = Database(
+    name="pg", engine=Engine.POSTGRES, instance=build_instance("pg", Engine.POSTGRES, 18, "0"), port=30000
+)
+ATTACHED = set_attachments(
+    BARE, [Attachment(noun="database", name="pg", prefix="DATABASE")], Catalog({"pg": DATABASE}, {}, {}), None
+)
+POSTGRES = "`swarmctl db create shop_db --attach shop`"
+REDIS = "`swarmctl db create shop_redis --engine valkey --attach shop`"
+MYSQL, MONGODB = "`swarmctl db recipe mysql shop`", "`swarmctl db recipe mongodb shop`"
+SECRET = "`swarmctl env set shop SECRET_KEY=$(openssl rand -hex 32)`"
+REFUSED = "Error: connect ECONNREFUSED 127.0.0.1:5432"
+
+
+def list_hints(spec: ServiceSpec, output: str) -> list[str]:
+    return list_log_hints(spec, [*output.splitlines(), *["Worker failed to boot."] * 50])
+
+
+@pytest.mark.parametrize(
+    ("output", "expected"),
+    [
+        ('connection to server at "localhost" (127.0.0.1), port 5432 failed: Connection refused', POSTGRES),
+        ('connection to server on socket "/var/run/postgresql/.s.PGSQL.5432" failed: No such file', POSTGRES),
+        ('could not translate host name "db" to address: Temporary failure in name resolution', POSTGRES),
+        ("psycopg.OperationalError: failed to resolve host 'postgres': [Errno -3]", POSTGRES),
+        ("ConnectionRefusedError: [Errno 111] Connect call failed ('127.0.0.1', 5432)", POSTGRES),
+        ("sqlalchemy.exc.ArgumentError: Expected string or URL object, got None", POSTGRES),
+        ("ImproperlyConfigured: settings.DATABASES is improperly configured.", POSTGRES),
+        ("ImproperlyConfigured: Set the DATABASE_URL environment variable", POSTGRES),
+        (REFUSED, POSTGRES),
+        ("AggregateError [ECONNREFUSED]:\n    Error: connect ECONNREFUSED ::1:5432", POSTGRES),
+        ("Error: SASL: SCRAM-SERVER-FIRST-MESSAGE: client password must be a string", POSTGRES),
+        ("Error: getaddrinfo EAI_AGAIN db", POSTGRES),
+        ("error: Environment variable not found: DATABASE_URL.", POSTGRES),
+        ("Can't reach database server at `localhost`:`5432`", POSTGRES),
+        ("dial tcp [::1]:5432: connect: connection refused", POSTGRES),
+        ("dial tcp: lookup db on 127.0.0.53:53: no such host", POSTGRES),
+        ("Error 111 connecting to localhost:6379. Connection refused.", REDIS),
+        ("Error -3 connecting to redis:6379. Temporary failure in name resolution.", REDIS),
+        ("KeyError: 'REDIS_URL'", REDIS),
+        ("Error: connect ECONNREFUSED 127.0.0.1:3306", MYSQL),
+        ("""OperationalError: (2003, "Can't connect to MySQL server on 'localhost' ([Errno 111]""", MYSQL),
+        ("""OperationalError: (2003, "Can't connect to MySQL server on 'db' ([Errno -3]""", MYSQL),
+        ("ServerSelectionTimeoutError: localhost:27017: [Errno 111] Connection refused", MONGODB),
+        ('MongooseError: The `uri` parameter to `openUri()` must be a string, got "undefined".', MONGODB),
+        ("KeyError: 'SECRET_KEY'", SECRET),
+        ("decouple.UndefinedValueError: SECRET_KEY not found. Declare it as envvar", SECRET),
+        ("1 validation error for Settings\nsecret_key\n  Field required [type=missing]", SECRET),
+        ('ZodError: [\n  {\n    "code": "invalid_type",\n    "path": [\n      "SECRET_KEY"\n    ],', SECRET),
+        (" Missing environment variables:\n    API_KEY: x\n    MAIL: undefined\n===", "shop API_KEY=VALUE MAIL=VALUE`"),
+        ("KeyError: 'DBHOST'", "`swarmctl db create shop_db --attach shop --env 'DBHOST={host}'`"),
+        ("ModuleNotFoundError: No module named 'psycopg2'", "add psycopg2-binary to"),
+        ("Error: Cannot find module 'pg'", "add pg to"),
+        ("node: .env: not found", "`swarmctl env set shop --env-file .env`"),
+    ],
+)
+def test_error_without_database_leads_to_one_command(output: str, expected: str) -> None:
+    (hint,) = list_hints(BARE, output)
+    assert expected in hint
+
+
+@pytest.mark.parametrize(
+    ("output", "expected"),
+    [
+        (REFUSED, "`swarmctl db attach pg shop --env 'DB_HOST={host}' --env 'DB_PORT={port}'"),
+        ("Error: connect ECONNREFUSED 127.0.0.1:30000", "`swarmctl why pg`"),
+        ("Error: connect ECONNREFUSED 127.0.0.1:6379", REDIS),
+        ("KeyError: 'POSTGRES_DB'", "`swarmctl db attach pg shop --env 'POSTGRES_DB={name}'`"),
+        (
+            'django.db.utils.ProgrammingError: relation "notes" does not exist',
+            "`swarmctl env set shop RELEASE_COMMAND='python manage.py migrate --noinput'`, and then `swarmctl deploy --name",
+        ),
+        ("prisma:error\nThe table `public.User` does not exist", "RELEASE_COMMAND='npx prisma migrate deploy'"),
+        ('type "vector" does not exist', "`swarmctl db update pg --extension vector`"),
+        ('permission denied to create extension "bloom"', "`swarmctl db update pg --extension bloom`"),
+        ('extension "postgis" is not available', "doesn't have postgis"),
+        ("The asyncio extension requires an async driver to be used.", "--env 'DATABASE_URL=postgresql+asyncpg://"),
+        ("Error: self-signed certificate", "--env 'DATABASE_URL={url}?sslmode=no-verify'`"),
+    ],
+)
+def test_error_with_database_leads_to_one_command(output: str, expected: str) -> None:
+    (hint,) = list_hints(ATTACHED, output)
+    assert expected in hint
+
+
+def test_hint_names_stored_variable_that_hides_attachment() -> None:
+    (hint,) = list_hints(with_app_variables(ATTACHED, {"DB_HOST": "localhost"}), REFUSED)
+    assert "`swarmctl db attach pg shop --env 'DB_HOST={host}'`, and then `swarmctl env unset shop DB_HOST`" in hint
+
+
+@pytest.mark.parametrize(
+    "output",
+    [
+        "Error: connect ECONNREFUSED 127.0.0.1:54321",
+        "Error: getaddrinfo ENOTFOUND db.example.org",
+        "Error: getaddrinfo ENOTFOUND mailer",
+        "connected to 127.0.0.1:5432",
+        "KeyError: 'user'",
+        "KeyError: 'DATABASE_URL'",
+        "KeyError: 'A; rm -rf ~'",
+        "No module named 'redis_lock'",
+    ],
+)
+def test_other_output_has_no_hint(output: str) -> None:
+    assert not list_hints(ATTACHED, output)
