@@ -23,20 +23,30 @@ def list_command_tokens(
     ``scripts`` has the scripts of each ``package.json``. Only the first line of a file counts, unless it is a shell
     script.
     """
-    tokens: set[str] = set()
+    return frozenset(token for line in list_command_lines(directory, lines, scripts) for token in _split_line(line))
+
+
+def list_command_lines(directory: Path, lines: Iterable[str], scripts: Sequence[Mapping[str, str]] = ()) -> list[str]:
+    """Return shell commands, and the lines of all scripts that they run directly or indirectly, in sorted order."""
+    names_read: set[str] = set()
     pending, seen = list(lines), set()
     while pending:
         if (line := pending.pop()) in seen:
             continue
         seen.add(line)
         found = set(map(posixpath.normpath, _TOKEN.findall(line)))
-        pending += [each for name in found - tokens for each in _read_script_lines(directory, name)]
-        tokens |= found | {f"{module.replace('.', '/')}.py" for module in _PYTHON_MODULE.findall(line)}
+        pending += [each for name in found - names_read for each in _read_script_lines(directory, name)]
+        names_read |= found
         if _SCRIPT_RUNNER.search(line):
             names = [each.removeprefix("npm:") for each in re.findall(r"[\w:.-]+", line)]
             called = {f"{hook}{name}" for name in names for hook in ("pre", "", "post")}
             pending += [table[name] for table in scripts for name in called & table.keys()]
-    return frozenset(tokens)
+    return sorted(seen)
+
+
+def _split_line(line: str) -> list[str]:
+    modules = (f"{module.replace('.', '/')}.py" for module in _PYTHON_MODULE.findall(line))
+    return [*map(posixpath.normpath, _TOKEN.findall(line)), *modules]
 
 
 def _read_script_lines(directory: Path, name: str) -> list[str]:

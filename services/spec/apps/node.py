@@ -6,7 +6,7 @@ import json
 import posixpath
 import re
 import shlex
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -57,6 +57,7 @@ _NODE_ADAPTER_VERSIONS: Final = {"1": "@1", "2": "@5"}
 """The last version of adapter-node for each earlier major version of SvelteKit."""
 _SERVER_PACKAGES: Final = ("express", "fastify", "koa", "hono", "elysia", "next", "nuxt", "@nestjs/core", "@hapi/hapi")
 _BOT_PACKAGES: Final = ("discord.js", "eris", "telegraf", "grammy", "node-telegram-bot-api", "tmi.js")
+_PROGRAMS: Final = frozenset({"node", "npm", "npx", "yarn", "pnpm", "bun", "bunx"})
 _ENTRY_FILES: Final = ("server.js", "index.js", "app.js", "main.js", "server.mjs", "index.mjs")
 
 
@@ -123,6 +124,14 @@ def _find_sveltekit_adapter(directory: Path, packages: Iterable[str]) -> str:
     config = _read_config(directory, "svelte") + _read_config(directory, "vite") if installed else ""
     names = [each[1] for each in installed if each[0] in config] or [each[1] for each in installed]
     return min(names, key=lambda each: (each == "auto", each != "node", each != "static"), default="")
+
+
+def mentions_node(tokens: Collection[str], package: NodePackage) -> bool:
+    """Return whether the names in an application's commands show that they run Node.js."""
+    return any(
+        posixpath.basename(each) in _PROGRAMS or "node_modules/" in each or each.endswith((".js", ".mjs", ".cjs"))
+        for each in tokens
+    ) or any(name in tokens for name in ("next", "nuxt", "pm2", "tsx", "ts-node") if package.depends_on(name))
 
 
 def detect_node_commands(directory: Path, package: NodePackage) -> list[StartCommand]:

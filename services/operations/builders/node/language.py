@@ -7,7 +7,7 @@ import platform
 import posixpath
 import re
 import shlex
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -43,6 +43,7 @@ from swarmbus.spec.apps.node import (
     NUXT_SERVER,
     PACKAGE_JSON,
     NodePackage,
+    mentions_node,
     read_node_package,
     suggest_node_adapter,
 )
@@ -53,7 +54,6 @@ from swarmbus.spec.apps.static_site import SERVE, is_static_site
 from swarmbus.spec.text_files import read_user_file
 
 DISABLE_VARIABLE: Final = "DISABLE_NODE"
-_PROGRAMS: Final = frozenset({"node", "npm", "npx", "yarn", "pnpm", "bun", "bunx"})
 _OTHER_PROGRAMS: Final = frozenset({"python", "python3", "ruby", "bundle", "php", "java"})
 _PREBUILT_WARNING: Final = (
     "node_modules is among the uploaded files, so no packages are installed and no build script runs; "
@@ -179,7 +179,7 @@ def _prepare_package(request: BuildRequest) -> Toolchain | None:
     is_site = is_static_site(request.start_commands)
     has_other_language = not {*DEPENDENCY_FILES, GO_MOD}.isdisjoint(request.files) or bool(tokens & _OTHER_PROGRAMS)
     runs_node = not is_site and (
-        not has_other_language or any(_mentions_node(tokens, each) for each in project.packages.values())
+        not has_other_language or any(mentions_node(tokens, each) for each in project.packages.values())
     )
     # A site needs node_modules only if it is served from the directory that contains it.
     keeps_modules = (not is_site or "." in tokens) and not project.standalone
@@ -228,13 +228,6 @@ def _prepare_package(request: BuildRequest) -> Toolchain | None:
         discarded=tuple(posixpath.join(path, name) for path in ("", *project.members) for name in unused),
         cache_key=compute_cache_key(node.version, read_npm_version(node), settings),
     )
-
-
-def _mentions_node(tokens: Collection[str], package: NodePackage) -> bool:
-    return any(
-        posixpath.basename(each) in _PROGRAMS or "node_modules/" in each or each.endswith((".js", ".mjs", ".cjs"))
-        for each in tokens
-    ) or any(name in tokens for name in ("next", "nuxt", "pm2", "tsx", "ts-node") if package.depends_on(name))
 
 
 def _read_required_version(request: BuildRequest, package: NodePackage) -> tuple[str, str]:

@@ -2,13 +2,246 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import posixpath
+import re
+from collections.abc import Iterator, Mapping
+from itertools import islice
 from pathlib import Path
+from typing import Final, NamedTuple
 
-from swarmbus.spec.apps.needs.model import AppNeeds
+from swarmbus.kit.errors import InvalidArgument
+from swarmbus.spec.apps.command_tokens import list_command_tokens
+from swarmbus.spec.apps.go import GO_MOD
+from swarmbus.spec.apps.needs.compose_hints import list_compose_databases
+from swarmbus.spec.apps.needs.javascript_variables import find_variable_reads, remove_unused_text
+from swarmbus.spec.apps.needs.model import AppNeeds, DatabaseKind, VariableNeed, VariableRole
+from swarmbus.spec.apps.needs.node_migrations import find_node_migration
+from swarmbus.spec.apps.needs.source_text import read_server_files, read_source_text
+from swarmbus.spec.apps.needs.sqlite_paths import PATH_VARIABLE, list_sqlite_files, normalize_sqlite_paths
+from swarmbus.spec.apps.needs.variable_reads import (
+    Driver,
+    Usage,
+    VariableRead,
+    choose_databases,
+    list_required_variables,
+    merge_reads,
+)
+from swarmbus.spec.apps.node import PACKAGE_JSON, NodePackage, mentions_node, read_node_package
+from swarmbus.spec.apps.python import DEPENDENCY_FILES
+from swarmbus.spec.apps.static_site import is_static_site
+
+_SQLITE_FILE: Final = "production.db"
+"""The file that is proposed if an application takes the path from a variable, and has no default."""
+_SUFFIXES: Final = (".js", ".mjs", ".cjs", ".ts", ".mts", ".tsx", "config.json", "database.json", "www")
+_RELEVANT_WORDS: Final = ("env", "Env", "onfig", "sqlite", ".db", "localhost", "127.0.0.1", "igrat", "dialect")
+_DRIVERS: Final = {
+    DatabaseKind.POSTGRES: (
+        "pg",
+        "postgres",
+        "pg-promise",
+        "slonik",
+        "@mikro-orm/postgresql",
+        "@payloadcms/db-postgres",
+    ),
+    DatabaseKind.REDIS: (
+        "redis",
+        "ioredis",
+        "bull",
+        "bullmq",
+        "bee-queue",
+        "@keyv/redis",
+        "@adonisjs/redis",
+        "@fastify/redis",
+    ),
+    DatabaseKind.MYSQL: ("mysql2", "mysql", "mariadb", "@mikro-orm/mysql", "@fastify/mysql"),
+    DatabaseKind.MONGODB: ("mongoose", "mongodb", "@mikro-orm/mongodb", "@payloadcms/db-mongodb", "@fastify/mongodb"),
+}
+_DIALECTS: Final = {
+    DatabaseKind.POSTGRES: "pg|postgres|postgresql|pg-promise",
+    DatabaseKind.REDIS: "redis",
+    DatabaseKind.MYSQL: "mysql2?|mariadb",
+    DatabaseKind.MONGODB: "mongodb|mongoose",
+}
+_SQLITE_DRIVERS: Final = (
+    "sqlite3",
+    "better-sqlite3",
+    "@libsql/client",
+    "libsql",
+    "connect-sqlite3",
+    "@mikro-orm/sqlite",
+)
+_FIXED_ADDRESS: Final = re.compile(
+    r"""["'`]postgres(?:ql)?://|\bhost["']?: *["'][^{}]{0,300}\bdatabase\b|\bdatabase\b[^{}]{0,300}\bhost["']?: *["']"""
+)
+_PRISMA_SCHEMAS: Final = ("prisma/*.prisma", "prisma/schema/*.prisma", "*.prisma", "src/*/*.prisma", "db/*.prisma")
+_SCHEMA_FILES_MAX: Final = 50
+
+
+class _PrismaSchema(NamedTuple):
+    path: str
+    provider: str
+    datasource: str
+    """The settings in the ``datasource`` block."""
+
+    @property
+    def variables(self) -> list[str]:
+        return re.findall(r'\b(?:url|directUrl) *= *env\("(\w+)"\)', self.datasource)
 
 
 def detect_node_needs(directory: Path, processes: Mapping[str, str], env: Mapping[str, str]) -> AppNeeds:
     """Return the needs of a Node.js application, which are empty for any other application."""
-    del directory, processes, env
-    return AppNeeds()
+    member = re.match(r"cd (\w[\w/@-]*) && ", processes.get("web", ""))
+    if not member or not (directory / member[1] / PACKAGE_JSON).is_file():
+        return _detect_package_needs(directory, processes, env)
+    needs = _detect_package_needs(directory / member[1], processes, env)
+    return needs._replace(
+        migration=needs.migration and needs.migration._replace(command=member[0] + needs.migration.command),
+        sqlite_files=tuple(posixpath.join(member[1], each) for each in needs.sqlite_files),
+    )
+
+
+def _detect_package_needs(directory: Path, processes: Mapping[str, str], env: Mapping[str, str]) -> AppNeeds:
+    try:
+        package = read_node_package(directory)
+    except InvalidArgument:  # The build reports an invalid file.
+        return AppNeeds()
+    if package is None or not _runs_node(directory, package, processes):
+        return AppNeeds()
+    sources = {
+        path: remove_unused_text(text)
+        for path, text in read_server_files(directory, _SUFFIXES)
+        if any(word in text for word in _RELEVANT_WORDS) and not text.startswith(("'use client'", '"use client"'))
+    }
+    schema = _read_prisma_schema(directory)
+    reads = merge_reads(
+        (
+            *(read for path, text in sources.items() for read in find_variable_reads(path, text)),
+            *(VariableRead(name, schema.path, Usage.REQUIRED, template="{url}") for name in schema.variables),
+        )
+    )
+    drivers = _list_drivers(package, schema, "\n".join(sources.values()))
+    databases = choose_databases(drivers, reads, list_compose_databases(directory), env)
+    has_server = any(each.kind is not DatabaseKind.REDIS for each in databases)
+    files, path_variables = _find_sqlite(package, schema, sources, reads, env, has_server=has_server)
+    variables = (*list_required_variables(reads, databases), *_list_library_variables(package, reads), *path_variables)
+    migration = None
+    if "release" not in processes and (has_server or files):
+        migration = find_node_migration(directory, package, processes.values(), sources)
+    return AppNeeds(databases, tuple({each.name: each for each in variables}.values()), migration, files)
+
+
+def _runs_node(directory: Path, package: NodePackage, processes: Mapping[str, str]) -> bool:
+    if processes and is_static_site(processes.values()):
+        return False
+    if not any((directory / name).exists() for name in (*DEPENDENCY_FILES, GO_MOD)):
+        return True
+    return mentions_node(list_command_tokens(directory, processes.values(), [package.scripts]), package)
+
+
+def _read_prisma_schema(directory: Path) -> _PrismaSchema:
+    for path in islice((each for pattern in _PRISMA_SCHEMAS for each in directory.glob(pattern)), _SCHEMA_FILES_MAX):
+        block = re.search(r"datasource \w+ *\{([^}]{0,2000})", re.sub(r"(?m)^[ \t]*//.*", "", read_source_text(path)))
+        if block and (provider := re.search(r'provider *= *"(\w+)"', block[1])) and str(path).isprintable():
+            return _PrismaSchema(str(path.relative_to(directory)), provider[1], block[1])
+    return _PrismaSchema("", "", "")
+
+
+def _list_drivers(package: NodePackage, schema: _PrismaSchema, code: str) -> list[Driver]:
+    drivers = []
+    for kind, packages in _DRIVERS.items():
+        if re.fullmatch(_DIALECTS[kind], schema.provider):
+            drivers.append(Driver(kind, f"{schema.provider} in {schema.path}", schema.provider, is_configured=True))
+        # Bundlers such as SvelteKit's include development dependencies in the server.
+        installed = [
+            e for e in packages if e in package.dependencies or (package.depends_on(e) and package.sveltekit_adapter)
+        ]
+        if installed and (not schema.provider or kind is DatabaseKind.REDIS):
+            dialect = rf"""(?:dialect["']?:|client:|type:|require\(|from) ?["'](?:{_DIALECTS[kind]})["'/]"""
+            is_configured = bool(re.search(dialect, code))
+            # An ORM passes its own defaults to the driver, and code that uses SQLite may never load the driver.
+            is_direct = not any(map(package.depends_on, ("sequelize", "typeorm", "@mikro-orm/core", *_SQLITE_DRIVERS)))
+            drivers.append(
+                Driver(
+                    kind,
+                    f"{installed[0]} in {PACKAGE_JSON}",
+                    _choose_selector(kind, installed[0], package, code),
+                    reads_libpq_variables=kind is DatabaseKind.POSTGRES
+                    and is_direct
+                    and not _FIXED_ADDRESS.search(code),
+                    is_configured=is_configured,
+                )
+            )
+    return drivers
+
+
+def _choose_selector(kind: DatabaseKind, driver: str, package: NodePackage, code: str) -> str:
+    """Return the value of a variable such as ``DB_CLIENT``: one that the code mentions, or else the library's."""
+    values = [driver, str(kind)] if package.depends_on("knex") else [str(kind)]
+    if kind is DatabaseKind.POSTGRES and not any(map(package.depends_on, ("sequelize", "typeorm", "@strapi/strapi"))):
+        values += ["postgresql", "pg"]
+    mentioned = (each for each in values if re.search(rf"""(?<!require\()(?<!from )["']{re.escape(each)}["']""", code))
+    return next(mentioned, values[0])
+
+
+def _find_sqlite(
+    package: NodePackage,
+    schema: _PrismaSchema,
+    sources: Mapping[str, str],
+    reads: Mapping[str, VariableRead],
+    env: Mapping[str, str],
+    *,
+    has_server: bool,
+) -> tuple[tuple[str, ...], list[VariableNeed]]:
+    """Return the SQLite files, and the variable that must name a file if the code doesn't."""
+    is_prisma = schema.provider == "sqlite"
+    if not (
+        is_prisma
+        or any(
+            each in package.dependencies or (package.sveltekit_adapter and package.depends_on(each))
+            for each in _SQLITE_DRIVERS
+        )
+        or any("node:sqlite" in text or "bun:sqlite" in text for text in sources.values())
+    ):
+        return (), []
+    # Prisma resolves a URL in a schema against the schema's directory.
+    parent = posixpath.dirname(schema.path) if is_prisma and "url" in schema.datasource else ""
+    if literal := re.search(r'\burl *= *"file:([^"]+)"', schema.datasource):
+        return normalize_sqlite_paths([posixpath.join(parent, literal[1])]), []
+    files = () if parent else list_sqlite_files(sources, reads, env)
+    names = schema.variables or [
+        name
+        for name, read in reads.items()
+        if not read.default and (PATH_VARIABLE.fullmatch(name) or name == "DATABASE_URL")
+    ]
+    if files or has_server or not names:
+        return files, []
+    is_url = is_prisma or package.depends_on("@libsql/client")
+    value = env.get(names[0], f"file:./{_SQLITE_FILE}" if is_url else _SQLITE_FILE)
+    files = normalize_sqlite_paths([posixpath.join(parent, value.removeprefix("file:"))])
+    source = reads[names[0]].source if names[0] in reads else schema.path
+    return files, [] if names[0] in env else [VariableNeed(names[0], VariableRole.PRODUCTION, source, value)]
+
+
+def _list_library_variables(package: NodePackage, reads: Mapping[str, VariableRead]) -> Iterator[VariableNeed]:
+    """Yield the variables that libraries read themselves, and require in production."""
+
+    def need(library: str, name: str, role: VariableRole, value: str = "") -> VariableNeed:
+        return VariableNeed(name, role, f"{library} in {PACKAGE_JSON}", value)
+
+    version = re.search(r"\d+|beta", package.dependencies.get("next-auth", ""))
+    if version and version[0] in {"3", "4"}:
+        yield need("next-auth", "NEXTAUTH_SECRET", VariableRole.SECRET)
+        yield need("next-auth", "NEXTAUTH_URL", VariableRole.HOST, "{url}")
+    elif version:
+        if "NEXTAUTH_SECRET" not in reads:
+            yield need("next-auth", "AUTH_SECRET", VariableRole.SECRET)
+        yield need("next-auth", "AUTH_TRUST_HOST", VariableRole.PRODUCTION, "true")
+    if package.depends_on("better-auth"):
+        yield need("better-auth", "BETTER_AUTH_SECRET", VariableRole.SECRET)
+        yield need("better-auth", "BETTER_AUTH_URL", VariableRole.HOST, "{url}")
+    if package.depends_on("nuxt-auth-utils"):
+        yield need("nuxt-auth-utils", "NUXT_SESSION_PASSWORD", VariableRole.SECRET)
+    if package.depends_on("@adonisjs/core"):
+        yield need("@adonisjs/core", "APP_KEY", VariableRole.SECRET)
+    if package.sveltekit_adapter in {"auto", "node"}:
+        yield need("@sveltejs/kit", "ORIGIN", VariableRole.HOST, "{url}")

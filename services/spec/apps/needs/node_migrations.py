@@ -1,0 +1,101 @@
+"""Chooses the command that applies a Node.js application's migrations. One that can delete data is never chosen."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Final
+
+from swarmbus.spec.apps.command_tokens import list_command_lines
+from swarmbus.spec.apps.needs.model import Migration
+from swarmbus.spec.apps.needs.source_text import read_source_text
+from swarmbus.spec.apps.node import PACKAGE_JSON, NodePackage
+
+_SCRIPTS_MAX: Final = 50
+_APPLYING_COMMAND: Final = re.compile(
+    r"\b(?:prisma migrate deploy|migrate:latest|sequelize(?:-cli)? db:migrate|drizzle-kit migrate|migration:(?:run|up)"
+    r"|(?:node-pg-migrate|db-migrate|migrate-mongo|dbmate)\b[^;&|]{0,200} up|payload migrate|kysely migrate latest)(?![\w:-])"
+)
+_SCRIPT_NAME: Final = re.compile(
+    r"(?:(?:db|database)[:_-])?(?:run[:_-])?migrat(?:e|ions?)(?:[:_-](?:db|up|run|latest|deploy|apply|prod|production))*"
+)
+_UNSAFE_WORD: Final = re.compile(
+    r"(?i)(?<![a-z])(?:dev|development|local|test|staging|reset|force|fresh|refresh|drop|down|undo|redo|revert|rollback"
+    r"|seed\w*|push|sync|truncate|wipe|clean|clear|rm|make|create|new|watch|nodemon|docker|studio|wrangler|loss)(?![a-z])"
+    r"|migration:generate|drizzle-kit generate"
+)
+_UNSAFE_CODE: Final = re.compile(
+    r"(?i)\bdrop (?:table|schema|database)|\btruncate\b|\bdelete from\b|force: *true|\.(?:drop\w*|rollback|deleteMany)\("
+)
+_FILE_COMMAND: Final = re.compile(
+    r"\b(?:node|tsx|ts-node|bun)\b[^;&|]{0,200}? ([\w./-]{0,200}(?i:migrat)[\w./-]{0,200}) *$"
+)
+_STARTUP_MIGRATION: Final = re.compile(
+    r"\.migrate\s*\.latest\(|migrationsRun: *true|\.runMigrations\(|migrationsFolder"
+)
+_TOOLS: Final = (
+    ("prisma", ("prisma/migrations", "prisma/schema/migrations"), "prisma migrate deploy"),
+    ("knex", ("knexfile.js", "knexfile.ts", "knexfile.cjs", "knexfile.mjs"), "knex migrate:latest"),
+    ("sequelize-cli", ("migrations", ".sequelizerc"), "sequelize db:migrate"),
+    ("drizzle-kit", ("drizzle.config.ts", "drizzle.config.js", "drizzle.config.mjs"), "drizzle-kit migrate"),
+    ("node-pg-migrate", ("migrations",), "node-pg-migrate up"),
+    ("db-migrate", ("database.json",), "db-migrate up"),
+)
+"""For each tool: its package, the paths of which one shows that it is set up, and its command."""
+
+
+def find_node_migration(
+    directory: Path, package: NodePackage, commands: Iterable[str], sources: Mapping[str, str]
+) -> Migration | None:
+    """Return the migration, unless one of the application's commands or its server code already runs it."""
+    started = "\n".join(list_command_lines(directory, commands, [package.scripts]))
+    if re.search(r"(?i)migrat|\bdb push\b", started) or any(
+        "migrat" not in path.lower() and _STARTUP_MIGRATION.search(text) for path, text in sources.items()
+    ):
+        return None
+    names = [name for name, line in package.scripts.items() if "migrat" in f"{name} {line}"][:_SCRIPTS_MAX]
+    for name in sorted(names, key=lambda each: (not re.search("prod|deploy", each), len(each))):
+        if command := _find_script_command(directory, package, name):
+            return Migration(command, f"the {name} script in {PACKAGE_JSON}")
+    for tool, paths, command in _TOOLS:
+        found = next((each for each in paths if (directory / each).exists()), "")
+        if found and package.depends_on(tool) and _has_migrations(directory, command):
+            return Migration(command, found)
+    return None
+
+
+def _find_script_command(directory: Path, package: NodePackage, name: str) -> str:
+    if not re.fullmatch(r"\w[\w:.-]{0,63}", name) or not re.search(r"migrat|^(?:db|prisma):deploy$", name):
+        return ""
+    command = f"npm run {shlex.quote(name)}"
+    lines = list_command_lines(directory, [command], [package.scripts])
+    text = "\n".join(lines)
+    if _UNSAFE_WORD.search(text) or not _has_migrations(directory, text):
+        return ""
+    if _APPLYING_COMMAND.search(text):
+        return command
+    if not _SCRIPT_NAME.fullmatch(name):
+        return ""
+    if re.fullmatch(r"node-pg-migrate(?: -[\w-]+(?:[ =][\w./-]+)?)*", package.scripts[name]):
+        return f"{command} up"
+    files = [found[1] for line in lines if (found := _FILE_COMMAND.search(line))]
+    # A compiled file doesn't exist yet, so its source is checked.
+    paths = {re.sub(r"^(?:\./)?(?:dist|build)/", top, each) for each in files for top in ("", "src/")}
+    stems = {re.sub(r"\.[cm]?[jt]s$", "", each) for each in paths}
+    ends = (".js", ".mjs", ".cjs", ".ts", ".mts", "/index.js", "/index.ts")
+    code = "".join(read_source_text(directory / f"{stem}{end}") for stem in stems for end in ends)
+    return command if code and not _UNSAFE_CODE.search(code) else ""
+
+
+def _has_migrations(directory: Path, command: str) -> bool:
+    """Return False if a command would fail because the repository has no generated migrations."""
+    if "drizzle-kit migrate" in command and "--config" not in command:
+        config = "".join(read_source_text(directory / f"drizzle.config.{end}") for end in ("ts", "js", "mjs", "json"))
+        output = re.search(r"""\bout["']?: *["']([\w./-]{1,200})["']""", config)
+        return (directory / (output[1] if output else "drizzle")).is_dir()
+    if command == "knex migrate:latest":
+        config = "".join(read_source_text(each) for each in directory.glob("knexfile.*"))
+        return "migrations" in config or (directory / "migrations").is_dir()
+    return True
