@@ -58,7 +58,10 @@ class VariableNeed(NamedTuple):
     empty for hexadecimal digits, or ``fernet``. It never comes from an example file, whose values are for development.
     """
     is_required: bool = True
-    """Whether the application fails or is unsafe without it. False for a name that only an example file lists."""
+    """Whether the application fails or is unsafe without it. False for a name that only an example file lists.
+
+    An optional ``PRODUCTION`` variable, such as ``SECURE_SSL_REDIRECT=False``, lets the application work without TLS.
+    """
 
 
 class Migration(NamedTuple):

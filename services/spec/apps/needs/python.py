@@ -23,6 +23,9 @@ from swarmbus.spec.apps.needs.python_values import NONE
 from swarmbus.spec.apps.needs.python_variables import find_production_variables, list_variables
 
 _MIGRATES: Final = re.compile(r"(?:manage\.py|django-admin|-m django) +migrate\b|\b(?:db|alembic|aerich)\b.* upgrade\b")
+_SETS_ALEMBIC_URL: Final = re.compile(
+    r"""set_\w+_option|os\.environ|getenv|settings|url["']\] *=|import.*\bengine\b|_UR[LI]"""
+)
 _MIGRATION_CALL: Final = re.compile(r"flask_migrate\.upgrade|alembic\.command\.upgrade")
 
 
@@ -45,35 +48,42 @@ def detect_python_needs(directory: Path, processes: Mapping[str, str], env: Mapp
     return AppNeeds(
         databases=databases,
         variables=tuple(variables.values()),
-        migration=None if _MIGRATES.search(program.commands) else _find_migration(program, run),
+        migration=_find_migration(program, program.evaluate(env)),
         sqlite_files=list_sqlite_files(program, unattached),
     )
 
 
 def _find_migration(program: Program, run: Evaluator) -> Migration | None:
     modules = program.modules
-    if program.manage_script:
-        has_none = run.settings and not run.settings.get("DATABASES", NONE).data
-        return (
-            None
-            if has_none
-            else _build_migration(modules.root, "python manage.py migrate --noinput", program.manage_script)
-        )
-    if any(_MIGRATION_CALL.fullmatch(each.name) for each in run.calls):
+    if _MIGRATES.search(program.commands) or any(_MIGRATION_CALL.fullmatch(each.name) for each in run.calls):
         return None
+    if program.manage_script:
+        if run.settings and not run.settings.get("DATABASES", NONE).data:
+            return None
+        return _build_migration(modules.root, "python manage.py migrate --noinput", program.manage_script)
     for root in dict.fromkeys((modules.root, "")):
         script = posixpath.join(root, "migrations/env.py")
-        if "flask-migrate" in program.packages and modules.has_file(script) and program.entries:
-            file, name = program.entries[0]
-            module = file.removeprefix(f"{root}/").removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+        if "flask-migrate" in program.packages and modules.has_file(script) and (entry := program.entry):
+            module = entry.file.removeprefix(f"{root}/").removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+            name = f"{entry.name}({entry.argument!r})" if entry.argument else entry.name
             # Unlike the option --app, the variable also works before Flask 2.2.
             target = shlex.quote(f"{module}:{name}" if name else module)
             return _build_migration(root, f"FLASK_APP={target} python -m flask db upgrade", script)
-        if modules.has_file(config := posixpath.join(root, "alembic.ini")):
+        if _is_alembic_usable(program, root, config := posixpath.join(root, "alembic.ini")):
             return _build_migration(root, "python -m alembic upgrade head", config)
         if "[tool.aerich]" in modules.read(config := posixpath.join(root, "pyproject.toml")):
             return _build_migration(root, "aerich upgrade", config)
     return None
+
+
+def _is_alembic_usable(program: Program, root: str, config: str) -> bool:
+    """Return whether Alembic is configured, and not tied to the address of its author's database server."""
+    if not (text := program.modules.read(config)):
+        return False
+    location = re.search(r"(?m)^script_location *= *(?:%\(here\)s/)?(\S+)", text)
+    script = program.modules.read(posixpath.join(root, location[1] if location else "alembic", "env.py"))
+    has_fixed_server = re.search(r"(?m)^sqlalchemy\.url *= *(?:postgres|mysql)", text)
+    return not has_fixed_server or not script or bool(_SETS_ALEMBIC_URL.search(script))
 
 
 def _build_migration(root: str, command: str, source: str) -> Migration:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import posixpath
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from swarmbus.spec.apps.needs.model import DatabaseKind, DatabaseNeed
 from swarmbus.spec.apps.needs.python_evaluator import Evaluator
-from swarmbus.spec.apps.needs.python_program import SETTINGS_VARIABLE, Program
+from swarmbus.spec.apps.needs.python_program import OPTIONAL_SOURCE, SETTINGS_VARIABLE, Program
 from swarmbus.spec.apps.needs.python_values import NONE, ROOT, Value, collect_reads, walk_values
 from swarmbus.spec.apps.needs.variable_names import find_database_field, map_database_variables
 
@@ -66,8 +66,9 @@ def find_main_database(program: Program, env: Mapping[str, str], run: Evaluator)
         if source := _find_driver(program, kind):
             search = _map_django_variables if program.manage_script else _map_client_variables
             if (variables := search(program, env, kind)) is not None:
-                # Only PostgreSQL can be created, so another kind is no improvement on a working SQLite database.
-                is_alternative = kind is DatabaseKind.MYSQL and bool(list_sqlite_files(program, run))
+                # SQLite is better than a kind that can't be created, or than a driver that may not be installed.
+                is_doubtful = kind is DatabaseKind.MYSQL or source.endswith(OPTIONAL_SOURCE)
+                is_alternative = is_doubtful and bool(list_sqlite_files(program, run))
                 return DatabaseNeed(kind, source, variables, is_optional=is_alternative or not variables)
     return None
 
@@ -83,14 +84,14 @@ def _fill(template: str, kind: DatabaseKind) -> str:
 
 def _find_driver(program: Program, kind: DatabaseKind) -> str:
     names = (each for each in _DRIVERS[kind] if each in program.packages)
-    return next((f"{each} in {program.package_sources[each]}" for each in names), "")
+    return next((f"{each} in {program.packages[each]}" for each in names), "")
 
 
 def _evaluate_attached(program: Program, env: Mapping[str, str], kind: DatabaseKind) -> Evaluator:
     """Evaluate the application with a value for every variable that is named like a part of the database's address."""
 
     def supply(name: str) -> str | None:
-        template = map_database_variables(kind, [name]).get(name)
+        template = _map_variables(kind, [name]).get(name)
         return template and _fill(template, kind)
 
     return program.evaluate(env, supply, is_deep=not program.manage_script)
@@ -105,23 +106,22 @@ def _map_django_variables(program: Program, env: Mapping[str, str], kind: Databa
     for selector in _list_selectors(run, env, kind):
         trial = _evaluate_attached(program, {**env, **selector}, kind) if selector else run
         database = trial.settings.get("DATABASES", NONE).get("default")
-        engine = database.get("ENGINE")
-        is_selected = re.fullmatch(rf"[\w.]+\.(?:{_SCHEMES[kind]}(?:_psycopg2)?|postgis)", engine.text)
-        if (is_selected and engine.text.count("django.db") < 2) or not (
-            engine.is_known or selector or engine.reads - database.get("HOST").reads
-        ):
-            variables = _map_fields({key: database.get(key) for key in _DJANGO_FIELDS})
-            if {"{url}", "{host}"} & set(variables.values()):
-                return _add_conditions(program, {**env, **selector}, trial, kind, variables) | _fill_selector(
-                    selector, kind
-                )
+        variables = _map_fields({key: database.get(key) for key in _DJANGO_FIELDS})
+        if _has_engine(database, kind) and {"{url}", "{host}"} & set(variables.values()):
+            variables = _add_conditions(program, {**env, **selector}, trial, kind, variables)
+            return variables | {name: "{url}" if "://" in text else text for name, text in selector.items()}
         if not program.modules.has_spare_steps:
             break
     return None
 
 
-def _fill_selector(selector: Mapping[str, str], kind: DatabaseKind) -> dict[str, str]:
-    return {name: "{url}" if text == _fill("{url}", kind) else text for name, text in selector.items()}
+def _has_engine(database: Value, kind: DatabaseKind) -> bool:
+    """Return whether Django's settings select this kind of database. An engine that comes from a URL is assumed to."""
+    engine = database.get("ENGINE")
+    if not engine.is_known:
+        return engine.reads <= database.get("HOST").reads
+    found = re.fullmatch(rf"([\w.]+)\.(?:{_SCHEMES[kind]}(?:_psycopg2)?|postgis)", engine.text)
+    return found is not None and found[1].count("django.db") < 2
 
 
 def _list_selectors(run: Evaluator, env: Mapping[str, str], kind: DatabaseKind) -> Iterator[dict[str, str]]:
@@ -157,7 +157,7 @@ def _add_conditions(
 ) -> dict[str, str]:
     """Add the other parts of the address that the application requires, or tests before it uses ``variables``."""
     reads = run.environment.reads
-    named = map_database_variables(kind, reads)
+    named = _map_variables(kind, reads)
     found = {**{name: each for name, each in named.items() if reads[name].is_required}, **variables}
     tested = {name: each for name, each in named.items() if reads[name].is_switch and name not in found}
     if tested and program.manage_script:
@@ -183,16 +183,15 @@ def _list_addresses(run: Evaluator) -> Iterator[tuple[str, Mapping[str, Value]]]
 def _map_client_variables(program: Program, env: Mapping[str, str], kind: DatabaseKind) -> dict[str, str] | None:
     run = _evaluate_attached(program, env, kind)
     clients = list(_list_addresses(run))
-    if clients and all(
-        each.is_known and not collect_reads([each]) for _, fields in clients for each in fields.values()
-    ):
+    given = [each for _, fields in clients for each in fields.values()]
+    if given and all(each.is_known for each in given) and not collect_reads(given):
         return None
     client, fields = next((each for each in clients if collect_reads(each[1].values())), ("", {}))
     if (url := fields.get("URL")) is None:
         variables = _map_fields(fields) or _map_names(run, kind)
     else:
         names = collect_reads([url])
-        variables = map_database_variables(kind, sorted(names))
+        variables = _map_variables(kind, sorted(names))
         if (
             not variables
             and len(names) == 1
@@ -202,10 +201,15 @@ def _map_client_variables(program: Program, env: Mapping[str, str], kind: Databa
         elif url.text.startswith("sqlite"):
             return None
     variables = _add_conditions(program, env, run, kind, variables)
-    scheme = _choose_scheme(program, kind, client or next((name for name, _ in clients), ""))
     # An application that inserts the driver's name itself gets the plain URL.
-    if scheme != _SCHEMES[kind] and not (url and "+" in url.text.partition("://")[0]):
-        return {name: scheme + _ADDRESS if each == "{url}" else each for name, each in variables.items()}
+    if url and "+" in url.text.partition("://")[0]:
+        return variables
+    client = client or next((name for name, _ in clients), "")
+    has_async_url = any("ASYNC" in name for name in variables)
+    for name in [name for name, each in variables.items() if each == "{url}"]:
+        own = f"sqlalchemy.create_{'async_' * ('ASYNC' in name)}engine" if has_async_url else client
+        if (scheme := _choose_scheme(program, kind, own)) != _SCHEMES[kind]:
+            variables[name] = scheme + _ADDRESS
     return variables
 
 
@@ -215,7 +219,9 @@ def _choose_scheme(program: Program, kind: DatabaseKind, client: str) -> str:
     if "tortoise" in client or (not client and "tortoise-orm" in packages):
         return "postgres" if kind is DatabaseKind.POSTGRES else scheme
     if not (
-        _SQLALCHEMY_CALL.fullmatch(client) if client else packages & {"sqlalchemy", "sqlmodel", "flask-sqlalchemy"}
+        _SQLALCHEMY_CALL.fullmatch(client)
+        if client
+        else packages.keys() & {"sqlalchemy", "sqlmodel", "flask-sqlalchemy"}
     ):
         return scheme
     is_async = "async" in client if client else "asyncpg" in packages
@@ -225,8 +231,15 @@ def _choose_scheme(program: Program, kind: DatabaseKind, client: str) -> str:
     return next((f"{scheme}+{each}" for each in drivers if each in packages and each in _DRIVERS[kind]), scheme)
 
 
+def _map_variables(kind: DatabaseKind, names: Iterable[str]) -> dict[str, str]:
+    """Return the templates for the names, ignoring the word that distinguishes the URLs of SQLAlchemy's drivers."""
+    plain = {name: re.sub(r"A?SYNC_|_A?SYNC$", "", name) for name in names}
+    templates = map_database_variables(kind, plain.values())
+    return {name: templates[each] for name, each in plain.items() if each in templates}
+
+
 def _map_names(run: Evaluator, kind: DatabaseKind) -> dict[str, str]:
-    return map_database_variables(kind, run.environment.reads)
+    return _map_variables(kind, run.environment.reads)
 
 
 def find_mongodb(program: Program, run: Evaluator) -> DatabaseNeed | None:
@@ -249,7 +262,7 @@ def find_redis(program: Program, env: Mapping[str, str], run: Evaluator) -> Data
         if "TEST" not in name and "TLS" not in name
     }
     variables = {name: each for name, each in variables.items() if not reads[name].default.text.startswith("amqp")}
-    settings = [each for name, each in run.settings.items() if not name.startswith("REDIS")]
+    settings = [each for name, each in run.settings.items() if not str(name).startswith("REDIS")]
     is_used = (
         any(reads[name].is_required for name in variables)
         or any(_REDIS_CALL.fullmatch(each.name) for each in run.calls)
@@ -257,18 +270,23 @@ def find_redis(program: Program, env: Mapping[str, str], run: Evaluator) -> Data
             re.search(r"^rediss?://|Redis(?:Cache|Channel)", each.text) for x in settings for each in walk_values([x])
         )
     )
-    if is_used and not variables and not any(each.reads for each in run.calls if _REDIS_CALL.fullmatch(each.name)):
-        return DatabaseNeed(DatabaseKind.REDIS, source, is_optional=True)
+    if not {"{url}", "{password}"} & set(variables.values()):
+        # The server requires a password. If the application builds a URL, the host's variable can contain it.
+        if any("host" in each.keywords for each in trial.calls if _REDIS_CALL.fullmatch(each.name)):
+            is_used = False
+        else:
+            variables = {name: each.replace("{host}", ":{password}@{host}") for name, each in variables.items()}
     return DatabaseNeed(DatabaseKind.REDIS, source, variables, is_optional=not (is_used and variables))
 
 
 def list_sqlite_files(program: Program, run: Evaluator) -> tuple[str, ...]:
     """Return the SQLite files inside the application's directory that an evaluation opens."""
-    root, paths = ROOT / program.modules.root, []
-    databases = run.settings.get("DATABASES", NONE).data
-    for each in databases.values() if isinstance(databases, dict) else ():
-        if re.search(r"sqlite|spatialite", each.get("ENGINE").text):
-            paths.append((root, each.get("NAME").text))
+    root, databases = ROOT / program.modules.root, run.settings.get("DATABASES", NONE).data
+    paths = [
+        (root, each.get("NAME").text)
+        for each in (databases.values() if isinstance(databases, dict) else ())
+        if re.search(r"sqlite|spatialite", each.get("ENGINE").text)
+    ]
     is_old = re.search(r"(?i)flask.sqlalchemy *[=~]= *[012]\.", program.modules.read("requirements.txt"))
     flask_root = ROOT / posixpath.dirname(next((x.file for x in run.calls if x.name == "flask.Flask"), ""))
     for _, fields in _list_addresses(run):
@@ -277,6 +295,11 @@ def list_sqlite_files(program: Program, run: Evaluator) -> tuple[str, ...]:
             is_flask = url is run.settings.get("SQLALCHEMY_DATABASE_URI")
             paths.append(((flask_root if is_old else root / "instance") if is_flask else root, found[1]))
     opened = (each.find_argument(0, "database") for each in run.calls if _SQLITE_CALL.fullmatch(each.name))
-    paths += [(root, each.text) for each in opened if each is not None]
-    absolute = (posixpath.normpath(parent / path) for parent, path in paths if re.fullmatch(r"[\w ./-]+", path))
+    # A file that a Django project opens directly is bundled data, such as a search index.
+    paths += [(root, each.text) for each in opened if each is not None and not program.manage_script]
+    absolute = (
+        posixpath.normpath(parent / re.sub("^/+", "/", path))
+        for parent, path in paths
+        if re.fullmatch(r"[\w ./-]+", path)
+    )
     return tuple(dict.fromkeys(each.removeprefix(f"{ROOT}/") for each in absolute if each.startswith(f"{ROOT}/")))

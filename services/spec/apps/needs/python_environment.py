@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from swarmbus.spec.apps.needs.python_values import (
@@ -165,26 +165,39 @@ class Environment:
         """Fill an instance of pydantic's ``BaseSettings`` from the variables."""
         config = instance.names.get("model_config") or instance.names.get("Config") or NONE
         options = Value(config.data.names) if isinstance(config.data, Scope) else config
+        delimiter = options.get("env_nested_delimiter").text
         for name, annotation in instance.annotations.items():
             if name in given or name.startswith(("_", "model_config")) or "ClassVar" in annotation:
                 continue
-            default, key = instance.names.get(name), options.get("env_prefix").text + name
-            if default is not None and isinstance(call := default.data, Call):
-                aliases = walk_values([call.find_argument(-1, "validation_alias", "alias", "env") or NONE])
-                key = next((each.text for each in aliases if each.text), key)
-                default = UNKNOWN if "default_factory" in call.keywords else call.find_argument(0, "default")
-            if default is None and re.search(r"Optional|None|Settings|Config", annotation):
-                default = NONE
-            if default is not None and (default.data is ... or isinstance(default.data, Scope)):
-                if default.data is not ...:
-                    continue
-                default = None
-            key = key if options.get("case_sensitive").data is True else key.upper()
-            is_list = bool(re.match(r"(?i)(?:optional\[)?(?:list|set|tuple)\b", annotation))
-            value = self.read(Value(key), default)
-            if key in self.reads:
-                self.reads[key].is_json = is_list
-            instance.names[name] = _convert(value, "json" if is_list else annotation)
+            key = options.get("env_prefix").text + name
+            model = (instance.outer.names.get(annotation, NONE) if instance.outer else NONE).data
+            if not isinstance(model, Scope) or not model.external_bases & {"BaseModel", "BaseSettings"}:
+                self._read_field(instance, name, key, options)
+            elif delimiter or not isinstance(instance.names.get(name, NONE).data, Scope):
+                nested = replace(model, names=dict(model.names), is_class=False)
+                instance.names[name] = Value(nested)
+                if delimiter:
+                    for inner in nested.annotations:
+                        self._read_field(nested, inner, f"{key}{delimiter}{inner}", options)
+                elif "BaseSettings" in model.external_bases:
+                    self.read_settings_fields(nested, {})
+
+    def _read_field(self, instance: Scope, name: str, key: str, options: Value) -> None:
+        annotation, default = instance.annotations[name], instance.names.get(name)
+        if default is not None and isinstance(call := default.data, Call):
+            aliases = walk_values([call.find_argument(-1, "validation_alias", "alias", "env") or NONE])
+            key = next((each.text for each in aliases if each.text), key)
+            default = UNKNOWN if "default_factory" in call.keywords else call.find_argument(0, "default")
+        if default is None and re.search(r"Optional|None|Settings|Config|Field\(", annotation):
+            default = NONE
+        elif default is not None and default.data is ...:
+            default = None
+        key = key if options.get("case_sensitive").data is True else key.upper()
+        is_list = bool(re.match(r"(?i)(?:optional\[)?(?:list|set|tuple)\b", annotation))
+        value = self.read(Value(key), default)
+        if key in self.reads:
+            self.reads[key].is_json = is_list
+        instance.names[name] = _convert(value, "json" if is_list else annotation)
 
     def resolve_setting(self, name: str, value: Value) -> Value:
         """Return a setting's value, reading the variable if django-configurations declares one."""

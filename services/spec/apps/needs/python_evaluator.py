@@ -62,8 +62,8 @@ class Evaluator:
 
     @contextlib.contextmanager
     def tolerate_limits(self) -> Iterator[None]:
-        """End the block early if the program is too large or too deeply nested. The results so far remain."""
-        with contextlib.suppress(StepLimitError, RecursionError):
+        """End the block early if the program or a number in it is too large. The results so far remain."""
+        with contextlib.suppress(StepLimitError, RecursionError, MemoryError, ValueError):
             yield
 
     def import_module(self, name: str, importer: str = "") -> Scope | None:
@@ -200,8 +200,8 @@ class Evaluator:
                     self.settings[target.attr.upper()] = value
             case ast.Subscript():
                 owner, key = self._evaluate(target.value, scope).data, self._evaluate(target.slice, scope)
-                if isinstance(owner, dict) and is_scalar(key):
-                    owner[key.data] = value
+                if isinstance(owner, dict) and key.text:
+                    owner[key.text] = value
                 elif owner == _ENVIRON:
                     self.environment.assigned[key.text] = value
 
@@ -240,7 +240,8 @@ class Evaluator:
                 defined.external_bases |= {base.name.rpartition(".")[2]}
         scope.names[node.name] = Value(defined)
         # Models, forms, and schemas are most of an application's classes, and configure nothing.
-        if not any(each.endswith(("Model", "Form", "Serializer", "Schema")) for each in defined.external_bases):
+        is_data = any(each.endswith(("Model", "Form", "Serializer", "Schema")) for each in defined.external_bases)
+        if not is_data or "BaseSettings" in scope.names:
             self._run(node.body, defined)
 
     def _run_if(self, node: ast.If, scope: Scope) -> Value | None:
@@ -345,7 +346,9 @@ class Evaluator:
 
     def _evaluate_items(self, nodes: Sequence[ast.expr], scope: Scope) -> list[Value]:
         items = []
-        for node in nodes[:SIZE_MAX]:
+        for node in nodes:
+            if len(items) > SIZE_MAX:
+                break
             value = self._evaluate(node.value if isinstance(node, ast.Starred) else node, scope)
             items += value.data if isinstance(node, ast.Starred) and isinstance(value.data, list) else [value]
         return items
@@ -496,12 +499,21 @@ class Evaluator:
             return found if found.is_known or found.reads else call.find_argument(2) or UNKNOWN
         if name == "isinstance" and len(call.args) == 2 and is_scalar(first) and not call.args[1].is_known:
             return Value(type(first.data).__name__ == call.args[1].data.name, first.reads)
+        return self._call_system(call)
+
+    def _call_system(self, call: Call) -> Value:
+        name, first = call.name.rpartition(".")[2], call.find_argument(0) or UNKNOWN
         if call.name in {"os.path.exists", "os.path.isfile"}:
             return Value(self.modules.has_file(first.text))
         if call.name in {"os.getcwd", "pathlib.Path.cwd"}:
             return Value(ROOT / self.modules.root)
-        if call.name == "sys.exit" or (name in {"int", "float", "loads"} and first.data is None and first.reads):
-            self._raise(first.reads or (self._conditions or [frozenset()])[-1], Scope(""))
+        if call.name == "sys.exit" and self._conditions:
+            self._raise(self._conditions[-1], Scope(""))
+        if name in {"int", "float", "loads"} and first.data is None and first.reads:
+            self.environment.fail(first.reads)
+        if call.name in {"django.urls.include", "django.conf.urls.include", "importlib.import_module"}:
+            self.environment.note_switch(first)
+            return Value(self.import_module(first.text) or Unknown())
         if call.name == "split_settings.tools.include":
             self._include_settings(call)
         self.calls.append(call)

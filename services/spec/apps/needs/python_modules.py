@@ -9,10 +9,9 @@ from pathlib import Path
 from typing import Final
 
 from swarmbus.spec.apps.needs.python_values import ROOT
+from swarmbus.spec.apps.needs.source_text import read_source_text
 from swarmbus.spec.apps.python import parse_module
-from swarmbus.spec.apps.source_tree import read_optional_text
 
-_FILE_BYTES_MAX: Final = 200_000
 _PARSED_BYTES_MAX: Final = 800_000
 _STEPS_MAX: Final = 300_000
 _EVALUATION_STEPS_MAX: Final = 60_000
@@ -73,9 +72,7 @@ class Modules:
 
     def format_package(self, file: str) -> str:
         """Return the dotted name of the package that contains a file."""
-        return posixpath.dirname(
-            file.removeprefix(f"{self.root}/").removeprefix("src/" * (self.root == "src"))
-        ).replace("/", ".")
+        return posixpath.dirname(file.removeprefix(f"{self.root}/")).replace("/", ".")
 
     def has_file(self, path: str) -> bool:
         relative = posixpath.normpath(path.removeprefix(f"{ROOT}/"))
@@ -85,8 +82,7 @@ class Modules:
         """Return a file's text, or an empty string if it is missing or too large."""
         if file not in self._texts:
             path = self.directory / file.removeprefix(f"{ROOT}/")
-            is_readable = self.has_file(file) and path.stat().st_size <= _FILE_BYTES_MAX
-            self._texts[file] = read_optional_text(path) if is_readable else ""
+            self._texts[file] = read_source_text(path) if self.has_file(file) else ""
         return self._texts[file]
 
     def read_lines(self, file: str) -> list[str]:

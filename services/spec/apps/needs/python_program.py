@@ -2,46 +2,60 @@
 
 from __future__ import annotations
 
+import os
 import posixpath
 import re
-from collections.abc import Callable, Iterator, Mapping
+import tomllib
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from swarmbus.spec.apps.command_tokens import list_command_tokens
 from swarmbus.spec.apps.dockerfile import DOCKERFILE
 from swarmbus.spec.apps.needs.python_evaluator import Evaluator
 from swarmbus.spec.apps.needs.python_modules import Modules
-from swarmbus.spec.apps.needs.python_values import NONE, UNKNOWN, Call, Function, Scope, Value
+from swarmbus.spec.apps.needs.python_values import NONE, UNKNOWN, Call, Function, Scope, Value, walk_values, wrap
 from swarmbus.spec.apps.python import DEPENDENCY_FILES, SETTINGS_MODULE, detect_python_commands
 from swarmbus.spec.apps.source_tree import find_source_files
 
 SETTINGS_VARIABLE: Final = "DJANGO_SETTINGS_MODULE"
+OPTIONAL_SOURCE: Final = "the optional dependencies of pyproject.toml"
 _PYTHON_PROGRAM: Final = re.compile(
     r"(?:.*/)?(?:python[\d.]*|[gu]+[nv]icorn|hypercorn|daphne|granian|waitress-serve|uwsgi|flask|fastapi|streamlit"
     r"|celery|.*\.py)"
 )
 _ROOT: Final = re.compile(r"""(?:\bcd |--(?:chdir|app-dir|pythonpath)[ =]|PYTHONPATH=)["']?([\w./-]+)""")
-_TARGET: Final = re.compile(r"(?<![\w./-])([A-Za-z_][\w./]*)(?::([A-Za-z_]\w*))?")
+_TARGET: Final = re.compile(r"""(?<![\w./-])(?:\./)?([A-Za-z_][\w./]*)(?::([A-Za-z_]\w*)(?:\(\\?["'](\w+))?)?""")
+_TARGETS_MAX: Final = 200
+_DEPENDENCY_FILES_MAX: Final = 20
 _SERVER_LINE: Final = re.compile(r"icorn|hypercorn|daphne|granian|waitress|(?:flask|fastapi|streamlit)\b.* run")
 _INLINE_VARIABLE: Final = re.compile(r"""(?<![\w-])([A-Z][A-Z0-9_]*)=["']?([\w.,:/-]+)["']?(?=\s)""")
 _CONFIGURES: Final = re.compile(r"environ|getenv|onnect|_engine|_pool|Redis|redis|[sS]ettings\(|MongoClient|sqlite")
+
+
+class Entry(NamedTuple):
+    """The module that starts an application."""
+
+    file: str
+    name: str
+    """The application object or factory, if the command names it."""
+    argument: str
+    """The string that the command passes to the factory."""
+    is_script: bool
 
 
 @dataclass(frozen=True)
 class Program:
     modules: Modules
     files: tuple[str, ...]
-    entries: tuple[tuple[str, str], ...]
-    """The file of each module that the server loads, and the name of its application object or factory, if any."""
+    entry: Entry | None
     manage_script: str
     """Django's ``manage.py``, or an empty string for another framework."""
     commands: str
     """The text of all commands, and of the shell scripts that they run."""
-    packages: frozenset[str]
-    """The identifiers in the dependency files, which include the names of the packages."""
-    package_sources: Mapping[str, str]
+    packages: Mapping[str, str]
+    """The dependency file that has each identifier. The identifiers include the names of the packages."""
     inline_variables: Mapping[str, str]
     """The variables that the web command sets, which take precedence over any others."""
 
@@ -56,10 +70,8 @@ class Program:
         run = Evaluator(self.modules, lambda name: known.get(name, fallback(name) if fallback else None))
         self.modules.start_evaluation()
         with run.tolerate_limits():
-            for file, name in self.entries:
-                module = self._load(run, file, is_script=not name and not self.manage_script)
-                if isinstance((factory := module.names.get(name, NONE)).data, Function):
-                    run.call(factory, Call("", (), {}))
+            if self.entry is not None:
+                self._load(run, self.entry)
             if self.manage_script:
                 self._load_django_settings(run)
             if is_deep:
@@ -82,11 +94,13 @@ class Program:
             run.load_file(self.manage_script, "__main__")
         return run.environment.read(Value(SETTINGS_VARIABLE), NONE).text
 
-    def _load(self, run: Evaluator, file: str, *, is_script: bool) -> Scope:
-        package, stem = self.modules.format_package(file), Path(file).stem
+    def _load(self, run: Evaluator, entry: Entry) -> None:
+        package, stem = self.modules.format_package(entry.file), Path(entry.file).stem
         run.import_module(package)
         name = package if stem == "__init__" else f"{package}.{stem}".lstrip(".")
-        return run.load_file(file, "__main__" if is_script else name)
+        module = run.load_file(entry.file, "__main__" if entry.is_script else name)
+        if isinstance((factory := module.names.get(entry.name, NONE)).data, Function):
+            run.call(factory, Call("", [Value(entry.argument)] if entry.argument else [], {}))
 
     def _load_django_settings(self, run: Evaluator) -> None:
         source = run.find_object(self.find_settings_module(run))
@@ -106,28 +120,26 @@ def find_program(directory: Path, processes: Mapping[str, str]) -> Program | Non
     """Return the Python program that the processes run, or None if they run none."""
     reader = Modules(directory, "")
     # Without a command, the image of a Dockerfile decides what runs.
-    lines = {name: line or _read_image_command(reader) for name, line in processes.items()}
-    tokens = list_command_tokens(directory, lines.values())
-    is_unknown = not any(lines.values()) and any(map(reader.has_file, DEPENDENCY_FILES))
-    if not is_unknown and not any(map(_PYTHON_PROGRAM.fullmatch, tokens)):
+    lines = {name: line or _read_image_command(reader) for name, line in (processes or {"web": ""}).items()}
+    server = lines.get("web") or next((line for name, line in lines.items() if name != "release"), "")
+    is_only_language = not (server and any(map(reader.has_file, ("package.json", "go.mod"))))
+    runs_python = any(map(_PYTHON_PROGRAM.fullmatch, list_command_tokens(directory, [server])))
+    if not runs_python and not (is_only_language and any(map(reader.has_file, DEPENDENCY_FILES))):
         return None
     files = tuple(each.as_posix() for each in find_source_files(directory, ".py"))
-    server = lines.get("web") or next((line for name, line in lines.items() if name != "release"), "")
     text = _expand_scripts(reader, [server])
     scripts = (each for each in files if posixpath.basename(each) == "manage.py" and "django" in reader.read(each))
     manage_script = next(scripts, "")
-    modules, entries = _find_entries(directory, text, manage_script)
-    if not entries and (detected := detect_python_commands(directory)):
-        modules, entries = _find_entries(directory, detected[0].line, manage_script)
-    sources = _read_packages(reader)
+    modules, entry = _find_entry(directory, text, manage_script)
+    if entry is None and (detected := detect_python_commands(directory)):
+        modules, entry = _find_entry(directory, detected[0].line, manage_script)
     return Program(
         modules=modules,
         files=files,
-        entries=entries,
+        entry=entry,
         manage_script=manage_script,
         commands=_expand_scripts(reader, list(lines.values())),
-        packages=frozenset(sources),
-        package_sources=sources,
+        packages=_read_packages(modules),
         inline_variables=dict(_INLINE_VARIABLE.findall(server)),
     )
 
@@ -147,37 +159,51 @@ def _expand_scripts(reader: Modules, lines: list[str]) -> str:
     return re.sub(r"(?m)^[ \t]*#.*", "", "\n".join((*lines, *scripts)))
 
 
-def _find_entries(directory: Path, text: str, manage_script: str) -> tuple[Modules, tuple[tuple[str, str], ...]]:
-    roots = (posixpath.normpath(each) for each in _ROOT.findall(text))
-    root = next(
-        (each for each in roots if not each.startswith(("/", ".")) and Path(directory, each[:200]).is_dir()), ""
-    )
+def _find_entry(directory: Path, text: str, manage_script: str) -> tuple[Modules, Entry | None]:
+    roots = (each for each in map(posixpath.normpath, _ROOT.findall(text)) if not each.startswith(("/", ".")))
+    root = next((each for each in roots if os.path.isdir(directory / each)), "")
     modules = Modules(directory, posixpath.dirname(manage_script) if manage_script else root)
-    commands = re.split(r"&&|[;\n]", text.replace("\\\n", " "))
-    servers = [each for each in commands if _SERVER_LINE.search(each)]
-    entries = list(_list_targets(modules, " ".join(servers or commands), is_served=bool(servers)))
-    if manage_script:
-        entries = [each for each in entries if each[0].endswith("sgi.py")]
-    # A configuration file, such as gunicorn.conf.py, can come before the application.
-    return modules, tuple(sorted(entries, key=lambda each: not each[1])[:1] if servers else entries[-1:])
-
-
-def _list_targets(modules: Modules, command: str, *, is_served: bool) -> Iterator[tuple[str, str]]:
-    for target, name in _TARGET.findall(command)[:200]:
-        file = modules.find(target.removesuffix(".py").replace("/", "."))
-        if file is not None and modules.has_file(file) and (name or "." in target or f"-m {target}" in command):
-            yield file, name or ("app" if is_served else "")
+    servers = [each for each in re.split(r"&&|[;\n]", text.replace("\\\n", " ")) if _SERVER_LINE.search(each)]
+    command, entries = " ".join(servers) or text, []
+    for target, name, argument in _TARGET.findall(command)[:_TARGETS_MAX]:
+        file = modules.find(target.removesuffix(".py").replace("/", ".")) or ""
+        is_module = name or "." in target or f"-m {target}" in command
+        is_other = not file.endswith("sgi.py") if manage_script else "gunicorn" in file
+        if is_module and not is_other and modules.has_file(file):
+            entries.append(Entry(file, name, argument, is_script=not servers))
+    return modules, max(reversed(entries), key=lambda each: bool(each.name), default=None)
 
 
 def _read_packages(reader: Modules) -> dict[str, str]:
     """Return the file that lists each identifier. A lock file is skipped, because it also lists unused extras."""
-    pending = ["requirements.txt", "pyproject.toml", "Pipfile", "setup.py"]
-    pending += ["requirements/production.txt", "requirements/prod.txt"]
-    found: dict[str, str] = {}
+    required, optional = _read_pyproject_dependencies(reader)
+    texts = {"pyproject.toml": required}
+    pending = ["requirements.txt", "Pipfile", "setup.py", "requirements/production.txt", "requirements/prod.txt"]
+    pending.append(posixpath.join(reader.root, "requirements.txt"))
     for file in pending:
-        text = re.sub(r"#.*", "", reader.read(file))
-        included = (posixpath.join(posixpath.dirname(file), each) for each in re.findall(r"(?m)^-r\s*(\S+)", text))
-        pending += [each for each in included if len(pending) < 20]
+        texts[file] = re.sub(r"#.*", "", reader.read(file))
+        included = re.findall(r"(?m)^-r\s*(\S+)", texts[file])[: max(_DEPENDENCY_FILES_MAX - len(pending), 0)]
+        pending += [posixpath.join(posixpath.dirname(file), each) for each in included]
+    found: dict[str, str] = {}
+    for source, text in (*texts.items(), (OPTIONAL_SOURCE, optional)):
         for name in re.findall(r"[a-z][\w-]*", text.lower().replace("_", "-")):
-            found.setdefault(name, file)
+            found.setdefault(name, source)
     return found
+
+
+def _read_pyproject_dependencies(reader: Modules) -> tuple[str, str]:
+    """Return the text of the dependencies for production, and of those in the other extras and groups."""
+    try:
+        table = wrap(tomllib.loads(reader.read("pyproject.toml")))
+    except (ValueError, RecursionError):  # The code that installs the dependencies reports an invalid file.
+        return "", ""
+    project, poetry = table.get("project"), table.get("tool").get("poetry")
+    required, optional = [project.get("dependencies"), poetry.get("dependencies")], []
+    for groups in (project.get("optional-dependencies"), table.get("dependency-groups"), poetry.get("group")):
+        for name, each in groups.data.items() if isinstance(groups.data, dict) else ():
+            (required if name.startswith(("prod", "deploy")) else optional).append(each)
+    return _format_names(required), _format_names(optional)
+
+
+def _format_names(values: list[Value]) -> str:
+    return " ".join(" ".join(x.data) if isinstance(x.data, dict) else x.text for x in walk_values(values))

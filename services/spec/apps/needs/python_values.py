@@ -197,7 +197,7 @@ def call_method(owner: Value, call: Call) -> Value:
     match owner.data, call.name, plain:
         case str(), "format", _:
             return format_text(owner, call.args, call.keywords)
-        case str(), "join", [tuple()] if not isinstance(plain[0], Unknown):
+        case str(), "join", [_] if isinstance(call.args[0].data, list):
             return join_text(call.args[0].data, owner.data)
         case str(), "replace", [str(old), str(new), *_] if old and len(new) < 100:
             return wrap(owner.data.replace(old, new), reads)
@@ -220,11 +220,9 @@ def _call_dictionary_method(owner: Value, call: Call) -> Value:
     key, default = call.find_argument(0) or UNKNOWN, call.find_argument(1) or NONE
     match call.name:
         case "get" | "pop" if is_scalar(key):
-            found: Value = owner.data.get(key.data, default)
-            return found
+            return wrap(owner.data.get(key.data, default))
         case "setdefault" if is_scalar(key):
-            found = owner.data.setdefault(key.data, default)
-            return found
+            return wrap(owner.data.setdefault(key.data, default))
         case "update" | "from_mapping":
             owner.data.update(key.data if isinstance(key.data, dict) else {}, **call.keywords)
             return NONE
@@ -251,6 +249,7 @@ _FUNCTIONS: Final[Mapping[str, Callable[..., Any]]] = {
     "bool": bool,
     "len": len,
     "fspath": str,
+    "SecretStr": str,
     "loads": json.loads,
     "literal_eval": _parse_literal,
     "eval": _parse_literal,

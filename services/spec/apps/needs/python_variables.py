@@ -18,7 +18,8 @@ _URL: Final = f"https://{_HOST}"
 _HOST_SETTINGS: Final = {"ALLOWED_HOSTS": _HOST, "TRUSTED_HOSTS": _HOST, "CSRF_TRUSTED_ORIGINS": _URL}
 _HOST_TEMPLATES: Final = ("{host}", "{url}", '["{host}"]', '["{url}"]')
 _HOST_NAME: Final = re.compile(r"HOST|DOMAIN|ORIGIN|SITE|(?:APP|BASE|PUBLIC|EXTERNAL)_URL")
-_LOCAL_ADDRESS: Final = re.compile(r"localhost|127\.0\.0\.1|0\.0\.0\.0|example\.(?:com|org)")
+_LOCAL_ADDRESS: Final = re.compile(r"(?:localhost|127\.0\.0\.1|example\.(?:com|org))(?::[358]0[08]0)?(?![:\d])")
+"""Matches the site's own address in development. Another port usually belongs to another service."""
 _SECRET_SETTINGS: Final = ("SECRET_KEY", "JWT_SECRET_KEY", "SECURITY_PASSWORD_SALT", "WTF_CSRF_SECRET_KEY")
 _HTTPS_SETTINGS: Final = ("SECURE_SSL_REDIRECT", "SESSION_COOKIE_SECURE", "CSRF_COOKIE_SECURE")
 _STAGE_NAME: Final = re.compile(r"(?:^|_)(?:ENV|ENVIRONMENT|CONFIG|CONFIGURATION|SETTINGS|MODE|STAGE|PROFILE)(?:_|$)")
@@ -146,7 +147,8 @@ def list_variables(program: Program, env: Mapping[str, str], run: Evaluator) -> 
     for name, read in run.environment.reads.items():
         if not is_variable_name(name) or (name in run.environment.assigned and not read.is_required):
             continue
-        need = hosts.get(name) or classify_variable(name, read.file, is_required=read.is_required)
+        named = classify_variable(name.replace("__", "_"), read.file, is_required=read.is_required)
+        need = hosts.get(name) or named._replace(name=name)
         if name in signing and re.search(r"SECRET|KEY|SALT", name) and not re.search(r"FILE|PATH|FALLBACK", name):
             need = need._replace(role=VariableRole.SECRET)
         if need.role is VariableRole.SECRET:
@@ -154,7 +156,7 @@ def list_variables(program: Program, env: Mapping[str, str], run: Evaluator) -> 
             yield need._replace(is_required=read.is_mandatory or has_fallback or name in keys)
         elif name in hosts:
             yield need
-        elif need.role is VariableRole.HOST or (read.is_mandatory and re.search(r"SITE_HOSTS?$", name)):
+        elif need.role is VariableRole.HOST or (read.is_mandatory and re.search(r"SITE_HOSTS?$|^SERVER_NAME$", name)):
             yield _describe_address(need, read)
         elif read.is_required:
             yield need
@@ -174,8 +176,7 @@ def _list_host_variables(program: Program, env: Mapping[str, str], run: Evaluato
     """Yield each variable that adds the site's address to a list of accepted hosts, in the form that it parses."""
     reads = run.environment.reads
     feeding = collect_reads(run.settings.get(each, NONE) for each in _HOST_SETTINGS)
-    accepts_any = any(each.text == "*" for each in walk_values([run.settings.get("ALLOWED_HOSTS", NONE)]))
-    has_host = False
+    is_accepted = any(each.text == "*" for each in walk_values([run.settings.get("ALLOWED_HOSTS", NONE)]))
     names = [
         x for x in reads if x in feeding or (reads[x].is_switch and _HOST_NAME.search(x) and program.manage_script)
     ]
@@ -185,17 +186,11 @@ def _list_host_variables(program: Program, env: Mapping[str, str], run: Evaluato
         for template in _HOST_TEMPLATES if program.modules.has_spare_steps else ():
             trial = program.evaluate({**env, name: template.replace("{host}", _HOST).replace("{url}", _URL)})
             if accepted := _list_accepting_settings(trial):
-                is_for_hosts = accepted != ["CSRF_TRUSTED_ORIGINS"]
-                is_needed = not (accepts_any or has_host) if is_for_hosts else True
-                is_local = bool(_LOCAL_ADDRESS.search(reads[name].default.text)) and not accepts_any
-                has_host |= is_for_hosts
-                yield VariableNeed(
-                    name,
-                    VariableRole.HOST,
-                    reads[name].file,
-                    template,
-                    is_needed or is_local or reads[name].is_mandatory,
-                )
+                read, is_for_hosts = reads[name], accepted != ["CSRF_TRUSTED_ORIGINS"]
+                has_other_host = any("." in x.text or x.text == "localhost" for x in walk_values([read.default]))
+                is_required = not is_for_hosts or not is_accepted or has_other_host or read.is_mandatory
+                is_accepted |= is_for_hosts
+                yield VariableNeed(name, VariableRole.HOST, read.file, template, is_required)
                 break
 
 

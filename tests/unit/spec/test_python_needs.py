@@ -1,0 +1,301 @@
+"""Tests the detection of what a Python application needs besides its code."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+
+import pytest
+
+from swarmbus.spec.apps.needs.detection import detect_needs
+from swarmbus.spec.apps.needs.model import AppNeeds, DatabaseKind, VariableRole
+
+PARTS = "://{user}:{password}@{host}:{port}/{name}"
+SQLITE = "DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': BASE_DIR / 'db.sqlite3'}}\n"
+PREAMBLE = """\
+import json, os, dj_database_url, environ, environs
+from pathlib import Path
+from decouple import Csv, config
+BASE_DIR = Path(__file__).resolve().parent.parent
+"""
+
+
+def detect(root: Path, files: Mapping[str, str], web: str, env: Mapping[str, str] | None = None) -> AppNeeds:
+    for name, text in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+    return detect_needs(root, {"web": web}, env or {})
+
+
+def build_django(settings: str, module: str = "shop.settings", packages: str = "psycopg") -> dict[str, str]:
+    start = f"import os, django\nos.environ.setdefault('DJANGO_SETTINGS_MODULE', '{module}')\n"
+    return {
+        "manage.py": start,
+        "shop/wsgi.py": start,
+        f"{module.replace('.', '/')}.py": PREAMBLE + settings,
+        "requirements.txt": f"django\n{packages}\n",
+    }
+
+
+def detect_django(root: Path, settings: str, packages: str = "psycopg") -> AppNeeds:
+    return detect(root, build_django(settings, packages=packages), "gunicorn shop.wsgi")
+
+
+def get_required(needs: AppNeeds, role: VariableRole) -> dict[str, str]:
+    return {each.name: each.value for each in needs.variables if each.role is role and each.is_required}
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ("DEBUG = os.environ.get('DEBUG', 'True') == 'True'", {"DEBUG": "False"}),
+        ("DEBUG = bool(os.environ.get('DEBUG', True))", {"DEBUG": ""}),
+        ("DEBUG = int(os.getenv('DEBUG', 1))", {"DEBUG": "0"}),
+        ("DEBUG = int(os.getenv('DEBUG'))", {"DEBUG": "0"}),
+        ("DEBUG = os.getenv('DEBUG', '') != 'false'", {"DEBUG": "false"}),
+        ("DEBUG = 'RENDER' not in os.environ", {"RENDER": "True"}),
+        ("DEBUG = config('DEBUG', default=True, cast=bool)", {"DEBUG": "False"}),
+        ("DEBUG = config('DEBUG', cast=bool)", {"DEBUG": "False"}),
+        ("env = environ.Env(DEBUG=(bool, True))\nDEBUG = env('DEBUG')", {"DEBUG": "False"}),
+        ("DEBUG = environs.Env().bool('APP_DEBUG', True)", {"APP_DEBUG": "False"}),
+        ("def on(n, d):\n  return os.getenv(n, d).lower() in ('1', 'true')\nDEBUG = on('DEV', '1')", {"DEV": "False"}),
+        ("import other\nDEBUG = other.parse(os.getenv('DEBUG', 'yes'))", {"DEBUG": "False"}),
+        ("DEBUG = True\nif os.getenv('STAGE', 'dev') == 'prod':\n  DEBUG = False", {"STAGE": "prod"}),
+        ("DEBUG = os.getenv('DEBUG') == '1'", {}),
+        ("DEBUG = True", {}),
+    ],
+)
+def test_debug_mode_is_turned_off_as_it_is_parsed(tmp_path: Path, settings: str, expected: dict[str, str]) -> None:
+    assert get_required(detect_django(tmp_path, settings), VariableRole.PRODUCTION) == expected
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ("ALLOWED_HOSTS = os.getenv('HOSTS').split(' ')", {"HOSTS": "{host}"}),
+        ("ALLOWED_HOSTS = json.loads(os.getenv('HOSTS', '[]'))", {"HOSTS": '["{host}"]'}),
+        ("ALLOWED_HOSTS = config('HOSTS', default='localhost', cast=Csv())", {"HOSTS": "{host}"}),
+        ("ALLOWED_HOSTS = []\nif name := os.getenv('MY_HOST'):\n  ALLOWED_HOSTS.append(name)", {"MY_HOST": "{host}"}),
+        ("CSRF_TRUSTED_ORIGINS = environ.Env().list('ORIGINS', default=[])", {"ORIGINS": "{url}"}),
+        ("CSRF_TRUSTED_ORIGINS = [f'https://{x}' for x in os.getenv('A', '').split(',')]", {"A": "{host}"}),
+        ("SITE_URL = os.getenv('SITE_URL', 'http://localhost:8000')", {"SITE_URL": "{url}"}),
+        ("MODEL_URL = os.getenv('BASE_URL', 'http://localhost:11434')", {}),
+        ("ALLOWED_HOSTS = os.getenv('ALLOWED_HOSTS', '*').split(',')", {}),
+    ],
+)
+def test_host_variable_has_the_form_that_is_parsed(tmp_path: Path, settings: str, expected: dict[str, str]) -> None:
+    assert get_required(detect_django(tmp_path, settings), VariableRole.HOST) == expected
+
+
+def test_only_own_secrets_are_generated_and_only_certain_reads_are_required(tmp_path: Path) -> None:
+    settings = """\
+def require(name):
+    try:
+        return os.environ[name]
+    except KeyError:
+        raise RuntimeError(name)
+SECRET_KEY = os.getenv("SHOP_KEY", "committed")
+STRIPE_SECRET_KEY = require("STRIPE_SECRET_KEY")
+TOKEN = os.getenv("TOKEN")
+if not TOKEN:
+    raise RuntimeError
+EMAIL_HOST_PASSWORD = os.getenv("EMAIL_HOST_PASSWORD", "committed")
+if os.getenv("USE_S3"):
+    BUCKET = os.environ["BUCKET"]
+try:
+    REGION = os.environ["REGION"]
+except KeyError:
+    REGION = None
+def report():
+    return os.environ["REPORT_TO"]
+"""
+    needs = detect_django(tmp_path, settings)
+    assert set(get_required(needs, VariableRole.SECRET)) == {"SHOP_KEY"}
+    assert set(get_required(needs, VariableRole.OTHER)) == {"STRIPE_SECRET_KEY", "TOKEN"}
+
+
+def test_https_redirect_switch_is_optional(tmp_path: Path) -> None:
+    [need] = detect_django(tmp_path, "SECURE_SSL_REDIRECT = environ.Env().bool('USE_SSL', default=True)").variables
+    assert (need.name, need.role, need.value, need.is_required) == ("USE_SSL", VariableRole.PRODUCTION, "False", False)
+
+
+@pytest.mark.parametrize("server_module", ["dev", "production"])
+def test_production_settings_are_selected_for_server_and_migration(tmp_path: Path, server_module: str) -> None:
+    files = build_django("DEBUG = True\nA = os.environ['ONLY_IN_DEVELOPMENT']", "shop.settings.dev")
+    files["shop/wsgi.py"] = files["shop/wsgi.py"].replace(".dev", f".{server_module}")
+    files["shop/settings/base.py"] = "import os\nSECRET_KEY = os.environ['SECRET_KEY']"
+    files["shop/settings/production.py"] = "from .base import *\nDEBUG = False"
+    needs = detect(tmp_path, files, "gunicorn shop.wsgi")
+    expected = {"DJANGO_SETTINGS_MODULE": "shop.settings.production", "SECRET_KEY": ""}
+    assert {each.name: each.value for each in needs.variables} == expected
+    chosen = detect(tmp_path, {}, "gunicorn shop.wsgi", {"DJANGO_SETTINGS_MODULE": "shop.settings.dev"})
+    assert [each.name for each in chosen.variables] == ["ONLY_IN_DEVELOPMENT"]
+
+
+def test_django_configurations_class_is_selected(tmp_path: Path) -> None:
+    files = build_django(
+        "from configurations import Configuration, values\n"
+        "class Dev(Configuration):\n  DEBUG = True\n"
+        "class Prod(Dev):\n  DEBUG = False\n  SECRET_KEY = values.SecretValue()\n"
+        "  DATABASES = values.DatabaseURLValue()\n"
+    )
+    files["shop/wsgi.py"] += "os.environ.setdefault('DJANGO_CONFIGURATION', 'Dev')"
+    needs = detect(tmp_path, files, "gunicorn shop.wsgi")
+    assert {x.name: x.value for x in needs.variables} == {"DJANGO_CONFIGURATION": "Prod", "DJANGO_SECRET_KEY": ""}
+    assert needs.databases[0].variables == {"DATABASE_URL": "{url}"}
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ("DATABASES = {'default': dj_database_url.config(default='sqlite:///db.sqlite3')}", {"DATABASE_URL": "{url}"}),
+        ("DATABASES = {'default': environ.Env().db(default='sqlite:///db.sqlite3')}", {"DATABASE_URL": "{url}"}),
+        (SQLITE + "DATABASES['default'].update(dj_database_url.config())", {"DATABASE_URL": "{url}"}),
+        (
+            SQLITE + "if os.getenv('DB') == 'postgres':\n"
+            "  DATABASES['default'] = {'ENGINE': 'django.db.backends.postgresql', 'HOST': os.getenv('WHERE')}",
+            {"DB": "postgres", "WHERE": "{host}"},
+        ),
+        (
+            "DATABASES = {'default': {'ENGINE': os.getenv('SQL_ENGINE', 'django.db.backends.sqlite3'),\n"
+            "  'NAME': os.getenv('SQL_DATABASE', BASE_DIR / 'db.sqlite3'), 'HOST': os.getenv('SQL_HOST')}}",
+            {"SQL_ENGINE": "django.db.backends.postgresql", "SQL_DATABASE": "{name}", "SQL_HOST": "{host}"},
+        ),
+        (
+            SQLITE + "if os.getenv('DATABASE_URL'):\n"
+            "  DATABASES['default'] = {'ENGINE': 'django.db.backends.postgresql', 'HOST': os.getenv('DB_HOST')}",
+            {"DATABASE_URL": "{url}", "DB_HOST": "{host}"},
+        ),
+        (SQLITE, None),
+    ],
+)
+def test_django_database_mapping(tmp_path: Path, settings: str, expected: dict[str, str] | None) -> None:
+    needs = detect_django(tmp_path, settings, "psycopg\nmysqlclient")
+    assert [(x.kind, x.variables) for x in needs.databases] == ([(DatabaseKind.POSTGRES, expected)] if expected else [])
+    assert needs.sqlite_files == ("db.sqlite3",)
+
+
+def test_nested_django_project_migrates_unless_a_script_does(tmp_path: Path) -> None:
+    files = {f"my site/{name}": text for name, text in build_django(SQLITE).items()}
+    needs = detect(tmp_path, files, "cd 'my site' && gunicorn shop.wsgi")
+    assert needs.migration is not None
+    assert needs.migration.command == "cd 'my site' && python manage.py migrate --noinput"
+    assert needs.sqlite_files == ("my site/db.sqlite3",)
+    script = {"start.sh": "cd 'my site'\npython manage.py migrate\ngunicorn shop.wsgi\n"}
+    assert detect(tmp_path, script, "sh start.sh").migration is None
+
+
+@pytest.mark.parametrize(
+    ("settings", "variables", "is_optional"),
+    [
+        ("CELERY_BROKER_URL = os.getenv('BROKER', 'redis://localhost')", {"BROKER": "{url}"}, False),
+        ("if os.getenv('REDIS_URL'):\n  CACHES = {'LOCATION': os.getenv('REDIS_URL')}", {"REDIS_URL": "{url}"}, True),
+        ("""BROKER = f'redis://{os.getenv("REDIS_HOST")}/0'""", {"REDIS_HOST": ":{password}@{host}"}, False),
+    ],
+)
+def test_redis_mapping(tmp_path: Path, settings: str, variables: dict[str, str], is_optional: bool) -> None:
+    [need] = detect_django(tmp_path, settings, "redis").databases
+    assert (need.kind, need.variables, need.is_optional) == (DatabaseKind.REDIS, variables, is_optional)
+
+
+def test_flask_configuration_class_database_and_migration(tmp_path: Path) -> None:
+    files = {
+        "requirements.txt": "Flask-SQLAlchemy\nFlask-Migrate\npsycopg[binary]\n",
+        "migrations/env.py": "",
+        "config.py": "import os\nclass Development:\n  DEBUG = True\nclass Production:\n"
+        "  SECRET_KEY = os.getenv('SECRET_KEY') or 'committed'\n"
+        "  SQLALCHEMY_DATABASE_URI = os.getenv('DATABASE_URL', 'sqlite:///site.db')\n",
+        "shop/__init__.py": "import os\nfrom flask import Flask\ndef create_app():\n  app = Flask(__name__)\n"
+        "  app.config.from_object(os.getenv('APP_SETTINGS', 'config.Development'))\n  return app\n",
+        "scripts/seed.py": "import os\nos.environ['SEED_FILE']",
+    }
+    needs = detect(tmp_path, files, "gunicorn 'shop:create_app()'")
+    assert {x.name: x.value for x in needs.variables} == {"APP_SETTINGS": "config.Production", "SECRET_KEY": ""}
+    assert needs.databases[0].variables == {"DATABASE_URL": f"postgresql+psycopg{PARTS}"}
+    assert needs.sqlite_files == ("instance/site.db",)
+    assert needs.migration is not None
+    assert needs.migration.command == "FLASK_APP=shop:create_app python -m flask db upgrade"
+
+
+@pytest.mark.parametrize(
+    ("body", "url", "expected"),
+    [
+        ("database_url: str", "settings.database_url", {"APP_DATABASE_URL": f"postgresql+asyncpg{PARTS}"}),
+        ("url: str = Field(alias='STORE')", "settings.url", {"STORE": f"postgresql+asyncpg{PARTS}"}),
+        ("db_url: str", "settings.db_url.replace('postgresql:', 'postgresql+asyncpg:')", {"APP_DB_URL": "{url}"}),
+        ("db: Database", "f'postgresql+asyncpg://{settings.db.host}'", {"APP_DB__HOST": "{host}"}),
+    ],
+)
+def test_pydantic_settings_map_to_async_driver(tmp_path: Path, body: str, url: str, expected: dict[str, str]) -> None:
+    main = f"""\
+from pydantic import BaseModel, Field
+from pydantic_settings import BaseSettings, SettingsConfigDict
+from sqlalchemy.ext.asyncio import create_async_engine
+class Database(BaseModel):
+    host: str = "localhost"
+class Settings(BaseSettings):
+    model_config = SettingsConfigDict(env_prefix="app_", env_nested_delimiter="__")
+    api_key: str
+    title: str = "Shop"
+    {body}
+settings = Settings()
+engine = create_async_engine({url})
+"""
+    files = {"main.py": main, "requirements.txt": "sqlalchemy\nasyncpg\n", "alembic.ini": "[alembic]"}
+    needs = detect(tmp_path, files, "uvicorn main:app")
+    assert needs.databases[0].variables == expected
+    assert [each.name for each in needs.variables] == ["APP_API_KEY"]
+    assert needs.migration is not None
+    assert needs.migration.command == "python -m alembic upgrade head"
+
+
+def test_alembic_is_not_run_against_a_fixed_server(tmp_path: Path) -> None:
+    files = {
+        "main.py": "",
+        "alembic.ini": "script_location = alembic\nsqlalchemy.url = postgresql://localhost/shop\n",
+        "alembic/env.py": "from sqlalchemy import engine_from_config",
+    }
+    assert detect(tmp_path, files, "uvicorn main:app").migration is None
+
+
+def test_sqlite_file_is_found_in_a_request_handler(tmp_path: Path) -> None:
+    text = "import sqlite3\nFILE = 'notes.db'\ndef index():\n  sqlite3.connect(FILE)\n  sqlite3.connect(':memory:')\n"
+    assert detect(tmp_path, {"app.py": text}, "python app.py").sqlite_files == ("notes.db",)
+
+
+def test_examples_complete_the_code_and_asset_packages_are_ignored(tmp_path: Path) -> None:
+    files = {
+        "app.py": "import os\nos.environ['SECRET_KEY']",
+        "requirements.txt": "psycopg2",
+        "package.json": '{"dependencies": {"mongoose": "8"}}',
+        ".env.example": "SECRET_KEY=a\nDB_HOST=a\nCOLOR=a\n",
+    }
+    needs = detect(tmp_path, files, "gunicorn app:app")
+    assert [each.variables for each in needs.databases] == [{"DB_HOST": "{host}"}]
+    assert [(each.name, each.is_required) for each in needs.variables] == [("SECRET_KEY", True), ("COLOR", False)]
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        "def broken(:\0",
+        "A = " + "(" * 5000 + ")" * 5000,
+        "A = " + "-" * 20000 + "1",
+        "A = 'a'\n" + "A = A + A\n" * 100,
+        "DATABASES = []\nDATABASES.append(DATABASES)\nALLOWED_HOSTS = DATABASES",
+        "def f():\n  return [f(), f(), f(), f(), f(), f(), f(), f()]\nf()",
+        "A = f'{0x" + "f" * 9000 + "}'",
+        "open(BASE_DIR / 'written', 'w')\n(BASE_DIR / 'written').touch()",
+    ],
+    ids=range(8),
+)
+def test_unusual_settings_are_neither_run_nor_fatal(tmp_path: Path, settings: str) -> None:
+    assert not detect_django(tmp_path, settings).variables
+    assert not (tmp_path / "written").exists()
+
+
+@pytest.mark.parametrize(("extra", "is_optional"), [("production", False), ("all", True)])
+def test_driver_in_an_extra_is_optional_unless_for_production(tmp_path: Path, extra: str, is_optional: bool) -> None:
+    files = build_django("DATABASES = {'default': dj_database_url.config(default='sqlite:///a.db')}", packages="")
+    files["pyproject.toml"] = f"[project.optional-dependencies]\n{extra} = ['psycopg']\n"
+    assert [each.is_optional for each in detect(tmp_path, files, "gunicorn shop.wsgi").databases] == [is_optional]
