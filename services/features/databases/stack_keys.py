@@ -175,6 +175,7 @@ PART = StackPart(
             read=read_database_entry,
             scalar_field="engine",
             planner="swarmbus.features.databases.workflows.stack_plan",
+            app_setup="swarmbus.features.databases.workflows.app_setup",
         ),
     )
 )

@@ -42,6 +42,8 @@ class ServiceProvider(Struct, frozen=True, kw_only=True):
     """The field that the key sets if its value is a scalar instead of a mapping."""
     planner: str
     """The name of the module that plans such objects. Only a deployment or a rollback that uses one imports it."""
+    app_setup: str = ""
+    """The name of the module that creates the databases that an application lacks, if these objects are databases."""
 
 
 class ProvidedService(Struct, frozen=True, kw_only=True):

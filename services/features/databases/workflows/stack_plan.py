@@ -418,23 +418,9 @@ class _DeploymentPlanner:
     def _list_objects(
         self, step: _Step, catalog: attaching.Catalog
     ) -> Iterator[SecretSpec | NetworkSpec | ServiceSpec]:
-        """Yield the specs that a step writes. They refer to the objects that it creates by name."""
-        database, secrets = step.new, specs.list_secret_files(step.new)
-        network = definitions.get_network_name(database.name)
-        yield from (
-            SecretSpec(annotations=specs.build_annotations(database, x)) for x in secrets if x not in catalog.secret_ids
-        )
-        if database.has_network and network not in catalog.network_ids:
-            yield specs.build_network_spec(database)
         is_new_image = step.old is None or step.refreshes_runtime
-        references = specs.References(
-            image=_resolve_image(database) if is_new_image else self._services[database.name].spec.task.container.image,
-            secret_ids={name: SecretId(catalog.secret_ids.get(name, name)) for name in secrets},
-            network_id=NetworkId(catalog.network_ids.get(network, network)) if database.has_network else None,
-        )
-        yield specs.build_server_spec(database, references, EmptyOrigin() if step.old is None else None)
-        if definitions.has_archiver(database):
-            yield specs.build_archiver_spec(database, references)
+        image = "" if is_new_image else self._services[step.new.name].spec.task.container.image
+        return list_written_objects(step.new, catalog, is_new=step.old is None, image=image)
 
     def _list_awaited(self, services: Sequence[ServiceSpec]) -> list[Database]:
         """Return the databases that must accept connections before the release starts.
@@ -448,6 +434,26 @@ class _DeploymentPlanner:
                 names.add(name)
         known = {**self._existing, **{name: each.new for name, each in self._steps.items()}}
         return [known[name] for name in sorted(names & known.keys())]
+
+
+def list_written_objects(
+    database: Database, catalog: attaching.Catalog, *, is_new: bool, image: str = ""
+) -> Iterator[SecretSpec | NetworkSpec | ServiceSpec]:
+    """Yield the specs that storing a database writes. They refer to the objects that it creates by name."""
+    secrets, network = specs.list_secret_files(database), definitions.get_network_name(database.name)
+    yield from (
+        SecretSpec(annotations=specs.build_annotations(database, x)) for x in secrets if x not in catalog.secret_ids
+    )
+    if database.has_network and network not in catalog.network_ids:
+        yield specs.build_network_spec(database)
+    references = specs.References(
+        image=image or _resolve_image(database),
+        secret_ids={name: SecretId(catalog.secret_ids.get(name, name)) for name in secrets},
+        network_id=NetworkId(catalog.network_ids.get(network, network)) if database.has_network else None,
+    )
+    yield specs.build_server_spec(database, references, EmptyOrigin() if is_new else None)
+    if definitions.has_archiver(database):
+        yield specs.build_archiver_spec(database, references)
 
 
 def _resolve_image(database: Database) -> str:

@@ -4,15 +4,21 @@ from __future__ import annotations
 
 import argparse
 import os
+import shlex
+import sys
+from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
-from swarmbus.cli.framework.command_context import Context
+from swarmbus.cli.framework.command_context import Context, print_error_with_hints
 from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_hidden_flag_alias
+from swarmbus.cli.framework.parser import SETTING, CommandParser, add_boolean_flag, add_hidden_flag_alias
 from swarmbus.cli.subcommands.image_resolution import add_image_arguments, parse_image_resolve_mode
 from swarmbus.features.releases.cli import stack
 from swarmbus.features.releases.cli.deploy_command import create_deployment, report_deployment, show_plan
+from swarmbus.features.releases.workflows.stack.app_setup import SetupOffer
 from swarmbus.features.releases.workflows.stack.app_stack_file import find_stack_file
 from swarmbus.features.releases.workflows.stack.directory_deploy import (
     check_app_name,
@@ -21,8 +27,14 @@ from swarmbus.features.releases.workflows.stack.directory_deploy import (
     roll_back,
 )
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
-from swarmbus.kit.errors import InvalidArgument, Unavailable
+from swarmbus.kit.errors import InvalidArgument, SwarmError, Unavailable
 from swarmbus.spec.stack.procfile import PROCFILE
+
+_REPEATED_FLAGS: Final = (
+    *("name", "ttl", "replace", "prune", "allow-unset-variables", "with-registry-auth", "drop-settings"),
+    *("check-path", "timeout", "stable", "failure-action"),
+)
+"""The flags that the suggested ``deploy --setup`` keeps."""
 
 
 def _add_arguments(parser: CommandParser) -> None:
@@ -36,6 +48,15 @@ def _add_arguments(parser: CommandParser) -> None:
         default=[],
         metavar="FILE",
         help="stack file to use instead of the directory's own; if repeated, later files override earlier ones",
+    )
+    parser.add_argument(
+        "--setup",
+        nargs="?",
+        const="true",
+        choices=("true", "false"),
+        metavar=SETTING,
+        help="first provide the databases, variables, migration, and volume that the application lacks (default: ask "
+        "in a terminal, and otherwise only list them)",
     )
     add_boolean_flag(parser, "--print", help="print the stack file generated from the Procfile, without deploying")
     add_boolean_flag(parser, "--rollback", help="restore the previous release, as stack rollback does")
@@ -60,7 +81,7 @@ def _add_arguments(parser: CommandParser) -> None:
         parser.declare_ignored("--detach", "--quiet", "--timeout", "--stable", "--failure-action", with_flag=other)
     for other in ("--print", "--rollback", "--to"):
         parser.declare_ignored("--with-registry-auth", "--resolve-image", "--no-resolve-image", with_flag=other)
-        parser.declare_ignored("--allow-unset-variables", with_flag=other)
+        parser.declare_ignored("--allow-unset-variables", "--setup", with_flag=other)
 
 
 def _validate_flags(flags: argparse.Namespace) -> None:
@@ -109,15 +130,47 @@ async def _deploy_application(context: Context, flags: argparse.Namespace) -> Co
         resolve_image=parse_image_resolve_mode(flags, "always"),
     )
     files = [Path(each) for each in flags.compose_file]
+    offer = _create_offer(context, flags)
     if flags.dry_run:
-        file, _ = await load_app_directory(context, Path(), options, files)
+        file, _ = await load_app_directory(context, Path(), options, offer, files, is_dry_run=True)
         return await show_plan(context, flags, file, options)
     deployment = create_deployment(context, flags, options, is_app=True)
     if flags.rollback or flags.to:
         plan = await roll_back(deployment, Path(), flags.to or "")
-    else:
-        plan = await deploy_app(deployment, Path(), files)
-    return await report_deployment(deployment, plan.stack, context.output.print_line)
+        return await report_deployment(deployment, plan.stack, context.output.print_line)
+    try:
+        plan = await deploy_app(deployment, Path(), offer, files)
+        code = await report_deployment(deployment, plan.stack, context.output.print_line)
+    except SwarmError as error:
+        if isinstance(error, Unavailable) or not offer.format_reminder(has_failed=True):
+            raise
+        print_error_with_hints(context.output, error)
+        code = exit_code_for_error(error)
+    if reminder := offer.format_reminder(has_failed=code != CommandExitCode.OK):
+        context.output.flush()
+        context.output.print_to_stderr(reminder)
+    return code
+
+
+def _create_offer(context: Context, flags: argparse.Namespace) -> SetupOffer:
+    words = ["swarmctl", "deploy", "--setup", *(f"--compose-file={each}" for each in flags.compose_file)]
+    for name in _REPEATED_FLAGS:
+        if value := getattr(flags, name.replace("-", "_")):
+            words += [f"--{name}"] if value is True else [f"--{name}", value]
+
+    def ask(question: str) -> bool:
+        return context.confirm(question, "--setup", "is required")
+
+    can_ask = flags.setup is None and _is_interactive(context)
+    return SetupOffer(is_accepted=flags.setup == "true", ask=ask if can_ask else None, command=shlex.join(words))
+
+
+def _is_interactive(context: Context) -> bool:
+    """Return whether a user can answer. Some CI systems have a terminal, and reading one stops a background job."""
+    if os.environ.get("CI", "").lower() in {"", "0", "false"} and sys.stdin.isatty() and context.output.err.isatty():
+        with suppress(OSError):
+            return os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
+    return False
 
 
 async def _print_without_cluster(context: Context, flags: argparse.Namespace) -> None:

@@ -15,6 +15,7 @@ from swarmbus.client.client import Client
 from swarmbus.features.releases.records import PlanAction
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
+from swarmbus.features.releases.workflows.stack.app_setup import SetupOffer
 from swarmbus.features.releases.workflows.stack.apply import with_failed_jobs
 from swarmbus.features.releases.workflows.stack.deployment import Deployment
 from swarmbus.features.releases.workflows.stack.directory_deploy import (
@@ -155,6 +156,7 @@ async def deploy_directory(
     resolve_image: Literal["always", "changed", "never"] = "always",
     with_registry_auth: bool = False,
     replace_existing: bool = False,
+    setup: bool = False,
     ttl_s: float | None = None,
     rollback: bool | str = False,
     dry_run: bool = False,
@@ -170,6 +172,7 @@ async def deploy_directory(
 
     ``replace_existing`` replaces a different application that has the same name. With ``rollback``, nothing is
     uploaded: True restores the previous release, and a string restores the release with that number or version name.
+    ``setup`` first provides the databases, variables, migration, and volume that the application lacks.
     The other options and the errors are the same as for ``deploy_stack``.
     """
     path = await asyncio.to_thread(Path.resolve, _to_absolute_paths(directory)[0])
@@ -179,8 +182,10 @@ async def deploy_directory(
         check_app_name(name)
     if rollback == "":
         raise InvalidArgument.at("rollback", "must be a version or True")
-    if rollback and (prune or replace_existing or dry_run or ttl_s is not None):
-        raise InvalidArgument.at("rollback", "cannot be combined with prune, replace_existing, ttl_s, or dry_run")
+    if rollback and (prune or replace_existing or setup or dry_run or ttl_s is not None):
+        raise InvalidArgument.at(
+            "rollback", "cannot be combined with prune, replace_existing, setup, ttl_s, or dry_run"
+        )
     options = replace(
         _build_deploy_options(name, environment, ttl_s, timeout_s, stable_s),
         check_path=None if check_path == _AS_BEFORE else parse_check_path(check_path, "check_path"),
@@ -198,11 +203,20 @@ async def deploy_directory(
         return await _build_deploy_result(
             deployment, await roll_back(deployment, path, "" if rollback is True else rollback)
         )
-    if not dry_run:
-        return await _build_deploy_result(deployment, await deploy_app(deployment, path))
-    file, _ = await load_app_directory(deployment.context, path, options)
-    _, plan = await plan_stack(deployment.context, file, options)
-    return await _build_deploy_result(deployment, await with_failed_jobs(deployment.context, plan))
+    offer = SetupOffer(is_accepted=setup, command="deploy_directory(..., setup=True)")
+    if dry_run:
+        file, _ = await load_app_directory(deployment.context, path, options, offer, is_dry_run=True)
+        _, plan = await plan_stack(deployment.context, file, options)
+        return await _build_deploy_result(deployment, await with_failed_jobs(deployment.context, plan))
+    try:
+        result = await _build_deploy_result(deployment, await deploy_app(deployment, path, offer))
+    except SwarmError as error:
+        if reminder := offer.format_reminder(has_failed=True):
+            error.add_note(reminder)
+        raise
+    if reminder := offer.format_reminder(has_failed=False):
+        deployment.context.output.print_to_stderr(reminder)
+    return result
 
 
 def _check_resolve_mode(mode: str) -> str:

@@ -28,6 +28,8 @@ GENERATED_LABEL: Final = "swarmbus.env.generated"
 """The label that lists the names of a service's generated secrets, separated by spaces."""
 RELEASE_COMMAND: Final = "RELEASE_COMMAND"
 """The variable that acts as the release line of an application that has neither such a line nor a stack file."""
+PERSISTENT_PATHS: Final = "PERSISTENT_PATHS"
+"""The variable with the paths that are kept on a volume, separated by commas."""
 _RECORD_NAME: Final = re.compile(r"(?P<app>.+)_swarmbus\.env\.(?P<revision>[1-9][0-9]{0,8})")
 
 

@@ -16,6 +16,7 @@ from swarmbus.features.releases.workflows.stack.app_detection import (
     default_stack_name,
     read_app_definition,
 )
+from swarmbus.features.releases.workflows.stack.app_setup import LoadedApp, SetupOffer
 from swarmbus.features.releases.workflows.stack.app_source import (
     compute_version_name,
     detect_app_origin,
@@ -57,7 +58,7 @@ from swarmbus.kit.errors import (
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import is_app_process
-from swarmbus.operations.context import Context
+from swarmbus.operations.context import Context, ProgressReporter
 from swarmbus.spec.apps.production_checks import warn_about_missing_services
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.procfile import collect_command_warnings
@@ -70,14 +71,45 @@ def check_app_name(name: str) -> None:
     check_stack_name(name, "--name")
 
 
+class _RepeatFilter:
+    """Prints each message once, although an application is loaded again after its setup."""
+
+    def __init__(self, output: ProgressReporter) -> None:
+        self.on_interrupt = ""
+        self._output = output
+        self._printed: set[str] = set()
+
+    def print_to_stderr(self, text: str, /) -> None:
+        if text not in self._printed:
+            self._printed.add(text)
+            self._output.print_to_stderr(text)
+
+
 async def load_app_directory(
-    context: Context, directory: Path, options: DeployOptions, files: Sequence[Path] = ()
+    context: Context,
+    directory: Path,
+    options: DeployOptions,
+    offer: SetupOffer,
+    files: Sequence[Path] = (),
+    *,
+    is_dry_run: bool = False,
 ) -> tuple[StackFile, SourceDeploySettings]:
     """Return the arguments for ``Deployment.run``. Raises FailedPrecondition if another application has the name.
 
-    ``files`` are stack files to merge and use instead of the directory's own.
+    ``files`` are stack files to merge and use instead of the directory's own. Unless this is a dry run, the
+    accepted part of ``offer`` is stored first.
     """
     sources = [await asyncio.to_thread(read_stack_file, str(directory / each)) for each in files]
+    loading = Context(context.client, _RepeatFilter(context.output), context.clock, context.ssh_targets)
+    app = await _load_app(loading, directory, options, files, sources)
+    if await offer.run(context, directory, app, options, is_dry_run=is_dry_run):
+        app = await _load_app(loading, directory, options, files, sources)
+    return app.file, app.settings
+
+
+async def _load_app(
+    context: Context, directory: Path, options: DeployOptions, files: Sequence[Path], sources: Sequence[tuple[str, str]]
+) -> LoadedApp:
     if sources:
         found = AppDefinition(", ".join(map(str, files)), "", {})
     else:
@@ -88,6 +120,7 @@ async def load_app_directory(
     file = await load_stack(context, sources, options, default_stack_name(directory))
     existing = await list_stack_services(context, file.name)
     file = await asyncio.to_thread(_with_origin_labels, directory, file, existing, replaces=options.take_over)
+    own = _list_variable_names(file)
     file = await apply_app_manifest(context, directory, file, existing)
     missing = warn_about_missing_services(directory, found.programs) if found.programs else ()
     for remark in (
@@ -99,7 +132,13 @@ async def load_app_directory(
     if found.programs:
         file = replace(file, retired=frozenset(each.name for each in existing if is_app_process(each.spec)))
     version = await asyncio.to_thread(compute_version_name, directory, context.clock)
-    return file, SourceDeploySettings(f"{found.file} at {version}", partial(_format_deploy_summary, file, found.file))
+    settings = SourceDeploySettings(f"{found.file} at {version}", partial(_format_deploy_summary, file, found.file))
+    return LoadedApp(file, settings, found.programs, _list_variable_names(file) - own)
+
+
+def _list_variable_names(file: StackFile) -> frozenset[str]:
+    processes = filter(is_app_process, file.services)
+    return frozenset(entry.partition("=")[0] for each in processes for entry in each.task.container.env)
 
 
 def _with_origin_labels(directory: Path, file: StackFile, existing: Sequence[Service], *, replaces: bool) -> StackFile:
@@ -156,11 +195,15 @@ def _format_deploy_summary(file: StackFile, source: str, plan: DeploymentPlan, p
     ]
 
 
-async def deploy_app(deployment: Deployment, directory: Path, files: Sequence[Path] = ()) -> DeploymentPlan:
-    """Deploy the application of a directory. ``files`` are as for ``load_app_directory``."""
+async def deploy_app(
+    deployment: Deployment, directory: Path, offer: SetupOffer, files: Sequence[Path] = ()
+) -> DeploymentPlan:
+    """Deploy the application of a directory. ``offer`` and ``files`` are as for ``load_app_directory``."""
     name = deployment.options.name or await asyncio.to_thread(_guess_app_name, directory, files)
     async with report_rejection(deployment, name):
-        return await deployment.run(*await load_app_directory(deployment.context, directory, deployment.options, files))
+        return await deployment.run(
+            *await load_app_directory(deployment.context, directory, deployment.options, offer, files)
+        )
 
 
 async def roll_back(deployment: Deployment, directory: Path, version: str = "") -> DeploymentPlan:

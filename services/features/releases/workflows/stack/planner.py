@@ -13,6 +13,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from swarmbus.client.services import fetch_listed_statuses
+from swarmbus.features.releases.core.setup.chosen_port import with_chosen_port
 from swarmbus.features.releases.core.unresolvable_names import find_unresolvable_names
 from swarmbus.features.releases.records import PlanAction, concurrent_change_error
 from swarmbus.features.releases.workflows.rollout.backup_steps import plan_backups
@@ -295,6 +296,7 @@ async def prepare_deployment(
     check_nodes_can_confine(file, nodes)
     file = replace(file, services=tuple(by_name.values()), networks=select_network_drivers(file.networks, nodes))
     snapshot = await read_snapshot(context, file)
+    file = replace(file, services=with_chosen_port(file.services, snapshot.variables.environment))
     stack = StackState(file.name, snapshot.service_specs, snapshot.variables, is_preview=end is not None)
     file, providers = await plan_provided_services(context, file, stack)
     if end is not None:

@@ -6,22 +6,24 @@ release starts, and nothing here removes it. A feature's planner is imported onl
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from importlib import import_module
 from typing import NamedTuple, Protocol, cast
 
 from msgspec.structs import replace
 
 from swarmbus.features.releases.core.attachments import AttachmentRequest, list_attachments
+from swarmbus.features.releases.core.setup.model import DatabaseSetup, KnownDatabase
 from swarmbus.features.releases.workflows.stack.app_source import is_same_origin
 from swarmbus.features.releases.workflows.stack.variables_record import AppVariables, fetch_variables
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.model.objects import get_stack_name
+from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.specs import NetworkSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import PROGRAM
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, has_stack_prefix
 from swarmbus.operations.context import Context
+from swarmbus.spec.apps.needs.model import DatabaseNeed
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
 from swarmbus.spec.stack.stack_part import list_service_providers
@@ -68,6 +70,50 @@ class Provider(Protocol):
 
     def list_variables(self, file: StackFile, requests: Iterable[AttachmentRequest]) -> Iterable[str]:
         """Return the names of the variables that attachments are expected to set, without querying the cluster."""
+
+
+class DatabaseSetupPlan(NamedTuple):
+    """The changes that give an application its missing databases. The fields are as in ``ProviderPlan``."""
+
+    objects: tuple[SecretSpec | NetworkSpec | ServiceSpec, ...]
+    volumes: tuple[str, ...]
+    entries: Mapping[str, str | None]
+    """The attachment requests, as changes to the variables record. They are stored after ``create``."""
+    create: Callable[[], Awaitable[None]]
+
+
+class SetupProvider(Protocol):
+    """The module that ``ServiceProvider.app_setup`` names."""
+
+    def restrict_need(self, need: DatabaseNeed) -> DatabaseNeed:
+        """Return a need without the versions, extensions, and templates that aren't supported."""
+
+    async def list_databases(self, context: Context, file: StackFile, stack: StackState) -> tuple[KnownDatabase, ...]:
+        """Return the databases that the user can see, and those that the deployment attaches."""
+
+    async def plan_databases(
+        self,
+        context: Context,
+        file: StackFile,
+        stack: StackState,
+        wanted: Sequence[DatabaseSetup],
+        taken_ports: Collection[int],
+    ) -> DatabaseSetupPlan:
+        """Return the changes, or raise the error that rejects them. Changes nothing."""
+
+
+def load_setup_provider() -> SetupProvider | None:
+    """Return the feature that creates databases, or None if this installation lacks it."""
+    names = (each.app_setup for each in list_service_providers() if each.app_setup)
+    return next((cast("SetupProvider", import_module(name)) for name in names), None)
+
+
+async def fetch_stack_state(
+    context: Context, file: StackFile, existing: Iterable[Service], *, is_preview: bool
+) -> StackState:
+    variables = await fetch_variables(context.client, file.name)
+    inherited = await _fetch_inherited_requests(context, file) if is_preview else AppVariables()
+    return StackState(file.name, {each.name: each.spec for each in existing}, variables, is_preview, inherited)
 
 
 def list_attached_variables(file: StackFile, variables: AppVariables) -> set[str]:

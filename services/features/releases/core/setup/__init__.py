@@ -1,0 +1,1 @@
+"""Decides what an application lacks before it is deployed, and describes that."""

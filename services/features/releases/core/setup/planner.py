@@ -1,0 +1,168 @@
+"""Compares an application's needs with what it has, and returns the missing items with their commands.
+
+Invariant: an item never replaces the value of a variable that is set, even to an empty string.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from swarmbus.features.releases.core.setup.chosen_port import PUBLISHED_PORT
+from swarmbus.features.releases.core.setup.databases import is_persistent, names_sqlite_file, plan_databases
+from swarmbus.features.releases.core.setup.model import (
+    AppState,
+    SetupItem,
+    SetupPlan,
+    format_env_command,
+    is_variable_name,
+)
+from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, RELEASE_COMMAND
+from swarmbus.spec.apps.manifests.model import AppManifest
+from swarmbus.spec.apps.needs.model import AppNeeds, Migration, VariableNeed, VariableRole
+
+FERNET: Final = "fernet"
+VARIABLES_MAX: Final = 100
+"""The number of needed variables that are considered."""
+_OPTIONAL_MAX: Final = 8
+_ASSIGNED_BY_CLUSTER: Final = frozenset({"PORT"})
+_GENERATORS: Final = {"": "openssl rand -hex 32", FERNET: "openssl rand -base64 32 | tr +/ -_"}
+
+
+def plan_setup(needs: AppNeeds, manifest: AppManifest, state: AppState) -> SetupPlan:
+    """Return what an application lacks. The plan of a complete application is empty."""
+    variables = _select_unset(needs.variables, manifest.needs, state)
+    required = {each.name for each in variables if each.is_required}
+    databases = plan_databases(needs.databases, manifest.databases, needs.sqlite_files, required, state)
+    variables = [each for each in variables if each.name not in databases.variables]
+    declared = set() if state.has_worked else {each.name for each in manifest.needs}
+    wanted = [x for x in variables if x.is_required or (x.name in declared and x.role is not VariableRole.OTHER)]
+    has_old_data = not state.has_worked and (state.has_volumes or any(each.is_own for each in state.databases))
+    planned = [(x, _plan_variable(x, state, is_declared=x.name in declared, has_old_data=has_old_data)) for x in wanted]
+    uses_default_files = not databases.uses_server and not names_sqlite_file(state.environment.values())
+    items = (
+        *databases.items,
+        *(item for _, item in planned if item is not None),
+        *_plan_migration(needs.migration, state),
+        *_plan_files(needs.sqlite_files if uses_default_files else (), manifest, state),
+        *_plan_unknown([need for need, item in planned if item is None and need.is_required], state),
+    )
+    notes = databases.notes if items or not state.has_worked else []
+    if items and (optional := [each.name for each in variables if each not in wanted]):
+        more = f", and {len(optional) - _OPTIONAL_MAX} more" if len(optional) > _OPTIONAL_MAX else ""
+        notes.append(f"optional variables: {', '.join(optional[:_OPTIONAL_MAX])}{more}")
+    generated = [each.name for each in manifest.variables if each.is_generated and each.name in state.defaults]
+    if generated and has_old_data and not state.has_processes:
+        notes.append(f"warning: {_describe_lost_key(', '.join(generated))}")
+    return SetupPlan(items, tuple(notes))
+
+
+def _select_unset(
+    detected: Sequence[VariableNeed], declared: Sequence[VariableNeed], state: AppState
+) -> list[VariableNeed]:
+    """Return one need for each variable that isn't set. The code may show a value for one that a manifest only lists."""
+    mounted = {re.sub(r"\W", "_", each.upper()) for each in state.secrets}
+    by_name: dict[str, list[VariableNeed]] = {}
+    for need in (*declared, *detected):
+        is_set = any(each in state.environment for each in (need.name, f"{need.name}_FILE"))
+        if is_variable_name(need.name) and not is_set and need.name not in {*mounted, *_ASSIGNED_BY_CLUSTER}:
+            by_name.setdefault(need.name, []).append(need)
+    chosen = (
+        min(same, key=lambda each: (each.role is VariableRole.OTHER, not each.is_required))._replace(
+            is_required=any(each.is_required for each in same)
+        )
+        for same in by_name.values()
+    )
+    return sorted(chosen, key=lambda each: not each.is_required)[:VARIABLES_MAX]
+
+
+def _plan_variable(need: VariableNeed, state: AppState, *, is_declared: bool, has_old_data: bool) -> SetupItem | None:
+    """Return the item that sets a variable, or None if only the user knows the value."""
+    name = need.name
+    if need.role is VariableRole.SECRET and need.value in _GENERATORS:
+        warning = _describe_lost_key(name) if has_old_data else ""
+        if state.has_worked:
+            warning = (
+                f"a new {name} replaces the key that {state.name} uses now, which ends its sessions, and makes "
+                "everything that it signed or encrypted invalid"
+            )
+        return SetupItem(
+            name,
+            f"a secret key in {need.source}",
+            f'swarmctl env set {state.name} {name}="$({_GENERATORS[need.value]})"',
+            secrets={name: need.value},
+            is_declared=is_declared and not warning,
+            warning=warning,
+        )
+    if need.role is VariableRole.PRODUCTION:
+        values = {name: need.value}
+        reason = f"{need.source} needs it in production"
+        return SetupItem(name, reason, format_env_command(state.name, values), values, is_declared=is_declared)
+    if need.role is not VariableRole.HOST or not state.host:
+        return None
+    values = {name: (need.value or "{host}").replace("{host}", state.host).replace("{url}", state.url)}
+    command = format_env_command(state.name, values)
+    if "{url}" in need.value and state.chosen_port:
+        # The command would be outdated as soon as a deployment without that port gets another one.
+        values[PUBLISHED_PORT], command = str(state.chosen_port), ""
+    return SetupItem(name, f"the site's address in {need.source}", command, values, is_declared=is_declared)
+
+
+def _describe_lost_key(names: str) -> str:
+    return (
+        f"the cluster has data from an earlier deployment, and anything in it that was encrypted with an earlier "
+        f"{names} is unreadable with a new one; if you have the earlier value, set it with `swarmctl env set`"
+    )
+
+
+def _plan_unknown(needs: Sequence[VariableNeed], state: AppState) -> Iterator[SetupItem]:
+    if needs:
+        names, sources = [each.name for each in needs], [*dict.fromkeys(each.source for each in needs)]
+        reason = f"required by {', '.join(sources[:2])}{' and other files' if sources[2:] else ''}"
+        yield SetupItem(", ".join(names), reason, format_env_command(state.name, dict.fromkeys(names, "VALUE")))
+
+
+def _plan_migration(migration: Migration | None, state: AppState) -> Iterator[SetupItem]:
+    if migration is None or state.has_release_job or RELEASE_COMMAND in state.environment:
+        return
+    if state.has_stack_file:
+        command = json.dumps(["sh", "-c", migration.command]).replace("$", "$$")
+        lines = (
+            "add a service named release to the stack file, like the others but without ports, and with:",
+            f"  command: {command}",
+            "  deploy: {mode: replicated-job, restart_policy: {condition: none}}",
+        )
+        yield SetupItem("a migration", migration.source, "\n".join(lines))
+    else:
+        values = {RELEASE_COMMAND: migration.command}
+        yield SetupItem("a migration", migration.source, format_env_command(state.name, values), values)
+
+
+def _plan_files(sqlite_files: Sequence[str], manifest: AppManifest, state: AppState) -> Iterator[SetupItem]:
+    stored = state.environment.get(PERSISTENT_PATHS)
+    # A stack file's volume may have the files at another path, which only the running tasks show.
+    expected = () if state.has_mounts else (*manifest.persistent_paths, *sqlite_files)
+    wanted = dict.fromkeys((*expected, *state.unsaved_files))
+    paths = [each for each in wanted if each.isprintable() and "," not in each and not is_persistent(each, state)]
+    if not paths or stored == "":
+        return
+    subject, reason = f"a volume for {', '.join(paths)}", "otherwise, each deployment loses the data"
+    warning = ""
+    if state.unsaved_files:
+        warning = (
+            f"the running tasks' {', '.join(state.unsaved_files)} isn't copied; to save it, use `swarmctl cp` first"
+        )
+    if state.has_stack_file:
+        lines = (
+            "store the data under /data, and add these lines to the stack file:",
+            '  volumes: ["data:/data"]  # in each service that uses the data',
+            "  volumes: {data: {}}      # at the top level",
+        )
+        yield SetupItem(subject, reason, "\n".join(lines), warning=warning)
+        return
+    values = {PERSISTENT_PATHS: ",".join((stored, *paths) if stored else paths)}
+    is_declared = not state.has_worked and not warning and all(each in manifest.persistent_paths for each in paths)
+    command = format_env_command(state.name, values)
+    yield SetupItem(subject, reason, command, values, is_declared=is_declared, warning=warning)

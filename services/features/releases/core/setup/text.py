@@ -1,0 +1,41 @@
+"""Formats the list of what an application lacks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+from swarmbus.features.releases.core.setup.model import SetupItem
+
+_TEXT_LENGTH_MAX: Final = 200
+
+
+def format_items(items: Iterable[SetupItem], *, with_remedies: bool = True) -> Iterator[str]:
+    for item in items:
+        yield f"  - {_shorten(item.subject)} ({_shorten(item.reason)})"
+        if with_remedies:
+            yield from (f"      {line}" for line in item.remedy.splitlines())
+        if item.warning:
+            yield f"      warning: {item.warning}"
+
+
+def format_reminder(app: str, items: Sequence[SetupItem], command: str, *, has_failed: bool) -> list[str]:
+    """Return the last lines of a deployment that lacked these items. ``command`` repeats it with ``--setup``."""
+    if not items:
+        return []
+    subjects = ", ".join(_shorten(each.subject) for each in items)
+    lines = [f"warning: {app} {'still needs' if has_failed else 'was deployed without'}: {subjects}"]
+    manual = [each for each in items if not each.is_automatic]
+    lines += (f"  {each.warning}" for each in items if each.warning)
+    has_placeholder = any("=VALUE" in each.remedy for each in manual)
+    lines.append("  hint: replace each VALUE, and run:" if has_placeholder else "  hint: to fix that:")
+    lines += (f"    {line}" for each in manual for line in each.remedy.splitlines())
+    # These commands update a running application themselves.
+    is_released = all(each.remedy.startswith(("swarmctl env set", "swarmctl db attach")) for each in manual)
+    return lines if is_released and not has_failed and len(manual) == len(items) else [*lines, f"    {command}"]
+
+
+def _shorten(text: str) -> str:
+    """Return text from a repository as one line of limited length."""
+    line = " ".join(text.split())
+    return line if len(line) <= _TEXT_LENGTH_MAX else f"{line[:_TEXT_LENGTH_MAX]}…"

@@ -1,0 +1,231 @@
+"""Lists what an application lacks before it is built, and provides the items that the user accepts.
+
+Invariants:
+
+- Without acceptance, nothing here fails a deployment.
+- Permissions and quotas are checked before the first change. No release is started.
+- Each change is found again by the next run, so repeating an interrupted command finishes it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import secrets
+from collections.abc import Callable, Collection, Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from swarmbus.features.releases.core.setup.model import AppState, SetupItem, SetupPlan
+from swarmbus.features.releases.core.setup.planner import FERNET, plan_setup
+from swarmbus.features.releases.core.setup.text import format_items, format_reminder
+from swarmbus.features.releases.records import VariableChanges
+from swarmbus.features.releases.workflows.apps.environment import check_variables
+from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
+from swarmbus.features.releases.workflows.stack import variables_record
+from swarmbus.features.releases.workflows.stack.admission import admit_plan
+from swarmbus.features.releases.workflows.stack.confinement import check_nodes_can_confine, confine_native_processes
+from swarmbus.features.releases.workflows.stack.declared_variables import SECRET_BYTES
+from swarmbus.features.releases.workflows.stack.deployment import SourceDeploySettings
+from swarmbus.features.releases.workflows.stack.options import DeployOptions
+from swarmbus.features.releases.workflows.stack.plan import DeploymentPlan
+from swarmbus.features.releases.workflows.stack.providers import StackState, fetch_stack_state, load_setup_provider
+from swarmbus.features.releases.workflows.stack.setup_state import collect_environment, fetch_app_state
+from swarmbus.features.releases.workflows.stack.ttl import record_expiry, with_expiry
+from swarmbus.features.releases.workflows.stack.unsaved_databases import find_unsaved_databases
+from swarmbus.kit.errors import Conflict, PermissionDenied, SwarmError, Unavailable
+from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.stacks import matches_any_stack
+from swarmbus.kit.model.workloads.app_variables import is_app_process
+from swarmbus.operations.admin_only import fetch_admin_only
+from swarmbus.operations.context import Context
+from swarmbus.spec.apps.manifests.reader import read_app_manifest
+from swarmbus.spec.apps.needs.detection import detect_needs
+from swarmbus.spec.stack.file import StackFile
+from swarmbus.spec.stack.procfile import extract_shell_line
+
+
+class LoadedApp(NamedTuple):
+    file: StackFile
+    settings: SourceDeploySettings
+    programs: Mapping[str, str]
+    """The command of each process, or nothing if the application has a stack file."""
+    defaults: frozenset[str]
+    """The names of the variables that only its manifest sets."""
+
+
+class SetupOffer:
+    """The offer of one deployment.
+
+    ``is_accepted`` is the user's answer in advance. ``ask`` returns the answer to a question, if a user is present.
+    ``command`` repeats the deployment, and accepts the offer.
+    """
+
+    def __init__(
+        self,
+        *,
+        is_accepted: bool = False,
+        ask: Callable[[str], bool] | None = None,
+        command: str = "swarmctl deploy --setup",
+    ) -> None:
+        self._is_accepted = is_accepted
+        self._ask = ask
+        self._command = command
+        self._app = ""
+        self._missing: Sequence[SetupItem] = ()
+
+    def format_reminder(self, *, has_failed: bool) -> str:
+        """Return the text that ends the deployment's output, which is empty unless the application lacks something."""
+        return "\n".join(format_reminder(self._app, self._missing, self._command, has_failed=has_failed))
+
+    async def run(
+        self, context: Context, directory: Path, app: LoadedApp, options: DeployOptions, *, is_dry_run: bool = False
+    ) -> bool:
+        """Print what the application lacks, and provide what is accepted. Return whether anything was stored."""
+        note, self._app = context.output.print_to_stderr, app.file.name
+        try:
+            plan, stack, port = await _plan(context, directory, app, options)
+        except SwarmError as error:
+            if self._is_accepted or isinstance(error, Unavailable):
+                raise
+            note(f"warning: cannot check what {self._app} needs: {error}")
+            return False
+        self._print_plan(note, plan)
+        offered = [each for each in plan.items if each.is_automatic]
+        is_accepted = self._is_accepted
+        if not is_accepted and any(not each.is_declared for each in offered):
+            manual = ", ".join(each.subject for each in plan.items if not each.is_automatic)
+            first, scope = (f"only you can provide {manual}; ", "the rest") if manual else ("", "all of this")
+            if self._ask is None or is_dry_run:
+                note(f"{first}to set up {scope}, run `{self._command}`")
+            else:
+                is_accepted = self._ask(f"{first}set up {scope} now? [y/N] ")
+        chosen = [each for each in offered if is_accepted or each.is_declared]
+        self._missing = () if is_accepted else plan.items  # If an accepted setup fails, its error has the remedy.
+        if chosen and not is_dry_run:
+            try:
+                await _apply(context, app.file, stack, options, chosen, port)
+            except SwarmError as error:
+                if is_accepted or isinstance(error, Unavailable):
+                    raise
+                note(f"warning: deploying without {', '.join(each.subject for each in chosen)}: {error}")
+                return True
+        self._missing = [each for each in plan.items if each not in chosen]
+        return bool(chosen) and not is_dry_run
+
+    def _print_plan(self, note: Callable[[str], None], plan: SetupPlan) -> None:
+        lines = []
+        if declared := [each for each in plan.items if each.is_declared]:
+            lines += [f"the first deployment of {self._app} sets up:", *format_items(declared, with_remedies=False)]
+        if others := [each for each in plan.items if not each.is_declared]:
+            lines.append(f"{self._app} needs:")
+            for item in others:
+                lines += format_items([item], with_remedies=not (self._is_accepted and item.is_automatic))
+        if lines := [*lines, *plan.notes]:
+            note("\n".join(lines))
+
+
+async def _plan(
+    context: Context, directory: Path, app: LoadedApp, options: DeployOptions
+) -> tuple[SetupPlan, StackState, int]:
+    """Return the missing items, the stack's state, and the port that they reserve, if any."""
+    file, processes = app.file, [each for each in app.file.services if is_app_process(each)]
+    if not processes:
+        return SetupPlan(), StackState(file.name, {}, variables_record.AppVariables()), 0
+    commands = dict(app.programs)
+    for spec in () if commands else processes:
+        argv = (*spec.task.container.command, *spec.task.container.args)
+        commands[spec.annotations.name.removeprefix(f"{file.name}_")] = extract_shell_line(argv) or " ".join(argv)
+    existing = await list_stack_services(context, file.name)
+    stack = await fetch_stack_state(context, file, existing, is_preview=options.ttl is not None)
+    environment = collect_environment(file, stack, commands)
+    needs = await asyncio.to_thread(detect_needs, directory, commands, environment)
+    manifest = await asyncio.to_thread(read_app_manifest, directory)
+    unsaved = await find_unsaved_databases(context, [each for each in existing if is_app_process(each.spec)])
+    if not (any(needs) or unsaved or manifest.file or manifest.variables):
+        return SetupPlan(), stack, 0
+    if provider := load_setup_provider():
+        needs = needs._replace(databases=tuple(map(provider.restrict_need, needs.databases)))
+        manifest = manifest._replace(databases=tuple(map(provider.restrict_need, manifest.databases)))
+    base = AppState(
+        file.name,
+        environment,
+        defaults=app.defaults - stack.variables.environment.keys(),
+        has_stack_file=not app.programs,
+        unsaved_files=unsaved,
+    )
+    state = await fetch_app_state(context, file, stack, existing, base)
+    return plan_setup(needs, manifest, state), stack, state.chosen_port
+
+
+async def _apply(
+    context: Context, file: StackFile, stack: StackState, options: DeployOptions, items: Sequence[SetupItem], port: int
+) -> None:
+    generated = {name: _generate_secret(form) for each in items for name, form in each.secrets.items()}
+    values: dict[str, str | None] = {name: value for each in items for name, value in each.values.items()}
+    check_variables(values)
+    file, end = await with_expiry(context, await confine_native_processes(context, file, stack.specs), options.ttl)
+    await _check_permissions(context, file, stack, [*generated, *values])
+    wanted, provider, databases = [each.database for each in items if each.database], load_setup_provider(), None
+    if wanted and provider is not None:
+        databases = await provider.plan_databases(context, file, stack, wanted, {port})
+        checked = replace(file, payloads=(), networks=(), provided_objects=databases.objects)
+        await admit_plan(context.client, DeploymentPlan(stack=file.name), checked, None)
+        values |= databases.entries
+    context.output.on_interrupt = "interrupted: the application was not changed; run the same command again to continue"
+    if end is not None:  # A volume that is older than this record would outlive the preview.
+        volumes = () if databases is None else databases.volumes
+        await record_expiry(context, file.name, replace(end, volumes=tuple(dict.fromkeys((*end.volumes, *volumes)))))
+    if databases is not None:
+        # Store the keys first. Otherwise, the next run would take a new database for one with data from earlier keys.
+        await _store(context, stack, generated)
+        await databases.create()
+        generated = {}
+    await _store(context, stack, generated | values)
+
+
+async def _check_permissions(context: Context, file: StackFile, stack: StackState, names: Collection[str]) -> None:
+    """Raise the error that would reject the deployment, or make the new variables block an admin's deployment."""
+    user = await context.client.whoami()
+    if user.role is UserRole.VIEWER:
+        raise PermissionDenied(f"cannot set up {file.name}: {user.name} is a viewer")
+    if user.stacks and not matches_any_stack(file.name, user.stacks):
+        raise PermissionDenied(f"you have access only to {', '.join(user.stacks)}, not to stack {file.name}")
+    check_nodes_can_confine(file, await context.client.nodes.list())
+    planned = [each for each in file.services if is_app_process(each)]
+    admin_only = await fetch_admin_only(context, planned)
+    if user.role is not UserRole.ADMIN:
+        for spec in filter(is_app_process, (*planned, *stack.specs.values())):
+            if privilege := admin_only.describe(spec):
+                raise PermissionDenied(f"only an admin can set up {file.name}: {spec.annotations.name} {privilege}")
+    for spec in planned:
+        kept = replace(stack.variables, unapproved=stack.variables.unapproved.difference(names))
+        variables_record.add_variables(spec, kept, admin_only)
+
+
+async def _store(context: Context, stack: StackState, values: Mapping[str, str | None]) -> None:
+    """Store entries that no other command has changed since they were planned."""
+    if not values:
+        return
+    is_admin = await context.get_role() is UserRole.ADMIN
+    changes = VariableChanges(values=dict(values), unapproved=() if is_admin else tuple(values))
+
+    def change(old: variables_record.AppVariables) -> variables_record.AppVariables:
+        for name, value in values.items():
+            if old.values.get(name) not in {stack.variables.values.get(name), value}:
+                raise Conflict(f"another command has changed the variables of {stack.name}: deploy again")
+        return variables_record.apply_changes(old, changes)
+
+    await variables_record.update_variables(context.client, stack.name, change, is_admin=is_admin)
+    stored = variables_record.AppVariables(values={name: value for name, value in values.items() if value is not None})
+    for request in stored.requests:
+        context.output.print_to_stderr(f"attaching {request.name} to {stack.name}")
+    if stored.environment:
+        context.output.print_to_stderr(f"setting {', '.join(stored.environment)}")
+
+
+def _generate_secret(form: str) -> str:
+    key = secrets.token_bytes(SECRET_BYTES)
+    return base64.urlsafe_b64encode(key).decode() if form == FERNET else key.hex()

@@ -1,0 +1,137 @@
+"""Tests the list, the prompt, and ``--setup`` of ``swarmctl deploy``, against a control server."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from swarmbus import deploy_directory
+from swarmbus.cli.swarmctl import main
+from swarmbus.features.releases.cli import deploy as deploy_command
+from swarmbus.features.releases.workflows.stack import app_setup
+from swarmbus.features.releases.workflows.stack.variables_record import fetch_variables
+from swarmbus.kit.messages import control
+from swarmbus.kit.model.security.users import UserRole
+from swarmbus.spec.apps.manifests.model import AppManifest
+from swarmbus.spec.apps.needs.model import AppNeeds, DatabaseKind, DatabaseNeed, VariableNeed, VariableRole
+from tests.shell.applications.test_app_variables import effective_env, with_client
+from tests.support.fakes.control_server import ControlServer, ServedSocket
+
+STACK = 'services:\n  web: {image: "web:1", ports: ["80"], deploy: {labels: {swarmbus.program: here}}}\n'
+VARIABLES = (
+    VariableNeed("KEY", VariableRole.SECRET, "app.py", "fernet"),
+    VariableNeed("DEBUG", VariableRole.PRODUCTION, "app.py", "0"),
+    VariableNeed("SITE_URL", VariableRole.HOST, "app.py", "{url}"),
+)
+POSTGRES = DatabaseNeed(DatabaseKind.POSTGRES, "app.json")
+Capture = pytest.CaptureFixture[str]
+
+
+@pytest.fixture
+def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ControlServer]:
+    served = ServedSocket(tmp_path / "control.sock")
+    monkeypatch.setenv("SWARM_SOCKET", served.path)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(app_setup, "detect_needs", lambda *_: AppNeeds(variables=VARIABLES))
+    (tmp_path / "stack.yaml").write_text(STACK)
+    yield served.server
+    served.close()
+
+
+def deploy(*flags: str) -> int:
+    return main(["deploy", "--name", "shop", "--detach", *flags])
+
+
+def read_stored() -> dict[str, str]:
+    return dict(with_client(lambda client: fetch_variables(client, "shop")).values)
+
+
+def test_deploy_lists_missing_items_and_ends_with_setup_command(server: ControlServer, capsys: Capture) -> None:
+    assert deploy() == 0
+    printed = capsys.readouterr().err
+    assert "swarmctl env set shop DEBUG=0" in printed
+    assert printed.endswith("    swarmctl deploy --setup --name shop\n")
+    assert (read_stored(), effective_env(server)) == ({}, {})
+
+
+def test_rejected_deploy_ends_with_setup_command(server: ControlServer, tmp_path: Path, capsys: Capture) -> None:
+    (tmp_path / "stack.yaml").write_text(
+        f"{STACK}secrets: {{absent: {{external: true}}}}\n".replace("ports", "secrets: [absent], ports")
+    )
+    assert deploy() != 0
+    printed = capsys.readouterr().err
+    assert printed.index("error:") < printed.index("shop still needs: KEY, DEBUG, SITE_URL")
+    assert printed.endswith("    swarmctl deploy --setup --name shop\n")
+
+
+def test_setup_keeps_users_values_and_changes_nothing_when_repeated(server: ControlServer, capsys: Capture) -> None:
+    assert main(["env", "set", "shop", "DEBUG=1"]) == 0
+    assert deploy("--setup") == 0
+    first, (port,) = effective_env(server), server.state.find_service_by_name("shop_web").spec.endpoint.ports
+    assert (first["DEBUG"], len(first["KEY"])) == ("1", 44)
+    assert first["SITE_URL"].endswith(f":{port.published_port}")
+    assert first["KEY"] not in "".join(capsys.readouterr())
+    for flags in (["--setup"], []):
+        assert deploy(*flags) == 0
+        assert effective_env(server) == first
+        assert server.state.find_service_by_name("shop_web").spec.endpoint.ports == (port,)
+        assert "needs" not in capsys.readouterr().err
+
+
+def test_setup_of_preview_keeps_chosen_port(server: ControlServer) -> None:
+    assert deploy("--setup", "--ttl", "1d") == 0
+    (port,) = server.state.find_service_by_name("shop_web").spec.endpoint.ports
+    assert effective_env(server)["SITE_URL"].endswith(f":{port.published_port}")
+
+
+def test_dry_run_lists_items_and_stores_nothing(server: ControlServer, capsys: Capture) -> None:
+    assert main(["deploy", "--name", "shop", "--dry-run", "--setup"]) == 0
+    assert "shop needs:" in capsys.readouterr().err
+    assert not server.state.configs
+
+
+@pytest.mark.parametrize(
+    ("flags", "answer", "is_stored"), [((), "y\n", True), ((), "\n", False), (("--setup=false",), "y\n", False)]
+)
+def test_deploy_asks_in_terminal(
+    server: ControlServer, monkeypatch: pytest.MonkeyPatch, flags: tuple[str, ...], answer: str, is_stored: bool
+) -> None:
+    terminal = io.StringIO(answer)
+    monkeypatch.setattr(terminal, "isatty", lambda: True)
+    monkeypatch.setattr("sys.stdin", terminal)
+    monkeypatch.setattr(deploy_command, "_is_interactive", lambda _: True)
+    assert deploy(*flags) == 0
+    assert ("KEY" in effective_env(server)) is is_stored
+
+
+def test_setup_stores_nothing_when_database_is_rejected(
+    server: ControlServer, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
+    monkeypatch.setattr(app_setup, "read_app_manifest", lambda _: AppManifest(databases=(POSTGRES,)))
+    assert deploy("--setup") != 0  # The manager doesn't support databases.
+    assert not (server.state.configs)
+    assert not (server.state.services)
+    assert deploy() == 0
+    assert "shop was deployed without: PostgreSQL" in capsys.readouterr().err
+
+
+def test_operator_cannot_set_up_admin_only_application(
+    server: ControlServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
+    (tmp_path / "stack.yaml").write_text(STACK.replace("ports", "cap_add: [SYS_ADMIN], ports"))
+
+    async def whoami(_: object) -> control.CallerInfo:
+        return control.CallerInfo(name="olga", role=UserRole.OPERATOR)
+
+    monkeypatch.setattr("swarmbus.client.client.Client.whoami", whoami)
+    assert deploy("--setup") != 0
+    assert "only an admin can set up shop" in capsys.readouterr().err
+    assert not server.state.configs
+
+
+def test_deploy_directory_applies_setup(server: ControlServer, tmp_path: Path) -> None:
+    with_client(lambda client: deploy_directory(client, tmp_path, name="shop", setup=True, wait=False))
+    assert effective_env(server)["DEBUG"] == "0"
