@@ -198,3 +198,9 @@ def test_supervisor_rejects_unlock_key_input_that_exceeds_size_limit(monkeypatch
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BufferedReader(EndlessInput())))
     with pytest.raises(InvalidArgument, match="is longer than"):
         load_secret_files(load_node_settings({"unlock_key_file": "-"}, None), ("unlock_key_file",))
+
+
+def test_redaction_keeps_password_placeholder_of_suggested_command() -> None:
+    command = "--env 'DSN=postgresql+asyncpg://{user}:{password}@{host}'"
+    assert redact_credentials(command) == command
+    assert "secret" not in redact_credentials("postgres://app:{password}secret@db")
