@@ -299,3 +299,16 @@ def test_driver_in_an_extra_is_optional_unless_for_production(tmp_path: Path, ex
     files = build_django("DATABASES = {'default': dj_database_url.config(default='sqlite:///a.db')}", packages="")
     files["pyproject.toml"] = f"[project.optional-dependencies]\n{extra} = ['psycopg']\n"
     assert [each.is_optional for each in detect(tmp_path, files, "gunicorn shop.wsgi").databases] == [is_optional]
+
+
+@pytest.mark.parametrize(
+    ("line", "name"),
+    [
+        ("app.config.from_prefixed_env()", "FLASK_SECRET_KEY"),
+        ("app.secret_key = os.getenv('MY_KEY')", "MY_KEY"),
+        ("KEY = os.getenv('JWT_SECRET')", "JWT_SECRET"),
+    ],
+)
+def test_signing_key_without_a_default_is_required(tmp_path: Path, line: str, name: str) -> None:
+    needs = detect(tmp_path, {"app.py": f"import os, flask\napp = flask.Flask(__name__)\n{line}"}, "gunicorn app:app")
+    assert set(get_required(needs, VariableRole.SECRET)) == {name}

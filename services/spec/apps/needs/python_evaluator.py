@@ -461,6 +461,10 @@ class Evaluator:
             file = posixpath.join(posixpath.dirname(call.file), first.text)
             if self.modules.has_file(file):
                 self.load_settings(Value(self.load_file(file, "config")))
+        elif owner.data is self.settings and call.name == "from_prefixed_env":
+            prefix = (call.find_argument(0, "prefix") or Value("FLASK")).text
+            for name in ("SECRET_KEY", "SQLALCHEMY_DATABASE_URI"):
+                self.settings[name] = self.environment.read(Value(f"{prefix}_{name}"), self.settings.get(name, NONE))
         elif isinstance(owner.data, dict) and call.name == "get":
             self.environment.note_switch(first, map(Value, owner.data))
         elif isinstance(owner.data, PurePosixPath) and call.name in {"exists", "is_file"}:

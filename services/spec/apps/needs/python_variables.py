@@ -141,7 +141,6 @@ def _list_switch_values(name: str, read: Read) -> list[str]:
 
 def list_variables(program: Program, env: Mapping[str, str], run: Evaluator) -> Iterator[VariableNeed]:
     """Yield the secrets, the host names, and the other variables that a deep evaluation requires."""
-    keys = collect_reads(run.settings.get(each, NONE) for each in _SECRET_SETTINGS[:1])
     signing = collect_reads(run.settings.get(each, NONE) for each in _SECRET_SETTINGS)
     hosts = {each.name: each for each in _list_host_variables(program, env, run)}
     for name, read in run.environment.reads.items():
@@ -152,8 +151,8 @@ def list_variables(program: Program, env: Mapping[str, str], run: Evaluator) -> 
         if name in signing and re.search(r"SECRET|KEY|SALT", name) and not re.search(r"FILE|PATH|FALLBACK", name):
             need = need._replace(role=VariableRole.SECRET)
         if need.role is VariableRole.SECRET:
-            has_fallback = bool(read.default.data)
-            yield need._replace(is_required=read.is_mandatory or has_fallback or name in keys)
+            is_signing = name in signing or bool(re.search(r"SECRET_KEY|JWT|SESSION", name))
+            yield need._replace(is_required=read.is_mandatory or bool(read.default.data) or is_signing)
         elif name in hosts:
             yield need
         elif need.role is VariableRole.HOST or (read.is_mandatory and re.search(r"SITE_HOSTS?$|^SERVER_NAME$", name)):
