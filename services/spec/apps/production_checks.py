@@ -13,7 +13,6 @@ from swarmbus.spec.apps.python import SETTINGS_MODULE, find_unstarted_bot, read_
 from swarmbus.spec.apps.source_tree import find_source_files, read_optional_text
 
 _TASK_QUEUES: Final = frozenset({"celery", "rq", "django-rq", "dramatiq", "huey", "arq", "django-q2"})
-_RENDER_WORKER: Final = re.compile(r"(?ms)^\s*- type: worker\b.*?startCommand: *([^\n]+)")
 _DEBUG_SETTING: Final = re.compile(r"(?m)^DEBUG\s*=\s*([^#\n]*)")
 _IMPORTS_MAX: Final = 5
 
@@ -22,9 +21,7 @@ def warn_about_missing_services(directory: Path, processes: Mapping[str, str]) -
     """Yield warnings about a worker or a volume that an application without a stack file seems to need."""
     if set(processes) - {"release"} == {"web"}:
         hint = "\n  hint: to run one, create a Procfile with the web line and `worker: {}`"
-        if declared := _RENDER_WORKER.search(read_optional_text(directory / "render.yaml")):
-            yield "render.yaml declares a worker, but none is deployed" + hint.format(declared[1].strip("\"' "))
-        elif processes["web"] and (
+        if processes["web"] and (
             bot := find_unstarted_bot(directory, list_command_tokens(directory, processes.values()))
         ):
             yield "the application has a bot, but only its web process is deployed" + hint.format(bot)

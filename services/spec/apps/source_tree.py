@@ -80,6 +80,8 @@ def read_json_object(path: Path) -> dict[str, Any]:
         found = json.loads(read_user_file(path, "deploy"))
     except json.JSONDecodeError as error:
         raise InvalidArgument.at(f"{path.name}:{error.lineno}", f"is not valid JSON: {error.msg}") from None
+    except ValueError:
+        raise InvalidArgument.at(path.name, "has a number with too many digits") from None
     except RecursionError:
         raise InvalidArgument.at(path.name, "is nested too deeply") from None
     if not isinstance(found, dict):

@@ -8,13 +8,15 @@ import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from shutil import which
-from typing import Final
+from typing import Final, NamedTuple
 
 from swarmbus.kit.errors import InvalidArgument, Problem
 from swarmbus.kit.model.networking.ingress import LABELS, effective_port
 from swarmbus.kit.model.networking.port_policies import format_access_options
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.workloads.app_variables import escape_template
 from swarmbus.spec.apps.detection import detect_start_command
+from swarmbus.spec.apps.manifests.model import DeclaredProcess
 from swarmbus.spec.apps.node_workspaces import find_enclosing_workspace
 from swarmbus.spec.stack.scaling import render_scaling_keys
 from swarmbus.spec.stack.stack_part import list_service_extensions
@@ -39,6 +41,16 @@ _SHELL: Final = ("sh", "-c", 'exec "$(command -v bash || echo sh)" -c "$1"', "sh
 """Runs the next argument with bash, as Heroku does, or with sh on a node that has no bash."""
 _LOAD_PROFILE: Final = 'for script in .profile.d/*.sh .profile; do [ ! -f "$script" ] || . "./$script"; done'
 _WORD: Final = re.compile(r"[^\s;&|]+")
+
+
+class DeclaredCommands(NamedTuple):
+    """The commands that a stack file must contain, because neither a Procfile nor detection provides them."""
+
+    directory: Path
+    root: str
+    """The subdirectory that the processes are built from."""
+    build: str
+    processes: Mapping[str, DeclaredProcess]
 
 
 def read_procfile(text: str) -> dict[str, str]:
@@ -144,12 +156,34 @@ def _build_access_labels(spec: ServiceSpec, target: int) -> dict[str, str]:
     return {f"{LABELS}{target}.{name}": value for name, value in options.items()}
 
 
+def _format_yaml(value: object) -> str:
+    """Return a value as one line of a stack file, in which it isn't interpolated."""
+    text = json.dumps(value, ensure_ascii=False).replace("$", "$$")
+    return "".join(each if each.isprintable() else f"\\U{ord(each):08x}" for each in text)
+
+
+def _render_source_keys(process_type: str, declared: DeclaredCommands | None) -> list[str]:
+    """Return the keys that define what a native process is built from and runs."""
+    if declared is None:
+        return ["build: ."]
+    build = {"context": declared.root, **({"x-command": declared.build} if declared.build else {})}
+    keys = [f"build: {'.' if build == {'context': '.'} else _format_yaml(build)}"]
+    if process := declared.processes.get(process_type):
+        keys.append(
+            f"command: {_format_yaml(parse_procfile_command(process.line, declared.directory / declared.root))}"
+        )
+        if values := {name: escape_template(value) for name, value in process.environment.items()}:
+            keys.append(f"environment: {_format_yaml(values)}")
+    return keys
+
+
 def render_stack_file(
     name: str,
     processes: Iterable[str],
     replicas: Mapping[str, int],
     container_port: int = 0,
     deployed: Mapping[str, ServiceSpec] | None = None,
+    declared: DeclaredCommands | None = None,
 ) -> str:
     """Return a stack file that is equivalent to a Procfile.
 
@@ -157,16 +191,18 @@ def render_stack_file(
     the Procfile. With ``container_port``, the services run the image of the Dockerfile, which listens on that port.
     Then ``web`` runs the image's own command, and the other commands are copied from ``processes``.
     ``deployed`` has the current specs, whose settings for autoscaling, metrics, canaries, verification, and access are
-    copied.
+    copied. The commands in ``declared`` are copied too.
     """
     port = container_port or 80
     header = (_DOCKERFILE_HEADER if container_port else _PROCFILE_HEADER) + _EXAMPLES.replace("PORT", str(port))
+    schedules = {name: each.schedule for name, each in declared.processes.items()} if declared else {}
     lines = [header, f"name: {json.dumps(name)}", "services:"]
     for process_type in processes:
         runtime = f'environment: {{PORT: "{port}"}}' if container_port else "x-driver: process"
-        lines += [f"  {process_type}:", f"    {runtime}", "    build: ."]
+        source = _render_source_keys(process_type, None if container_port else declared)
+        lines += [f"  {process_type}:", *(f"    {each}" for each in (runtime, *source))]
         if container_port and process_type != WEB and isinstance(processes, Mapping):
-            lines += ["    entrypoint: " + json.dumps(["sh", "-c", processes[process_type]]).replace("$", "$$")]
+            lines += [f"    entrypoint: {_format_yaml(['sh', '-c', processes[process_type]])}"]
         if process_type == WEB:
             lines += [
                 f'    ports: ["{port}"]',
@@ -176,12 +212,13 @@ def render_stack_file(
         for extension in list_service_extensions():
             if current and (rendered := extension.render(current)):
                 lines += [f"    {extension.key}: {rendered}"]
-        if process_type == RELEASE:
-            lines += ["    deploy: {mode: replicated-job, restart_policy: {condition: none}}"]
+        if (cron := schedules.get(process_type)) or process_type == RELEASE:
+            schedule = f", x-schedule: {_format_yaml({'cron': cron, 'time_zone': 'UTC'})}" if cron else ""
+            lines += [f"    deploy: {{mode: replicated-job, restart_policy: {{condition: none}}{schedule}}}"]
             continue
         keys = render_scaling_keys(current)
         if process_type == WEB and current and (labels := _build_access_labels(current, port)):
-            keys["labels"] = json.dumps(labels).replace("$", "$$")
+            keys["labels"] = _format_yaml(labels)
         canary = f", x-canary: {keys.pop('x-canary')}" if "x-canary" in keys else ""
         if "x-autoscale" not in keys:
             keys = {"replicas": str(replicas.get(process_type, 1)), **keys}

@@ -207,3 +207,27 @@ def test_dockerfile_is_built_and_run(tmp_path: Path) -> None:
         assert fetch_start_page(node, output) == "goodbye"
         assert "rolling back to release 1" in deploy(node, directory, "--rollback", **env)
         assert fetch_start_page(node, output) == "hello"
+
+
+def test_blueprint_keeps_generated_secret_when_failed_first_deployment_is_repeated(
+    node: SwarmNode, tmp_path: Path
+) -> None:
+    blueprint = """
+    services:
+      - type: web
+        name: shop
+        rootDir: api
+        buildCommand: pip install -r requirements.txt && echo built > index.html
+        preDeployCommand: echo "key $KEY"; exit STATUS
+        startCommand: python3 -m http.server --bind 0.0.0.0 $PORT
+        envVars: [{key: KEY, generateValue: true}]
+    """
+    directory = write_files(tmp_path / "blueprint", {"render.yaml": blueprint.replace("STATUS", "1"), "api/a": ""})
+    deploy(node, directory, code=1)
+    (key,) = set(re.findall(r"key ([0-9a-f]{64})", node.swarmctl("logs", "blueprint_release")))
+    fixed = blueprint.replace("STATUS", "0").replace("true}", "true}, {key: ADDED, generateValue: true}")
+    output = deploy(node, write_files(directory, {"render.yaml": fixed}))
+    assert fetch_start_page(node, output).strip() == "built"
+    assert {f"KEY={key}", "ADDED="} <= set(
+        re.findall(r"KEY=\w+|ADDED=", node.swarmctl("service", "inspect", "blueprint_web"))
+    )

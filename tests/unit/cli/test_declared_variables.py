@@ -52,11 +52,8 @@ def test_first_deployment_sets_defaults_and_generates_secrets(tmp_path: Path, st
         "shop_db": (),
     }
     assert [each.partition(" is ignored")[0] for each in lines] == [
-        "warning: app.json: addons",
         "warning: app.json: env.PORT",
         "setting variables from app.json: KEY, WORKERS",
-        "warning: app.json requires variables that are not set: TOKEN",
-        "  hint: swarmctl env set shop TOKEN=VALUE",
     ]
 
 
@@ -64,7 +61,7 @@ def test_later_deployment_reuses_generated_secret(tmp_path: Path, stack: StackFi
     manifest = read_app_manifest(tmp_path)
     first, _ = add_declared_variables(stack, manifest, (), ())
     deployed = [with_app_variables(each, {"KEY": "override", "TOKEN": "a"}) for each in first.services]
-    assert add_declared_variables(stack, manifest, deployed, {"KEY", "TOKEN"}) == (first, [])
+    assert add_declared_variables(stack, manifest._replace(warnings=()), deployed, {"KEY", "TOKEN"}) == (first, [])
 
 
 def test_generated_secret_is_retained_with_warning_when_app_json_becomes_invalid(
@@ -85,7 +82,7 @@ def test_new_variables_in_app_json_cause_warning_instead_of_being_set_on_redeplo
 ) -> None:
     file, lines = add_declared_variables(stack, read_app_manifest(tmp_path), stack.services, {"TOKEN"})
     assert list_variables(file)["shop_web"] == ("LEVEL=own",)
-    assert lines[0].endswith("not set: KEY, WORKERS")
+    assert lines[1].endswith("not set: KEY, WORKERS")
 
 
 @pytest.mark.parametrize(

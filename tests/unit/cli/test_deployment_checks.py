@@ -57,10 +57,8 @@ def test_undeployed_worker_and_volume_cause_warnings(tmp_path: Path) -> None:
     write_files(tmp_path, {"requirements.txt": "celery[redis]"})
     assert "uses celery, but no worker" in next(warn_about_missing_services(tmp_path, {"web": "a", "release": "b"}))
     assert not list(warn_about_missing_services(tmp_path, {"web": "a", "jobs": "b"}))
-    render = 'services:\n  - type: worker\n    startCommand: "celery -A tasks worker"\n  - type: web'
-    write_files(tmp_path, {"render.yaml": render, "Dockerfile": 'FROM a\nVOLUME ["/app/data"]'})
-    worker, volume = warn_about_missing_services(tmp_path, {"web": "a"})
-    assert "`worker: celery -A tasks worker`" in worker
+    write_files(tmp_path, {"Dockerfile": 'FROM a\nVOLUME ["/app/data"]'})
+    _, volume = warn_about_missing_services(tmp_path, {"web": "a"})
     assert "a volume for /app/data," in volume
 
 

@@ -232,6 +232,8 @@ def _prepare_package(request: BuildRequest) -> Toolchain | None:
 
 def _read_required_version(request: BuildRequest, package: NodePackage) -> tuple[str, str]:
     """Return the required Node.js version and the place that sets it. Both are empty if any version is acceptable."""
+    if wanted := request.get_requested_version("NODE_VERSION"):
+        return wanted, "NODE_VERSION"
     if wanted := package.engines.get("node", "").strip():
         return wanted, f"{PACKAGE_JSON} (engines.node)"
     for name in (".nvmrc", ".node-version"):

@@ -76,7 +76,8 @@ def build_python_toolchain(request: BuildRequest, file: Path | None) -> Toolchai
     with TemporaryDirectory(prefix="swarmbus-python-") as scratch:
         workspace = Workspace(request, Path(scratch))
         resolver = Resolver(workspace, file)
-        choice = choose_interpreter(workspace.directory, resolver, list(architectures.nodes))
+        requested = request.get_requested_version("PYTHON_VERSION")
+        choice = choose_interpreter(workspace.directory, resolver, list(architectures.nodes), requested)
         builder = RuntimeBuilder(workspace, resolver, choice.interpreter)
         plans = {each: builder.plan(each, architectures.glibc.get(each, 0)) for each in architectures.nodes}
         if unusable := {each: plan.unusable for each, plan in plans.items() if plan.unusable}:

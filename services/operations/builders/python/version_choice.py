@@ -71,11 +71,16 @@ class _Candidate(NamedTuple):
     version: tuple[int, int, int]
 
 
-def choose_interpreter(directory: Path, resolver: Resolver, architectures: Sequence[str]) -> VersionChoice:
-    """Return the interpreter for an application. Raises InvalidArgument or FailedPrecondition."""
+def choose_interpreter(
+    directory: Path, resolver: Resolver, architectures: Sequence[str], requested: str = ""
+) -> VersionChoice:
+    """Return the interpreter for an application. Raises InvalidArgument or FailedPrecondition.
+
+    ``requested`` is the value of ``PYTHON_VERSION``, which takes precedence over the files.
+    """
     allowed = _read_version_range(directory, resolver.file)
     named, warnings = [], []
-    for file, text in _list_named_versions(directory, resolver.file):
+    for file, text in [("PYTHON_VERSION", requested)] if requested else _list_named_versions(directory, resolver.file):
         if number := _NUMBERED.fullmatch(text):
             if number[1] != "3":
                 named += [(file, number[1])]

@@ -28,7 +28,7 @@ from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Dependency, ServiceSpec
 from swarmbus.kit.model.states import DependencyCondition
 from swarmbus.kit.model.syntax.image_names import split_image
-from swarmbus.kit.model.workloads.app_variables import is_app_process
+from swarmbus.kit.model.workloads.app_variables import RELEASE_COMMAND, is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
@@ -74,6 +74,11 @@ async def change_variables(deployment: Deployment, app: str, changes: Changes) -
     if not processes:
         note(f"{app} is not deployed yet; its first deployment will use these variables")
         return False
+    if RELEASE_COMMAND in changes:
+        note(f"the change to {RELEASE_COMMAND} takes effect at the next `swarmctl deploy`")
+        # Updating the processes would rerun the previous command, whose failure would undo this change.
+        if len(changes) == 1:
+            return False
 
     async def plan_specs(variables: variables_record.AppVariables) -> list[tuple[Service, ServiceSpec]]:
         return [(x, variables_record.add_variables(x.spec, variables)) for x in await list_app_processes(context, app)]

@@ -6,6 +6,7 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from swarmbus.features.releases.core.rollout.display import PORT_HINT
@@ -48,6 +49,8 @@ class AppDefinition(NamedTuple):
     """Lines that report what was detected."""
     container_port: int = 0
     """The port of the image that the Dockerfile builds, or 0 if the Dockerfile isn't used."""
+    used_variables: Mapping[str, str] = MappingProxyType({})
+    """The application variables that ``text`` was generated from."""
 
 
 def read_app_definition(directory: Path) -> AppDefinition | None:

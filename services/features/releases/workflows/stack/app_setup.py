@@ -29,6 +29,7 @@ from swarmbus.features.releases.workflows.stack.admission import admit_plan
 from swarmbus.features.releases.workflows.stack.confinement import check_nodes_can_confine, confine_native_processes
 from swarmbus.features.releases.workflows.stack.declared_variables import SECRET_BYTES
 from swarmbus.features.releases.workflows.stack.deployment import SourceDeploySettings
+from swarmbus.features.releases.workflows.stack.manifest_adoption import fetch_adoption
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.features.releases.workflows.stack.plan import DeploymentPlan
 from swarmbus.features.releases.workflows.stack.providers import StackState, fetch_stack_state, load_setup_provider
@@ -41,7 +42,6 @@ from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
-from swarmbus.spec.apps.manifests.reader import read_app_manifest
 from swarmbus.spec.apps.needs.detection import detect_needs
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.procfile import extract_shell_line
@@ -141,8 +141,10 @@ async def _plan(
     existing = await list_stack_services(context, file.name)
     stack = await fetch_stack_state(context, file, existing, is_preview=options.ttl is not None)
     environment = collect_environment(file, stack, commands)
-    needs = await asyncio.to_thread(detect_needs, directory, commands, environment)
-    manifest = await asyncio.to_thread(read_app_manifest, directory)
+    manifest = (await fetch_adoption(context, directory, file.name, existing)).manifest
+    # A manifest may build the processes from a subdirectory.
+    source = next((x.folder for x in file.builds.values() if x.folder and app.programs), directory)
+    needs = await asyncio.to_thread(detect_needs, source, commands, environment)
     unsaved = await find_unsaved_databases(context, [each for each in existing if is_app_process(each.spec)])
     if not (any(needs) or unsaved or manifest.file or manifest.variables):
         return SetupPlan(), stack, 0

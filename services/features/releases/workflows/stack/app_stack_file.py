@@ -19,24 +19,30 @@ from swarmbus.features.releases.workflows.stack.app_detection import (
     read_app_definition,
 )
 from swarmbus.features.releases.workflows.stack.confinement import confine_native_processes
+from swarmbus.features.releases.workflows.stack.declared_commands import add_declared_commands, define_manifest_app
 from swarmbus.features.releases.workflows.stack.declared_variables import add_declared_variables, select_trusted_specs
+from swarmbus.features.releases.workflows.stack.manifest_adoption import fetch_adoption, with_manifest_label
+from swarmbus.features.releases.workflows.stack.persistent_paths import add_persistent_paths
 from swarmbus.features.releases.workflows.stack.providers import list_attached_variables
-from swarmbus.features.releases.workflows.stack.variables_record import AppVariables, fetch_variables
+from swarmbus.features.releases.workflows.stack.variables_record import fetch_variables
 from swarmbus.features.releases.workflows.stack.versions import (
     PROGRAM,
 )
 from swarmbus.kit.errors import (
     InvalidArgument,
+    PermissionDenied,
 )
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.host_access import task_host_access
+from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
-from swarmbus.kit.model.workloads.app_variables import is_app_process
+from swarmbus.kit.model.workloads.app_variables import RELEASE_COMMAND, is_app_process
+from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
 from swarmbus.spec.apps.manifests.reader import read_app_manifest
 from swarmbus.spec.stack.file import StackFile
-from swarmbus.spec.stack.procfile import render_stack_file
+from swarmbus.spec.stack.procfile import RELEASE, render_stack_file
 
 
 async def find_stack_file(context: Context, directory: Path, name: str, *, is_offline: bool = False) -> AppDefinition:
@@ -51,12 +57,48 @@ async def find_stack_file(context: Context, directory: Path, name: str, *, is_of
     existing = () if is_offline else await list_stack_services(context, name)
     # A Procfile that already runs as native processes keeps doing so, because the nodes may have its language.
     is_native = any(each.spec.task.driver == "process" and is_app_process(each.spec) for each in existing)
-    if found is None or (not is_native and await asyncio.to_thread(needs_other_language, directory, found.programs)):
+    if is_offline:
+        manifest = await asyncio.to_thread(read_app_manifest, directory)
+    else:
+        manifest = (await fetch_adoption(context, directory, name, existing)).manifest
+    is_container = not is_native and any(is_app_process(each.spec) for each in existing)
+    if found is None and manifest.processes and not is_container:
+        found = define_manifest_app(manifest)
+    elif found is None or (not is_native and await asyncio.to_thread(needs_other_language, directory, found.programs)):
         no_docker = "" if is_offline else await _explain_no_docker(context, existing)
         found = await asyncio.to_thread(detect_app_definition, directory, no_docker)
-    replicas = _get_current_replica_counts(name, existing)
+    variable = None if is_offline else await _fetch_release_command(context, name, found, existing)
+    found, declared = await asyncio.to_thread(add_declared_commands, directory, name, found, manifest, variable)
+    replicas = {**manifest.replicas, **_get_current_replica_counts(name, existing)}
     scaling = _get_current_scaling(context, name, existing, is_native=not found.container_port)
-    return found._replace(text=render_stack_file(name, found.programs, replicas, found.container_port, scaling))
+    text = await asyncio.to_thread(
+        render_stack_file, name, found.programs, replicas, found.container_port, scaling, declared
+    )
+    return found._replace(text=text)
+
+
+async def _fetch_release_command(
+    context: Context, app: str, found: AppDefinition, existing: Sequence[Service]
+) -> str | None:
+    """Return the value of ``RELEASE_COMMAND``, or None if it isn't set.
+
+    Raises PermissionDenied if an operator's command would get access to the host. Planning checks this too, but it
+    follows the build, and ``deploy --print`` plans nothing.
+    """
+    stored = await fetch_variables(context.client, app)
+    value = stored.values.get(RELEASE_COMMAND)
+    if value == REDACTED_VALUE:
+        context.output.print_to_stderr(f"warning: {RELEASE_COMMAND} is omitted, because your role cannot read it")
+        return None
+    if RELEASE_COMMAND in stored.unapproved and RELEASE not in found.programs and not await context.is_operator():
+        if not found.container_port and not any(is_confined(each.spec.task) for each in existing):
+            error = PermissionDenied(
+                f"the processes of {app} can access their host, so an admin must set {RELEASE_COMMAND}"
+            )
+            error.add_note(f"as an admin, review `swarmctl env ls {app}`, and then set or unset this variable")
+            raise error
+        context.output.print_to_stderr(f"note: {RELEASE_COMMAND}, which {RELEASE} runs, was not set by an admin")
+    return value
 
 
 async def _explain_no_docker(context: Context, existing: Sequence[Service]) -> str:
@@ -69,12 +111,18 @@ async def _explain_no_docker(context: Context, existing: Sequence[Service]) -> s
 
 
 async def apply_app_manifest(
-    context: Context, directory: Path, file: StackFile, existing: Sequence[Service]
+    context: Context, directory: Path, file: StackFile, existing: Sequence[Service], *, has_stack_file: bool
 ) -> StackFile:
-    manifest = await asyncio.to_thread(read_app_manifest, directory)
-    stored = await fetch_variables(context.client, file.name) if manifest.variables else AppVariables()
+    """Return the stack with the variables and the volumes of the application's manifest, and report what is ignored."""
+    manifest, is_first, label = await fetch_adoption(context, directory, file.name, existing)
+    stored = await fetch_variables(context.client, file.name)
     already_set = stored.values
-    # A default from app.json would take precedence over an attachment, and a required variable would seem to be missing.
+    if stored.values.get(RELEASE_COMMAND) and has_stack_file:
+        context.output.print_to_stderr(
+            f"warning: {RELEASE_COMMAND} is ignored, because the application has a stack file; define a job named "
+            f"{RELEASE} there, and run `swarmctl env unset {file.name} {RELEASE_COMMAND}`"
+        )
+    # A manifest's default would take precedence over an attachment, and a required variable would seem to be missing.
     attached = {name for each in existing for found in list_attachments(each.spec) for name in found.variables}
     attached |= list_attached_variables(file, stored)
     manifest = manifest._replace(variables=tuple(each for each in manifest.variables if each.name not in attached))
@@ -86,10 +134,12 @@ async def apply_app_manifest(
         specs = filter(is_app_process, file.services)
         choices = [select_trusted_specs(each, deployed, already_set, admin_only, generated) for each in specs]
         deployed = [spec for spec in deployed if all(spec in trusted for trusted in choices)]
-    file, lines = add_declared_variables(file, manifest, deployed, already_set)
+    file, lines = add_declared_variables(file, manifest, deployed, already_set, is_first=is_first)
     for line in lines:
         context.output.print_to_stderr(line)
-    return file
+    mounted = {mount.target for each in file.services if is_app_process(each) for mount in each.task.container.mounts}
+    file = add_persistent_paths(file, [each for each in manifest.persistent_paths if each not in mounted])
+    return replace(file, services=tuple(with_manifest_label(each, label) for each in file.services))
 
 
 def require_stack_name(directory: Path) -> str:

@@ -1,11 +1,11 @@
-"""Gives an application's processes the variables that its ``app.json`` declares.
+"""Gives an application's processes the variables that its platform manifest declares.
 
 Invariants:
 
 - The stack file and ``swarmctl env set`` take precedence.
-- As on Heroku, only the first deployment adds variables. A deployed application may already depend on a variable being
-  unset, for example because it encrypted data with a fallback key.
-- A generated secret is stored in the service specs, and later deployments retain it, even without ``app.json``.
+- Only the first deployment generates secrets or, as on Heroku, adds the variables of ``app.json``. A deployed application
+  may already depend on a variable being unset, for example because it encrypted data with a fallback key.
+- A generated secret is stored in the service specs, and later deployments retain it, even without the manifest.
 - An admin-only service receives generated secrets only from specs that are already admin-only.
 """
 
@@ -39,32 +39,42 @@ _SECRET: Final = re.compile(f"[0-9a-f]{{{2 * SECRET_BYTES}}}")
 
 
 def add_declared_variables(
-    file: StackFile, manifest: AppManifest, existing: Iterable[ServiceSpec], already_set: Container[str]
+    file: StackFile,
+    manifest: AppManifest,
+    existing: Iterable[ServiceSpec],
+    already_set: Container[str],
+    *,
+    is_first: bool = False,
 ) -> tuple[StackFile, list[str]]:
     """Return the stack with the declared variables, and the lines to print.
 
-    ``already_set`` has the names of the variables that ``swarmctl env set`` stored.
+    ``already_set`` has the names of the variables that ``swarmctl env set`` stored. ``is_first`` is set if the
+    existing processes are left from failed deployments.
     """
     deployed = [without_attachments(without_app_variables(each)) for each in existing if is_app_process(each)]
     current, own = _collect_variables(deployed), _collect_variables(list(filter(is_app_process, file.services)))
     values: dict[str, str] = {}
-    missing = []
+    missing: dict[str, str] = {}
+    is_first = is_first or not deployed
+    # These appear in the list of what the application needs.
+    listed = {*(each.name for each in manifest.needs), *(name for x in manifest.databases for name in x.variables)}
     for name, default, is_generated, is_required in manifest.variables:
-        is_new = not deployed and name not in already_set
+        is_new = is_first and name not in already_set
         if is_generated and (secret := _find_generated_secret(deployed, name)):
             values[name] = secret
-        elif is_generated and is_new and name not in own:
+        elif is_generated and is_new and name not in own and name not in current:
             values[name] = token_hex(SECRET_BYTES)
-        elif default and not is_generated and (is_new or name in current):
+        elif default and not is_generated and (is_new or name in current or manifest.file != APP_JSON):
             values[name] = escape_template(default)
-        elif is_required and name not in already_set and name not in own:
-            missing.append(name)
-    lines = [f"warning: {each}" for each in manifest.warnings if manifest.is_unreadable or not deployed]
-    if not deployed and (added := [name for name in values if name not in own]):
-        lines.append(f"setting variables from {APP_JSON}: {', '.join(added)}")
+        elif is_required and name not in already_set and name not in own and name not in listed:
+            missing[name] = '"$(openssl rand -hex 32)"' if is_generated else "VALUE"
+    lines = [f"warning: {each}" for each in manifest.warnings]
+    if added := [name for name in values if name not in own and name not in current]:
+        lines.append(f"setting variables from {manifest.file}: {', '.join(added)}")
     if missing:
-        lines.append(f"warning: {APP_JSON} requires variables that are not set: {', '.join(missing)}")
-        lines.append(f"  hint: swarmctl env set {file.name} {' '.join(f'{name}=VALUE' for name in missing)}")
+        lines.append(f"warning: {manifest.file} requires variables that are not set: {', '.join(missing)}")
+        assignments = " ".join(f"{shlex.quote(name)}={value}" for name, value in missing.items())
+        lines.append(f"  hint: swarmctl env set {file.name} {assignments}")
     generated = [each.name for each in manifest.variables if each.is_generated and each.name in values]
     services = (_with_values(each, values, generated) if is_app_process(each) else each for each in file.services)
     return replace(file, services=tuple(services)), lines
@@ -77,7 +87,7 @@ def select_trusted_specs(
     admin_only: AdminOnly,
     declared: Iterable[str] = (),
 ) -> Collection[ServiceSpec]:
-    """Return the specs whose generated secrets a process may receive. ``declared`` has their names in ``app.json``.
+    """Return the specs whose generated secrets a process may receive. ``declared`` has their names in the manifest.
 
     Raises FailedPrecondition if a service becomes admin-only and would lose a secret, which may be an admin's own.
     """

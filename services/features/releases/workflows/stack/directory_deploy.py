@@ -118,10 +118,11 @@ async def _load_app(
     for note in found.notes:
         context.output.print_to_stderr(note)
     file = await load_stack(context, sources, options, default_stack_name(directory))
+    file = replace(file, used_variables=found.used_variables)
     existing = await list_stack_services(context, file.name)
     file = await asyncio.to_thread(_with_origin_labels, directory, file, existing, replaces=options.take_over)
     own = _list_variable_names(file)
-    file = await apply_app_manifest(context, directory, file, existing)
+    file = await apply_app_manifest(context, directory, file, existing, has_stack_file=not found.programs)
     missing = warn_about_missing_services(directory, found.programs) if found.programs else ()
     for remark in (
         *collect_command_warnings(found.programs, directory),

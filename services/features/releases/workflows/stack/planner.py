@@ -52,7 +52,12 @@ from swarmbus.features.releases.workflows.stack.retained import (
     select_unused_objects,
 )
 from swarmbus.features.releases.workflows.stack.ttl import with_expiry
-from swarmbus.features.releases.workflows.stack.variables_record import AppVariables, add_variables, fetch_variables
+from swarmbus.features.releases.workflows.stack.variables_record import (
+    AppVariables,
+    add_variables,
+    check_used_variables,
+    fetch_variables,
+)
 from swarmbus.kit import errors
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.deployments import (
@@ -214,6 +219,7 @@ class DeploymentPlanner:
         # `stack deploy` doesn't label a service as a process, but keeps the label from an earlier `deploy`.
         processes = {each.name: each.spec for each in self.snapshot.services if is_app_process(each.spec)}
         variables, admin_only = self.snapshot.variables, self.snapshot.admin_only
+        check_used_variables(file.used_variables, variables)
 
         def with_variables(spec: ServiceSpec) -> ServiceSpec:
             trusted = select_trusted_specs(spec, processes.values(), variables.values, admin_only)

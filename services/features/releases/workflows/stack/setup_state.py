@@ -5,20 +5,18 @@ from __future__ import annotations
 import re
 import secrets
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.features.releases.core.rollback_targets import BASELINE_SOURCE
 from swarmbus.features.releases.core.setup.chosen_port import find_site, with_chosen_port
 from swarmbus.features.releases.core.setup.databases import ENGINE_NAMES
 from swarmbus.features.releases.core.setup.model import AppState
-from swarmbus.features.releases.records import ReleaseState
 from swarmbus.features.releases.workflows.stack.declared_variables import retain_generated_secrets
+from swarmbus.features.releases.workflows.stack.manifest_adoption import has_only_failed
 from swarmbus.features.releases.workflows.stack.providers import StackState, load_setup_provider
 from swarmbus.features.releases.workflows.stack.ttl import list_local_volumes
-from swarmbus.kit.errors import NotFound, PermissionDenied, Unimplemented
+from swarmbus.kit.errors import PermissionDenied, Unimplemented
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.networking.ingress import WILDCARD, effective_port
 from swarmbus.kit.model.networking.route_costs import DYNAMIC_PORTS
@@ -35,7 +33,6 @@ from swarmbus.operations.reachability import find_public_hosts
 from swarmbus.spec.stack.file import StackFile
 
 _ASSIGNMENT: Final = re.compile(r"(?<![^\s;&])([A-Z_][A-Z0-9_]*)=(\S*)")
-_FAILED: Final = frozenset({ReleaseState.FAILED, ReleaseState.ROLLED_BACK})
 
 
 def collect_environment(file: StackFile, stack: StackState, commands: Mapping[str, str]) -> dict[str, str]:
@@ -67,7 +64,7 @@ async def fetch_app_state(
         has_volumes=any(_has_data_mount(each.spec) for each in deployed) or await _has_unused_volume(context, file),
         persistent_paths=(*filter(None, stored), *file.persistent_paths),
         has_processes=bool(deployed),
-        has_worked=bool(deployed) and not await _has_only_failed(context, file.name),
+        has_worked=bool(deployed) and not await has_only_failed(context, file.name),
         is_preview=stack.is_preview,
         can_create_databases=provider is not None,
     )
@@ -88,15 +85,6 @@ async def _has_unused_volume(context: Context, file: StackFile) -> bool:
     tasks = [each.spec.task for each in await context.client.services.list()] if own else []
     # A database's volumes are `APP_db-TOKEN_data`, and belong to its services.
     return any(not any(can_mount_volume(task, key) for task in tasks) for key in own)
-
-
-async def _has_only_failed(context: Context, app: str) -> bool:
-    """Return whether the history is complete, and has no release that may have worked."""
-    with suppress(Unimplemented, NotFound):
-        history = await context.client.releases.list(app)
-        is_complete = bool(history) and history[0].number == 1 and history[0].source != BASELINE_SOURCE
-        return is_complete and all(each.state in _FAILED for each in history)
-    return False
 
 
 async def _with_address(

@@ -6,7 +6,7 @@ code, so an operator could otherwise control the process by setting one before a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -67,6 +67,15 @@ def add_variables(spec: ServiceSpec, variables: AppVariables, admin_only: AdminO
         )
         raise error
     return with_app_variables(spec, variables.environment)
+
+
+def check_used_variables(used: Mapping[str, str], variables: AppVariables) -> None:
+    """Raise Conflict if a variable has changed since a stack file was generated from it.
+
+    An operator could otherwise set a command, and remove it again before ``add_variables`` checks who set it.
+    """
+    if changed := sorted(name for name, value in used.items() if variables.values.get(name) != value):
+        raise Conflict(f"{', '.join(changed)} was changed during the deployment: deploy again")
 
 
 def apply_changes(old: AppVariables, changes: VariableChanges) -> AppVariables:

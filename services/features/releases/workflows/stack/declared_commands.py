@@ -1,0 +1,67 @@
+"""Adds the commands of a platform manifest and of ``RELEASE_COMMAND`` to an application's definition.
+
+A Procfile takes precedence over both, and the variable over the manifest.
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from swarmbus.features.releases.workflows.stack.app_detection import AppDefinition
+from swarmbus.kit.model.workloads.app_variables import RELEASE_COMMAND
+from swarmbus.spec.apps.manifests.commands import convert_command
+from swarmbus.spec.apps.manifests.fields import format_release_remedy
+from swarmbus.spec.apps.manifests.model import APP_NAME, AppManifest, DeclaredProcess
+from swarmbus.spec.stack.procfile import BUILD, PROCFILE, RELEASE, DeclaredCommands, read_build_command
+
+
+def define_manifest_app(manifest: AppManifest) -> AppDefinition:
+    """Return the definition of an application whose processes are those of its manifest."""
+    programs = {name: each.line for name, each in manifest.processes.items()}
+    return AppDefinition(manifest.file, "", programs)
+
+
+def add_declared_commands(
+    directory: Path, app: str, found: AppDefinition, manifest: AppManifest, variable: str | None
+) -> tuple[AppDefinition, DeclaredCommands]:
+    """Return the definition with its release process, and the commands that its stack file must contain.
+
+    ``variable`` is the value of ``RELEASE_COMMAND``, or None if it isn't set.
+    """
+    is_own = found.file == manifest.file
+    processes, root = (dict(manifest.processes), manifest.root) if is_own else ({}, ".")
+    applies = root == manifest.root
+    is_built = applies and not found.container_port and not read_build_command(directory / root)
+    build, release, warnings = manifest.build if is_built else "", manifest.release if applies else "", []
+    if manifest.processes and not is_own:
+        lines = ", ".join(
+            f"`{name}: {each.line}`" for name, each in manifest.processes.items() if name not in found.programs
+        )
+        remedy = f"add {lines} to the {PROCFILE}"
+        warnings += [f"{manifest.file} has processes that {found.file} lacks; to run them, {remedy}"] if lines else []
+    if RELEASE in found.programs:
+        release = ""
+        if variable:
+            warnings.append(f"{RELEASE_COMMAND} is ignored, because the {PROCFILE} has a {RELEASE} line")
+    elif variable is not None:
+        release = convert_command(variable) if "\n" in variable else variable.strip()
+    elif (
+        manifest.is_for_image and not found.container_port and re.search(r"(?<![^\s'\"])/(?!bin/|usr/|dev/)\w", release)
+    ):
+        remedy = format_release_remedy("COMMAND").replace(APP_NAME, app)
+        warnings.append(f"{manifest.file}: `{release}` is ignored, because it uses a path in the image; {remedy}")
+        release = ""
+    shown = {BUILD: build} if build else {}
+    shown |= {name: each.line for name, each in processes.items()}
+    if release:
+        processes[RELEASE] = DeclaredProcess(release)
+        found = found._replace(programs={**found.programs, RELEASE: release})
+        if variable is None:
+            shown[RELEASE] = release
+        else:
+            found = found._replace(used_variables={RELEASE_COMMAND: variable})
+    notes = [f"using these commands from {manifest.file}:"] if shown else []
+    notes += [f"  {name}: {line}" if line.isprintable() else f"  {name}: {line!r}" for name, line in shown.items()]
+    notes += [f"warning: {each}" for each in warnings]
+    return found._replace(notes=(*found.notes, *notes)), DeclaredCommands(directory, root, build, processes)

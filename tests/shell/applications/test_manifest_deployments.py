@@ -1,0 +1,151 @@
+"""How ``swarmctl deploy`` applies a platform manifest and ``RELEASE_COMMAND``."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from swarmbus import Client
+from swarmbus.cli.swarmctl import main
+from swarmbus.features.releases.workflows.stack.app_setup import SetupOffer
+from swarmbus.features.releases.workflows.stack.directory_deploy import load_app_directory
+from swarmbus.features.releases.workflows.stack.manifest_adoption import MANIFEST_LABEL
+from swarmbus.features.releases.workflows.stack.options import DeployOptions
+from swarmbus.features.releases.workflows.stack.planner import plan_stack
+from swarmbus.kit.errors import Conflict, InvalidArgument, PermissionDenied
+from swarmbus.operations.context import Context
+from swarmbus.spec.stack.file import StackFile
+from swarmbus.spec.stack.procfile import extract_shell_line
+from tests.shell.applications.test_app_variables import env, server, store, with_client  # noqa: F401
+from tests.support.inputs.source_apps import write_files
+
+pytestmark = pytest.mark.usefixtures("server")
+BLUEPRINT = """
+services:
+  - type: web
+    name: shop
+    numInstances: 2
+    healthCheckPath: /up
+    buildCommand: make assets
+    startCommand: serve --port 10000
+    preDeployCommand: ./migrate
+    disk: {mountPath: /var/data}
+    envVars: [{key: KEY, generateValue: true}, {key: MODE, value: production}]
+  - {type: cron, name: clean, schedule: "0 3 * * *", startCommand: clean, envVars: [{key: MODE, value: $é}]}
+"""
+
+
+class Output(list[str]):
+    on_interrupt = ""
+
+    def print_to_stderr(self, text: str, /) -> None:
+        self.append(text)
+
+
+def load(directory: Path, files: dict[str, str], *, creates: bool = False) -> tuple[StackFile, str]:
+    """Write files, and return the stack that a deployment would apply, and its output."""
+    write_files(directory, files)
+    output = Output()
+
+    async def run(client: Client) -> StackFile:
+        file, _ = await load_app_directory(Context(client, output), directory, DeployOptions(name="shop"), SetupOffer())
+        for spec in file.services if creates else ():
+            await client.services.create(spec)
+        return file
+
+    return with_client(run), "\n".join(output)
+
+
+def list_lines(file: StackFile) -> dict[str, str | None]:
+    return {
+        x.annotations.name.removeprefix("shop_"): extract_shell_line(x.task.container.command) for x in file.services
+    }
+
+
+def get_env(file: StackFile, process: str = "web") -> dict[str, str]:
+    (spec,) = (each for each in file.services if each.annotations.name == f"shop_{process}")
+    return dict(each.split("=", 1) for each in spec.task.container.env)
+
+
+def test_first_deployment_adopts_blueprint_and_follows_its_edits(tmp_path: Path) -> None:
+    first, output = load(tmp_path, {"render.yaml": BLUEPRINT}, creates=True)
+    assert list_lines(first) == {"web": "serve --port $PORT", "clean": "clean", "release": "./migrate"}
+    assert (first.builds["shop_web"].command, first.persistent_paths) == ("make assets", ("/var/data",))
+    assert (get_env(first)["MODE"], get_env(first, "clean")["MODE"]) == ("production", "$é")
+    assert "healthCheckPath is ignored; use `swarmctl deploy --check-path /up`" in output
+    edited = BLUEPRINT.replace("production}", "new}, {key: ADDED, value: a}").replace("./migrate", "./other")
+    second, output = load(tmp_path, {"render.yaml": edited})
+    assert get_env(second) == get_env(first) | {"MODE": "new", "ADDED": "a"}
+    assert (list_lines(second)["release"], "ignored" in output) == ("./other", False)
+    assert "surprise is ignored" in load(tmp_path, {"render.yaml": f"{BLUEPRINT}surprise: 1"})[1]
+    with pytest.raises(InvalidArgument, match="the application depends on it"):
+        load(tmp_path, {"render.yaml": "["})
+
+
+def test_deployed_application_ignores_blueprint_until_it_adopts_it(tmp_path: Path) -> None:
+    before, _ = load(tmp_path, {"index.html": ""}, creates=True)
+    after, output = load(tmp_path, {"render.yaml": BLUEPRINT})
+    assert (after.services, after.persistent_paths) == (before.services, ())
+    assert f"swarmctl service update --label-add {MANIFEST_LABEL}=render.yaml shop_web && swarmctl deploy" in output
+    assert main(["service", "update", "--detach", "--label-add", f"{MANIFEST_LABEL}=render.yaml", "shop_web"]) == 0
+    adopted, output = load(tmp_path, {})
+    assert (list_lines(adopted)["web"], get_env(adopted)) == (
+        "serve --port $PORT",
+        {"RENDER": "true", "MODE": "production"},
+    )
+    assert 'swarmctl env set shop KEY="$(openssl rand -hex 32)"' in output
+
+
+def test_procfile_takes_precedence_over_blueprint(tmp_path: Path) -> None:
+    file, output = load(tmp_path, {"render.yaml": BLUEPRINT, "Procfile": "web: own\nbuild: own"})
+    assert (list_lines(file), file.builds["shop_web"].command) == ({"web": "own", "release": "./migrate"}, "")
+    assert "`clean: clean`" in output
+
+
+def test_printed_stack_file_is_equivalent_to_blueprint(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    before, _ = load(tmp_path, {"render.yaml": BLUEPRINT}, creates=True)
+    monkeypatch.chdir(tmp_path)
+    assert main(["deploy", "--print", "--name", "shop"]) == 0
+    after, _ = load(tmp_path, {"stack.yaml": capsys.readouterr().out})
+    assert (after.services, after.builds, after.persistent_paths) == (before.services, before.builds, ("/var/data",))
+
+
+def test_release_command_adds_release_process_until_it_is_unset(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert env("set", "RELEASE_COMMAND=migrate $A\nseed") == 0
+    file, _ = load(tmp_path, {"Procfile": "web: serve"}, creates=True)
+    assert list_lines(file) == {"web": "serve", "release": "migrate $A && seed"}
+    assert env("unset", "RELEASE_COMMAND") == 0
+    assert "takes effect at the next `swarmctl deploy`" in capsys.readouterr().err
+    file, _ = load(tmp_path, {})
+    assert (list_lines(file), "shop_release" in file.retired) == ({"web": "serve"}, True)
+
+
+@pytest.mark.parametrize(
+    "files", [{"Procfile": "web: a\nrelease: b"}, {"stack.yaml": "services: {web: {x-driver: process, command: a}}"}]
+)
+def test_release_command_is_ignored_with_warning_when_files_define_release(
+    tmp_path: Path, files: dict[str, str]
+) -> None:
+    env("set", "RELEASE_COMMAND=migrate")
+    file, output = load(tmp_path, files)
+    assert ("RELEASE_COMMAND is ignored" in output, "migrate" in list_lines(file).values()) == (True, False)
+
+
+def test_release_command_of_operator_never_gets_host_access(tmp_path: Path) -> None:
+    with_client(lambda client: store(client, is_admin=False, RELEASE_COMMAND="planted"))
+    with pytest.raises(PermissionDenied, match="an admin must set RELEASE_COMMAND"):
+        load(tmp_path, {"Procfile": "web: serve"})
+
+
+def test_deployment_is_rejected_when_release_command_is_removed_before_planning(tmp_path: Path) -> None:
+    env("set", "RELEASE_COMMAND=planted")
+    file, _ = load(tmp_path, {"Procfile": "web: serve"})
+    env("unset", "RELEASE_COMMAND")
+    with pytest.raises(Conflict, match="RELEASE_COMMAND was changed"):
+        with_client(lambda client: plan_stack(Context(client, Output()), replace(file, builds={}), DeployOptions()))
