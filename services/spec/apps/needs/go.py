@@ -61,6 +61,7 @@ def detect_go_needs(directory: Path, processes: Mapping[str, str], env: Mapping[
             reads_libpq_variables=found[0].endswith(_LIBPQ_DRIVERS)
             and not has_sqlite
             and not _FIXED_ADDRESS.search(code),
+            requires_tls=found[0].endswith("lib/pq"),
             is_configured=f'"{found[0]}' in code,
         )
         for kind, pattern in _DRIVERS.items()

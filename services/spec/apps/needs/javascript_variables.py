@@ -33,7 +33,7 @@ _SCHEMA_FILE: Final = re.compile(
 )
 _SCHEMA_DEFAULT: Final = re.compile(rf"\bdefault(?::\s*|\(\s*){_LITERAL}")
 _OPTIONAL_ENTRY: Final = re.compile(r"\bdefault\b|(?i:optional)|nullish|\.catch\(|\.when\(|requiredWhen|z\s*\.any")
-_DECORATED_FIELD: Final = re.compile(rf"(?m)((?:^[ \t]*@\w+\(.*\n){{1,8}})[ \t]*(?:readonly )?{_NAME}([?!]?)(.*)")
+_DECORATED_FIELD: Final = re.compile(rf"\)\n[ \t]*(?:readonly )?{_NAME}([?!]?)(: .*)")
 _NAMED_SETTING: Final = re.compile(r"""\b(env|ENV|use_env_variable)["']?:\s*["']([A-Z][A-Z0-9_]{2,127})["']""")
 _FALLBACK: Final = re.compile(rf"(?:!| as \w+|, 10)?\)?\s*(?:\|\||\?\?)\s*(?:{_LITERAL})?")
 _REJECTION: Final = re.compile(
@@ -41,7 +41,7 @@ _REJECTION: Final = re.compile(
 )
 _TEST_AFTER: Final = re.compile(r"\s*(?:\?|&&|[=!]==?)")
 _TEST_BEFORE: Final = re.compile(r"(?:\bif\s*\(|!|&&|\|\||\?\?|\btypeof|Boolean\()\s*\Z")
-_STARTUP_USE: Final = re.compile(r"(?:\n\S[^\n]*\bnew (?:Stripe|Resend)\(|\b(?:clientID|consumerKey): *)\Z")
+_STARTUP_USE: Final = re.compile(r"(?m)(?:^\S[^\n]*\bnew (?:Stripe|Resend)\(|\b(?:clientID|consumerKey): *)\Z")
 """Matches the text before a value that a library rejects as soon as the module is loaded, if the value is missing."""
 _URL_USE: Final = re.compile(
     r"(?:\bconnectionString\s*[:=]|\bmongoUrl:|\b(?:mongoose|MongoClient)\s*\.connect\(|\bnew MongoClient\("
@@ -139,7 +139,7 @@ def _find_template(before: str, after: str) -> str:
 
 def _find_schema_entries(path: str, text: str) -> Iterator[VariableRead]:
     """Yield the variables of envalid, Zod, Joi, AdonisJS, class-validator, and Fastify's JSON schemas."""
-    if _SCHEMA_FILE.search(text) or re.search(r"(?i)\benv", path):
+    if _SCHEMA_FILE.search(text) or re.search(r"(?i)\b(?:env|config)", path):
         for found in islice(_SCHEMA_ENTRY.finditer(text), READS_MAX):
             rule = read_expression(text, found.end())
             is_optional = _OPTIONAL_ENTRY.search(rule) or (
@@ -149,10 +149,18 @@ def _find_schema_entries(path: str, text: str) -> Iterator[VariableRead]:
             yield VariableRead(
                 found[1], path, Usage.OPTIONAL if is_optional else Usage.REQUIRED, default[1] if default else ""
             )
-        for decorators, name, mark, rest in _DECORATED_FIELD.findall(text) if "class-validator" in text else ():
-            is_optional = mark == "?" or "=" in rest or re.search(r"@IsOptional|@ValidateIf", decorators)
-            yield VariableRead(name, path, Usage.OPTIONAL if is_optional else Usage.REQUIRED)
+        yield from _find_decorated_fields(path, text) if "class-validator" in text else ()
     if re.search(r"fastify[/-]env|env-schema", text) and (required := re.search(r"required: *\[([^\]]*)", text)):
         for name in re.findall(_NAME, required[1])[:READS_MAX]:
             has_default = re.search(rf"\b{name}: *\{{[^{{}}]{{0,500}}\bdefault:", text)
             yield VariableRead(name, path, Usage.OPTIONAL if has_default else Usage.REQUIRED)
+
+
+def _find_decorated_fields(path: str, text: str) -> Iterator[VariableRead]:
+    start = 0
+    for field in islice(_DECORATED_FIELD.finditer(text), READS_MAX):
+        is_optional = (
+            field[2] == "?" or "=" in field[3] or re.search("@IsOptional|@ValidateIf", text[start : field.start()])
+        )
+        yield VariableRead(field[1], path, Usage.OPTIONAL if is_optional else Usage.REQUIRED)
+        start = field.end()

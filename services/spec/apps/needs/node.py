@@ -13,6 +13,7 @@ from swarmbus.kit.errors import InvalidArgument
 from swarmbus.spec.apps.command_tokens import list_command_tokens
 from swarmbus.spec.apps.go import GO_MOD
 from swarmbus.spec.apps.needs.compose_hints import list_compose_databases
+from swarmbus.spec.apps.needs.example_variables import list_example_variables
 from swarmbus.spec.apps.needs.javascript_variables import find_variable_reads, remove_unused_text
 from swarmbus.spec.apps.needs.model import AppNeeds, DatabaseKind, VariableNeed, VariableRole
 from swarmbus.spec.apps.needs.node_migrations import find_node_migration
@@ -33,7 +34,7 @@ from swarmbus.spec.apps.static_site import is_static_site
 _SQLITE_FILE: Final = "production.db"
 """The file that is proposed if an application takes the path from a variable, and has no default."""
 _SUFFIXES: Final = (".js", ".mjs", ".cjs", ".ts", ".mts", ".tsx", "config.json", "database.json", "www")
-_RELEVANT_WORDS: Final = ("env", "Env", "onfig", "sqlite", ".db", "localhost", "127.0.0.1", "igrat", "dialect")
+_RELEVANT_WORDS: Final = ("env", "Env", "onfig", "sqlite", ".db", "host", "postgres", "Joi", "igrat", "dialect")
 _DRIVERS: Final = {
     DatabaseKind.POSTGRES: (
         "pg",
@@ -73,6 +74,8 @@ _SQLITE_DRIVERS: Final = (
 _FIXED_ADDRESS: Final = re.compile(
     r"""["'`]postgres(?:ql)?://|\bhost["']?: *["'][^{}]{0,300}\bdatabase\b|\bdatabase\b[^{}]{0,300}\bhost["']?: *["']"""
 )
+_LOADED_EXAMPLE: Final = re.compile(r"""(?:loadEnvFile\(|\bpath: *)["'](?:\./)?\.env\.example["']""")
+"""Matches code that takes its defaults from the example file."""
 _PRISMA_SCHEMAS: Final = ("prisma/*.prisma", "prisma/schema/*.prisma", "*.prisma", "src/*/*.prisma", "db/*.prisma")
 _SCHEMA_FILES_MAX: Final = 50
 
@@ -119,14 +122,18 @@ def _detect_package_needs(directory: Path, processes: Mapping[str, str], env: Ma
             *(VariableRead(name, schema.path, Usage.REQUIRED, template="{url}") for name in schema.variables),
         )
     )
-    drivers = _list_drivers(package, schema, "\n".join(sources.values()))
+    code = "\n".join(sources.values())
+    if _LOADED_EXAMPLE.search(code):
+        listed = {each.name for each in list_example_variables(directory) if each.role is VariableRole.OTHER}
+        reads |= {name: reads[name]._replace(usage=Usage.OPTIONAL) for name in listed & reads.keys()}
+    drivers = _list_drivers(package, schema, code)
     databases = choose_databases(drivers, reads, list_compose_databases(directory), env)
     has_server = any(each.kind is not DatabaseKind.REDIS for each in databases)
     files, path_variables = _find_sqlite(package, schema, sources, reads, env, has_server=has_server)
     variables = (*list_required_variables(reads, databases), *_list_library_variables(package, reads), *path_variables)
     migration = None
     if "release" not in processes and (has_server or files):
-        migration = find_node_migration(directory, package, processes.values(), sources)
+        migration = find_node_migration(directory, package, processes.values(), sources, schema.path)
     return AppNeeds(databases, tuple({each.name: each for each in variables}.values()), migration, files)
 
 
@@ -168,6 +175,8 @@ def _list_drivers(package: NodePackage, schema: _PrismaSchema, code: str) -> lis
                     reads_libpq_variables=kind is DatabaseKind.POSTGRES
                     and is_direct
                     and not _FIXED_ADDRESS.search(code),
+                    # In node-postgres, the URL's parameter overrides the code's option.
+                    requires_tls=installed[0] in {"pg", "pg-promise"} and bool(re.search(r"\bssl[\"']?:", code)),
                     is_configured=is_configured,
                 )
             )

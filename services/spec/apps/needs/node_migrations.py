@@ -14,6 +14,7 @@ from swarmbus.spec.apps.needs.source_text import read_source_text
 from swarmbus.spec.apps.node import PACKAGE_JSON, NodePackage
 
 _SCRIPTS_MAX: Final = 50
+_PRISMA_WITHOUT_GENERATION: Final = 7
 _APPLYING_COMMAND: Final = re.compile(
     r"\b(?:prisma migrate deploy|migrate:latest|sequelize(?:-cli)? db:migrate|drizzle-kit migrate|migration:(?:run|up)"
     r"|(?:node-pg-migrate|db-migrate|migrate-mongo|dbmate)\b[^;&|]{0,200} up|payload migrate|kysely migrate latest)(?![\w:-])"
@@ -22,7 +23,7 @@ _SCRIPT_NAME: Final = re.compile(
     r"(?:(?:db|database)[:_-])?(?:run[:_-])?migrat(?:e|ions?)(?:[:_-](?:db|up|run|latest|deploy|apply|prod|production))*"
 )
 _UNSAFE_WORD: Final = re.compile(
-    r"(?i)(?<![a-z])(?:dev|development|local|test|staging|reset|force|fresh|refresh|drop|down|undo|redo|revert|rollback"
+    r"(?i)(?<![a-z])(?:dev|development|local|test|staging|reset|force|fresh|refresh|drop\w*|down|undo|redo|revert|rollback"
     r"|seed\w*|push|sync|truncate|wipe|clean|clear|rm|make|create|new|watch|nodemon|docker|studio|wrangler|loss)(?![a-z])"
     r"|migration:generate|drizzle-kit generate"
 )
@@ -36,7 +37,6 @@ _STARTUP_MIGRATION: Final = re.compile(
     r"\.migrate\s*\.latest\(|migrationsRun: *true|\.runMigrations\(|migrationsFolder"
 )
 _TOOLS: Final = (
-    ("prisma", ("prisma/migrations", "prisma/schema/migrations"), "prisma migrate deploy"),
     ("knex", ("knexfile.js", "knexfile.ts", "knexfile.cjs", "knexfile.mjs"), "knex migrate:latest"),
     ("sequelize-cli", ("migrations", ".sequelizerc"), "sequelize db:migrate"),
     ("drizzle-kit", ("drizzle.config.ts", "drizzle.config.js", "drizzle.config.mjs"), "drizzle-kit migrate"),
@@ -47,7 +47,7 @@ _TOOLS: Final = (
 
 
 def find_node_migration(
-    directory: Path, package: NodePackage, commands: Iterable[str], sources: Mapping[str, str]
+    directory: Path, package: NodePackage, commands: Iterable[str], sources: Mapping[str, str], prisma_schema: str
 ) -> Migration | None:
     """Return the migration, unless one of the application's commands or its server code already runs it."""
     started = "\n".join(list_command_lines(directory, commands, [package.scripts]))
@@ -59,11 +59,25 @@ def find_node_migration(
     for name in sorted(names, key=lambda each: (not re.search("prod|deploy", each), len(each))):
         if command := _find_script_command(directory, package, name):
             return Migration(command, f"the {name} script in {PACKAGE_JSON}")
+    if prisma_schema:
+        return _find_prisma_migration(directory, package, prisma_schema)
     for tool, paths, command in _TOOLS:
         found = next((each for each in paths if (directory / each).exists()), "")
         if found and package.depends_on(tool) and _has_migrations(directory, command):
             return Migration(command, found)
     return None
+
+
+def _find_prisma_migration(directory: Path, package: NodePackage, schema: str) -> Migration | None:
+    if not package.depends_on("prisma"):
+        return None
+    for path in (Path(schema).with_name("migrations"), Path("prisma/migrations")):
+        if (directory / path).is_dir():
+            return Migration("prisma migrate deploy", str(path))
+    # Without --accept-data-loss, this command fails instead of deleting data. Prisma 7 never generates the client here.
+    major = re.search(r"\d{1,3}", {**package.dependencies, **package.dev_dependencies}["prisma"])
+    generates_client = major and int(major[0]) < _PRISMA_WITHOUT_GENERATION
+    return Migration(f"prisma db push{' --skip-generate' if generates_client else ''}", schema)
 
 
 def _find_script_command(directory: Path, package: NodePackage, name: str) -> str:
@@ -95,6 +109,12 @@ def _has_migrations(directory: Path, command: str) -> bool:
         config = "".join(read_source_text(directory / f"drizzle.config.{end}") for end in ("ts", "js", "mjs", "json"))
         output = re.search(r"""\bout["']?: *["']([\w./-]{1,200})["']""", config)
         return (directory / (output[1] if output else "drizzle")).is_dir()
+    if (
+        "prisma migrate deploy" in command
+        and "--schema" not in command
+        and (directory / "prisma/schema.prisma").exists()
+    ):
+        return (directory / "prisma/migrations").is_dir()
     if command == "knex migrate:latest":
         config = "".join(read_source_text(each) for each in directory.glob("knexfile.*"))
         return "migrations" in config or (directory / "migrations").is_dir()

@@ -44,7 +44,7 @@ def _find_paths(path: str, text: str) -> Iterator[str]:
         before, expression = text[start : found.start()], found[0]
         if join := re.search(rf"{_JOIN}(?:[^()]|\(\))*\Z", before):
             expression = read_expression(text, start + join.start())
-        elif prefix := re.search(r"[\w.()]+ *\+ *\Z", before):
+        elif prefix := re.search(r"(?:[\w.]+(?:\(\))?|\)) *\+ *\Z", before):
             expression = prefix[0] + expression
         elif re.search(r"\bdb: *\Z", before) and (parent := re.search(r"\bdir: *", text)):  # connect-sqlite3
             expression = f"join({read_expression(text, parent.end())}, {expression})"

@@ -48,6 +48,7 @@ _DATABASE_FIELDS: Final = (
         r"(?:PRISMA_|DIRECT_)?(?:URL|URI|DSN)(?:_NON_POOLING|_UNPOOLED)?|CONN(?:ECTION)?_?(?:STRING|STR|URL|URI)",
     ),
     ("{host}", r"HOST(?:_?NAME)?|SERVER"),
+    ("{host}:{port}", r"ADDR"),
     ("{port}", r"PORT"),
     ("{user}", r"USER(?:_?NAME)?"),
     ("{password}", r"PASS(?:WORD|WD)?|PWD"),
@@ -76,6 +77,7 @@ def is_variable_name(name: str) -> bool:
 def is_generated_secret(name: str) -> bool:
     """Return whether any long random value works for a variable. This is false for a third party's credential."""
     name = name.upper()
+    name = re.sub(r"(?:CONFIRM|VERIFY)_EMAIL|EMAIL_VERIFICATION", "CONFIRM", name)
     if name in _STRAPI_SECRETS or _PREFIXED_SECRET.fullmatch(name):
         return "PUBLIC" not in name
     return (

@@ -8,7 +8,12 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 
 from swarmbus.spec.apps.needs.model import DatabaseKind, DatabaseNeed, VariableNeed, VariableRole
-from swarmbus.spec.apps.needs.variable_names import classify_variable, is_variable_name, map_database_variables
+from swarmbus.spec.apps.needs.variable_names import (
+    classify_variable,
+    find_host_template,
+    is_variable_name,
+    map_database_variables,
+)
 
 READS_MAX: Final = 1000
 _LIBPQ_VARIABLES: Final = {
@@ -61,6 +66,8 @@ class Driver(NamedTuple):
     """The value that selects this driver in a variable such as ``DB_CLIENT``."""
     reads_libpq_variables: bool = False
     """Whether the driver takes the parts of the address that the code leaves out from ``PGHOST`` and the like."""
+    requires_tls: bool = False
+    """Whether the driver may insist on TLS, which the cluster's databases don't offer, unless it is turned off."""
     is_configured: bool = False
     """Whether the code names this kind of database, as opposed to only installing its driver."""
 
@@ -71,10 +78,16 @@ def merge_reads(reads: Iterable[VariableRead]) -> dict[str, VariableRead]:
     for read in reads:
         if is_variable_name(read.name) and (read.name in merged or len(merged) < READS_MAX):
             first = merged.get(read.name, read)
-            merged[read.name] = max(first, read, key=lambda each: each.usage)._replace(
+            merged[read.name] = max(first, read, key=_rank_read)._replace(
                 default=first.default or read.default, template=first.template or read.template
             )
     return merged
+
+
+def _rank_read(read: VariableRead) -> int:
+    # A host name that one place tests is still needed if another place builds links from it.
+    is_only_tested = read.usage is Usage.OPTIONAL and not read.default
+    return -1 if is_only_tested and find_host_template(read.name) else read.usage
 
 
 def list_required_variables(
@@ -149,12 +162,15 @@ def _map_main_variables(
     if driver.reads_libpq_variables and "{url}" not in variables.values():
         mapped = "".join(variables.values())
         variables |= {name: template for name, template in _LIBPQ_VARIABLES.items() if template not in mapped}
+    if driver.requires_tls:
+        variables |= {name: "{url}?sslmode=disable" for name, template in variables.items() if template == "{url}"}
+        variables["PGSSLMODE"] = "disable"
     for name, read in reads.items():
         if name in selectors:
             variables[name] = driver.selector
         elif _MIGRATION_SWITCH.fullmatch(name):
             variables[name] = "true"
-        elif _SSL_MODE.fullmatch(name) and driver.kind is DatabaseKind.POSTGRES and read.default != "disable":
+        elif _SSL_MODE.fullmatch(name) and driver.kind is DatabaseKind.POSTGRES and not read.default:
             variables[name] = "disable"
     return variables
 
