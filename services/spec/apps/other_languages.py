@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -52,6 +51,11 @@ _SERVER_SCRIPT: Final = re.compile(
     r"""|(?:\brequire\(|\bfrom\s*)["'](?:node:|npm:|jsr:)?(?:https?|http2|net|express|fastify|koa|hono|ws)["']"""
     r"""|https://deno\.land/|\(req\b[^,()]*, res\b[^,()]*\)|\bexport (?:const|(?:async )?function) (?:handler\b|onRequest)"""
 )
+_AUXILIARY_PATH: Final = re.compile(
+    r"(?i)(?!public/|static/)(?:.*[/_-])?"
+    r"(?:dummy|mocks?|fakes?|stubs?|samples?|fixtures?|demos?|examples?|tests?|e2e|cypress|scripts|tools)(?:[_-][^/]*)?/"
+)
+"""Matches a path in a directory of sample data or development tools, unless a build copies that directory to the site."""
 
 
 def find_other_language(directory: Path) -> tuple[OtherLanguage, str] | None:
@@ -66,8 +70,13 @@ def find_server_code(directory: Path, *, is_python_site: bool, is_published: boo
     """Return the path of a file that shows that a directory is more than a static site, or an empty string.
 
     ``is_published`` means that the source files themselves are served, so every subdirectory is searched.
+    Otherwise, sample data and development tools don't count.
     """
-    find = partial(find_source_files, directory, is_exhaustive=is_published)
+
+    def find(suffixes: tuple[str, ...]) -> list[Path]:
+        files = find_source_files(directory, suffixes, is_exhaustive=is_published)
+        return [each for each in files if is_published or not _AUXILIARY_PATH.match(str(each))]
+
     if found := find((*_SERVER_FILES, *(() if is_python_site else DEPENDENCY_FILES))):
         return str(found[0])
     scripts = (each for each in find(_SCRIPT_FILES) if not re.search(r"\.(min|config)\.|/vendor/", f"/{each}"))

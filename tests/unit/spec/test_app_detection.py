@@ -14,6 +14,7 @@ from swarmbus.features.releases.workflows.stack.app_detection import (
     read_app_definition,
 )
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.spec.apps.detection import list_start_commands
 from swarmbus.spec.apps.dockerfile import find_exposed_port
 from swarmbus.spec.apps.python import find_supplied_servers
 from swarmbus.spec.stack.file import parse_stack_files
@@ -210,6 +211,8 @@ def test_start_command_is_detected_and_reported(tmp_path: Path, files: dict[str,
         ({"index.html": "", "_private/db.php": ""}, ["swarmctl static ."]),
         ({"index.html": "", "api/src/main/java/App.java": ""}, ["swarmctl static ."]),
         ({"docs/index.html": "", "docs/login.php": ""}, ["swarmctl static docs"]),
+        ({"public/mock/a.php": ""} | package("vite", build="vite build"), ["swarmctl static dist --spa"]),
+        ({"index.html": "", "mock/a.php": ""}, ["swarmctl static ."]),
         ({"api/pom.xml": ""} | package("vite", build="vite build"), ["swarmctl static dist --spa"]),
         (SITE_WORKSPACE | {"server/app.rb": ""}, [MEMBER_SITE]),
         (SITE_WORKSPACE | {"apps/api/src/main.ts": "import express from 'express'"}, [MEMBER_SITE]),
@@ -434,3 +437,9 @@ def test_package_inside_go_module_gets_no_hint_to_create_a_module(tmp_path: Path
     with pytest.raises(InvalidArgument) as caught:
         detect_app_definition(tmp_path / "cmd", NO_DOCKER)
     assert "go mod init" not in f"{caught.value} {caught.value.problems}"
+
+
+@pytest.mark.parametrize("path", ["dummy-data/cloud/status.php", "src/api-mocks/a.rb", "scripts/icons.py"])
+def test_built_site_is_certain_when_other_code_is_sample_data_or_a_tool(tmp_path: Path, path: str) -> None:
+    (found,) = list_start_commands(write_files(tmp_path, {path: ""} | package("vite", build="vite build")))
+    assert (found.line, found.is_certain) == ("swarmctl static dist --spa", True)
