@@ -19,6 +19,7 @@ from swarmbus.operations.builders.binaries import check_native_modules, select_b
 from swarmbus.operations.builders.node import language
 from swarmbus.operations.builders.node.distributions import NodeInstallation
 from swarmbus.operations.builders.node.language import prepare_node
+from swarmbus.operations.builders.node.native_modules import list_native_module_remedies
 from swarmbus.operations.builders.node.package_managers import choose_package_manager
 from swarmbus.operations.builders.node.version_ranges import parse_version, satisfies_range
 from swarmbus.operations.builders.packaging import build_app_files
@@ -280,6 +281,56 @@ def test_pruning_follows_scripts_to_their_programs(tmp_path: Path, scripts: dict
     files = package(scripts=scripts | {"lint": "acme"}, devDependencies={"@acme/cli": "1"}) | {"run.sh": "acme migrate"}
     commands, _ = build_with_fake_npm(create_build_request(tmp_path, files, "npm run start:prod"))
     assert ("prune --production" in commands) is is_pruned
+
+
+@pytest.mark.parametrize(
+    ("release", "package_name", "is_pruned"),
+    [
+        ("npm run migrate", "prisma", False),
+        ("acme up", "@acme/cli", False),
+        ("knex migrate:latest", "ts-node", False),
+        ("knex migrate:latest", "eslint", True),
+    ],
+)
+@pytest.mark.usefixtures("mirror")
+def test_pruning_retains_what_the_migration_needs(
+    tmp_path: Path, release: str, package_name: str, is_pruned: bool
+) -> None:
+    files = package(scripts={"migrate": "prisma migrate deploy"}, devDependencies={package_name: "1"})
+    commands, _ = build_with_fake_npm(create_build_request(tmp_path, files, "node .", release))
+    assert ("prune --production" in commands) is is_pruned
+
+
+@pytest.mark.parametrize(
+    ("start", "created"),
+    [
+        ("node --env-file=.env .", [".env"]),
+        ("env-cmd -- node .", [".env"]),
+        ("env-cmd -f ./.env.prod node .", [".env.prod"]),
+        ("node --env-file=../.env --env-file-if-exists=.env .", []),
+    ],
+)
+@pytest.mark.usefixtures("mirror")
+def test_missing_env_file_of_a_script_is_created_empty(tmp_path: Path, start: str, created: list[str]) -> None:
+    request = create_build_request(tmp_path, package(scripts={"start": start}), "npm start")
+    assert [each for each in build_with_fake_npm(request)[1] if each.startswith(".env")] == created
+    assert os.listdir(request.directory) == ["package.json"]
+
+
+@pytest.mark.parametrize(
+    ("error", "remedy"),
+    [
+        ("gyp ERR! stack Error: not found: make", "build-essential"),
+        ("make: g++: No such file or directory", "build-essential"),
+        ("ModuleNotFoundError: No module named 'distutils'", "setuptools"),
+        ("error: 'CopyablePersistentTraits' is not a member of 'v8'", "engines.node"),
+    ],
+)
+def test_native_module_that_fails_to_compile_gets_a_remedy(error: str, remedy: str) -> None:
+    (found,) = list_native_module_remedies(f"{error}\nnpm error gyp ERR! cwd node_modules/better-sqlite3\n")
+    assert found.startswith("better-sqlite3 ")
+    assert remedy in found
+    assert list_native_module_remedies("npm error code EUSAGE") == []
 
 
 @pytest.mark.usefixtures("mirror")

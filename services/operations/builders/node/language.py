@@ -35,7 +35,7 @@ from swarmbus.operations.builders.node.package_managers import PackageInstaller,
 from swarmbus.operations.builders.node.version_ranges import Version, format_version, satisfies_range
 from swarmbus.operations.builders.sensitive_files import REGISTRY_FILES
 from swarmbus.operations.builders.toolchain import CREDENTIAL_NAME, BuildCommand, BuildRequest, CachedOutput, Toolchain
-from swarmbus.spec.apps.command_tokens import list_command_tokens
+from swarmbus.spec.apps.command_tokens import list_command_lines, list_command_tokens
 from swarmbus.spec.apps.go import GO_MOD
 from swarmbus.spec.apps.node import (
     LOCK_FILES,
@@ -88,6 +88,15 @@ _COPY_NEXT_ASSETS: Final = (
     "[ ! -d public ] || cp -R public .next/standalone/; fi"
 )
 _ERROR_CHARACTERS_MAX: Final = 1000
+_ENV_FILE: Final = re.compile(
+    r"(?:--env-file[= ]|\benv-cmd (?:-f|--file) )(?:\./)?(\.?[\w-][\w.-]*)(?![\w./-])|\benv-cmd (?!-\w|--\w)"
+)
+"""Matches a command that fails without a file of variables. The default of env-cmd is ``.env``."""
+_MIGRATION_TOOLS: Final = frozenset(
+    {"knex", "sequelize", "sequelize-cli", "typeorm", "mikro-orm", "prisma", "drizzle-kit"}
+)
+_CONFIG_LOADERS: Final = ("dotenv", "ts-node", "tsx", "@babel/register")
+"""Packages that a migration tool or its configuration file loads, although no command names them."""
 
 
 class _Project(Struct, frozen=True):
@@ -434,10 +443,21 @@ def _list_commands(
         (
             *run_script("heroku-prebuild"),
             BuildCommand(manager.install, hint, cached=_describe_install(request, project, manager)),
+            *_create_missing_env_files(request, project),
         ),
         members if members and runs_in_member else run_script(package.build_script) or members,
         (*finish, *run_script("heroku-cleanup")),
     )
+
+
+def _create_missing_env_files(request: BuildRequest, project: _Project) -> Iterator[BuildCommand]:
+    """Yield commands that create the files that scripts load variables from. Tasks get their variables directly."""
+    for path, package in project.packages.items():
+        commands = [*request.start_commands, request.command or f"npm run {package.build_script}"]
+        lines = list_command_lines(request.directory / path, commands, [package.scripts])
+        names = {posixpath.join(path, found[1] or ".env") for line in lines for found in _ENV_FILE.finditer(line)}
+        for name in sorted(names - {*request.files, *request.build_only_files}):
+            yield BuildCommand(f"touch -- {shlex.quote(name)}", label=f"create an empty {name}")
 
 
 def _describe_install(request: BuildRequest, project: _Project, manager: PackageInstaller) -> CachedOutput | None:
@@ -481,6 +501,8 @@ def _can_prune(project: _Project, directory: Path) -> bool:
     }
     programs = {posixpath.basename(each) for each in project.tokens if "/" not in each or ".bin/" in each}
     production = {name for each in project.packages.values() for name in each.dependencies}
+    if programs & _MIGRATION_TOOLS:
+        named |= set(_CONFIG_LOADERS)
     for path, package in project.packages.items():
         if not named.isdisjoint(package.dev_dependencies.keys() - production):
             return False

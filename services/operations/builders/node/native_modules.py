@@ -1,0 +1,44 @@
+"""Finds the remedy for a native module that node-gyp fails to compile."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from swarmbus.spec.apps.node import PACKAGE_JSON
+
+_PACKAGE: Final = re.compile(r"gyp ERR! cwd \S*node_modules/((?:@[\w.-]+/)?[\w.-]+)")
+_REMEDIES: Final = (
+    (
+        r"No module named 'distutils'",
+        "its node-gyp needs Python's setuptools on this computer; run `sudo apt install python3-setuptools` or "
+        "`python3 -m pip install setuptools`",
+    ),
+    (
+        r"not found: make|(?:g\+\+|c\+\+|cc): (?:No such file|(?i:command )?not found)|find any Python|No Xcode or CLT",
+        "install a C++ compiler, make, and Python on this computer; on Debian or Ubuntu, run "
+        "`sudo apt install build-essential python3`",
+    ),
+    (
+        r"gyp ERR! stack .*(?:ENOTFOUND|EAI_AGAIN|ETIMEDOUT|ECONNREFUSED)",
+        "node-gyp can't download the Node.js headers; set HTTPS_PROXY, or set npm_config_disturl to a mirror",
+    ),
+    (
+        r"\.h: No such file or directory|\.h' file not found",
+        "install the development package that has the missing header on this computer",
+    ),
+    (
+        r"",
+        "its version may not support this Node.js version; upgrade the package, or set engines.node in "
+        f"{PACKAGE_JSON} to the version that you develop with",
+    ),
+)
+
+
+def list_native_module_remedies(output: str) -> list[str]:
+    """Return the remedy for a failed installation, if its output shows that a native module didn't compile."""
+    if "gyp ERR!" not in output:
+        return []
+    name = found[1] if (found := _PACKAGE.search(output)) else "a native module"
+    remedy = next(remedy for pattern, remedy in _REMEDIES if re.search(pattern, output))
+    return [f"{name} has no prebuilt binary that could be downloaded, and failed to compile: {remedy}"]
