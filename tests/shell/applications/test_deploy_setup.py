@@ -15,7 +15,6 @@ from swarmbus.features.releases.workflows.stack import app_setup
 from swarmbus.features.releases.workflows.stack.variables_record import fetch_variables
 from swarmbus.kit.messages import control
 from swarmbus.kit.model.security.users import UserRole
-from swarmbus.spec.apps.manifests.model import AppManifest
 from swarmbus.spec.apps.needs.model import AppNeeds, DatabaseKind, DatabaseNeed, VariableNeed, VariableRole
 from tests.shell.applications.test_app_variables import effective_env, with_client
 from tests.support.fakes.control_server import ControlServer, ServedSocket
@@ -110,7 +109,7 @@ def test_deploy_asks_in_terminal(
 def test_setup_stores_nothing_when_database_is_rejected(
     server: ControlServer, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
-    monkeypatch.setattr(app_setup, "read_app_manifest", lambda _: AppManifest(databases=(POSTGRES,)))
+    Path("app.json").write_text('{"addons": ["heroku-postgresql"]}')
     assert deploy("--setup") != 0  # The manager doesn't support databases.
     assert not (server.state.configs)
     assert not (server.state.services)

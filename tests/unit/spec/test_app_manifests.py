@@ -139,6 +139,15 @@ def test_build_command_is_split_into_build_and_release(tmp_path: Path, command: 
     assert split_build_command(tmp_path, command) == (build, release, ())
 
 
+def test_blueprint_root_directory_is_implied_by_cd_to_dependencies(tmp_path: Path) -> None:
+    build = "pip install -r api/requirements.txt && cd api && flask db upgrade"
+    text = f"services: [{{type: web, env: python, buildCommand: {build}, startCommand: cd api && serve}}]"
+    manifest = read(tmp_path, {"render.yaml": text, "api/requirements.txt": ""})
+    assert (manifest.root, manifest.processes["web"].line, manifest.release) == ("api", "serve", "flask db upgrade")
+    assert not manifest.warnings
+    assert read(tmp_path, {"requirements.txt": ""}).root == "."
+
+
 def test_build_command_reports_packages_that_are_not_installed(tmp_path: Path) -> None:
     statements = ("apt-get install ffmpeg", "pip install pillow", "pip install -r requirements/prod.txt")
     assert split_build_command(tmp_path, " && ".join(statements)) == ("", "", statements)

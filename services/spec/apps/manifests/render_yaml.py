@@ -6,6 +6,7 @@ of that service and of the workers and cron jobs in the same directory. Every ot
 
 from __future__ import annotations
 
+import os
 import posixpath
 import re
 import shlex
@@ -18,6 +19,7 @@ import yaml
 
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.syntax.cron import parse_cron
+from swarmbus.spec.apps.go import GO_MOD
 from swarmbus.spec.apps.manifests.commands import (
     convert_command,
     join_statements,
@@ -45,6 +47,8 @@ from swarmbus.spec.apps.manifests.render_variables import (
     make_paths_relative,
 )
 from swarmbus.spec.apps.needs.model import DatabaseKind, DatabaseNeed, VariableNeed, VariableRole
+from swarmbus.spec.apps.node import PACKAGE_JSON
+from swarmbus.spec.apps.python import DEPENDENCY_FILES
 from swarmbus.spec.apps.source_tree import find_source_files, read_optional_text
 from swarmbus.spec.apps.static_site import format_serve_command
 from swarmbus.spec.text_files import read_user_file
@@ -94,6 +98,7 @@ def read_render_yaml(directory: Path) -> AppManifest:
     databases = {(DatabaseKind.POSTGRES, get_text(each.get("name"))): each for each in collect("databases")}
     databases |= {(DatabaseKind.REDIS, get_text(each.get("name"))): each for each in stores}
     programs = [each for each in collect("services") if get_text(each.get("type")) not in {"redis", "keyvalue"}]
+    programs = [_with_implied_root(directory, each) for each in programs]
     if not (services := _choose_services(directory, programs, ignored)):
         return AppManifest(warnings=ignored.warnings, file=RENDER_YAML)
     main = next(iter(services.values()))
@@ -169,6 +174,21 @@ def _find_root(directory: Path, service: Table) -> str:
         if (directory / root).is_dir() and (directory / root).resolve().is_relative_to(directory.resolve()):
             return root
     return "."
+
+
+def _with_implied_root(directory: Path, service: Table) -> Table:
+    """Return a service with a ``rootDir`` if it starts with ``cd``, and its dependencies are only in that directory."""
+    prefix = re.match(r"cd +(?:\./)?([\w-]+(?:/[\w-]+)*)/? *(?:&&|;|\n)\s*", get_text(service.get("startCommand")))
+    if prefix is None or _find_root(directory, service) != ".":
+        return service
+    names = {"node": (PACKAGE_JSON,), "go": (GO_MOD,)}.get(_get_runtime(service), DEPENDENCY_FILES)
+    is_in_root, is_inside = (any(os.path.exists(directory / x / name) for name in names) for x in (".", prefix[1]))
+    if is_in_root or not is_inside:
+        return service
+    # The commands now start in that directory.
+    pattern = rf"\bcd +(?:\./)?{prefix[1]}/? *(?:&&|;|\n)\s*|(?<!\S)(?:\./)?{prefix[1]}/(?=\S)"
+    keys = ("startCommand", "buildCommand", "preDeployCommand")
+    return {**service, "rootDir": prefix[1], **{key: re.sub(pattern, "", get_text(service.get(key))) for key in keys}}
 
 
 def _choose_services(directory: Path, services: Sequence[Table], ignored: IgnoredSettings) -> dict[str, Table]:

@@ -34,7 +34,10 @@ def add_declared_commands(
     applies = root == manifest.root
     is_built = applies and not found.container_port and not read_build_command(directory / root)
     build, release, warnings = manifest.build if is_built else "", manifest.release if applies else "", []
-    if manifest.processes and not is_own:
+    if not applies:
+        remedy = f"to use them, remove the {PROCFILE}" if found.file == PROCFILE else f"add them to a {PROCFILE}"
+        warnings.append(f"{manifest.file}: the commands for the directory {manifest.root!r} are ignored; {remedy}")
+    elif manifest.processes and not is_own:
         lines = ", ".join(
             f"`{name}: {each.line}`" for name, each in manifest.processes.items() if name not in found.programs
         )
