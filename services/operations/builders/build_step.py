@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import os
 import platform
+import re
 import shutil
 import signal
 import subprocess
@@ -28,7 +29,14 @@ from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.operations.builders.build_cache import compute_cache_key, get_or_build_directory, hash_files
 from swarmbus.operations.builders.sensitive_files import REGISTRY_FILES, contains_credentials
 from swarmbus.operations.builders.source_files import check_files, copy_files, walk_files
-from swarmbus.operations.builders.toolchain import APP_DIR, CREDENTIAL_NAME, BuildCommand, BuildRequest, Toolchain
+from swarmbus.operations.builders.toolchain import (
+    APP_DIR,
+    CREDENTIAL_NAME,
+    PLACEHOLDER,
+    BuildCommand,
+    BuildRequest,
+    Toolchain,
+)
 
 TIMEOUT_S: Final = 3600.0
 """The time limit for each build command."""
@@ -105,6 +113,7 @@ def run_build(request: BuildRequest, toolchains: Sequence[Toolchain]) -> Path:
         for name in discarded:
             _remove_path(staging / name)
         _remove_secret_files(request, staging)
+        _defer_inlined_variables(request, staging)
         _check_for_host_credentials(toolchains, staging)
         _preserve_empty_directories(staging)
         check_files(staging, list_built_files(staging))
@@ -163,6 +172,25 @@ def _remove_secret_files(request: BuildRequest, directory: Path) -> None:
             path.unlink()
 
 
+def _defer_inlined_variables(request: BuildRequest, directory: Path) -> None:
+    """Make generated server code read a variable when it runs, if the build inlined the variable's placeholder.
+
+    SvelteKit compiles ``$env/static/private`` to one constant for each variable.
+    """
+    names = "|".join(re.escape(name) for name, value in request.env.items() if PLACEHOLDER in value)
+    if not names:
+        return
+    constant = re.compile(
+        rf'(?m)^((?:export )?(?:const|var) ({names})(?:\$\d+)? = )"[^"\n]*{PLACEHOLDER}[^"\n]*";'.encode()
+    )
+    for name in set(walk_files(directory, without={"node_modules"})) - set(request.files):
+        path = directory / name
+        if "/server/" in f"/{name}" and path.suffix in {".js", ".mjs"} and not path.is_symlink():
+            content, count = constant.subn(rb"\1process.env.\2;", path.read_bytes())
+            if count:
+                path.write_bytes(content)
+
+
 def _check_for_host_credentials(toolchains: Sequence[Toolchain], directory: Path) -> None:
     """Raise FailedPrecondition if a build's output contains a credential from the deployer's variables."""
     for name, value in (item for each in toolchains for item in each.host_env.items()):
@@ -197,8 +225,29 @@ def _build_environment(
 
 def _run_and_report(request: BuildRequest, command: BuildCommand, directory: Path, env: Mapping[str, str]) -> None:
     request.report(f"building{f' {command.directory}' if command.directory else ''}: {command.label or command.line}")
-    if ignored := _run_command(command, directory, env, request.canceled):
+    try:
+        ignored = _run_command(command, directory, env, request.canceled)
+    except FailedPrecondition as error:
+        if not _run_fallback(request, command, directory, env):
+            raise
+        hints = "".join(f"\n  hint: {each}" for each in getattr(error, "__notes__", ()) if each != command.hint)
+        reason = str(error).splitlines()[-1].strip()
+        request.report(f"warning: `{command.label}` failed, so the output may be incomplete: {reason}{hints}")
+        return
+    if ignored:
         request.report(f"  skipped: {ignored}")
+        _run_fallback(request, command, directory, env)
+
+
+def _run_fallback(request: BuildRequest, command: BuildCommand, directory: Path, env: Mapping[str, str]) -> bool:
+    """Return whether a command has a fallback, and it succeeded."""
+    if command.fallback is None or request.canceled.is_set():
+        return False
+    try:
+        _run_and_report(request, command.fallback, directory, env)
+    except FailedPrecondition:
+        return False
+    return True
 
 
 def _run_or_restore(
@@ -267,6 +316,8 @@ def _run_command(command: BuildCommand, directory: Path, env: Mapping[str, str],
         return ignored
     tail = "".join(f"\n    {line}" for line in output.rstrip().splitlines()[-OUTPUT_LINES_MAX:])
     error = FailedPrecondition(f"build command `{command.label or command.line}` {outcome}{':' if tail else ''}{tail}")
+    for remedy in command.diagnose(output) if command.diagnose else ():
+        error.add_note(remedy)
     if "ERR_OSSL_EVP_UNSUPPORTED" in output:
         error.add_note(_LEGACY_OPENSSL_HINT)
     elif command.hint:

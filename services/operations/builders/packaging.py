@@ -24,13 +24,11 @@ from swarmbus.operations.builders.go import prepare_go
 from swarmbus.operations.builders.node.language import prepare_node
 from swarmbus.operations.builders.python.toolchain import prepare_python
 from swarmbus.operations.builders.source_files import walk_files
-from swarmbus.operations.builders.toolchain import BuildRequest, Language, Toolchain
+from swarmbus.operations.builders.toolchain import PLACEHOLDER, BuildRequest, Language, Toolchain
 from swarmbus.spec.apps.command_tokens import list_command_tokens
 
 LANGUAGES: Final[tuple[Language, ...]] = (prepare_node, prepare_go, prepare_python)
 """The supported languages. In each phase of a build, their commands run in this order."""
-PLACEHOLDER: Final = "unavailable-during-build"
-"""Replaces each template in a variable, such as a reference to a secret, because only a node can expand it."""
 _URL_PLACEHOLDERS: Final = (
     (("DATABASE_URL",), "sqlite://:memory:"),
     (("REDIS_URL", "CACHE_URL", "BROKER_URL"), f"redis://{PLACEHOLDER}"),
@@ -38,7 +36,18 @@ _URL_PLACEHOLDERS: Final = (
 )
 """Placeholders for the variables that frameworks parse when they load their settings, by the end of the name."""
 _REQUIRED_BY_SETTINGS: Final = re.compile(r"(\w+_)?(KEY|SECRET|TOKEN|PASSWORD|DATABASE_URL|REDIS_URL)")
-_SWITCH: Final = re.compile(r"DISABLE_(COLLECTSTATIC|NODE|GO)=\w*")
+_SWITCH: Final = re.compile(
+    r"(DISABLE_(COLLECTSTATIC|NODE|GO)|ENABLE_WHITENOISE)=\w*|PYTHON_VERSION=[\d.]*|PYTHON_EXTRAS=[\w,.-]*"
+)
+_PLACEHOLDER_HOST: Final = f"{PLACEHOLDER}.invalid"
+"""A name that never resolves (RFC 6761)."""
+_DATABASE_URL: Final = re.compile(r"((?:postgres|redis|valkey)[\w+]*)://.*?(:\d+)?(/\w*)?(?:\?.*)?")
+_DATABASE_SETTING: Final = re.compile(
+    r"(\w+_)?(PG|POSTGRES|DB|DATABASE|SQL|REDIS|VALKEY)\w*|\w*(HOST|SERVER|PORT|USER|NAME|PASS|PASSWORD|ENGINE|DSN)"
+)
+_PLAIN_SETTING: Final = re.compile(
+    r"(?i)\d*|true|false|app|default|disable|pg|pgsql|postgres[\w+]*|redis|django\.[\w.]+"
+)
 _WARNINGS_MAX: Final = 10
 _TEMPLATE: Final = re.compile(r"\{\{(?:(?!\}\}).)*\}\}", re.DOTALL)
 
@@ -58,7 +67,10 @@ def build_app_files(request: BuildRequest, toolchains: Sequence[Toolchain]) -> t
         generated = sorted(set(files) - set(request.files))
         if found := find_file_with_text(directory, generated, PLACEHOLDER):
             request.report(f"warning: the build wrote the placeholder for a secret to {found}")
-            request.report("  hint: builds can't read secrets; if the value can be uploaded, set it in build.args")
+            request.report(
+                "  hint: builds can't read secrets or reach databases; read the variable when the application runs, "
+                "or set it in build.args if its value can be uploaded"
+            )
     return directory, files
 
 
@@ -98,14 +110,19 @@ def pack_app_files(directory: Path, files: Sequence[str], toolchains: Sequence[T
 
 
 def select_build_variables(
-    specs: Sequence[ServiceSpec], app_variables: Mapping[str, str], args: Mapping[str, str]
+    specs: Sequence[ServiceSpec],
+    app_variables: Mapping[str, str],
+    args: Mapping[str, str],
+    attached: Container[str] = (),
 ) -> dict[str, str]:
     """Return the variables for a build: those of the services, then of ``swarmctl env``, then the build arguments.
 
     Later sources override earlier ones. If services have different values for a variable, the first one is used.
+    ``attached`` has the names of the services' variables that come from a database.
     """
     entries = (entry.partition("=") for spec in reversed(specs) for entry in spec.task.container.env)
-    found = {name: value for name, _, value in entries} | dict(app_variables)
+    masked = {name: _mask_database_setting(name, value) if name in attached else value for name, _, value in entries}
+    found = {name: value for name, value in masked.items() if value is not None} | dict(app_variables)
     return {name: _replace_templates(name, value) for name, value in found.items()} | dict(args)
 
 
@@ -113,7 +130,7 @@ def mask_variables(variables: Mapping[str, str], untrusted: Container[str]) -> d
     """Remove untrusted values, because a variable such as BASH_ENV can run code on the deploying host.
 
     Variables that settings commonly require remain defined, with the same placeholder as a secret. A switch that only
-    skips a part of the build keeps its value.
+    selects among the project's own options, or skips a part of the build, keeps its value.
     """
     masked = {
         name for name, value in variables.items() if name in untrusted and not _SWITCH.fullmatch(f"{name}={value}")
@@ -123,6 +140,23 @@ def mask_variables(variables: Mapping[str, str], untrusted: Container[str]) -> d
         for name, value in variables.items()
         if name not in masked or _REQUIRED_BY_SETTINGS.fullmatch(name)
     }
+
+
+def _mask_database_setting(name: str, value: str) -> str | None:
+    """Return a value of the same form that reaches no server, or None if the build must not get the variable.
+
+    On the deploying host, the database's loopback address can belong to any server. An operator can choose the name and
+    the value, so only a known word is retained, and only under a name that describes a database.
+    """
+    if url := _DATABASE_URL.fullmatch(value):
+        return f"{url[1]}://app:{PLACEHOLDER}@{_PLACEHOLDER_HOST}{url[2] or ''}{url[3] or ''}"
+    if not _DATABASE_SETTING.fullmatch(name):
+        return None
+    if address := re.fullmatch(r"127\.0\.0\.1(:\d+)?|[\w.-]+(:\d+)", value):
+        return f"{_PLACEHOLDER_HOST}{address[1] or address[2] or ''}"
+    if name.endswith(("HOST", "HOSTNAME", "SERVER")):
+        return _PLACEHOLDER_HOST
+    return value if _PLAIN_SETTING.fullmatch(value) else PLACEHOLDER
 
 
 def _replace_templates(name: str, value: str) -> str:

@@ -2,6 +2,8 @@
 
 A language is a function that takes a ``BuildRequest`` and returns a ``Toolchain``, or None if the application doesn't
 use that language. ``packaging.LANGUAGES`` lists them. A language never writes to the application's directory.
+
+In a message, write a command as ``swarmctl env set APP …``. The deployment inserts the application's name.
 """
 
 from __future__ import annotations
@@ -19,6 +21,8 @@ from swarmbus.operations.builders.architectures import TargetArchitectures
 
 APP_DIR: Final = "SWARMBUS_APP_DIR"
 """The variable that names the directory with the application's files, in a build and in a task."""
+PLACEHOLDER: Final = "unavailable-during-build"
+"""Replaces each template in a variable, such as a reference to a secret, because only a node can expand it."""
 CREDENTIAL_NAME: Final = re.compile(r"(?i)token|auth(?!or)|passw|secret|key\b|_pat\b")
 """Matches part of the name of a variable or setting that gives access to a package registry."""
 
@@ -48,6 +52,10 @@ class BuildCommand(Struct, frozen=True):
     is_needed: Callable[[Path], bool] | None = None
     """Called with the working directory just before the command would run. If it returns False, the command is skipped."""
     cached: CachedOutput | None = None
+    diagnose: Callable[[str], Sequence[str]] | None = None
+    """Called with the output of the failed command. Returns the remedies to print before ``hint``."""
+    fallback: BuildCommand | None = None
+    """A command to try if this one fails or doesn't apply. If both fail, the first failure is reported."""
 
 
 class BuildRequest(Struct, frozen=True, kw_only=True):

@@ -113,24 +113,12 @@ def _build_django_command(directory: Path, root: Path, module: Path, settings: s
     )
     target = ".".join((asgi if is_asgi else module).with_suffix("").parts)
     steps = [f"cd {shlex.quote(str(root))}"] if root.name else []
-    notes = []
     databases = "".join(_DATABASES.findall(settings))
     # Only a SQLite database is migrated automatically. It belongs to one task, so no shared data is at risk.
     if "sqlite3" in databases and not _EXTERNAL_DATABASE.search(databases):
         steps.append("python manage.py migrate --noinput")
-        notes.append("the SQLite database is lost whenever the task restarts; store it on a volume, or use PostgreSQL")
-    elif databases:
-        release = " && ".join((*steps, "python manage.py migrate"))
-        notes.append(
-            f"migrations are not run; to run them, create a Procfile with the web line and `release: {release}`"
-        )
-    if "django.contrib.staticfiles" in settings and "whitenoise" not in settings.lower():
-        notes.append(
-            "Django doesn't serve static files in production; add whitenoise to the dependencies, and "
-            "whitenoise.middleware.WhiteNoiseMiddleware to MIDDLEWARE, and set STATIC_ROOT"
-        )
     steps.append(_format_server_command(f"{target}:application", dependencies, is_asgi=is_asgi))
-    return StartCommand("Django", " && ".join(steps), tuple(notes))
+    return StartCommand("Django", " && ".join(steps))
 
 
 def _detect_app_objects(directory: Path, files: list[Path]) -> list[StartCommand]:

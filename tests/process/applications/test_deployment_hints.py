@@ -29,7 +29,7 @@ PAGE = {"index.html": "hello"}
 SCRIPT = SERVER.replace("NUMBER", "int(os.environ['PO' + 'RT'])")
 """A server that isn't detected, because it doesn't name the variable."""
 SUGGESTED_LINE, SUGGESTED_COMMAND = r"\n +(web: .*)", r"run `(.*?)`"
-WRITE_PROCFILE, RUN = 'echo "$HINT" > Procfile', 'eval "${HINT/APP/$APP}"'
+WRITE_PROCFILE, RUN = 'echo "$HINT" > Procfile', 'eval "$HINT"'
 DJANGO = {
     "manage.py": "import os, django.core.management as django\n"
     "os.environ.setdefault('DJANGO_SETTINGS_MODULE', 'shop.settings')\ndjango.execute_from_command_line()",
@@ -132,7 +132,7 @@ NODE_CASES = {
     "legacy-hash": (
         create_site("""node -e 'require("crypto").createHash("md4")' && mkdir dist && cp index.html dist""")
         | {"Procfile": "web: swarmctl static dist"},
-        [Step(1, r"run `(swarmctl env set APP NODE_OPTIONS.*)`", RUN)],
+        [Step(1, r"run `(swarmctl env set legacy-hash NODE_OPTIONS.*)`", RUN)],
     ),
     "unneeded-node": (
         create_site("false") | {"Procfile": "web: swarmctl static ."},
@@ -154,7 +154,7 @@ PYTHON_CASES = {
             "shop/settings.py": DJANGO["shop/settings.py"] + "ALLOWED_HOSTS = ['*']\nSTATIC_URL = '/static/'\n"
             "INSTALLED_APPS = ['django.contrib.staticfiles']\nSTATIC_ROOT = 'manage.py'\nSTATICFILES_DIRS = ['shop']",
         },
-        [Step(2, r"the line `(.*)`", 'echo "$HINT" > requirements.txt'), Step(1, r"step, run `(.*)`", RUN)],
+        [Step(1, r"step, run `(.*)`", RUN)],
     ),
     "project-script": (
         PAGE
@@ -197,7 +197,7 @@ def test_following_hint_leads_to_page(
 ) -> None:
     directory = write_files(tmp_path / name, files)
     path = os.pathsep.join((str(Path(sys.executable).parent), os.environ["PATH"]))
-    env = clean_environment() | environment | {"APP": name, "PATH": path, "SWARM_SOCKET": node.control_socket}
+    env = clean_environment() | environment | {"PATH": path, "SWARM_SOCKET": node.control_socket}
     for code, pattern, command in steps:
         output = deploy(node, directory, code=code, **environment) if pattern else ""
         hints = re.findall(pattern, output)
@@ -205,3 +205,22 @@ def test_following_hint_leads_to_page(
         subprocess.run((*node.wrapper, "bash", "-ec", command), cwd=directory, env=env | {"HINT": hints[0]}, check=True)
     assert fetch_start_page(node, deploy(node, directory, **environment)) == "hello"
     node.swarmctl("stack", "rm", name)
+
+
+@NEEDS_PYTHON
+def test_following_warning_serves_static_files_of_django(
+    node: SwarmNode, environment: dict[str, str], tmp_path: Path
+) -> None:
+    settings = "ALLOWED_HOSTS = ['*']\nSTATIC_URL = '/static/'\nINSTALLED_APPS = ['django.contrib.staticfiles']\nSTATICFILES_DIRS = ['assets']"
+    files = {
+        "requirements.txt": "django",
+        "assets/page.txt": "from a static file",
+        "shop/settings.py": DJANGO["shop/settings.py"] + settings,
+    }
+    directory = write_files(tmp_path / "styles", DJANGO | files)
+    (hint,) = re.findall(r"WhiteNoise, run `swarmctl (.*?)`", deploy(node, directory, **environment))
+    node.swarmctl(*hint.split())
+    url = re.findall(r"http://[\d.]+:\d+", deploy(node, directory, **environment))[-1]
+    command = (*node.wrapper, "curl", "-sS", "--noproxy", "*", f"{url}/static/page.txt")
+    assert subprocess.check_output(command, text=True) == "from a static file"
+    node.swarmctl("stack", "rm", "styles")

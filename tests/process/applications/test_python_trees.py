@@ -15,6 +15,7 @@ from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
+from zipfile import ZipFile
 
 import pytest
 
@@ -379,6 +380,71 @@ def test_collectstatic_runs_after_build_command_with_bundled_packages(app: Path)
         directory, files = build_app_files(request, prepare_toolchains(request))
         assert "log" in files
         assert (directory / "log").read_text() == expected
+
+
+@pytest.mark.parametrize("is_locked", [False, True])
+def test_extras_and_groups_of_nested_project_are_selected_by_need_or_by_variable(app: Path, is_locked: bool) -> None:
+    write_wheel(app.parent, "pg8000", "driver")
+    write_wheel(app.parent, "other", "other")
+    project = (
+        f'[project]\nname = "shop"\nversion = "1"\nrequires-python = "=={VERSION}.*"\ndependencies = ["greet"]\n'
+        '[project.optional-dependencies]\npg = ["pg8000"]\n[dependency-groups]\nprod = ["other"]\n'
+    )
+    write(app, {"api/pyproject.toml": project})
+    if is_locked:
+        run_uv_in(app / "api", "lock")
+    lines = ["cd api && python app.py"]
+    toolchain = prepare(app, start_commands=lines, env={"DATABASE_URL": "postgresql://host/app"})
+    assert run(toolchain.runtimes[NATIVE_ARCH][0], "greet; pg8000; ! command -v other") == "hello driver"
+    assert "swarmctl env set APP PYTHON_EXTRAS=pg,prod" in toolchain.warnings[-1]
+    assert (
+        run(build_tree(app, start_commands=lines, env={"PYTHON_EXTRAS": "prod"}), "other; ! command -v pg8000")
+        == "other"
+    )
+
+
+def test_dependencies_of_served_subproject_are_added(app: Path) -> None:
+    write_wheel(app.parent, "other", "other")
+    write(app, {"requirements.txt": "greet==1.0\n", "api/pyproject.toml": '[project]\ndependencies = ["other"]\n'})
+    assert run(build_tree(app, start_commands=["serve api.main:app"]), "greet; other") == "hello other"
+
+
+def test_old_source_package_is_built_with_old_setuptools(app: Path) -> None:
+    write_wheel(app.parent, "setuptools", "")
+    with ZipFile(app.parent / "wheels/setuptools-99-py3-none-any.whl", "w") as wheel:
+        wheel.writestr("setuptools.py", "")
+        wheel.writestr("setuptools-99.dist-info/METADATA", "Metadata-Version: 2.1\nName: setuptools\nVersion: 99\n")
+        wheel.writestr("setuptools-99.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\n")
+        wheel.writestr("setuptools-99.dist-info/RECORD", "")
+    project = write_project(app.parent / "old", "old", "built")
+    settings, backend = ((project / name).read_text() for name in ("pyproject.toml", "backend.py"))
+    write(project, {"pyproject.toml": settings.replace("requires = []", 'requires = ["setuptools"]')})
+    write(project, {"backend.py": f"from setuptools import main\n{backend}"})
+    write(app, {"requirements.txt": "../old\n", ".python-version": VERSION})
+    assert run(build_tree(app), "old") == "built"
+
+
+def test_psycopg2_that_cannot_be_compiled_is_replaced_by_binary_package(app: Path) -> None:
+    write_source_archive(app.parent, "psycopg2", "", "broken")
+    write_wheel(app.parent, "psycopg2_binary", "binary")
+    write(app, {"requirements.txt": "psycopg2==1.0\n", ".python-version": VERSION})
+    assert run(build_tree(app), "psycopg2_binary") == "binary"
+
+
+def test_python_version_variable_overrides_files_unless_it_is_unusable(app: Path) -> None:
+    write(app, {"requirements.txt": "greet==1.0\n", ".python-version": "3.9"})
+    assert f"Python {VERSION} (the closest to" in prepare(app, env={"PYTHON_VERSION": f"{VERSION}.99"}).summary
+    write(app, {".python-version": VERSION})
+    assert prepare(app, env={"PYTHON_VERSION": "3.9"}).warnings == (
+        "PYTHON_VERSION is ignored, because '3.9' cannot be installed",
+    )
+
+
+def test_error_suggests_python_version_that_has_wheels(app: Path) -> None:
+    write_wheel(app.parent, "old", "", f"cp39-cp39-manylinux_2_28_{NATIVE_ARCH}")
+    write(app, {"requirements.txt": "old==1.0\n", ".python-version": VERSION})
+    with pytest.raises(FailedPrecondition, match=r"swarmctl env set APP PYTHON_VERSION=3\.9`"):
+        prepare(app)
 
 
 def test_setuptools_is_added_when_pkg_resources_is_imported(app: Path) -> None:

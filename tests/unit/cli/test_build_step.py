@@ -197,6 +197,47 @@ def test_build_environment_has_placeholders_instead_of_secret_values() -> None:
     }
 
 
+def test_build_gets_database_variables_that_reach_no_server_and_run_no_code() -> None:
+    host = f"{PLACEHOLDER}.invalid"
+    cases = {
+        "DATABASE_URL": (
+            'postgresql://app:{{secret "a"}}@127.0.0.1:5/app',
+            f"postgresql://app:{PLACEHOLDER}@{host}:5/app",
+        ),
+        "CACHE": ('redis://default:{{secret "a"}}@cache:6379', f"redis://app:{PLACEHOLDER}@{host}:6379"),
+        "PGHOST": ("db", host),
+        "DB_ADDRESS": ("127.0.0.1:5", f"{host}:5"),
+        "DB_PORT": ("5", "5"),
+        "DB_PASSWORD": ('{{secret "a"}}', PLACEHOLDER),
+        "DB_ENGINE": ("django.db.backends.postgresql", "django.db.backends.postgresql"),
+        "DB_NAME": ("$(command)", PLACEHOLDER),
+        "GIT_ASKPASS": ("program", PLACEHOLDER),
+        "BASH_ENV": ("script", None),
+    }
+    specs = [service_spec("web", command=("a",), env={name: value for name, (value, _) in cases.items()})]
+    assert select_build_variables(specs, {}, {}, cases) == {name: value for name, (_, value) in cases.items() if value}
+
+
+def test_inlined_placeholder_in_server_code_is_read_at_run_time(app: Path) -> None:
+    command = """mkdir server client; echo "const KEY = \\"$KEY\\";" | tee server/env.js client/env.js"""
+    files = build(app, command, env={"KEY": PLACEHOLDER})
+    assert files["server/env.js"] == "const KEY = process.env.KEY;\n"
+    assert PLACEHOLDER in files["client/env.js"]
+
+
+def test_fallback_runs_when_command_fails_and_first_error_is_reported(
+    app: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def create_toolchain(fallback: str) -> Toolchain:
+        command = BuildCommand("echo why; false", label="first", diagnose=str.split, fallback=BuildCommand(fallback))
+        return Toolchain(summary="", finish_commands=(command,))
+
+    assert "output" in build(app, "", create_toolchain("touch output"))
+    assert "warning: `first` failed, so the output may be incomplete: why\n  hint: why" in capsys.readouterr().out
+    with pytest.raises(FailedPrecondition, match="`first` exited"):
+        build(app, "true", create_toolchain("exit 2"))
+
+
 def test_untrusted_variable_values_do_not_reach_build() -> None:
     variables = {"BASH_ENV": "$(command)", "SECRET_KEY": "theirs", "THEME": "dark"}
     assert mask_variables(variables, {"BASH_ENV", "SECRET_KEY"}) == {"SECRET_KEY": PLACEHOLDER, "THEME": "dark"}
@@ -204,6 +245,7 @@ def test_untrusted_variable_values_do_not_reach_build() -> None:
 
 def test_untrusted_switch_keeps_its_value_only_when_it_is_alphanumeric() -> None:
     switches = {"DISABLE_NODE": "1", "DISABLE_GO": "true", "DISABLE_COLLECTSTATIC": "0"}
+    switches |= {"PYTHON_VERSION": "3.12", "PYTHON_EXTRAS": "prod,pg"}
     assert mask_variables(switches, switches) == switches
     assert not mask_variables({"DISABLE_NODE": "$(command)"}, switches)
 

@@ -278,7 +278,7 @@ def test_site_is_not_deployed_when_its_assets_are_on_another_host(tmp_path: Path
 
 
 @pytest.mark.parametrize(
-    ("other", "hint"), [("notes.txt", "`flask`"), ("api/requirements.txt", "`-r api/requirements.txt`")]
+    ("other", "hint"), [("notes.txt", "`flask`"), ("api/requirements-x.txt", "`-r api/requirements-x.txt`")]
 )
 def test_python_framework_without_dependency_file_is_rejected(tmp_path: Path, other: str, hint: str) -> None:
     with pytest.raises(InvalidArgument, match="no file that lists the Python dependencies") as caught:

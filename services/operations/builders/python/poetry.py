@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
@@ -16,6 +16,7 @@ from packaging.version import Version
 
 from swarmbus.kit.errors import InvalidArgument, Problem, reject
 from swarmbus.operations.builders.python.distributions import Target
+from swarmbus.operations.builders.python.extras import Extra
 from swarmbus.operations.builders.python.project_files import PYPROJECT, get_table, read_pyproject_table
 from swarmbus.operations.builders.python.requirements_file import RequirementList, parse_requirement
 
@@ -36,13 +37,13 @@ def parse_constraint(text: str) -> list[SpecifierSet]:
     ]
 
 
-def read_poetry_project(directory: Path, target: Target) -> RequirementList:
+def read_poetry_project(directory: Path, target: Target, extras: Sequence[Extra] = ()) -> RequirementList:
     """Return the requirements of a Poetry project that has no lock file."""
     found = RequirementList()
     for source in read_pyproject_table(directory, "tool", "poetry").get("source", ()):
         if "url" in source:
             found.options.append(_format_index_option(source["name"], source["url"]))
-    for each in _list_direct_dependencies(directory):
+    for each in _list_direct_dependencies(directory, extras):
         if _is_required(each, target, ()):
             name, table = _format_name(each.name, each.extras), each.table
             revision = table.get("rev") or table.get("tag") or table.get("branch")
@@ -54,14 +55,16 @@ def read_poetry_project(directory: Path, target: Target) -> RequirementList:
     return found
 
 
-def read_poetry_lock(lock: Mapping[str, Any], directory: Path, target: Target) -> list[RequirementList]:
-    """Return the locked main dependencies for a target, with one list for each index.
+def read_poetry_lock(
+    lock: Mapping[str, Any], directory: Path, target: Target, extras: Sequence[Extra] = ()
+) -> list[RequirementList]:
+    """Return the locked main dependencies and extras for a target, with one list for each index.
 
     Raises InvalidArgument if the lock file doesn't satisfy pyproject.toml.
     """
     by_index: dict[str, RequirementList] = {}
     legacy_files = {canonicalize_name(name): files for name, files in get_table(lock, "metadata", "files").items()}
-    for name, package in _select_packages(lock, directory, target).items():
+    for name, package in _select_packages(lock, _list_direct_dependencies(directory, extras), target).items():
         source = get_table(package, "source")
         kind, url = source.get("type"), source.get("url", "")
         option = _format_index_option(source.get("reference", ""), url) if kind == "legacy" else ""
@@ -84,11 +87,13 @@ def format_git_url(url: str, revision: str | None, subdirectory: str | None) -> 
     return f"git+{url}{f'@{revision}' if revision else ''}{f'#subdirectory={subdirectory}' if subdirectory else ''}"
 
 
-def _select_packages(lock: Mapping[str, Any], directory: Path, target: Target) -> dict[str, Mapping[str, Any]]:
+def _select_packages(
+    lock: Mapping[str, Any], direct: Sequence[_Dependency], target: Target
+) -> dict[str, Mapping[str, Any]]:
     """Follow the dependencies from pyproject.toml through the lock file, which also has development packages."""
     selected: dict[str, Mapping[str, Any]] = {}
     problems = []
-    pending = [each for each in _list_direct_dependencies(directory) if _is_required(each, target, ())]
+    pending = [each for each in direct if _is_required(each, target, ())]
     direct_count = len(pending)
     visited: set[tuple[str, tuple[str, ...]]] = set()
     for index, dependency in enumerate(pending):  # The loop appends each package's own dependencies.
@@ -133,7 +138,15 @@ def _find_locked_package(lock: Mapping[str, Any], wanted: _Dependency, target: T
     return max(versions, key=lambda each: (is_for_target(each), Version(each["version"])), default=None)
 
 
-def _list_direct_dependencies(directory: Path) -> list[_Dependency]:
+def _list_direct_dependencies(directory: Path, extras: Sequence[Extra]) -> list[_Dependency]:
+    found = _list_main_dependencies(directory)
+    for entry in (entry for each in extras for entry in each.entries):
+        added = [_convert_requirement(Requirement(entry))] if isinstance(entry, str) else _parse_dependencies(entry)
+        found += [each._replace(table={**each.table, "optional": False}) for each in added]
+    return found
+
+
+def _list_main_dependencies(directory: Path) -> list[_Dependency]:
     if not (directory / PYPROJECT).exists():
         raise InvalidArgument.at("poetry.lock", f"requires the project's {PYPROJECT}, which does not exist")
     if lines := read_pyproject_table(directory, "project").get("dependencies"):

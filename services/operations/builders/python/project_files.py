@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import re
 import tomllib
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.spec.apps.python import find_supplied_servers
+from swarmbus.spec.apps.source_tree import find_source_files
 from swarmbus.spec.text_files import read_user_file
 
 PYPROJECT: Final = "pyproject.toml"
@@ -16,10 +20,62 @@ _DEPENDENCY_FILES: Final = (
 )
 """The files that list dependencies, in order of precedence. pyproject.toml and setup.py come last."""
 _SITE_DEPENDENCY_FILES: Final = ("docs/requirements.txt", "requirements-docs.txt")
+_OTHER_REQUIREMENTS: Final = tuple(
+    form.format(name)
+    for name in ("production", "prod", "deploy", "heroku", "requirements", "main", "base", "common")
+    for form in (
+        "requirements/{}.txt",
+        "requirements-{}.txt",
+        "requirements_{}.txt",
+        "requirements.{}.txt",
+        "{}-requirements.txt",
+    )
+)
+_PATH_LENGTH_MAX: Final = 200
+_RUNS_PYTHON: Final = re.compile(
+    r"\b(?:python[\d.]*|gunicorn|uvicorn|hypercorn|daphne|granian|waitress-serve|streamlit|flask|fastapi)\b|\.py\b"
+)
+_CHANGES_DIRECTORY: Final = re.compile(
+    r"""(?:\bcd|--chdir|--app-dir|--pythonpath|PYTHONPATH)[ =]["']?(\w[\w./-]*|\./\w[\w./-]*)"""
+)
 
 
-def find_dependency_file(directory: Path, *, is_site: bool = False) -> Path | None:
-    """Return the file that lists an application's dependencies, which can be the lock file of its uv workspace."""
+def find_dependency_file(directory: Path, *, is_site: bool = False, commands: Sequence[str] = ()) -> Path | None:
+    """Return the file that lists an application's dependencies, which can be the lock file of its uv workspace.
+
+    Unusual names and subdirectories count only if one of the ``commands`` runs Python, because applications in other
+    languages often have such files for their tools.
+    """
+    lines = [each for each in commands if _RUNS_PYTHON.search(each)]
+    if (found := _find_standard_file(directory, is_site=is_site)) or not lines:
+        return found
+    projects = [Path(), *list_entered_directories(lines)]
+    if find_supplied_servers(lines):
+        listed = {each.parent for each in find_source_files(directory, "requirements.txt")}
+        projects += listed if len(listed) == 1 else ()
+    for project in (directory / each for each in projects):
+        others = (project / name for name in _OTHER_REQUIREMENTS if (project / name).is_file())
+        if found := _find_standard_file(project) or next(others, None):
+            return found
+    return None
+
+
+def list_entered_directories(commands: Sequence[str]) -> list[Path]:
+    """Return the relative directories in which commands run or find their application object, and their parents."""
+    names = [name for line in commands for name in _CHANGES_DIRECTORY.findall(line) if ".." not in name]
+    names += [name for line in commands for name in re.findall(r"""[\s"'](\w+)\.[\w.]+:[A-Za-z_]""", line)]
+    paths = (Path(name) for name in names if len(name) <= _PATH_LENGTH_MAX)
+    return list(dict.fromkeys(each for path in paths for each in (path, *path.parents[:-1])))
+
+
+def find_project_directory(directory: Path, file: Path | None) -> Path:
+    """Return the directory of the project that a dependency file describes: the application's, or one inside it."""
+    if file is None or not file.is_relative_to(directory) or file == directory / _SITE_DEPENDENCY_FILES[0]:
+        return directory
+    return file.parent.parent if file.parent != directory and file.parent.name == "requirements" else file.parent
+
+
+def _find_standard_file(directory: Path, *, is_site: bool = False) -> Path | None:
     names: tuple[str, ...] = (*(_SITE_DEPENDENCY_FILES if is_site else ()), *_DEPENDENCY_FILES)
     if own := next((directory / name for name in names if (directory / name).is_file()), None):
         return own

@@ -26,6 +26,13 @@ _LOCAL_PATH: Final = re.compile(
     r"(?P<after>\[[^]]*\])?\s*(?P<marker>;.*)?"
 )
 _ARCHIVES: Final = (".whl", ".tar.gz", ".zip", ".tgz", ".tar.bz2")
+_FROZEN_ELSEWHERE: Final = re.compile(
+    r"(?i)(pywin32|pypiwin32|pywinpty|windows[-_]curses|twisted[-_]iocpsupport|pyobjc[\w-]*|python[-_]magic[-_]bin)"
+    r"\s*([=<>~][^;]*)?|pkg[-_]resources==0\.0\.0"
+)
+"""Matches a line that ``pip freeze`` writes on Windows, macOS, or an old Ubuntu, and that no node can install."""
+_CONDA_BUILD: Final = re.compile(r"([\w.-]+) @ file:///\S*_\d{10,}/work\b\S*")
+"""Matches the line that ``pip freeze`` writes for a conda package, with the directory in which it was built."""
 
 
 class RequirementList(Struct, kw_only=True):
@@ -109,7 +116,9 @@ def read_requirements_file(file: Path, directory: Path) -> RequirementList:
                 _add_option(found, name, value, (current.parent, directory))
             elif is_constraint:
                 found.constraints.append(_HASH.sub("", line).strip())
-            else:
+            elif conda := _CONDA_BUILD.fullmatch(value):
+                found.add(conda[1], directory, where)
+            elif not _FROZEN_ELSEWHERE.fullmatch(value):
                 is_bare_path = name == "--editable" and ":" not in value and not value.startswith((".", "/"))
                 found.add(f"./{value}" if is_bare_path else value, directory, where)
     return found

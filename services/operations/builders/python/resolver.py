@@ -20,6 +20,7 @@ from packaging.utils import canonicalize_name
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.operations.builders.build_cache import compute_cache_key, get_or_build_directory
 from swarmbus.operations.builders.python.distributions import Package, PackageFile, Target, list_locked_packages
+from swarmbus.operations.builders.python.extras import Extra
 from swarmbus.operations.builders.python.pipenv import read_pipenv_requirements
 from swarmbus.operations.builders.python.poetry import read_poetry_lock, read_poetry_project
 from swarmbus.operations.builders.python.project_files import (
@@ -66,9 +67,10 @@ class _IncompleteResolution(Exception):
 class Resolver:
     """Resolves the dependencies in one file. Its methods raise InvalidArgument or UvFailed."""
 
-    def __init__(self, workspace: Workspace, file: Path | None) -> None:
+    def __init__(self, workspace: Workspace, file: Path | None, extras: Sequence[Extra] = ()) -> None:
         self._workspace = workspace
         self.file = file
+        self.extras = extras
         self._name = file.name if file else ""
         self._pylock: tuple[dict[str, Any], Path] | None = None
 
@@ -95,21 +97,21 @@ class Resolver:
 
     def read_lists(self, target: Target) -> list[RequirementList]:
         """Return the requirements that the file lists, or nothing if it is a lock file that has the packages' URLs."""
-        directory, file = self._workspace.directory, self.file
+        directory, file = self._workspace.project, self.file
         try:
             if file is None or file.name in {"uv.lock", "pylock.toml"}:
                 return []
             if file.suffix == ".txt":
                 return [read_requirements_file(file, directory)]
             if file.name == "poetry.lock":
-                return read_poetry_lock(self._poetry_lock, directory, target)
+                return read_poetry_lock(self._poetry_lock, directory, target, self.extras)
             if file.name.startswith("Pipfile"):
                 return read_pipenv_requirements(file)
             if file.name != PYPROJECT:
                 return [RequirementList(directories=[(directory, "")])]
             project = read_pyproject_table(directory, "project")
             if "dependencies" not in project and read_pyproject_table(directory, "tool", "poetry", "dependencies"):
-                return [read_poetry_project(directory, target)]
+                return [read_poetry_project(directory, target, self.extras)]
             return [RequirementList(project=directory)]
         except (AttributeError, KeyError, TypeError, ValueError) as error:
             raise _invalid_file_error(self._name, error) from None
@@ -128,7 +130,10 @@ class Resolver:
             return self._compile(wanted, target, python, [f"--refresh-package={name}" for name in names])
         inputs = [*wanted.local_files, *(file for each in projects for file in _list_metadata_files(each))]
         key = compute_cache_key(
-            repr(wanted), repr(target), self._settings_hash, [(each, hash_path(each)) for each in inputs]
+            repr(wanted) + "".join(self._list_extra_flags(wanted)),
+            repr(target),
+            self._settings_hash,
+            [(each, hash_path(each)) for each in inputs],
         )
 
         def store(entry: Path) -> None:
@@ -166,6 +171,7 @@ class Resolver:
             *("pip", "compile", "--quiet", "--no-header", "--no-universal", "--output-file", str(output), *inputs),
             *("--python", str(python), *target.uv_options, "--constraints", workspace.write_lines(wanted.constraints)),
             *(["--no-deps"] if wanted.is_complete else []),
+            *self._list_extra_flags(wanted),
             *flags,
         )
         unusable: dict[str, UnusablePackage] = {}
@@ -186,6 +192,11 @@ class Resolver:
                     break
                 unusable[found.name] = found
         return Resolution([], list(unusable.values()))
+
+    def _list_extra_flags(self, wanted: RequirementList) -> list[str]:
+        if wanted.project is None:
+            return []
+        return [each.uv_flag for each in self.extras]
 
     def _find_local_projects(self, wanted: RequirementList) -> Iterator[Path]:
         """Yield the local projects that requirements refer to, directly or through ``tool.uv.sources``."""
@@ -224,14 +235,14 @@ class Resolver:
 
     @cached_property
     def _poetry_lock(self) -> dict[str, Any]:
-        return read_toml(self._workspace.directory / "poetry.lock")
+        return read_toml(self._workspace.project / "poetry.lock")
 
     def _read_pylock(self, python: Path) -> tuple[dict[str, Any], Path]:
         """Return the lock file in the standard format, and the directory at which its relative paths start."""
         assert self.file is not None, "only a lock file is exported"
         if self.file.name == "pylock.toml":
             return read_toml(self.file), self.file.parent
-        workspace, project, root = self._workspace, self._workspace.directory, self.file.parent
+        workspace, project, root = self._workspace, self._workspace.project, self.file.parent
         sources = [get_table(each, "source") for each in read_toml(self.file).get("package", ())]
         paths = (each.get("editable") or each.get("directory") or each.get("virtual") for each in sources)
         local = [(root / path).resolve() for path in paths if path and (root / path).is_dir()]
@@ -242,10 +253,11 @@ class Resolver:
             # Copy uv.lock explicitly, because the project's copy lacks it if Git ignores it.
             (workspace.copy_project(root) / "uv.lock").write_bytes(self.file.read_bytes())
         output = workspace.create_directory() / "pylock.toml"
+        no_dev = [] if any(each.is_group and each.name == "dev" for each in self.extras) else ["--no-dev"]
         try:
             workspace.run_uv(
-                *("export", "--quiet", "--locked", "--no-dev", "--no-header", "--output-file", str(output)),
-                *("--python", str(python)),
+                *("export", "--quiet", "--locked", *no_dev, "--no-header", "--output-file", str(output)),
+                *("--python", str(python), *(each.uv_flag for each in self.extras)),
                 cwd=project,
             )
         except UvFailed as error:

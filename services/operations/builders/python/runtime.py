@@ -10,18 +10,23 @@ import os
 import re
 import shutil
 import subprocess
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from msgspec import Struct, field
 from msgspec.structs import replace
+from packaging.utils import canonicalize_name
 
+from swarmbus.kit.errors import InvalidArgument
 from swarmbus.operations.builders.binaries import find_system_requirements
 from swarmbus.operations.builders.build_cache import compute_cache_key, get_or_build_directory, hash_files
 from swarmbus.operations.builders.python.distributions import Package, Target, get_host_architecture, select_wheel
+from swarmbus.operations.builders.python.django import WHITENOISE_HOOK, WHITENOISE_VARIABLE
+from swarmbus.operations.builders.python.drivers import Addition, list_driver_additions
 from swarmbus.operations.builders.python.interpreters import Interpreter, ensure_interpreter_directory
-from swarmbus.operations.builders.python.project_files import read_pyproject_table
+from swarmbus.operations.builders.python.project_files import list_entered_directories, read_pyproject_table
 from swarmbus.operations.builders.python.requirements_file import RequirementList, parse_requirement
 from swarmbus.operations.builders.python.resolver import Resolution, Resolver
 from swarmbus.operations.builders.python.source_builds import (
@@ -79,6 +84,7 @@ class RuntimeBuilder:
         self._resolver = resolver
         self._interpreter = interpreter
         self._builds: dict[Package, Path | UvFailed] = {}
+        self._reported: set[str] = set()
 
     def plan(self, architecture: str, glibc: int) -> RuntimePlan:
         """Select or build the files of all packages. ``glibc`` is the minor version on the oldest node, or 0."""
@@ -111,6 +117,11 @@ class RuntimeBuilder:
             else:
                 self._add_built_package(plan, package, glibc)
         self._add_own_project(plan, resolution.packages, glibc)
+        if {each.name for each in resolution.packages} & {"psycopg", "psycopg-binary", "psycopg-c"} == {"psycopg"}:
+            plan.warnings.append(
+                f"psycopg has no binary package for Python {target.minor_version}, so it needs libpq.so.5 on the nodes"
+                "\n  hint: on Debian and Ubuntu, run `apt install libpq5` on each node"
+            )
         return plan
 
     def build(self, plan: RuntimePlan) -> Path:
@@ -122,7 +133,8 @@ class RuntimeBuilder:
         needs_setuptools = _imports_setuptools_module(modules, plan.target)
         # The requirement lines are sorted, because their order doesn't affect the result.
         inputs = (plan.interpreter_dir, sorted(plan.wheels), plan.wheel_hashes, built, has_src, needs_setuptools)
-        key = compute_cache_key(_LAYOUT, inputs, self._is_setuptools_pinned(plan.target))
+        hooks = [WHITENOISE_HOOK] if request.is_set(WHITENOISE_VARIABLE) else []
+        key = compute_cache_key(_LAYOUT, inputs, self._is_setuptools_pinned(plan.target), *hooks)
 
         def fill(tree: Path) -> None:
             request.report("installing Python and the application's packages")
@@ -136,6 +148,9 @@ class RuntimeBuilder:
                 self._add_setuptools(plan, packages)
             if has_src:
                 (packages / "_app-src.pth").write_text(format_search_path_line("src"))
+            if hooks:
+                (packages / "_app_whitenoise.py").write_text(WHITENOISE_HOOK)
+                (packages / "_app-whitenoise.pth").write_text("import _app_whitenoise\n")
             for script in (packages / "bin").glob("*"):
                 script.replace(tree / "bin" / script.name)
             shutil.rmtree(packages / "bin", ignore_errors=True)
@@ -144,17 +159,78 @@ class RuntimeBuilder:
         return get_or_build_directory(request.cache / "python", key, request.clock, fill)
 
     def _resolve(self, target: Target) -> Resolution:
-        """Resolve the application's packages, and add the servers that its commands run but that it doesn't list."""
+        """Resolve the application's packages, and add the servers and drivers that it needs but doesn't list."""
         program = self._interpreter.program
         packages, unusable = self._resolver.resolve(target, program)
         names = {each.name for each in packages} | {each.name for each in unusable}
-        if missing := [each for each in find_supplied_servers(self._request.start_commands) if each not in names]:
+        supplied = list(find_supplied_servers(self._request.start_commands))
+        if self._request.is_set(WHITENOISE_VARIABLE):
+            supplied.append("whitenoise")
+        if missing := [each for each in supplied if each not in names]:
             pins = [f"{each.name}=={each.version}" for each in packages if each.version and not each.directory]
             servers = RequirementList(lines=missing, constraints=pins, options=self._resolver.list_options(target))
             added = self._resolver.resolve_list(servers, target, program)
             packages = packages + [each for each in added.packages if each.name not in names]
             unusable = unusable + added.unusable
-        return Resolution(packages, unusable)
+        packages = packages + self._resolve_nested_projects(Resolution(packages, unusable), target)
+        versions = {each.name: each.label.partition(" ")[2] for each in unusable}
+        # A package from Git or from a directory can differ from the release that has its version.
+        released = [
+            each
+            for each in packages
+            if each.version and not each.directory and not (each.source and each.source.url.startswith("git+"))
+        ]
+        lacking = {each.name for each in unusable if each.needs_wheel}
+        lacking |= {each.name for each in released if select_wheel(each, target) is None}
+        versions |= {each.name: each.version for each in packages}
+        resolution = Resolution(packages, unusable)
+        for addition in list_driver_additions(versions, lacking, self._request.env):
+            resolution = self._add_driver(resolution, addition, target)
+        return resolution
+
+    def _resolve_nested_projects(self, main: Resolution, target: Target) -> list[Package]:
+        """Return the missing dependencies of a project in a subdirectory that a command runs, if all have wheels."""
+        names = {each.name for each in main.packages} | {each.name for each in main.unusable}
+        parsed = filter(None, map(parse_requirement, self._list_nested_requirements()))
+        missing = [str(each) for each in parsed if canonicalize_name(each.name) not in names and not each.url]
+        if not missing:
+            return []
+        pins = [f"{each.name}=={each.version}" for each in main.packages if each.version and not each.directory]
+        wanted = RequirementList(lines=missing, constraints=pins, options=self._resolver.list_options(target))
+        try:
+            added = self._resolver.resolve_list(wanted, target, self._interpreter.program)
+        except UvFailed:
+            return []
+        new = [each for each in added.packages if each.name not in names]
+        return new if not added.unusable and all(select_wheel(each, target) for each in new) else []
+
+    def _list_nested_requirements(self) -> Iterator[str]:
+        for path in list_entered_directories(self._request.start_commands):
+            if (project := self._workspace.directory / path) != self._workspace.project and self._resolver.file:
+                with suppress(InvalidArgument, TypeError):
+                    yield from map(str, read_pyproject_table(project, "project").get("dependencies", ()))
+
+    def _add_driver(self, resolution: Resolution, addition: Addition, target: Target) -> Resolution:
+        options = [*self._resolver.list_options(target), "--only-binary :all:"]
+        for line in addition.alternatives:
+            try:
+                added = self._resolver.resolve_list(
+                    RequirementList(lines=[line], options=options), target, self._interpreter.program
+                )
+            except UvFailed:
+                continue
+            if added.unusable:
+                continue
+            retained = {each.name: each for each in resolution.packages if each.name != addition.replaces}
+            new = [each for each in added.packages if each.name not in retained]
+            message = f"adding {', '.join(each.label for each in new)}, because {addition.reason}"
+            if new and message not in self._reported:
+                self._reported.add(message)
+                self._request.report(message)
+            return Resolution(
+                [*retained.values(), *new], [each for each in resolution.unusable if each.name != addition.replaces]
+            )
+        return resolution
 
     def _add_built_package(self, plan: RuntimePlan, package: Package, glibc: int) -> None:
         target = plan.target
@@ -192,7 +268,7 @@ class RuntimeBuilder:
     def _add_own_project(self, plan: RuntimePlan, packages: Sequence[Package], glibc: int) -> None:
         """Install the application itself if it is a package, as Poetry and ``pip install .`` do."""
         directory, file = self._workspace.directory, self._resolver.file
-        if file is None or file.name not in {"poetry.lock", "pyproject.toml"}:
+        if file is None or file.name not in {"poetry.lock", "pyproject.toml"} or file.parent != directory:
             return
         poetry = read_pyproject_table(directory, "tool", "poetry")
         project = poetry | read_pyproject_table(directory, "project")

@@ -25,7 +25,7 @@ _NEEDS_PYTHON: Final = re.compile(rf"{_PACKAGE} (?:depends? on|requires) Python 
 _INVALID: Final = re.compile(rf"{_PACKAGE} has (?:(?:invalid|inconsistent) metadata|an invalid package format)")
 _FAILED: Final = re.compile(rf"Failed to (?P<action>download and build|build|download) `{_PACKAGE}")
 _NOISE: Final = re.compile(r"\s*(hint:|\[std(err|out)\]|-+ std(err|out)|[\^~]+$|$)")
-OTHER_VERSION: Final = "require another version of the package, or select another Python version in .python-version"
+OTHER_VERSION: Final = "require another version of the package, or select another Python version"
 
 
 class UnusablePackage(NamedTuple):
@@ -37,11 +37,13 @@ class UnusablePackage(NamedTuple):
     remedy: str
     detail: str = ""
     """The last lines that a failed build or download printed."""
+    needs_wheel: bool = False
+    """Whether a wheel for the target would solve the problem."""
 
 
 def describe_missing_wheel(name: str, label: str, target: Target, also: str = "") -> UnusablePackage:
     reason = f"has no wheel for Python {target.minor_version} on {{nodes}}{f', and {also}' if also else ''}"
-    return UnusablePackage(name, label, reason, OTHER_VERSION)
+    return UnusablePackage(name, label, reason, OTHER_VERSION, needs_wheel=True)
 
 
 def describe_failed_build(name: str, label: str, target: Target, stderr: str) -> UnusablePackage:

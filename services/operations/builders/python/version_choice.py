@@ -24,12 +24,14 @@ from swarmbus.operations.builders.python.project_files import (
 )
 from swarmbus.operations.builders.python.resolver import Resolver
 from swarmbus.operations.builders.python.unusable_packages import summarize_output
+from swarmbus.operations.builders.python.workspace import Workspace
 from swarmbus.operations.builders.uv import UvFailed
 
 DEFAULT_MINOR: Final = 14
 """Python 3.14 is preferred. It is a constant so that every computer selects the same version for an application."""
 OLDEST_MINOR: Final = 8
 """Python 3.8 is the oldest version that uv can download for every platform."""
+VERSION_VARIABLE: Final = "PYTHON_VERSION"
 _NEWEST_MINOR: Final = 19
 _PATCH_MAX: Final = 50
 _NEWEST_PYTHON: Final = {
@@ -71,16 +73,51 @@ class _Candidate(NamedTuple):
     version: tuple[int, int, int]
 
 
-def choose_interpreter(
-    directory: Path, resolver: Resolver, architectures: Sequence[str], requested: str = ""
-) -> VersionChoice:
-    """Return the interpreter for an application. Raises InvalidArgument or FailedPrecondition.
+def choose_interpreter(workspace: Workspace, resolver: Resolver, architectures: Sequence[str]) -> VersionChoice:
+    """Return the interpreter for an application. Raises InvalidArgument or FailedPrecondition."""
+    allowed = _read_version_range(workspace.project, resolver.file)
+    text = workspace.request.env.get(VERSION_VARIABLE, "").strip()
+    if not text:
+        return _choose_from_files(workspace.directory, allowed, resolver, architectures)
+    # An unusable value isn't an error, because the variable may have been set for another purpose.
+    problem = "is not a Python version such as 3.12"
+    if (number := _NUMBERED.fullmatch(text)) and number[1].startswith("3."):
+        try:
+            choice = _install_named_version(VERSION_VARIABLE, number[1])
+            if allowed.find_alternative(choice.interpreter.target.full_version) is not None:
+                return choice
+            problem = f"does not satisfy the project's requirement {allowed.text}"
+        except FailedPrecondition:
+            problem = "cannot be installed"
+    choice = _choose_from_files(workspace.directory, allowed, resolver, architectures)
+    return choice._replace(
+        warnings=(f"{VERSION_VARIABLE} is ignored, because {text[:40]!r} {problem}", *choice.warnings)
+    )
 
-    ``requested`` is the value of ``PYTHON_VERSION``, which takes precedence over the files.
-    """
-    allowed = _read_version_range(directory, resolver.file)
+
+def suggest_version(workspace: Workspace, resolver: Resolver, architectures: Sequence[str], used: Interpreter) -> str:
+    """Return the command that selects a Python version that more of the packages support, or an empty string."""
+    candidates = _list_candidates(_read_version_range(workspace.project, resolver.file))
+    candidates.sort(key=lambda each: each.version[:2] != used.target.version[:2])
+    if not candidates:
+        return ""
+    try:
+        best, _ = _find_best_candidate(
+            candidates, partial(_find_unsupported_packages, resolver, used.program, architectures)
+        )
+    except UvFailed:
+        return ""
+    if best == candidates[0]:
+        return ""
+    version = f"3.{best.version[1]}"
+    return f"more of the packages support Python {version}: run `swarmctl env set APP {VERSION_VARIABLE}={version}`, and deploy again"
+
+
+def _choose_from_files(
+    directory: Path, allowed: _VersionRange, resolver: Resolver, architectures: Sequence[str]
+) -> VersionChoice:
     named, warnings = [], []
-    for file, text in [("PYTHON_VERSION", requested)] if requested else _list_named_versions(directory, resolver.file):
+    for file, text in _list_named_versions(directory, resolver.file):
         if number := _NUMBERED.fullmatch(text):
             if number[1] != "3":
                 named += [(file, number[1])]

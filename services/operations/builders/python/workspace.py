@@ -9,6 +9,7 @@ import os
 import re
 import subprocess
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from tempfile import mkdtemp
 from typing import Final
@@ -18,7 +19,7 @@ from swarmbus.operations.builders.build_step import select_host_variables
 from swarmbus.operations.builders.python.project_files import PYPROJECT, find_workspace_root, read_pyproject_table
 from swarmbus.operations.builders.source_files import copy_files, list_source_files, walk_files
 from swarmbus.operations.builders.toolchain import BuildRequest
-from swarmbus.operations.builders.uv import run_uv
+from swarmbus.operations.builders.uv import UvFailed, run_uv
 
 METADATA_FILES: Final = (PYPROJECT, "setup.py", "setup.cfg")
 _COMPILER_VARIABLES: Final = re.compile(r"CC|CXX|(C|CXX|CPP|LD)FLAGS|PKG_CONFIG_PATH|CMAKE_ARGS")
@@ -31,17 +32,30 @@ _CONFLICTING_VARIABLES: Final = frozenset({"UV_FROZEN", "UV_LOCKED", "UV_PYTHON"
 _PIP_VARIABLES: Final = {"PIP_INDEX_URL": "UV_INDEX_URL", "PIP_EXTRA_INDEX_URL": "UV_EXTRA_INDEX_URL"}
 _RESOLVER_VARIABLES: Final = re.compile(r"UV_.*(INDEX|INDEX_URL|LINKS|STRATEGY|RESOLUTION|PRERELEASE|NEWER|BACKEND)")
 _FILE_VARIABLES: Final = ("UV_CONSTRAINT", "UV_OVERRIDE", "UV_BUILD_CONSTRAINT", "UV_CONFIG_FILE", "UV_FIND_LINKS")
+_OLD_BUILD_TOOLS: Final = (
+    (re.compile(r"use_2to3"), ("setuptools<58",)),
+    (
+        re.compile(
+            r"from 'setuptools|No module named '(pkg_resources|setuptools\.)|cython_sources|error in \S+ setup command"
+            r"|dash-separated"
+        ),
+        ("setuptools<66; python_version < '3.12'", "setuptools<69", "cython<3"),
+    ),
+)
+"""Errors of old source packages with current build tools, each with the constraints under which they build."""
 _VERSION_FROM_GIT: Final = re.compile(rb"[-_]scm|hatch-vcs|versioneer|versioningit|dynamic-versioning|pbr|git-version")
 
 
 class Workspace:
     """The state of one deployment's work with uv."""
 
-    def __init__(self, request: BuildRequest, scratch: Path) -> None:
+    def __init__(self, request: BuildRequest, scratch: Path, project: Path) -> None:
         self.request = request
         self.directory = request.directory.resolve()
-        self.root = find_workspace_root(self.directory) or self.directory
-        """The root of the application's uv workspace, or else the application's directory."""
+        self.project = project
+        """The directory of the Python project, which is the application's directory or one inside it."""
+        self.root = find_workspace_root(project) or project
+        """The root of the project's uv workspace, or else the project's directory."""
         self._scratch = scratch.resolve()
         self._copies = self._scratch / "sources"
         self._copied: set[Path] = set()
@@ -59,7 +73,17 @@ class Workspace:
 
     def run_uv(self, *args: str, cwd: Path | None = None) -> str:
         """Run uv with the application's uv settings, and return its output. Raises UvFailed."""
-        return run_uv(*args, env=self._env, cwd=cwd or self.directory, canceled=self.request.canceled)
+        run = partial(run_uv, *args, env=self._env, cwd=cwd or self.project, canceled=self.request.canceled)
+        try:
+            return run()
+        except UvFailed as error:
+            constraints = next((lines for pattern, lines in _OLD_BUILD_TOOLS if pattern.search(error.stderr)), None)
+            if constraints is None or args[0] != "pip":
+                raise
+            try:
+                return run("--build-constraints", self.write_lines(constraints))
+            except UvFailed as second:
+                raise (error if "No solution found" in second.stderr else second) from None
 
     def create_directory(self) -> Path:
         return Path(mkdtemp(dir=self._scratch))
@@ -101,9 +125,9 @@ class Workspace:
     def hash_uv_settings(self) -> str:
         """Return a digest of the settings that affect which packages uv selects, and of the files that they name."""
         user = Path(os.environ.get("XDG_CONFIG_HOME") or "~/.config").expanduser()
-        paths = [each / "uv.toml" for each in (self.directory, self.root, user / "uv", Path("/etc/uv"))]
-        paths += [self.directory / each for name in _FILE_VARIABLES for each in self._split_variable(name)]
-        tables = [read_pyproject_table(each, "tool", "uv") for each in (self.directory, self.root)]
+        paths = [each / "uv.toml" for each in (self.project, self.root, user / "uv", Path("/etc/uv"))]
+        paths += [self.project / each for name in _FILE_VARIABLES for each in self._split_variable(name)]
+        tables = [read_pyproject_table(each, "tool", "uv") for each in (self.project, self.root)]
         paths += [self.root / str(each) for table in tables for each in table.get("find-links", ())]
         variables = {name: value for name, value in self._env.items() if _RESOLVER_VARIABLES.fullmatch(name)}
         return compute_cache_key(repr(tables), variables, [hash_path(each) for each in paths])

@@ -109,7 +109,7 @@ def detect_app_definition(directory: Path, no_docker: str) -> AppDefinition:
         raise _build_missing_procfile_error(directory, found)
     kind, line, warnings, _, process, _ = found[0]
     needs_packages = find_supplied_servers([line]) or kind in {"Streamlit", "Gradio", MKDOCS}
-    if needs_packages and find_dependency_file(directory.resolve(), is_site=kind == MKDOCS) is None:
+    if needs_packages and find_dependency_file(directory.resolve(), is_site=kind == MKDOCS, commands=[line]) is None:
         raise _build_missing_requirements_error(directory, kind)
     notes = [f"detected {kind}; using this {PROCFILE} line:", f"  {process}: {line}"]
     if has_dockerfile:

@@ -13,12 +13,16 @@ from contextlib import ExitStack, asynccontextmanager
 from threading import Event
 from typing import NamedTuple, TextIO
 
+from msgspec.structs import replace
+
 from swarmbus.addons.images.archive import read_layer_sizes
 from swarmbus.client.images import with_image, with_resolved_image
+from swarmbus.features.releases.core.attachments import list_attachments
 from swarmbus.features.releases.workflows.stack.app_source import compute_version_name
 from swarmbus.features.releases.workflows.stack.deploy_output import describe_upload
 from swarmbus.features.releases.workflows.stack.variables_record import fetch_variables
 from swarmbus.features.releases.workflows.stack.versions import choose_image_tag
+from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.images import RegistryImage
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import ServiceSpec
@@ -217,29 +221,39 @@ async def _package_directory(
     nodes = await context.client.nodes.list(stale=True)
     loop = asyncio.get_running_loop()
 
-    def report(message: str) -> None:
-        loop.call_soon_threadsafe(context.output.print_to_stderr, message)
+    app = owners[0].annotations.labels.get(STACK_LABEL, "")
 
-    variables = await fetch_variables(context.client, owners[0].annotations.labels.get(STACK_LABEL, ""))
+    def name_app(message: str) -> str:
+        return message.replace("swarmctl env set APP ", f"swarmctl env set {shlex.quote(app)} ")
+
+    def report(message: str) -> None:
+        loop.call_soon_threadsafe(context.output.print_to_stderr, name_app(message))
+
+    variables = await fetch_variables(context.client, app)
     if unapproved := variables.unapproved & variables.environment.keys():
         names = ", ".join(sorted(unapproved)[: source_files.REPORTED_MAX])
         report(f"note: build commands don't receive the values of variables that were not set by an admin: {names}")
+    attached = {name for spec in owners for each in list_attachments(spec) for name in each.variables}
     env = packaging.select_build_variables(
-        owners, packaging.mask_variables(variables.environment, unapproved), dict(build.args)
+        owners, packaging.mask_variables(variables.environment, unapproved), dict(build.args), attached
     )
     canceled = Event()
     try:
         program, toolchains = await asyncio.to_thread(
             _build_image, build, env, owners, nodes, context.clock, report, canceled
         )
+    except SwarmError as error:
+        error.__notes__ = [name_app(each) for each in getattr(error, "__notes__", ())]
+        raise
     finally:
         canceled.set()
+    toolchains = [replace(each, warnings=tuple(map(name_app, each.warnings))) for each in toolchains]
     version = await asyncio.to_thread(compute_version_name, build.folder, context.clock)
     tag = choose_image_tag(version, program.tag, existing)
     is_deployed = any(image_names.split_image(each.task.container.image)[1] == tag for each in existing)
     # Upload to the stack's own area of the image store only if all of the services are confined, because only confined
     # processes can run from there. Do so for admins too, so that the image's name doesn't depend on the user.
-    stack = owners[0].annotations.labels.get(STACK_LABEL, "") if all(is_confined(each.task) for each in owners) else ""
+    stack = app if all(is_confined(each.task) for each in owners) else ""
     return PackagedApp(program, tag, toolchains, is_deployed, stack)
 
 

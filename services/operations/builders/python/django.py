@@ -1,0 +1,182 @@
+"""Prepares the static files of a Django project: collects them, and optionally has WhiteNoise serve them."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from pathlib import Path, PurePosixPath
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmbus.operations.builders.toolchain import APP_DIR, BuildCommand, BuildRequest
+from swarmbus.spec.apps.command_tokens import list_command_tokens
+from swarmbus.spec.apps.python import SETTINGS_MODULE, read_code
+
+WHITENOISE_VARIABLE: Final = "ENABLE_WHITENOISE"
+WHITENOISE_HOOK: Final = """
+import os, sys
+class Finder:
+    def find_spec(self, name, path, target=None):
+        if name != "django.core.handlers.base":
+            return None
+        from importlib.machinery import PathFinder
+        spec = PathFinder.find_spec(name, path)
+        execute = spec.loader.exec_module
+        def execute_and_patch(module):
+            execute(module)
+            load = module.BaseHandler.load_middleware
+            def load_with_whitenoise(*args, **options):
+                add_middleware()
+                return load(*args, **options)
+            module.BaseHandler.load_middleware = load_with_whitenoise
+        spec.loader.exec_module = execute_and_patch
+        return spec
+def add_middleware():
+    from django.conf import settings
+    names = list(settings.MIDDLEWARE or ())
+    if settings.STATIC_URL and not any("whitenoise" in each.lower() for each in names):
+        index = next((i + 1 for i, each in enumerate(names) if each.endswith(".SecurityMiddleware")), 0)
+        settings.MIDDLEWARE = [*names[:index], "whitenoise.middleware.WhiteNoiseMiddleware", *names[index:]]
+        if not os.path.isdir(settings.STATIC_ROOT or ""):
+            settings.WHITENOISE_USE_FINDERS = True
+sys.meta_path.insert(0, Finder())
+"""
+"""A module that Python imports at startup. It adds the middleware when a server loads the application."""
+_VARIABLE: Final = "DJANGO_SETTINGS_MODULE"
+_SELECTS_SETTINGS: Final = re.compile(rf"""(?:{_VARIABLE}=|--settings[= ])["']?([\w.]+)""")
+_MISSING_VARIABLE: Final = re.compile(
+    r"(?m)^[\w.]*(?:KeyError: '|: Set the |UndefinedValueError: |: Environment variable [\"']|: The (?=SECRET_KEY setting))"
+    r"([A-Z][A-Z0-9_]{1,99})\b"
+)
+"""Matches the errors of ``os.environ``, django-environ, python-decouple, environs, and Django itself."""
+_MISSING_MODULE: Final = re.compile(r"No module named '(\w+)")
+_PRODUCTION_SETTINGS: Final = re.compile(r"((?:\w+/)*(?:settings[/_]prod(?:uction)?|prod(?:uction)?_settings))\.py")
+_SERVES_STATIC_FILES: Final = re.compile(r"(?i)whitenoise|servestatic|dj_static|storages\.backends|views\.static")
+_SKIPPED: Final = (
+    "Unknown command: 'collectstatic'",
+    "STATIC_ROOT is not set",
+    "STATIC_ROOT is outside the application's directory",
+    "static files are in remote storage; run collectstatic in the release process",
+)
+_COLLECT_STATIC: Final = f"""
+import os, runpy, sys
+from django.core.management.base import BaseCommand
+execute = BaseCommand.execute
+def execute_if_local(*args, **options):
+    BaseCommand.execute = execute
+    from django.apps import apps
+    from django.conf import settings
+    from django.contrib.staticfiles.storage import staticfiles_storage
+    from django.core.files.storage import FileSystemStorage
+    from django.core.management import call_command
+    if not settings.STATIC_ROOT:
+        sys.exit({_SKIPPED[1]!r})
+    if not isinstance(staticfiles_storage, FileSystemStorage):
+        sys.exit({_SKIPPED[3]!r})
+    top = os.path.join(os.path.realpath(os.environ[{APP_DIR!r}]), "")
+    if not os.path.join(os.path.realpath(settings.STATIC_ROOT), "").startswith(top):
+        sys.exit({_SKIPPED[2]!r})
+    execute(*args, **options)
+    if apps.is_installed("compressor") and settings.COMPRESS_ENABLED and settings.COMPRESS_OFFLINE:
+        call_command("compress")
+BaseCommand.execute = execute_if_local
+sys.argv = ["manage.py", "collectstatic", "--noinput"]
+sys.path[0] = os.getcwd()
+runpy.run_path(os.path.abspath("manage.py"), run_name="__main__")
+"""
+"""Runs collectstatic, unless it would write somewhere other than the copy of the application.
+
+The script runs manage.py with the usual arguments, because some settings check for them.
+"""
+
+
+def list_django_commands(
+    request: BuildRequest, packages: Path, suggest_package: Callable[[str], str]
+) -> Iterator[BuildCommand]:
+    """Yield collectstatic for the Django project that is nearest to the application's root, as Heroku does.
+
+    ``suggest_package`` returns the remedy for a missing module, or an empty string.
+    """
+    script = _find_manage_script(request, packages)
+    if script is None or request.is_set("DISABLE_COLLECTSTATIC") or "collectstatic" in request.command:
+        return
+    prefix = f"cd {shlex.quote(str(script.parent))} && " if script.parent.name else ""
+    default = _read_settings_module(request.directory / script)
+    served = _find_served_settings(request, script.parent) or default
+
+    def create_command(assignment: str) -> BuildCommand:
+        return BuildCommand(
+            f"{prefix}{assignment}python -c {shlex.quote(_COLLECT_STATIC)}",
+            label=f"{prefix}{assignment}python manage.py collectstatic --noinput",
+            hint="to skip this step, run `swarmctl env set APP DISABLE_COLLECTSTATIC=1`",
+            ignored_errors=_SKIPPED,
+            diagnose=partial(
+                _diagnose_failure, _list_production_settings(request, script.parent), served, suggest_package
+            ),
+        )
+
+    if served in {default, request.env.get(_VARIABLE)}:
+        yield create_command("")
+    else:
+        yield replace(create_command(f"{_VARIABLE}={served} "), fallback=create_command(""))
+
+
+def warn_about_static_files(request: BuildRequest, packages: Path) -> Iterator[str]:
+    """Yield a warning if nothing in a Django project seems to serve its static files."""
+    if _find_manage_script(request, packages) is None or WHITENOISE_VARIABLE in request.env:
+        return
+    names = (name for name in request.files if re.search(r"(settings.*|[aw]sgi|urls)\.py$", name))
+    code = "\n".join(read_code(request.directory / name) for name in names)
+    if "django.contrib.staticfiles" in code and not _SERVES_STATIC_FILES.search(code):
+        yield (
+            "Django doesn't serve static files in production, so pages may lack their styles\n  hint: to serve them with "
+            f"WhiteNoise, run `swarmctl env set APP {WHITENOISE_VARIABLE}=1`, and deploy again"
+        )
+
+
+def _find_manage_script(request: BuildRequest, packages: Path) -> PurePosixPath | None:
+    scripts = [path for name in request.files if (path := PurePosixPath(name)).name == "manage.py"]
+    if not scripts or not any(packages.glob("[Dd]jango-*.dist-info")):
+        return None
+    script = min(scripts, key=lambda each: len(each.parts))
+    return script if "django" in (request.directory / script).read_text(errors="replace").lower() else None
+
+
+def _read_settings_module(file: Path) -> str:
+    """Return the settings module that a script selects, or an empty string if it names none or several."""
+    modules = set(SETTINGS_MODULE.findall(read_code(file)))
+    return modules.pop() if len(modules) == 1 else ""
+
+
+def _find_served_settings(request: BuildRequest, root: PurePosixPath) -> str:
+    """Return the settings module that the server loads, or an empty string if it isn't known."""
+    for line in request.start_commands:
+        modules = (each.partition(":")[0] for each in sorted(list_command_tokens(request.directory, [line])))
+        names = (str(root / f"{each.replace('.', '/')}.py") for each in modules if "sgi" in each)
+        if entry := next((name for name in names if name in request.files), ""):
+            if selected := _SELECTS_SETTINGS.search(line):
+                return selected[1]
+            return request.env.get(_VARIABLE) or _read_settings_module(request.directory / entry)
+    return request.env.get(_VARIABLE, "")
+
+
+def _list_production_settings(request: BuildRequest, root: PurePosixPath) -> list[str]:
+    names = (name.removeprefix(f"{root}/") for name in request.files)
+    return [found[1].replace("/", ".") for found in map(_PRODUCTION_SETTINGS.fullmatch, names) if found]
+
+
+def _diagnose_failure(
+    production: Sequence[str], served: str, suggest_package: Callable[[str], str], output: str
+) -> list[str]:
+    remedies = []
+    if production and served not in production:
+        remedies.append(f"to use the production settings, run `swarmctl env set APP {_VARIABLE}={production[0]}`")
+    if names := _MISSING_VARIABLE.findall(output):
+        value = '"$(openssl rand -hex 32)"' if re.fullmatch(r"(DJANGO_)?SECRET_KEY", names[-1]) else "VALUE"
+        remedies.append(f"the settings need {names[-1]}: run `swarmctl env set APP {names[-1]}={value}`")
+    elif (modules := _MISSING_MODULE.findall(output)) and (remedy := suggest_package(modules[-1])):
+        remedies.append(remedy)
+    return remedies
