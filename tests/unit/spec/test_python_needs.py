@@ -1,4 +1,4 @@
-"""Tests the detection of what a Python application needs besides its code."""
+"""Tests the detection of the databases, variables, and migration of a Python application."""
 
 from __future__ import annotations
 

@@ -140,7 +140,7 @@ def _list_selectors(run: Evaluator, env: Mapping[str, str], kind: DatabaseKind) 
 
 
 def _map_fields(fields: Mapping[str, Value]) -> dict[str, str]:
-    """Return the template of each variable that feeds these connection settings. One that feeds several is a URL."""
+    """Return the template of each variable that feeds these connection settings. A URL feeds several."""
     found = {}
     for name in sorted(collect_reads(fields.values())):
         fed = [key for key, each in fields.items() if name in each.reads]
@@ -232,7 +232,7 @@ def _choose_scheme(program: Program, kind: DatabaseKind, client: str) -> str:
 
 
 def _map_variables(kind: DatabaseKind, names: Iterable[str]) -> dict[str, str]:
-    """Return the templates for the names, ignoring the word that distinguishes the URLs of SQLAlchemy's drivers."""
+    """Return the templates for the names, ignoring the part that distinguishes the URLs of SQLAlchemy's drivers."""
     plain = {name: re.sub(r"A?SYNC_|_A?SYNC$", "", name) for name in names}
     templates = map_database_variables(kind, plain.values())
     return {name: templates[each] for name, each in plain.items() if each in templates}

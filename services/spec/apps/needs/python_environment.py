@@ -9,7 +9,7 @@ from typing import Final
 
 from swarmbus.spec.apps.needs.python_values import (
     NONE,
-    TRUE_WORDS,
+    TRUE_VALUES,
     UNKNOWN,
     Call,
     Scope,
@@ -226,7 +226,7 @@ def _convert(value: Value, cast: str) -> Value:
     if not isinstance(value.data, str):
         return value
     if kind in {"bool", "boolean"}:
-        return Value(value.data.lower() in TRUE_WORDS, value.reads)
+        return Value(value.data.lower() in TRUE_VALUES, value.reads)
     if kind in {"list", "tuple", "csv", "commaseparatedstrings"}:
         return wrap([each.strip() for each in value.data.split(",") if each], value.reads)
     if kind in {"int", "json"}:

@@ -204,6 +204,8 @@ class Evaluator:
                     owner[key.text] = value
                 elif owner == _ENVIRON:
                     self.environment.assigned[key.text] = value
+            case _:
+                pass
 
     def _run_import(self, node: ast.Import | ast.ImportFrom, scope: Scope) -> None:
         if isinstance(node, ast.Import):
@@ -312,7 +314,8 @@ class Evaluator:
                 return self._evaluate(node.value, scope)
             case ast.BoolOp() | ast.IfExp() | ast.UnaryOp() | ast.Compare():
                 return self._evaluate_condition(node, scope)
-        return self._evaluate_constructor(node, scope)
+            case _:
+                return self._evaluate_constructor(node, scope)
 
     def _evaluate_constructor(self, node: ast.expr, scope: Scope) -> Value:
         match node:
@@ -342,10 +345,11 @@ class Evaluator:
                 return scope.names[node.target.id]
             case ast.Lambda():
                 return Value(Function(node, scope))
-        return UNKNOWN
+            case _:
+                return UNKNOWN
 
     def _evaluate_items(self, nodes: Sequence[ast.expr], scope: Scope) -> list[Value]:
-        items = []
+        items: list[Value] = []
         for node in nodes:
             if len(items) > SIZE_MAX:
                 break
@@ -488,7 +492,8 @@ class Evaluator:
                 return Value(instance)
             case Unknown(name):
                 return self._call_library(call._replace(name=name)).with_reads(callee.reads)
-        return UNKNOWN
+            case _:
+                return UNKNOWN
 
     def _call_library(self, call: Call) -> Value:
         name, first = call.name.rpartition(".")[2], call.find_argument(0) or UNKNOWN

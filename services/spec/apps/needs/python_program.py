@@ -51,7 +51,7 @@ class Program:
     files: tuple[str, ...]
     entry: Entry | None
     manage_script: str
-    """Django's ``manage.py``, or an empty string for another framework."""
+    """Django's management script, or an empty string for another framework."""
     commands: str
     """The text of all commands, and of the shell scripts that they run."""
     packages: Mapping[str, str]
@@ -87,7 +87,7 @@ class Program:
         return found[1] if found else ""
 
     def find_management_settings(self, env: Mapping[str, str]) -> str:
-        """Return the module from which ``manage.py`` loads Django's settings, or an empty string if it is unknown."""
+        """Return the module from which management commands load Django's settings, or an empty string if unknown."""
         run = Evaluator(self.modules, env.get)
         self.modules.start_evaluation()
         with run.tolerate_limits():
@@ -198,7 +198,8 @@ def _read_pyproject_dependencies(reader: Modules) -> tuple[str, str]:
     except (ValueError, RecursionError):  # The code that installs the dependencies reports an invalid file.
         return "", ""
     project, poetry = table.get("project"), table.get("tool").get("poetry")
-    required, optional = [project.get("dependencies"), poetry.get("dependencies")], []
+    required = [project.get("dependencies"), poetry.get("dependencies")]
+    optional: list[Value] = []
     for groups in (project.get("optional-dependencies"), table.get("dependency-groups"), poetry.get("group")):
         for name, each in groups.data.items() if isinstance(groups.data, dict) else ():
             (required if name.startswith(("prod", "deploy")) else optional).append(each)

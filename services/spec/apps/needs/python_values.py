@@ -16,7 +16,7 @@ ROOT: Final = PurePosixPath("/srv/application")
 """Represents the application's directory in evaluated paths."""
 SIZE_MAX: Final = 1000
 """A longer string or list is unknown."""
-TRUE_WORDS: Final = frozenset({"true", "1", "yes", "on", "y", "t"})
+TRUE_VALUES: Final = frozenset({"true", "1", "yes", "on", "y", "t"})
 _STRING_METHODS: Final = frozenset(
     {"lower", "upper", "title", "capitalize", "casefold", "strip", "lstrip", "rstrip", "split", "rsplit", "partition"}
     | {"rpartition", "startswith", "endswith", "removeprefix", "removesuffix", "isdigit", "splitlines"}
@@ -164,7 +164,8 @@ def apply_operator(operator: ast.operator, left: Value, right: Value) -> Value:
             return format_text(left, (), right.data)
         case ast.Mod(), str(), _:
             return format_text(left, right.data if isinstance(right.data, list) else [right], {})
-    return Value(reads=collect_reads((left, right)))
+        case _:
+            return Value(reads=collect_reads((left, right)))
 
 
 def compare(operator: ast.cmpop, left: Value, right: Value) -> Value:
@@ -213,7 +214,8 @@ def call_method(owner: Value, call: Call) -> Value:
             return NONE
         case dict(), _, _:
             return _call_dictionary_method(owner, call)
-    return Value(reads=reads)
+        case _:
+            return Value(reads=reads)
 
 
 def _call_dictionary_method(owner: Value, call: Call) -> Value:
@@ -230,13 +232,14 @@ def _call_dictionary_method(owner: Value, call: Call) -> Value:
             return Value(dict(owner.data), owner.reads)
         case "items" | "keys" | "values":
             return wrap(list(getattr(owner.data, call.name)()), owner.reads)
-    return Value(reads=owner.reads | call.reads)
+        case _:
+            return Value(reads=owner.reads | call.reads)
 
 
 def _parse_boolean(text: str) -> bool:
-    if text.lower() not in TRUE_WORDS | {"false", "0", "no", "off", "n", "f"}:
+    if text.lower() not in TRUE_VALUES | {"false", "0", "no", "off", "n", "f"}:
         raise ValueError(text)
-    return text.lower() in TRUE_WORDS
+    return text.lower() in TRUE_VALUES
 
 
 def _parse_literal(text: str) -> Any:
