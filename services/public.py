@@ -62,6 +62,7 @@ from swarmbus.kit.model.status.progress import Progress, SlotProgress, Stage
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 
 if TYPE_CHECKING:
+    from swarmbus.features.databases.workflows.attach_api import attach_database
     from swarmbus.features.databases.workflows.management import (
         create_database,
         get_database_url,
@@ -158,6 +159,7 @@ __all__ = [
     "Unimplemented",
     "UpdateConfig",
     "VolumeKey",
+    "attach_database",
     "back_up_volume",
     "create_database",
     "deploy_directory",

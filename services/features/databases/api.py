@@ -11,6 +11,7 @@ _WORKFLOWS: Final = "swarmbus.features.databases.workflows"
 PART: Final = ApiPart(
     public_names={
         "DatabaseStatus": f"{_WORKFLOWS}.status:DatabaseStatus",
+        "attach_database": f"{_WORKFLOWS}.attach_api:attach_database",
         "create_database": f"{_WORKFLOWS}.management:create_database",
         "get_database_url": f"{_WORKFLOWS}.management:get_database_url",
         "list_databases": f"{_WORKFLOWS}.management:list_databases",
