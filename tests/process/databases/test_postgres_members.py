@@ -80,6 +80,7 @@ def test_programs_run_only_on_primary_and_switch_over(members: DatabaseMembers) 
     assert members.settle()[0] is target
     for each in members.all:
         assert each.query("select count(*) from pg_replication_slots where slot_name = 'archiver'") == "1"
+        assert each.query("select 1", database="dbname=app sslmode=require") == "1"
         assert b"FATAL" in each.connect("select 1", "postgres", APP_PASSWORD, "postgres").stderr
 
 

@@ -49,6 +49,11 @@ def test_server_has_safe_defaults_and_follows_memory_limit(shared: DatabaseServe
     assert int(shared.status.facts["size_bytes"]) > 0
 
 
+def test_server_accepts_tls_without_requiring_it(shared: DatabaseServer) -> None:
+    query = "select ssl from pg_stat_ssl where pid = pg_backend_pid()"
+    assert [shared.query(query, database=f"dbname=app sslmode={x}") for x in ("require", "disable")] == ["t", "f"]
+
+
 def test_roles_have_only_their_own_access(shared: DatabaseServer) -> None:
     assert shared.query("select rolsuper or rolcreaterole or rolreplication from pg_roles where rolname = user") == "f"
     for user, password, database in (

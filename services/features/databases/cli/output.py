@@ -102,7 +102,7 @@ def format_details(status: DatabaseStatus) -> Iterator[str]:
         ("Node", status.node),
         *_list_replication_fields(status.replication),
         ("Address", tuple(f"{host}:{port}" for host, port in addresses)),
-        ("Public", f"yes, on port {database.port} of every node, without TLS" if database.is_public else "no"),
+        ("Public", f"yes, on port {database.port} of every node, without verified TLS" if database.is_public else "no"),
         ("Confined", "yes" if database.is_confined else "no"),
         ("Memory limit", format_size(database.memory_bytes) if database.memory_bytes else "none"),
         ("Constraints", database.constraints),

@@ -53,7 +53,7 @@ def build_patroni_config(
 ) -> dict[str, object]:
     """Return Patroni's configuration. ``tuning`` has the settings that a single server would have on this host."""
     address, host = settings.members[identity.slot - 1], "0.0.0.0" if settings.has_network else "127.0.0.1"  # noqa: S104 - the task's own addresses
-    login = {"username": get_member_role(identity.slot), "password": identity.password}
+    login = {"username": get_member_role(identity.slot), "password": identity.password, "sslmode": "disable"}
     parameters = {
         **{name: value for name, value in tuning.items() if name not in _SET_ELSEWHERE},
         "unix_socket_directories": paths.socket_directory,

@@ -39,6 +39,7 @@ def build_client_variables(settings: ArchiverSettings, password: str) -> dict[st
         "PGDATABASE": "postgres",
         "PGCONNECT_TIMEOUT": "10",
         "PGGSSENCMODE": "disable",
+        "PGSSLMODE": "disable",
         "PGOPTIONS": "-c search_path=pg_catalog,pg_temp -c synchronous_commit=local",
     }
 

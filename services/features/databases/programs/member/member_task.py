@@ -54,6 +54,7 @@ class MemberTask(ServerTask):
             "PGPASSWORD": self.password,
             "PGDATABASE": "postgres",
             "PGCONNECT_TIMEOUT": "10",
+            "PGSSLMODE": "disable",
         }
 
     def can_reach(self, slot: int) -> bool:

@@ -34,6 +34,7 @@ from swarmbus.features.databases.programs.member.member_task import MemberTask
 from swarmbus.features.databases.programs.member.monitor import Monitor, set_up_member_roles
 from swarmbus.features.databases.programs.member.store import SharedState, read_state, release_lease
 from swarmbus.features.databases.programs.member.switchover import watch_disk
+from swarmbus.features.databases.programs.server.certificate import set_up_tls
 from swarmbus.features.databases.programs.server.connection import Connection
 from swarmbus.features.databases.programs.server.postgres_origins import check_major_version, fill_volume
 from swarmbus.features.databases.programs.server.postgres_process import (
@@ -262,5 +263,6 @@ def _write_config(task: MemberTask) -> Path:
         task_socket=str(Path(get_variable(TASK_SOCKET_VARIABLE)).absolute()),
     )
     path = task.run_directory / "patroni.json"
-    write_atomic(path, msgspec.json.encode(build_patroni_config(task.settings, identity, paths, choose_settings(task))))
+    settings = {**choose_settings(task), **set_up_tls(task)}
+    write_atomic(path, msgspec.json.encode(build_patroni_config(task.settings, identity, paths, settings)))
     return path

@@ -61,6 +61,7 @@ def run_sql(arguments: Sequence[str]) -> int:
             "PGUSER": APP_ROLE,
             "PGDATABASE": APP_DATABASE,
             "PGPASSWORD": password,
+            "PGSSLMODE": "disable",
             "PSQL_HISTORY": os.devnull,
         }
     else:

@@ -12,6 +12,7 @@ from swarmbus.features.databases.core.server_tuning import (
     find_wal_warnings,
 )
 from swarmbus.features.databases.programs.member.marker import inspect_volume, take_over
+from swarmbus.features.databases.programs.server.certificate import set_up_tls
 from swarmbus.features.databases.programs.server.connection import Connection
 from swarmbus.features.databases.programs.server.import_staging import discard_abandoned_import
 from swarmbus.features.databases.programs.server.postgres_origins import (
@@ -59,7 +60,8 @@ def serve_postgres(task: ServerTask, lock: int) -> NoReturn:
         warnings = set_up_app_database(task)
     for warning in warnings:
         log(f"warning: {warning.message}")
-    with run_postgres(task, lock, {"listen_addresses": "*" if task.settings.has_network else "127.0.0.1"}) as server:
+    public = {"listen_addresses": "*" if task.settings.has_network else "127.0.0.1", **set_up_tls(task)}
+    with run_postgres(task, lock, public) as server:
         while True:
             try:
                 wal_limit_bytes = _check_server(task, server, wal_limit_bytes, warnings)

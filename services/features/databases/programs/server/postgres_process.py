@@ -55,6 +55,7 @@ def run_postgres(
         "port": str(task.port),
         "unix_socket_directories": task.socket_directory,
         "unix_socket_permissions": "0700",
+        "ssl": "off",  # A member's postgresql.conf names the certificate of an earlier task.
         FORMER_GENERATION_SETTING: task.settings.former_generation,
         **settings,
     }
