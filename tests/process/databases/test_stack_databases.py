@@ -144,8 +144,8 @@ def test_stack_database_serves_containers_and_processes_and_outlives_stack(clust
 
 def test_attached_database_persists_and_preview_gets_its_own(cluster: Cluster) -> None:
     app = cluster.write_app("blog")
-    cluster.run("db", "create", "blog-cache", "--engine", "valkey", "--attach", "blog")
-    assert "sets REDIS_URL from the next deployment" in cluster.run("env", "ls", "blog")
+    cluster.run("db", "create", "blog-cache", "--engine", "valkey", "--attach", "blog", "--env", "CACHE_PASS")
+    assert "sets REDIS_URL, CACHE_PASS from the next deployment" in cluster.run("env", "ls", "blog")
     cluster.run("deploy", "--stable=0s", app=app)
     url = cluster.read_environment("blog_worker")["REDIS_URL"]
 
@@ -160,6 +160,8 @@ def test_attached_database_persists_and_preview_gets_its_own(cluster: Cluster) -
     )
     cluster.run("deploy", "--stable=0s", "--name=blog-pr", "--ttl=1h", "--prune", app=app)
     assert (read_runs("blog-pr"), read_runs("blog")) == ("1", "2")
+    preview = cluster.read_environment("blog-pr_worker")
+    assert f":{preview['CACHE_PASS']}@" in preview["REDIS_URL"] != url
     assert "never gets the permanent database" in cluster.run("db", "attach", "blog-cache", "blog-pr", code=1)
     cluster.run("stack", "rm", "blog-pr")
     wait_until(lambda: not cluster.list_services("blog-pr"), "the preview's database is removed")
@@ -167,11 +169,14 @@ def test_attached_database_persists_and_preview_gets_its_own(cluster: Cluster) -
 
     # The release job fails without the database, so the release restores the attachment.
     cluster.run("db", "detach", "--stable=0s", "blog-cache", "blog", code=1)
-    assert "blog-cache (attached by command) sets REDIS_URL in" in cluster.run("env", "ls", "blog")
+    assert "blog-cache (attached by command) sets REDIS_URL, CACHE_PASS in" in cluster.run("env", "ls", "blog")
+    cluster.run("db", "attach", "--stable=0s", "blog-cache", "blog", "--env", 'TEXT={{secret "a"}}{{name}}')
     cluster.run("db", "attach", "--stable=0s", "--as", "QUEUE", "blog-cache", "blog_worker")
     cluster.run("stack", "rollback", "--stable=0s", "--to", "1", "blog")
     variables = cluster.read_environment("blog_worker")
     assert (variables["REDIS_URL"], variables["QUEUE_URL"]) == (url, url)
+    assert f":{variables['CACHE_PASS']}@" in url
+    assert variables["TEXT"] == '{{secret "a"}}{0}'
     cluster.run("env", "set", "--stable=0s", "blog", "QUEUE_URL=own")
     assert cluster.read_environment("blog_worker")["QUEUE_URL"] == "own"
     assert json.loads(cluster.base.swarmctl("env", "ls", "--json", "blog").stdout) == {"QUEUE_URL": "own"}
@@ -180,8 +185,10 @@ def test_attached_database_persists_and_preview_gets_its_own(cluster: Cluster) -
         "service", "create", "--name", "single", "--stop-signal=SIGKILL", "--no-resolve-image", docker_engine.IMAGE
     )
     before = cluster.list_services("single")["single"].spec
-    cluster.run("db", "attach", "blog-cache", "single")
-    assert cluster.read_environment("single")["REDIS_URL"].endswith("@blog-cache:6379")
+    cluster.run("db", "attach", "blog-cache", "single", "--env", "CACHE_HOST")
+    variables = cluster.read_environment("single")
+    assert variables["REDIS_URL"].endswith("@blog-cache:6379")
+    assert variables["CACHE_HOST"] == "blog-cache"
     cluster.run("db", "detach", "blog-cache", "single")
     assert cluster.list_services("single")["single"].spec == before
 
