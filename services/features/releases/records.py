@@ -166,6 +166,19 @@ class ReleaseError(Value, frozen=True, kw_only=True):
     """Whether a task failed, and the notes have its output."""
 
 
+class SettingsReport(Value, frozen=True, kw_only=True):
+    """The problems in the settings that a service's server has loaded. A report without any ends an earlier issue."""
+
+    service: str
+    dangers: tuple[str, ...] = ()
+    """Why the service is unsafe to expose. Viewers may read these and the remedy."""
+    remedy: str = ""
+    hints: tuple[str, ...] = ()
+    """The steps that end the dangers. They can have the values of variables."""
+    warnings: tuple[str, ...] = ()
+    """Other problems, which can end without a release and so aren't issues."""
+
+
 class ReleaseStatus(Value, frozen=True, kw_only=True):
     """The progress of a release, from which another leader can continue it."""
 
@@ -199,6 +212,7 @@ class ReleaseStatus(Value, frozen=True, kw_only=True):
     """Whether the plan's backup jobs were applied. An earlier leader leaves them and ``pruned`` to the client."""
     pruned: tuple[tuple[str, str], ...] | None = None
     """The objects of the plan's ``pruned`` that were removed, or None if the release didn't try."""
+    settings: tuple[SettingsReport, ...] = ()
 
 
 class Release(Value, frozen=True, kw_only=True):

@@ -7,7 +7,7 @@ from swarmbus.dispatcher.core.rules_part import RulesPart
 from swarmbus.features.releases.core.attachments import ATTACHMENTS_LABEL
 from swarmbus.features.releases.core.control import stop_restored_release
 from swarmbus.features.releases.core.history import ReleaseHistory
-from swarmbus.features.releases.core.issues import find_release_issues
+from swarmbus.features.releases.core.issues import find_release_issues, find_unsafe_settings_issue
 from swarmbus.features.releases.core.verify_settings import VERIFY_LABEL_PREFIX, is_only_verify_change
 from swarmbus.features.releases.records import RELEASE_STACK_LABEL, RELEASE_STATE_LABEL, decode_releases
 from swarmbus.kit.model.objects import Config, Secret
@@ -36,6 +36,7 @@ PART = RulesPart(
         RELEASE_STATE_LABEL: ADMINS_ONLY,
     },
     find_service_issues=find_release_issues,
+    find_outage_issues=find_unsafe_settings_issue,  # An update that was rolled back must not hide it.
     list_retained_images=_list_retained_images,
     is_version_retained=_is_version_retained,
     restore_object=stop_restored_release,

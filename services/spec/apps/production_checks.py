@@ -9,12 +9,10 @@ from typing import Final
 
 from swarmbus.spec.apps.command_tokens import list_command_tokens
 from swarmbus.spec.apps.dockerfile import DOCKERFILE
-from swarmbus.spec.apps.python import SETTINGS_MODULE, find_unstarted_bot, read_code, read_dependency_names
-from swarmbus.spec.apps.source_tree import find_source_files, read_optional_text
+from swarmbus.spec.apps.python import find_unstarted_bot, read_dependency_names
+from swarmbus.spec.apps.source_tree import read_optional_text
 
 _TASK_QUEUES: Final = frozenset({"celery", "rq", "django-rq", "dramatiq", "huey", "arq", "django-q2"})
-_DEBUG_SETTING: Final = re.compile(r"(?m)^DEBUG\s*=\s*([^#\n]*)")
-_IMPORTS_MAX: Final = 5
 
 
 def warn_about_missing_services(directory: Path, processes: Mapping[str, str]) -> Iterator[str]:
@@ -35,27 +33,8 @@ def warn_about_missing_services(directory: Path, processes: Mapping[str, str]) -
         )
 
 
-def warn_about_debug_mode(directory: Path, tokens: Collection[str], env: Mapping[str, str]) -> Iterator[str]:
-    """Yield a warning if the commands with these tokens start Django or Flask with a literal debug setting."""
-    risk = "so error pages show source code and settings to every visitor"
+def warn_about_debug_mode(directory: Path, tokens: Collection[str]) -> Iterator[str]:
+    """Yield a warning if the commands with these tokens start Flask's debugger. A release checks Django's settings."""
     for name in sorted(each for each in tokens if each.endswith(".py")):
         if re.search(r"(?m)^[^#\n]*\.run\(.*\bdebug\s*=\s*True", read_optional_text(directory / name)):
-            yield f"{name} starts its server with debug=True, {risk}"
-    files = find_source_files(directory, ".py")
-    entries = (read_optional_text(directory / each) for each in files if each.name in {"wsgi.py", "asgi.py"})
-    default = next((found[1] for text in entries if (found := SETTINGS_MODULE.search(text))), "")
-    module = env.get("DJANGO_SETTINGS_MODULE", default)
-    for _ in range(_IMPORTS_MAX):
-        path = module.replace(".", "/")
-        file = next((each for each in files if f"/{each}".endswith((f"/{path}.py", f"/{path}/__init__.py"))), None)
-        text = read_code(directory / file) if file else ""
-        if values := _DEBUG_SETTING.findall(text):
-            if values[-1].strip() == "True" and not re.search(r"(?m)^[ \t]+DEBUG\s*=", text):
-                yield (
-                    f"{file} sets DEBUG = True, {risk}\n  hint: set DEBUG = False and ALLOWED_HOSTS, or select other "
-                    "settings with `swarmctl env set APP DJANGO_SETTINGS_MODULE=MODULE`"
-                )
-            return
-        if file is None or not (imports := re.findall(r"(?m)^from (\.?)([\w.]+) import \*", text)):
-            return
-        module = ".".join((*(file.parent.parts if imports[-1][0] else ()), imports[-1][1]))
+            yield f"{name} starts its server with debug=True, so error pages show source code and settings to every visitor"

@@ -144,7 +144,7 @@ PYTHON_CASES = {
         DJANGO,
         [
             Step(2, r"such as `(.*)`", 'echo "$HINT" > requirements.txt'),
-            Step(1, r'add "(.*)" to its allowed hosts', replace_text("shop.test", "shop/settings.py")),
+            Step(1, r'add "(.*)" to ALLOWED_HOSTS', replace_text("shop.test", "shop/settings.py")),
         ],
     ),
     "nested-requirements": (

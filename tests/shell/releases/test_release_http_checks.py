@@ -147,3 +147,20 @@ def test_rejected_host_of_wildcard_is_warning(release: Any) -> None:
 def test_hint_for_rejected_host_keeps_allowed_hosts(release: Any, hosts: str, expected: str) -> None:
     (error,) = release(WORKS, REJECTED, NAMED_PORT, DJANGO_ALLOWED_HOSTS=hosts).errors
     assert f"`swarmctl env set blog DJANGO_ALLOWED_HOSTS={expected}`" in "".join(error.notes)
+
+
+@pytest.mark.parametrize(("timeouts", "is_rejected"), [(1, True), (9, False)])
+def test_rejected_host_is_no_ordinary_response_when_task_is_busy(
+    monkeypatch: pytest.MonkeyPatch, timeouts: int, is_rejected: bool
+) -> None:
+    delays = [False, *[True] * timeouts]
+
+    async def fetch(*_: object, **__: object) -> bytes:
+        if delays and delays.pop(0):
+            raise TimeoutError
+        return b"HTTP/1.1 400 Bad\r\n\r\nInvalid HTTP_HOST header"
+
+    monkeypatch.setattr(http_check, "_fetch_response", fetch)
+    address = PublishedAddress(service="web", port=PortConfig(target_port=80), host="blog.test", is_http=True)
+    result = run_async(http_check.send_http_request(None, "task", address, "/", 5))
+    assert (bool(result.rejected_host), result.is_error) == (is_rejected, not is_rejected)

@@ -22,35 +22,15 @@ from swarmbus.spec.apps.production_checks import warn_about_debug_mode, warn_abo
 from tests.support.inputs.source_apps import write_files
 from tests.support.simulated.convergence import a_node
 
-WSGI = {"shop/wsgi.py": "os.environ.setdefault('DJANGO_SETTINGS_MODULE', 'shop.settings.dev')"}
 BOT, MAIN = "import discord\n", "if __name__ == '__main__': "
 OWN = platform.machine()
 OTHER, OTHER_PLATFORM = ("aarch64", "linux/arm64") if OWN == "x86_64" else ("x86_64", "linux/amd64")
 
 
-@pytest.mark.parametrize(
-    ("settings", "env", "file"),
-    [
-        ("DEBUG = True", {}, "dev.py"),
-        ("from .base import *", {}, "base.py"),
-        ("from .base import *\nDEBUG = False", {}, ""),
-        ("DEBUG = env('DEBUG')", {}, ""),
-        ("DEBUG = True\nif LIVE:\n    DEBUG = False", {}, ""),
-        ("DEBUG = True", {"DJANGO_SETTINGS_MODULE": "shop.settings.live"}, ""),
-    ],
-)
-def test_debug_warning_follows_settings_that_django_loads(
-    tmp_path: Path, settings: str, env: dict[str, str], file: str
-) -> None:
-    write_files(tmp_path, WSGI | {"shop/settings/dev.py": settings, "shop/settings/base.py": "DEBUG = True  # local"})
-    found = [each.split()[0] for each in warn_about_debug_mode(tmp_path, (), env)]
-    assert found == ([f"shop/settings/{file}"] if file else [])
-
-
 def test_flask_debug_warning_appears_only_when_script_is_run(tmp_path: Path) -> None:
     write_files(tmp_path, {"app.py": "app.run(port=1, debug=True)"})
-    assert "debug=True" in next(warn_about_debug_mode(tmp_path, {"python", "app.py"}, {}))
-    assert not list(warn_about_debug_mode(tmp_path, {"gunicorn", "app"}, {}))
+    assert "debug=True" in next(warn_about_debug_mode(tmp_path, {"python", "app.py"}))
+    assert not list(warn_about_debug_mode(tmp_path, {"gunicorn", "app"}))
 
 
 def test_undeployed_worker_and_volume_cause_warnings(tmp_path: Path) -> None:

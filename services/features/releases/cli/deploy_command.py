@@ -16,8 +16,10 @@ from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.client.connection import IN_NAME_OF
 from swarmbus.client.parsing import parse_duration_s
+from swarmbus.features.releases.core.rollout.app_settings import format_reports
 from swarmbus.features.releases.core.rollout.failures import StartupFailed
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.features.releases.workflows.rollout.settings_check import has_django_server
 from swarmbus.features.releases.workflows.stack.apply import (
     with_failed_jobs,
 )
@@ -82,6 +84,12 @@ async def report_deployment(
     """Print the summary of a complete deployment, and return the exit code, which is that of the first failure."""
     if deployment.is_complete:
         print_result(await deployment.describe_result(stack, as_lines=as_lines))
+    if not deployment.options.wait and deployment.number and await has_django_server(deployment.context, stack):
+        deployment.context.output.print_to_stderr(
+            f"warning: debug mode was not checked yet; when the release has finished, run `swarmctl why {stack}`"
+        )
+    for line in format_reports(deployment.status):
+        deployment.context.output.print_to_stderr(line)
     return next(map(exit_code_for_error, deployment.failures.values()), CommandExitCode.OK)
 
 

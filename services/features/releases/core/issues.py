@@ -1,4 +1,4 @@
-"""Reports a release that failed or was abandoned, because its command may have exited earlier.
+"""Reports a release that failed or was abandoned, because its command may have exited earlier, and unsafe settings.
 
 Invariant: such a release is an issue until a later release, a rollback, or an update has changed its services.
 """
@@ -36,6 +36,7 @@ class _StackIndex:
     def __init__(self, context: IssueContext) -> None:
         self.releases: dict[str, list[Resource]] = {}
         self.issues: dict[str, dict[str, Issue]] = {}
+        self.checked: dict[str, list[ReleaseRecord]] = {}
         for resource in filter(get_release_stack, context.state.resources.values()):
             self.releases.setdefault(get_release_stack(resource), []).append(resource)
 
@@ -44,6 +45,24 @@ def find_release_issues(context: IssueContext, service: Service) -> Iterator[Iss
     """Yield an issue if the service is the subject of a release that didn't succeed, and wasn't changed since."""
     if issue := _get_stack_issues(context, get_stack_name(service)).get(service.name):
         yield issue
+
+
+def find_unsafe_settings_issue(context: IssueContext, service: Service) -> Iterator[Issue]:
+    """Yield an issue if the last release that checked a service's code found settings that are unsafe to expose."""
+    index, stack = context.compute_once(_StackIndex), get_stack_name(service)
+    if stack not in index.checked:  # Searching the records' bytes first avoids decoding all of them.
+        resources = index.releases.get(stack, ())
+        has_any = any(b"dangers" in each.spec.payload for each in resources)
+        index.checked[stack] = decode_releases(resources) if has_any else []
+    for record in reversed(index.checked[stack]):
+        release, name = record.release, service.name
+        report = next((each for each in record.status.settings if each.service == name), None)
+        is_deployed = release.images.get(name) == service.spec.task.container.image and name not in record.status.undone
+        if report is not None and is_deployed:
+            if report.dangers and service.spec.endpoint.ports:
+                text, since = "; ".join(report.dangers), release.finished_at or release.started_at
+                yield build_service_issue("service", service, WARN, text, "settings", since=since, remedy=report.remedy)
+            return
 
 
 def _get_stack_issues(context: IssueContext, stack: str) -> dict[str, Issue]:

@@ -12,6 +12,7 @@ from typing import Literal
 from msgspec.structs import replace
 
 from swarmbus.client.client import Client
+from swarmbus.features.releases.core.rollout.app_settings import format_reports
 from swarmbus.features.releases.records import PlanAction
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
@@ -267,6 +268,8 @@ def _create_deployment(client: Client, options: DeployOptions, progress: Progres
 
 async def _build_deploy_result(deployment: Deployment, plan: DeploymentPlan) -> DeployResult:
     """Return the result, or raise the error if a service did not converge."""
+    for line in format_reports(deployment.status):
+        deployment.context.output.print_to_stderr(line)
     if errors := list(deployment.failures.values()):
         if isinstance(errors[0], DeadlineExceeded):
             raise errors[0]

@@ -104,7 +104,7 @@ def _build_with_extras(
         warnings = (*choice.warnings, *(each for plan in plans.values() for each in plan.warnings))
         warnings += tuple(_warn_about_unpinned_packages(resolver, target))
     tokens = list_command_tokens(request.directory, request.start_commands)
-    warnings += tuple(warn_about_debug_mode(request.directory, tokens, request.env))
+    warnings += tuple(warn_about_debug_mode(request.directory, tokens))
     warnings += tuple(warn_about_static_files(request, packages))
     if EXTRAS_VARIABLE not in request.env:
         warnings += tuple(_warn_about_production_extras(selected, extras))

@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from swarmbus.features.releases.core.rollout.failures import PortFailure, TaskFailure
 from swarmbus.features.releases.core.rollout.responses import HttpResult
-from swarmbus.features.releases.records import ReleaseStatus, ReleaseStep
+from swarmbus.features.releases.records import ReleaseStatus, ReleaseStep, SettingsReport
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.diagnosis import WhyReply
 from swarmbus.kit.model.ids import NodeId, TaskId
@@ -108,6 +108,18 @@ class Explain(Struct, frozen=True):
     failure: TaskFailure | PortFailure
 
 
+class SettingsTarget(Struct, frozen=True):
+    service: Service
+    task_id: TaskId
+    addresses: tuple[PublishedAddress, ...]
+
+
+class CheckSettings(Struct, frozen=True):
+    """Reads the settings that the servers of these tasks have loaded. Produces ``Checked``, and is never rejected."""
+
+    targets: tuple[SettingsTarget, ...]
+
+
 class Inspect(Struct, frozen=True):
     """Finds the data that services use now, for a rollback to these specs. Produces ``Inspected``."""
 
@@ -120,7 +132,7 @@ class Undo(Struct, frozen=True):
     status: ReleaseStatus
 
 
-Request = Observe | Apply | Resume | ApplyBackups | Prune | Explain | Inspect | Undo
+Request = Observe | Apply | Resume | ApplyBackups | Prune | Explain | CheckSettings | Inspect | Undo
 Action = Save | Note | SetInterruptText | ReportApplied | ReportVerifying | ShowProgress | ReportFailure | Probe
 
 # -- events -----------------------------------------------------------------------------------------------------------
@@ -152,6 +164,10 @@ class Explained(Struct, frozen=True):
     error: SwarmError
 
 
+class Checked(Struct, frozen=True):
+    reports: tuple[SettingsReport, ...]
+
+
 class Inspected(Struct, frozen=True):
     data: Mapping[str, CurrentMounts]
     verified: frozenset[str]
@@ -171,4 +187,4 @@ class Rejected(Struct, frozen=True):
     error: SwarmError
 
 
-Event = Snapshot | Written | Pruned | Explained | Inspected | Undone | Rejected
+Event = Snapshot | Written | Pruned | Explained | Checked | Inspected | Undone | Rejected

@@ -8,6 +8,7 @@ from swarmbus.features.releases.core.rollout.responses import HttpResult
 from swarmbus.features.releases.records import ReleaseError
 from swarmbus.kit import errors
 from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.published_addresses import PublishedAddress
 from swarmbus.kit.model.status.progress import Progress
 
 
@@ -31,6 +32,7 @@ class PortFailure(Struct, frozen=True):
     """The port in the task."""
     result: HttpResult
     waited_s: float
+    addresses: tuple[PublishedAddress, ...] = ()
 
 
 Failure = TaskFailure | PortFailure | errors.SwarmError

@@ -96,6 +96,7 @@ class ReleaseMachine:
         self._removals = list(plan.removals)
         self._facts: events.Inspected | None = None
         self._is_undone = False
+        self._has_checked_settings = False
         self._has_tried_backups = bool(self._stopped)
 
     def set_superseded(self, names: Iterable[str]) -> None:
@@ -134,6 +135,8 @@ class ReleaseMachine:
             case events.Explained(error=error):
                 assert isinstance(request, events.Explain), "each event is the result of the last request"
                 self.stack.report_failure(request.service.name, error)
+            case events.Checked(reports=reports):
+                self._status = replace(self._status, settings=reports)
             case events.Inspected():
                 self._facts, self._is_fresh = event, True
             case events.Undone(restored=restored, rejections=rejections):
@@ -341,6 +344,9 @@ class ReleaseMachine:
                 return request
             if stack.is_undecided(self._status):
                 return self._observe(now, services)
+            if not self._has_checked_settings and (targets := stack.list_settings_targets()):
+                self._has_checked_settings = True  # Another snapshot follows, so a change in the meantime is noticed.
+                return events.CheckSettings(targets)
         stack.end_verification()
         self.phase = Phase.CLEANING_UP
         return None

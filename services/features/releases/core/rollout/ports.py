@@ -160,6 +160,7 @@ class PortChecks:
                     port.address.port.target_port,
                     port.result,
                     port.result_sent_at - (self._started_at or 0.0),
+                    tuple(self._addresses),
                 )
         return None
 

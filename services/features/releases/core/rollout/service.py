@@ -94,6 +94,8 @@ class ServiceRelease:
         self.progress: Progress | None = None
         self.failure: Failure | None = None
         self.ports: PortChecks | None = None
+        self.running_task: TaskId | None = None
+        """A task of the current version."""
         self.is_new = True
         """Whether it has a version that no release has accepted yet."""
         self.is_optional = False
@@ -217,6 +219,7 @@ class ServiceRelease:
         )
         self._canary, current = view.canary_spec, {each.id: each for each in tasks if view.has_current_spec(each)}
         self._crashes.read_history(each for each in tasks if each.id not in current and each.status.state.terminal)
+        self.running_task = next((each.id for each in current.values() if is_reachable(snapshot, each)), None)
         return view, list(current.values())
 
     # -- converging

@@ -8,6 +8,7 @@ from collections.abc import Container, Iterable, Iterator, Sequence
 from msgspec.structs import replace
 
 from swarmbus.features.releases.core.rollout import rollback
+from swarmbus.features.releases.core.rollout.app_settings import SERVICES_MAX, may_run_django
 from swarmbus.features.releases.core.rollout.baseline import list_previous_results, uses_rotated_object
 from swarmbus.features.releases.core.rollout.display import ProgressQueue
 from swarmbus.features.releases.core.rollout.events import (
@@ -17,6 +18,7 @@ from swarmbus.features.releases.core.rollout.events import (
     ReportFailure,
     Request,
     Resume,
+    SettingsTarget,
     Snapshot,
 )
 from swarmbus.features.releases.core.rollout.failures import Failure, PortFailure, StartupFailed, is_broken
@@ -323,6 +325,19 @@ class StackProgress:
     def list_addresses(self) -> tuple[PublishedAddress, ...]:
         found = (each.ports for each in self.services.values() if each.state is ServiceState.VERIFIED)
         return tuple(address for ports in found if ports is not None for address in ports.list_addresses())
+
+    def list_settings_targets(self) -> tuple[SettingsTarget, ...]:
+        """Return a running task of each service that may be a Django server, unless its tasks have failed."""
+        targets = (
+            SettingsTarget(each.service, each.running_task, tuple(each.ports.list_addresses()))
+            for each in self.services.values()
+            if (each.state is ServiceState.VERIFIED or isinstance(each.failure, PortFailure))
+            and each.service is not None
+            and each.ports is not None
+            and each.running_task is not None
+            and may_run_django(each.service.spec, is_built=each.name in self._plan.built)
+        )
+        return tuple(targets)[:SERVICES_MAX]
 
     def list_results(self, status: ReleaseStatus) -> tuple[tuple[str, int, int], ...]:
         """Return the current result of each port. A port that wasn't checked keeps its result from before the release."""

@@ -8,9 +8,11 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from swarmbus.features.releases.core.rollout.display import PORT_HINT
+from swarmbus.features.releases.core.rollout.events import SettingsTarget
 from swarmbus.features.releases.core.rollout.failures import PortFailure, StartupFailed, TaskFailure
 from swarmbus.features.releases.core.rollout.log_hints import SEARCHED_LINES, list_log_hints
 from swarmbus.features.releases.core.rollout.responses import Reach, find_allowed_hosts
+from swarmbus.features.releases.workflows.rollout.settings_check import list_host_fixes
 from swarmbus.features.releases.workflows.stack.versions import format_short_image
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.model.objects import Service, Task
@@ -111,19 +113,12 @@ async def _describe_port_failure(context: Context, service: Service, failure: Po
     """Return the error for a task whose response shows that the application doesn't work."""
     result = failure.result
     if host := result.rejected_host:
-        app = service.spec.annotations.labels.get(STACK_LABEL, "APP")
         error = StartupFailed(
             f"{service.name}: failed: {result}, because the application doesn't allow the host {host}"
         )
-        error.add_note(
-            f'  hint: add "{host}" to its allowed hosts (in Django, ALLOWED_HOSTS in the settings), and deploy again'
-        )
-        for name, hosts in (find_allowed_hosts(service.spec) or {"ALLOWED_HOSTS": ""}).items():
-            command = f"run `swarmctl env set {app} {name}={shlex.quote(_append_host(hosts, host))}`"
-            # `env set` would store a template as literal text.
-            error.add_note(
-                f"  hint: if it reads them from the variable {name}, {'add it there' if '{{' in hosts else command}"
-            )
+        target = SettingsTarget(service, failure.task_id, failure.addresses)
+        for hint in await list_host_fixes(context, target) or _guess_host_fixes(service, host):
+            error.add_note(f"  hint: {hint}")
         error.add_note("  hint: if visitors use only another host name, use --check-path none")
         return error
     error = StartupFailed(
@@ -145,6 +140,15 @@ async def _describe_port_failure(context: Context, service: Service, failure: Po
         error.add_note("  hint: with a health check and `order: start-first`, the old version would have kept serving")
     error.add_note("  hint: if this result is expected, use --check-path PATH or --check-path none, or set `x-verify`")
     return error
+
+
+def _guess_host_fixes(service: Service, host: str) -> Iterator[str]:
+    app = service.spec.annotations.labels.get(STACK_LABEL, "APP")
+    yield f'add "{host}" to its allowed hosts (in Django, ALLOWED_HOSTS in the settings), and deploy again'
+    for name, hosts in (find_allowed_hosts(service.spec) or {"ALLOWED_HOSTS": ""}).items():
+        command = f"run `swarmctl env set {app} {name}={shlex.quote(_append_host(hosts, host))}`"
+        # `env set` would store a template as literal text.
+        yield f"if it reads them from the variable {name}, {'add it there' if '{{' in hosts else command}"
 
 
 def _append_host(hosts: str, host: str) -> str:

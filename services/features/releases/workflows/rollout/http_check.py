@@ -41,6 +41,7 @@ _CUSTOM_ERROR_PAGE: Final = re.compile(
     rb"(?is)HTTP/1\.\d 400(?!.*<title>(?:Error(?: response)?</title>|400 Bad Request</title>\n<h1>)).*<(?:html|h1)\b"
 )
 """Matches an HTML page with status 400, except those that Express, http.server, and Flask generate for any cause."""
+_END_OF_DEBUG_PAGE: Final = re.compile(rb"EVALEX|</html>")
 _MISSING_PATH: Final = "/swarmctl-host-check"
 _HOST_CHECK_TIMEOUT_S: Final = 5.0
 CLOSE_WAIT_S: Final = 0.5
@@ -102,32 +103,61 @@ async def send_http_request(
 ) -> HttpResult:
     """Request a path from a task, with the headers of a request for the published address."""
     result = await _follow_redirects(client, task_id, address, path, timeout_s)
-    if result.status in _HOST_STATUSES and address.host and await _is_host_rejected(client, task_id, address, result):
+    if result.status not in _HOST_STATUSES or not address.host:
+        return result
+    timeout_s = max(timeout_s, _HOST_CHECK_TIMEOUT_S)
+    is_rejected = await _is_host_rejected(client, task_id, address, result, timeout_s)
+    if is_rejected is None:  # On a busy node, a rejected host must not pass as an ordinary response.
+        return HttpResult(path, detail=f"timed out after {timeout_s:g} s", is_timed_out=True)
+    if is_rejected:
         result = result._replace(rejected_host=re.sub(r":\d+$", "", _format_host_header(address)))
         if address.node_address:
-            own = replace(address, host=address.node_address)
-            other = await _follow_redirects(client, task_id, own, path, _HOST_CHECK_TIMEOUT_S)
+            other = await _follow_redirects(
+                client, task_id, replace(address, host=address.node_address), path, timeout_s
+            )
             if other.is_error:  # The rejection must not hide that the application fails for the host that it allows.
                 return other
             return result._replace(allows_node_address=other.status not in {0, result.status})
     return result
 
 
-async def _is_host_rejected(client: Client, task_id: TaskId, address: PublishedAddress, result: HttpResult) -> bool:
-    """Return whether the Host header caused an error response, which an API may also send for other reasons."""
-    with suppress(TimeoutError, SwarmError):
-        async with asyncio.timeout(_HOST_CHECK_TIMEOUT_S):
-            # Django has one page for every bad request. Only a rejected host gets it for a path without a view.
-            page = await _fetch_response(client, task_id, address, _MISSING_PATH, until=_HOST_ERROR_PAGE)
-            if _HOST_ERROR_PAGE.search(page) or _CUSTOM_ERROR_PAGE.match(page):
-                return True
+async def _is_host_rejected(
+    client: Client, task_id: TaskId, address: PublishedAddress, result: HttpResult, timeout_s: float
+) -> bool | None:
+    """Return whether the Host header caused an error response, which an API may also send for other reasons.
+
+    Returns None if the task stopped responding. Raises Unavailable if the cluster failed.
+    """
+    if is_error_page := await _has_host_error_page(client, task_id, address, timeout_s):
+        return True
     for host in ("localhost", "127.0.0.1"):
-        other = await _follow_redirects(
-            client, task_id, replace(address, host=host), result.path, _HOST_CHECK_TIMEOUT_S
-        )
+        other = await _follow_redirects(client, task_id, replace(address, host=host), result.path, timeout_s)
         if 0 < other.status < HTTPStatus.BAD_REQUEST:
             return True
-    return False
+        if other.is_timed_out and is_error_page is None:
+            return None
+    # If the page timed out, the task may only have been busy, because it responds again.
+    return is_error_page is None and bool(await _has_host_error_page(client, task_id, address, timeout_s))
+
+
+async def _has_host_error_page(
+    client: Client, task_id: TaskId, address: PublishedAddress, timeout_s: float
+) -> bool | None:
+    try:
+        async with asyncio.timeout(timeout_s):
+            # Django has one page for every bad request. Only a rejected host gets it for a path without a view.
+            page = await _fetch_response(client, task_id, address, _MISSING_PATH, until=_HOST_ERROR_PAGE)
+    except (Unavailable, ResourceExhausted) as error:
+        raise Unavailable(error.message) from None
+    except (TimeoutError, SwarmError):
+        return None
+    return bool(_HOST_ERROR_PAGE.search(page) or _CUSTOM_ERROR_PAGE.match(page))
+
+
+async def fetch_debug_page(client: Client, task_id: TaskId, address: PublishedAddress) -> bytes:
+    """Request a path for which Django's debug mode sends its own 404 page, and Werkzeug's debugger its script."""
+    path = f"{_MISSING_PATH}?__debugger__=yes&cmd=resource&f=debugger.js"
+    return await _fetch_response(client, task_id, address, path, _END_OF_DEBUG_PAGE)
 
 
 def _format_host_header(address: PublishedAddress) -> str:

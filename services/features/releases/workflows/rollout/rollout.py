@@ -18,6 +18,7 @@ from swarmbus.features.releases.workflows.rollout.backup_steps import apply_back
 from swarmbus.features.releases.workflows.rollout.cleanup import prune_objects
 from swarmbus.features.releases.workflows.rollout.failure_reports import describe_failure
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.features.releases.workflows.rollout.settings_check import check_settings
 from swarmbus.features.releases.workflows.rollout.snapshots import SnapshotReader
 from swarmbus.features.releases.workflows.rollout.steps import apply_service_step, skip_canary
 from swarmbus.features.releases.workflows.rollout.transient import is_transient
@@ -121,6 +122,8 @@ class Rollout:
                 return events.Written()
             case events.Explain():
                 return events.Explained(await describe_failure(context, request.service, request.failure))
+            case events.CheckSettings():
+                return events.Checked(await check_settings(context, request.targets))
             case events.Inspect():
                 data = {each.name: await fetch_current_data(context, each, spec) for each, spec in request.restored}
                 return events.Inspected(data, frozenset(self._others.find_verified()))

@@ -1,0 +1,1 @@
+"""The programs that a release runs in the tasks of an application."""

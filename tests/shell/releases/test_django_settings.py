@@ -1,0 +1,199 @@
+"""Runs the probe beside a stand-in for a Django server, and tests the advice. Django comes from ``make test-deps``."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import subprocess
+import sys
+import zipfile
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from swarmbus.features.releases.core.rollout.app_settings import SettingsAdvice, judge_debug_page
+from swarmbus.features.releases.core.rollout.events import SettingsTarget
+from swarmbus.features.releases.records import SettingsReport
+from swarmbus.features.releases.workflows.rollout.settings_check import build_probe_command, parse_probe_output
+from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.published_addresses import PublishedAddress
+from swarmbus.kit.model.specs import Annotations, ContainerSpec, PortConfig, ServiceSpec, TaskSpec
+from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.workloads.app_variables import PROGRAM
+from tests.support.inputs.source_apps import write_files
+
+WHEELS = Path(sys.prefix) / "django-wheels"
+ADDRESS = PublishedAddress(
+    service="shop_web", port=PortConfig(target_port=80, published_port=80), host="shop.test", is_http=True
+)
+SPEC = ServiceSpec(
+    annotations=Annotations(name="shop_web", labels={STACK_LABEL: "shop", PROGRAM: "shop"}), task=TaskSpec()
+)
+WSGI = """import os
+from django.core.wsgi import get_wsgi_application
+os.environ.setdefault("DJANGO_SETTINGS_MODULE", "shop.settings")
+application = get_wsgi_application()
+"""
+SAFE = "import os\nSECRET_KEY = os.urandom(9).hex()\nALLOWED_HOSTS = ['*']\n"
+NEW_KEY = 'SECRET_KEY="$(openssl rand -hex 32)"'
+Check = Callable[..., SettingsReport | None]
+
+
+@pytest.fixture(scope="module")
+def packages(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    if not WHEELS.is_dir():
+        pytest.skip("run `make test-deps` for Django's wheels")
+    directory = tmp_path_factory.mktemp("site-packages")
+    for wheel in (each for name in ("django", "asgiref", "sqlparse") for each in WHEELS.glob(f"{name}-*.whl")):
+        with zipfile.ZipFile(wheel) as archive:
+            archive.extractall(
+                directory,
+                [
+                    each
+                    for each in archive.namelist()
+                    if "/locale/" not in each or "/conf/locale/en/" in each or each.endswith(".py")
+                ],
+            )
+    subprocess.run((sys.executable, "-c", "import django.core.wsgi, django.core.management"), cwd=directory, check=True)
+    return directory
+
+
+@pytest.fixture
+def check(tmp_path: Path, packages: Path) -> Check:
+    """A function that returns the report for some settings. ``prefix`` has shell code that precedes the server."""
+
+    def run(
+        settings: str,
+        files: dict[str, str] | None = None,
+        prefix: str = "",
+        argument: str = "shop.wsgi",
+        **variables: str,
+    ) -> SettingsReport | None:
+        base = {"gunicorn": "print(flush=True); input()", "shop/wsgi.py": WSGI, "shop/settings.py": settings}
+        write_files(tmp_path, base | (files or {}))
+        before = sorted(tmp_path.rglob("*"))
+        env = {"PATH": os.environ["PATH"], "PYTHONPATH": str(packages), "SWARMBUS_TASK_ID": str(tmp_path), **variables}
+        container = ContainerSpec(env=tuple(f"{name}={value}" for name, value in variables.items()))
+        spec = replace(SPEC, task=TaskSpec(container=container))
+        argv, source = build_probe_command(SettingsTarget(Service(id="s", spec=spec), "t", (ADDRESS,)))
+        line = f"{prefix} exec {shlex.join((sys.executable, str(tmp_path / 'gunicorn')))} {argument}"
+        with subprocess.Popen(
+            ("sh", "-c", line), cwd=tmp_path, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        ) as server:
+            server.stdout.readline()
+            output = subprocess.run(argv, input=source, cwd=tmp_path, env=env, capture_output=True, check=True).stdout
+            server.communicate(b"\n")
+        assert sorted(tmp_path.rglob("*")) == before
+        assert b"hunter2" not in output
+        found = parse_probe_output(output)
+        assert found is not None, output
+        return SettingsAdvice(spec, (ADDRESS,), found).build_report() if found.kind == "django" else None
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("settings", "assignments"),
+    [
+        ("DEBUG = os.getenv('DEBUG', 'True') == 'True'", "DEBUG=False"),
+        ("DEBUG = bool(int(os.getenv('DJANGO_DEBUG', 1)))", "DJANGO_DEBUG=0"),
+        ("DEBUG = os.environ.copy().get('DJANGO_DEBUG') != 'False'", "DJANGO_DEBUG=False"),
+        ("DEBUG = bool(os.getenv('DEBUG', True))", "DEBUG=''"),
+        ("SECRET_KEY = os.getenv('SECRET_KEY', 'hunter2')", NEW_KEY),
+        (
+            "DEBUG = 'RENDER' not in os.environ\nALLOWED_HOSTS = os.getenv('RENDER_EXTERNAL_HOSTNAME', '').split()",
+            "RENDER=true RENDER_EXTERNAL_HOSTNAME=shop.test",
+        ),
+        (
+            "DEBUG = os.getenv('APP_ENV') != 'production'\nif not DEBUG: SECRET_KEY = os.environ['SECRET_KEY']",
+            f"APP_ENV=production {NEW_KEY}",
+        ),
+        (
+            "DEBUG = not os.getenv('PROD')\nSECURE_SSL_REDIRECT = not DEBUG and os.getenv('USE_SSL') != 'False'",
+            "PROD=true USE_SSL=False",
+        ),
+    ],
+)
+def test_django_warning_has_variables_that_were_verified(check: Check, settings: str, assignments: str) -> None:
+    assert check(SAFE + settings).hints == (f"run `swarmctl env set shop {assignments}`",)
+
+
+def test_django_warning_selects_production_module(check: Check) -> None:
+    report = check(SAFE + "DEBUG = True", {"shop/production.py": "from .settings import *\nDEBUG = False"})
+    assert report.hints == ("run `swarmctl env set shop DJANGO_SETTINGS_MODULE=shop.production`",)
+
+
+def test_django_warning_never_selects_settings_with_another_database(check: Check) -> None:
+    production = "from .settings import *\nDEBUG = False\nDATABASES = {'default': {'NAME': 'other'}}"
+    assert check(SAFE + "DEBUG = True", {"shop/production.py": production}).hints[1:] == (
+        "in shop/settings.py:4, write `DEBUG = False`",
+    )
+
+
+def test_django_warning_names_lines_when_variable_would_break_site(check: Check) -> None:
+    report = check("import os\nSECRET_KEY = 'hunter2'\nDEBUG = not os.getenv('PROD')\nALLOWED_HOSTS = []")
+    assert report.hints[0] == f"run `swarmctl env set shop {NEW_KEY}`"
+    assert report.hints[1].startswith("no variable controls ALLOWED_HOSTS or SECRET_KEY,")
+    assert [each.split(",")[0] for each in report.hints[2:]] == [f"in shop/settings.py:{line}" for line in (3, 4, 2)]
+
+
+def test_django_issue_hides_current_hosts_from_viewers(check: Check) -> None:
+    report = check(SAFE + "DEBUG = not os.getenv('PROD')\nALLOWED_HOSTS = os.getenv('HOSTS').split()", HOSTS="hunter2")
+    assert report.hints == ("run `swarmctl env set shop PROD=true HOSTS='hunter2 shop.test'`",)
+    assert "hunter2" not in report.remedy
+
+
+def test_django_warning_adds_build_when_production_settings_need_static_files(check: Check) -> None:
+    report = check(SAFE + "DEBUG = not os.getenv('PROD')\nif not DEBUG: STORAGES = {'staticfiles': 'ManifestStorage'}")
+    assert report.hints[0].endswith("PROD=true --check-path none && swarmctl deploy --name shop`")
+
+
+def test_django_check_uses_directory_and_variables_of_server(check: Check) -> None:
+    files = {"src/shop/wsgi.py": WSGI, "src/shop/live.py": SAFE + "SECRET_KEY = os.getenv('KEY', 'hunter2')"}
+    prefix = "cd src; export DJANGO_SETTINGS_MODULE=shop.live KEY=hunter3;"
+    assert check("DEBUG = True", files, prefix) == SettingsReport(service="shop_web")
+
+
+def test_django_check_skips_server_of_other_framework(check: Check) -> None:
+    assert check("DEBUG = True", {"api.py": "raise SystemExit"}, argument="api:app") is None
+
+
+@pytest.mark.parametrize(
+    ("content", "kept", "text"),
+    [(None, "", "is lost whenever"), (None, "db.sqlite3", "has no tables\n"), ("x", "", "unapplied migrations (2)")],
+)
+def test_django_check_reports_database_without_tables(
+    check: Check, tmp_path: Path, content: str | None, kept: str, text: str
+) -> None:
+    if content:
+        script = "import sqlite3; sqlite3.connect('db.sqlite3').execute('create table x (y)')"
+        subprocess.run((sys.executable, "-c", script), cwd=tmp_path, check=True)
+    database = "DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': 'db.sqlite3'}}\n"
+    report = check(SAFE + database + "INSTALLED_APPS = ['django.contrib.contenttypes']", PERSISTENT_PATHS=kept)
+    assert not report.dangers
+    assert [text in each for each in report.warnings] == [True]
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        rb'"changes": {"A": "=$(id)"}',
+        rb'"changes": {"A;B": "key"}',
+        rb'"changes": {"A\n": "key"}',
+        rb'"locations": {"DEBUG": "\u001b[2J"}',
+        b'"script": "' + b"a" * 201 + b'"',
+        b'"script": "\xff"',
+        pytest.param(b'"other": ' + b"[" * 60_000, id="nested"),
+    ],
+)
+def test_probe_output_with_unsafe_text_is_rejected(fields: bytes) -> None:
+    assert parse_probe_output(b'{"kind": "django"}') is not None
+    assert parse_probe_output(b'{"kind": "django", %s}' % fields) is None
+
+
+def test_debug_pages_are_recognized_in_responses() -> None:
+    assert "Django" in judge_debug_page(SPEC, b"because you have <code>DEBUG = True</code> in").dangers[0]
+    assert "Werkzeug" in judge_debug_page(SPEC, b"if (!EVALEX_TRUSTED) {").dangers[0]
+    assert judge_debug_page(SPEC, b"HTTP/1.1 404 Not Found\r\n\r\n") is None
