@@ -185,6 +185,11 @@ def test_site_url_reserves_its_port_before_first_deployment() -> None:
     }
 
 
+def test_flask_server_name_includes_port() -> None:
+    needs = AppNeeds(variables=(VariableNeed("SERVER_NAME", VariableRole.HOST, "config.py", "{host}"),))
+    assert list_remedies(plan(needs)) == ["swarmctl env set shop SERVER_NAME=10.0.0.5:30001"]
+
+
 @pytest.mark.parametrize(
     ("port", "text", "expected"),
     [("80", "30001", 30001), ("8080:80", "30001", 8080), ("80", "443", 0), ("80", "port", 0)],

@@ -28,6 +28,8 @@ VARIABLES_MAX: Final = 100
 """The number of needed variables that are considered."""
 _OPTIONAL_MAX: Final = 8
 _ASSIGNED_BY_CLUSTER: Final = frozenset({"PORT"})
+_HOSTS_WITH_PORT: Final = frozenset({"SERVER_NAME"})
+"""The variables that are compared with the whole Host header, as Flask does."""
 _GENERATORS: Final = {"": "openssl rand -hex 32", FERNET: "openssl rand -base64 32 | tr +/ -_"}
 
 
@@ -102,9 +104,12 @@ def _plan_variable(need: VariableNeed, state: AppState, *, is_declared: bool, ha
         return SetupItem(name, reason, format_env_command(state.name, values), values, is_declared=is_declared)
     if need.role is not VariableRole.HOST or not state.host:
         return None
-    values = {name: (need.value or "{host}").replace("{host}", state.host).replace("{url}", state.url)}
+    template = need.value or "{host}"
+    has_port = "{url}" in template or name in _HOSTS_WITH_PORT
+    host = state.url.split("/")[2] if name in _HOSTS_WITH_PORT else state.host
+    values = {name: template.replace("{host}", host).replace("{url}", state.url)}
     command = format_env_command(state.name, values)
-    if "{url}" in need.value and state.chosen_port:
+    if has_port and state.chosen_port:
         # The command would be outdated as soon as a deployment without that port gets another one.
         values[PUBLISHED_PORT], command = str(state.chosen_port), ""
     return SetupItem(name, f"the site's address in {need.source}", command, values, is_declared=is_declared)

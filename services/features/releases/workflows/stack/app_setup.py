@@ -122,7 +122,8 @@ class SetupOffer:
         if others := [each for each in plan.items if not each.is_declared]:
             lines.append(f"{self._app} needs:")
             for item in others:
-                lines += format_items([item], with_remedies=not (self._is_accepted and item.is_automatic))
+                shown = item._replace(remedy=item.remedy or self._command)
+                lines += format_items([shown], with_remedies=not (self._is_accepted and item.is_automatic))
         if lines := [*lines, *plan.notes]:
             note("\n".join(lines))
 
