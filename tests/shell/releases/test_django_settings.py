@@ -1,4 +1,4 @@
-"""Runs the probe beside a stand-in for a Django server, and tests the advice. Django comes from ``make test-deps``."""
+"""Runs the probe next to a stand-in for a Django server, and tests the advice. Django comes from ``make test-deps``."""
 
 from __future__ import annotations
 
@@ -103,6 +103,11 @@ def check(tmp_path: Path, packages: Path) -> Check:
         ("DEBUG = bool(os.getenv('DEBUG', True))", "DEBUG=''"),
         ("SECRET_KEY = os.getenv('SECRET_KEY', 'hunter2')", NEW_KEY),
         (
+            "DEBUG = not os.getenv('PROD')\n"
+            "ALLOWED_HOSTS = [os.getenv('ALLOWED_HOSTS') or os.getenv('SITE_ROOT', '')[7:]]",
+            "PROD=true SITE_ROOT=http://shop.test",
+        ),
+        (
             "DEBUG = 'RENDER' not in os.environ\nALLOWED_HOSTS = os.getenv('RENDER_EXTERNAL_HOSTNAME', '').split()",
             "RENDER=true RENDER_EXTERNAL_HOSTNAME=shop.test",
         ),
@@ -145,8 +150,9 @@ def test_django_issue_hides_current_hosts_from_viewers(check: Check) -> None:
     assert "hunter2" not in report.remedy
 
 
-def test_django_warning_adds_build_when_production_settings_need_static_files(check: Check) -> None:
-    report = check(SAFE + "DEBUG = not os.getenv('PROD')\nif not DEBUG: STORAGES = {'staticfiles': 'ManifestStorage'}")
+@pytest.mark.parametrize("line", ["if not DEBUG: STORAGES = {'staticfiles': 'Manifest'}", "COMPRESS_OFFLINE = True"])
+def test_django_warning_adds_build_when_production_settings_need_static_files(check: Check, line: str) -> None:
+    report = check(SAFE + f"DEBUG = not os.getenv('PROD')\n{line}")
     assert report.hints[0].endswith("PROD=true --check-path none && swarmctl deploy --name shop`")
 
 
@@ -161,17 +167,17 @@ def test_django_check_skips_server_of_other_framework(check: Check) -> None:
 
 
 @pytest.mark.parametrize(
-    ("content", "kept", "text"),
+    ("content", "persistent", "text"),
     [(None, "", "is lost whenever"), (None, "db.sqlite3", "has no tables\n"), ("x", "", "unapplied migrations (2)")],
 )
 def test_django_check_reports_database_without_tables(
-    check: Check, tmp_path: Path, content: str | None, kept: str, text: str
+    check: Check, tmp_path: Path, content: str | None, persistent: str, text: str
 ) -> None:
     if content:
         script = "import sqlite3; sqlite3.connect('db.sqlite3').execute('create table x (y)')"
         subprocess.run((sys.executable, "-c", script), cwd=tmp_path, check=True)
     database = "DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': 'db.sqlite3'}}\n"
-    report = check(SAFE + database + "INSTALLED_APPS = ['django.contrib.contenttypes']", PERSISTENT_PATHS=kept)
+    report = check(SAFE + database + "INSTALLED_APPS = ['django.contrib.contenttypes']", PERSISTENT_PATHS=persistent)
     assert not report.dangers
     assert [text in each for each in report.warnings] == [True]
 

@@ -40,8 +40,9 @@ _MODE_VALUES = (
     (r"(^|_)(ENV|ENVIRONMENT|MODE|STAGE)$", ("production", "prod", "PRODUCTION")),
     (r"^DJANGO_CONFIGURATION$", ("Production", "Prod")),
 )
-_USUAL_NAMES = [prefix + name for prefix in ("", "DJANGO_") for name in ("DEBUG", "SECRET_KEY", "ALLOWED_HOSTS")]
+_COMMON_NAMES = [prefix + name for prefix in ("", "DJANGO_") for name in ("DEBUG", "SECRET_KEY", "ALLOWED_HOSTS")]
 _KEY_NAME = r"SECRET|DJANGO_KEY|APP_KEY"
+_URL_NAME = r"URL|ROOT"
 _HOST_NAME = r"ALLOWED|DOMAIN|HOSTS|HOST_?NAME|SITE|^(APP_|DJANGO_|WEB_)?HOST$|^(APP|BASE|PUBLIC|ROOT)_URL$"
 
 
@@ -49,6 +50,8 @@ class _Server(NamedTuple):
     argv: list[str]
     directory: str
     environment: dict[str, str]
+    may_be_flask: bool
+    """Whether it has loaded the extension module of MarkupSafe, which Werkzeug imports."""
 
 
 class _Loaded(BaseException):
@@ -78,15 +81,15 @@ def _list_python_processes() -> Iterator[_Server]:
                 environment, argv = dict(os.environ), re.findall(r"[^\s\[\]]+", " ".join(argv))
                 if task and not f"{directory}/".startswith(f"{os.getcwd()}/"):
                     continue
-            is_beside = os.readlink(process / "ns/mnt") == os.readlink("/proc/self/ns/mnt")
+            shares_mounts = os.readlink(process / "ns/mnt") == os.readlink("/proc/self/ns/mnt")
             is_probe = any(RESULT_PREFIX in each for each in argv)
-            if argv and is_beside and not is_probe and environment.get("SWARMBUS_TASK_ID") == task:
-                yield _Server(argv, directory, environment)
+            if argv and shares_mounts and not is_probe and environment.get("SWARMBUS_TASK_ID") == task:
+                yield _Server(argv, directory, environment, b"markupsafe" in (process / "maps").read_bytes().lower())
 
 
 def _list_options(argv: list[str], *flags: str) -> list[str]:
-    words = [part for each in argv for part in (each.split("=", 1) if each.startswith("--") else [each])]
-    return [words[index + 1] for index, each in enumerate(words[:-1]) if each in flags]
+    arguments = [part for each in argv for part in (each.split("=", 1) if each.startswith("--") else [each])]
+    return [arguments[index + 1] for index, each in enumerate(arguments[:-1]) if each in flags]
 
 
 def _find_entry(server: _Server) -> tuple[str, str] | None:
@@ -95,14 +98,14 @@ def _find_entry(server: _Server) -> tuple[str, str] | None:
     roots = [base / each for each in ("", *_list_options(server.argv, "--pythonpath", "--app-dir"))]
     roots += [base / each for each in server.environment.get("PYTHONPATH", "").split(":")] + [base / "src"]
     is_server, is_named = any(_SERVER.search(each) for each in server.argv), False
-    for word in (each.rpartition("=")[2] for each in server.argv[1:] if each not in configs):
-        name = word if word.endswith(".py") else word.partition(":")[0].replace(".", "/") + ".py"
+    for argument in (each.rpartition("=")[2] for each in server.argv[1:] if each not in configs):
+        name = argument if argument.endswith(".py") else argument.partition(":")[0].replace(".", "/") + ".py"
         for root in roots:
             text = _read_source(root / name)
             # Any other script would start a second server.
             if _ENTRY.search(text) and (is_server or "sgi" in text):
                 return str(root), str(root / name)
-            is_named = is_named or (bool(text) and ":" in word and "django" not in text.lower())
+            is_named = is_named or (bool(text) and ":" in argument and "django" not in text.lower())
     if is_server and not is_named:  # A configuration file names the module.
         for pattern in ("[wa]sgi.py", "*/[wa]sgi.py", "*/*/[wa]sgi.py"):
             for path in sorted(base.glob(pattern), reverse=True):
@@ -118,7 +121,7 @@ def _list_added_variables(server: _Server) -> dict[str, str]:
         text = _read_source(Path(server.directory, name))
         for module in re.findall(rf"(?m)^[^#\n]*{_MODULE_VARIABLE}=([\w.]+)", text):
             added[_MODULE_VARIABLE] = module
-    added.update(each.split("=", 1) for each in _list_options(server.argv, "-e", "--env") if "=" in each)
+    added.update(each.partition("=")[::2] for each in _list_options(server.argv, "-e", "--env") if "=" in each)
     for module in _list_options(server.argv, "--settings"):
         added[_MODULE_VARIABLE] = module
     return added
@@ -186,6 +189,11 @@ def _inspect_source(root: str, key: str) -> tuple[dict[str, str], bool]:
 
 
 def _lacks_static_manifest(settings: Any) -> bool:
+    """Return whether the settings need a file that collectstatic or django-compressor writes during a build."""
+    if getattr(settings, "COMPRESS_OFFLINE", False) and getattr(settings, "COMPRESS_ENABLED", not settings.DEBUG):
+        root = Path(str(getattr(settings, "COMPRESS_ROOT", settings.STATIC_ROOT)))
+        if not (root / getattr(settings, "COMPRESS_OUTPUT_DIR", "CACHE") / "manifest.json").exists():
+            return True
     storage = f"{getattr(settings, 'STORAGES', '')}{getattr(settings, 'STATICFILES_STORAGE', '')}"
     return "Manifest" in storage and not Path(str(settings.STATIC_ROOT), "staticfiles.json").exists()
 
@@ -199,7 +207,8 @@ class _Probe:
         self._first = self._state = _run_in_child(lambda: self._load({}))
 
     def _load(self, changes: dict[str, str]) -> dict[str, Any]:
-        request, read = self._request, []
+        request = self._request
+        read: list[str] = []
         os.environ.update(changes)
         os.environ.update(request["added"])
         given, environ = set(os.environ.values()), type(os.environ)
@@ -208,10 +217,10 @@ class _Probe:
         def record(self: Any, name: str) -> Any:
             # Some libraries copy all variables, which doesn't show the names that they use.
             is_copy = sys._getframe(1).f_code.co_name in {"__iter__", "update", "copy"}
-            read.extend(_USUAL_NAMES if is_copy else (name,))
+            read.extend(_COMMON_NAMES if is_copy else (name,))
             return get_variable(self, name)
 
-        environ.__getitem__ = record  # type: ignore[method-assign,assignment]
+        environ.__getitem__ = record  # type: ignore[method-assign]
         sys.argv = request["argv"]
         try:
             settings = _start_until_setup(request["root"], request["entry"])
@@ -238,7 +247,7 @@ class _Probe:
         hosts, old = self._request["hosts"], os.environ.get(name, "")
         if not hosts:
             return []
-        if re.search(r"URL|ROOT", name):
+        if re.search(_URL_NAME, name):
             return [] if old else [("url", self._request["url"])]
         if old.startswith("["):
             return [("json", json.dumps([*re.findall(r"""["']([^"']+)["']""", old), *hosts]))]
@@ -286,7 +295,8 @@ class _Probe:
         elif problem == "needs_https":
             yield from ({name: value} for name in self._list_read("SSL|HTTPS") for value in ("False", "0", ""))
         else:
-            for name in self._list_read(_HOST_NAME):
+            # If the site's URL determines the hosts, its links need that URL too.
+            for name in sorted(self._list_read(_HOST_NAME), key=lambda each: not re.search(_URL_NAME, each)):
                 yield from ({name: value} for _, value in self._list_host_values(name))
 
     def _fix(self, problem: str) -> None:
@@ -368,7 +378,7 @@ def main(source: str, request: dict[str, Any]) -> None:
             os.chdir(server.directory)
             print(RESULT_PREFIX + json.dumps({"kind": "unloadable"}), flush=True)  # A later result replaces it.
             os.execvpe(python, [python, "-B", "-c", source, json.dumps(request), ""], environment)  # noqa: S606
-    print(RESULT_PREFIX + json.dumps({"kind": "python" if servers else "other"}))
+    print(RESULT_PREFIX + json.dumps({"kind": "flask" if any(each.may_be_flask for each in servers) else "other"}))
 
 
 if __name__ == "__main__":

@@ -33,7 +33,7 @@ _Path = Annotated[str, Meta(pattern=r"\A[\w ./:@+-]{0,200}\Z")]
 
 
 class EffectiveSettings(Struct, frozen=True, kw_only=True):
-    kind: Literal["django", "unloadable", "python", "other"]
+    kind: Literal["django", "unloadable", "flask", "other"]
     found: frozenset[_Flag] = frozenset()
     left: frozenset[_Flag] = frozenset()
     """The state with ``changes``."""
@@ -60,8 +60,8 @@ def may_run_django(spec: ServiceSpec, *, is_built: bool = False) -> bool:
 
 
 def has_django_command(spec: ServiceSpec) -> bool:
-    words = (*spec.task.container.command, *spec.task.container.args)
-    return bool(spec.endpoint.ports) and any(re.search(r"\w\.[wa]sgi\b|manage\.py", each) for each in words)
+    argv = (*spec.task.container.command, *spec.task.container.args)
+    return bool(spec.endpoint.ports) and any(re.search(r"\w\.[wa]sgi\b|manage\.py", each) for each in argv)
 
 
 def list_hosts(addresses: Sequence[PublishedAddress]) -> list[str]:

@@ -21,8 +21,7 @@ from swarmbus.features.releases.workflows.rollout import http_check
 from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.exec import RunCommand
-from swarmbus.kit.model.specs import MountType
-from swarmbus.kit.model.states import LogStream
+from swarmbus.kit.model.states import LogStream, MountType
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations.context import Context
 
@@ -71,20 +70,20 @@ async def _check(context: Context, target: SettingsTarget) -> SettingsReport | N
         async with asyncio.timeout(_PAGE_TIMEOUT_S):
             page = await http_check.fetch_debug_page(context.client, target.task_id, address)
             report = app_settings.judge_debug_page(spec, page)
-            return report or (SettingsReport(service=target.service.name) if settings.kind == "python" else None)
+            return report or (SettingsReport(service=target.service.name) if settings.kind == "flask" else None)
     return None
 
 
 def build_probe_command(target: SettingsTarget) -> tuple[tuple[str, ...], bytes]:
     """Return the command that runs the probe, and its input."""
     container = target.service.spec.task.container
-    kept = dict(each.partition("=")[::2] for each in container.env).get("PERSISTENT_PATHS", "").split(",")
+    persistent = dict(each.partition("=")[::2] for each in container.env).get("PERSISTENT_PATHS", "").split(",")
     mounted = (each.target for each in container.mounts if each.type is not MountType.TMPFS)
     request = {
         "hosts": app_settings.list_hosts(target.addresses),
         "url": app_settings.format_site_url(target.addresses),
         "has_tls": any(each.scheme == "https" for each in target.addresses),
-        "volumes": [*mounted, *filter(None, map(str.strip, kept))],
+        "volumes": [*mounted, *filter(None, map(str.strip, persistent))],
     }
     return ("sh", "-c", _LAUNCHER, "sh", json.dumps(request)), files(programs).joinpath("django_probe.py").read_bytes()
 
