@@ -21,7 +21,7 @@ from swarmbus.cli.framework.parser import (
 )
 from swarmbus.cli.subcommands.exec import get_command_exit_code, parse_command_env
 from swarmbus.client import parsing
-from swarmbus.features.databases.cli import attach, output, recovery, task
+from swarmbus.features.databases.cli import attach, output, recipe, recovery, task
 from swarmbus.features.databases.core.definitions import has_archiver
 from swarmbus.features.databases.records import HISTORY_DAYS, Database
 from swarmbus.features.databases.task_contract import PROGRAM, Program
@@ -82,7 +82,7 @@ def _add_setting_flags(parser: CommandParser) -> None:
         const="true",
         choices=("true", "false"),
         metavar=SETTING,
-        help="open the database's port to other hosts, without TLS (default false)",
+        help="open the database's port to other hosts, without verified TLS (default false)",
     )
     parser.add_argument(
         "--ha",
@@ -378,5 +378,6 @@ COMMANDS: Final = (
     ),
     *recovery.COMMANDS,
     *attach.COMMANDS,
+    *recipe.COMMANDS,
     *task.COMMANDS,
 )

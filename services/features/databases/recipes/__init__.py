@@ -1,0 +1,1 @@
+"""The stack files that ``swarmctl db recipe`` prints. ``APP`` stands for the name of the application."""
