@@ -273,3 +273,11 @@ def test_declared_link_never_has_templates_from_label() -> None:
     link = replace(LINK, is_declared=True, templates={"LD_PRELOAD": "/a.so"})
     spec = set_attachments(parse("web: {image: a}")[0], [link], CATALOG, None)
     assert not StackAttachments("shop", CATALOG, {}, [], (), HOST_ACCESS_ONLY).list_declared(spec)[0].templates
+
+
+def test_attachment_of_missing_database_is_not_copied_into_admin_only_service() -> None:
+    link = replace(LINK, is_declared=True, templates={"LD_PRELOAD": "/a.so"})
+    current = set_attachments(parse("web: {image: a}")[0], [link], CATALOG, None)
+    inputs = StackAttachments("shop", Catalog({}, {}, {}), {"shop_web": current}, [], (), HOST_ACCESS_ONLY)
+    with pytest.raises(NotFound):
+        inputs.attach(parse("web: {x-driver: process, command: a}"), {"shop_web": inputs.list_declared(current)})

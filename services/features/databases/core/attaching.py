@@ -66,8 +66,15 @@ class StackAttachments(NamedTuple):
                 self._check_request(request, spec)
                 self._check_templates(request, spec)
                 wanted.append(to_link(request))
-            attached.append(set_attachments(spec, wanted, self.catalog, self.current.get(name)))
+            attached.append(set_attachments(spec, wanted, self.catalog, self._get_trusted_current(spec)))
         return attached
+
+    def _get_trusted_current(self, spec: ServiceSpec) -> ServiceSpec | None:
+        """Return a service's current spec, unless an operator may have written it and the new one is admin-only."""
+        current = self.current.get(spec.annotations.name)
+        if current is None or self.privileges.describe(current, is_current=True):
+            return current
+        return None if self.privileges.describe(spec) else current
 
     def list_declared(self, spec: ServiceSpec | None) -> list[Attachment]:
         """Return the links that the stack's file gave a service. A file can declare only the stack's own databases."""
@@ -120,12 +127,8 @@ class StackAttachments(NamedTuple):
     def _check_templates(self, request: AttachmentRequest, spec: ServiceSpec) -> None:
         """Reject a template that would let an operator set a variable such as ``LD_PRELOAD`` in an admin's service."""
         name, privilege = spec.annotations.name, self.privileges.describe(spec)
-        current, approved = self.current.get(name), dict[str, str]()
-        if current is not None and self.privileges.describe(current, is_current=True):
-            links = (
-                x for x in list_attached_databases(current) if (x.name, x.prefix) == (request.name, request.prefix)
-            )
-            approved = next((each.templates for each in links), {})
+        links = list_attached_databases(self._get_trusted_current(spec))
+        approved = next((x.templates for x in links if (x.name, x.prefix) == (request.name, request.prefix)), {})
         unapproved = [
             f"{variable}={text}"
             for variable, text in request.templates.items()
