@@ -334,6 +334,14 @@ def test_native_module_that_fails_to_compile_gets_a_remedy(error: str, remedy: s
 
 
 @pytest.mark.usefixtures("mirror")
+def test_failed_installation_shows_the_remedy_for_a_native_module(tmp_path: Path) -> None:
+    request = create_build_request(tmp_path, package(), "node .")
+    tools = write_files(tmp_path / "tools", {"npm": "#!/bin/sh\necho 'gyp ERR! not found: make'; exit 1"})
+    with pytest.raises(FailedPrecondition, match="build-essential"):
+        build_app_files(request, [replace(prepare_node(request), build_path=(tools,))])
+
+
+@pytest.mark.usefixtures("mirror")
 def test_packages_are_installed_again_only_when_their_inputs_change(tmp_path: Path) -> None:
     def build(files: dict[str, str]) -> list[str]:
         commands, uploaded = build_with_fake_npm(create_build_request(tmp_path, files, "node ."))

@@ -31,6 +31,7 @@ from swarmbus.operations.builders.node.distributions import (
     link_executables,
     read_npm_version,
 )
+from swarmbus.operations.builders.node.native_modules import list_native_module_remedies
 from swarmbus.operations.builders.node.package_managers import PackageInstaller, choose_package_manager
 from swarmbus.operations.builders.node.version_ranges import Version, format_version, satisfies_range
 from swarmbus.operations.builders.sensitive_files import REGISTRY_FILES
@@ -442,7 +443,12 @@ def _list_commands(
     return (
         (
             *run_script("heroku-prebuild"),
-            BuildCommand(manager.install, hint, cached=_describe_install(request, project, manager)),
+            BuildCommand(
+                manager.install,
+                hint,
+                cached=_describe_install(request, project, manager),
+                diagnose=list_native_module_remedies,
+            ),
             *_create_missing_env_files(request, project),
         ),
         members if members and runs_in_member else run_script(package.build_script) or members,
