@@ -17,7 +17,13 @@ from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import SETTING, CommandParser, add_boolean_flag, add_hidden_flag_alias
 from swarmbus.cli.subcommands.image_resolution import add_image_arguments, parse_image_resolve_mode
 from swarmbus.features.releases.cli import stack
-from swarmbus.features.releases.cli.deploy_command import create_deployment, report_deployment, show_plan
+from swarmbus.features.releases.cli.deploy_command import (
+    create_deployment,
+    report_deployment,
+    report_outcome,
+    report_settings,
+    show_plan,
+)
 from swarmbus.features.releases.workflows.stack.app_setup import SetupOffer
 from swarmbus.features.releases.workflows.stack.app_stack_file import find_stack_file
 from swarmbus.features.releases.workflows.stack.directory_deploy import (
@@ -140,7 +146,7 @@ async def _deploy_application(context: Context, flags: argparse.Namespace) -> Co
         return await report_deployment(deployment, plan.stack, context.output.print_line)
     try:
         plan = await deploy_app(deployment, Path(), offer, files)
-        code = await report_deployment(deployment, plan.stack, context.output.print_line)
+        code = await report_outcome(deployment, plan.stack, context.output.print_line)
     except SwarmError as error:
         if isinstance(error, Unavailable) or not offer.format_reminder(has_failed=True):
             raise
@@ -149,6 +155,8 @@ async def _deploy_application(context: Context, flags: argparse.Namespace) -> Co
     if reminder := offer.format_reminder(has_failed=code != CommandExitCode.OK):
         context.output.flush()
         context.output.print_to_stderr(reminder)
+    context.output.flush()
+    await report_settings(deployment, deployment.stack)
     return code
 
 

@@ -81,16 +81,28 @@ def create_deployment(
 async def report_deployment(
     deployment: Deployment, stack: str, print_result: Callable[[str], None], *, as_lines: bool = False
 ) -> CommandExitCode:
+    """Print the outcome of a deployment and the problems in its settings, and return the exit code."""
+    code = await report_outcome(deployment, stack, print_result, as_lines=as_lines)
+    await report_settings(deployment, stack)
+    return code
+
+
+async def report_outcome(
+    deployment: Deployment, stack: str, print_result: Callable[[str], None], *, as_lines: bool = False
+) -> CommandExitCode:
     """Print the summary of a complete deployment, and return the exit code, which is that of the first failure."""
     if deployment.is_complete:
         print_result(await deployment.describe_result(stack, as_lines=as_lines))
-    if not deployment.options.wait and deployment.number and await has_django_server(deployment.context, stack):
-        deployment.context.output.print_to_stderr(
-            f"warning: debug mode was not checked yet; when the release has finished, run `swarmctl why {stack}`"
-        )
-    for line in format_reports(deployment.status):
-        deployment.context.output.print_to_stderr(line)
     return next(map(exit_code_for_error, deployment.failures.values()), CommandExitCode.OK)
+
+
+async def report_settings(deployment: Deployment, stack: str) -> None:
+    """Print the warnings about a server's settings, which must be a command's last output."""
+    note = deployment.context.output.print_to_stderr
+    if not deployment.options.wait and deployment.number and await has_django_server(deployment.context, stack):
+        note(f"warning: debug mode was not checked yet; when the release has finished, run `swarmctl why {stack}`")
+    for line in format_reports(deployment.status):
+        note(line)
 
 
 async def show_plan(
