@@ -64,7 +64,7 @@ def build_app_files(request: BuildRequest, toolchains: Sequence[Toolchain]) -> t
     directory = run_build(request, toolchains)
     files = list_built_files(directory)
     if any(PLACEHOLDER in value for value in request.env.values()):
-        generated = sorted(set(files) - set(request.files))
+        generated = sorted(name for name in set(files) - set(request.files) if not name.endswith(".map"))
         if found := find_file_with_text(directory, generated, PLACEHOLDER):
             request.report(f"warning: the build wrote the placeholder for a secret to {found}")
             request.report(

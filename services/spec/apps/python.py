@@ -27,6 +27,9 @@ DEPENDENCY_FILES: Final = (
 )
 SUPPLIED_SERVERS: Final = ("gunicorn", "uvicorn")
 """The servers that are installed with an application that runs them but doesn't list them as dependencies."""
+WHITENOISE_VARIABLE: Final = "ENABLE_WHITENOISE"
+"""The variable that makes a build add WhiteNoise to a Django project."""
+_SERVES_STATIC_FILES: Final = re.compile(r"(?i)whitenoise|servestatic|dj_static|storages\.backends|views\.static")
 _WSGI_FRAMEWORKS: Final = ("Flask", "Bottle")
 _ASGI_FRAMEWORKS: Final = ("FastAPI", "Starlette", "Quart", "Litestar")
 _FRAMEWORKS: Final = (*_WSGI_FRAMEWORKS, *_ASGI_FRAMEWORKS)
@@ -83,6 +86,13 @@ def find_supplied_servers(lines: Iterable[str]) -> tuple[str, ...]:
     """Return the members of ``SUPPLIED_SERVERS`` that these shell commands run."""
     tokens = {token for line in lines for token in re.split(r"[\s;&|()]+", line)}
     return tuple(server for server in SUPPLIED_SERVERS if server in tokens)
+
+
+def lacks_static_file_server(directory: Path, files: Iterable[str]) -> bool:
+    """Return whether a Django project has static files, and nothing in these files seems to serve them."""
+    names = (name for name in files if re.search(r"(settings.*|[aw]sgi|urls)\.py$", name))
+    code = "\n".join(read_code(directory / name) for name in names)
+    return "django.contrib.staticfiles" in code and not _SERVES_STATIC_FILES.search(code)
 
 
 def _detect_django(directory: Path, files: list[Path]) -> list[StartCommand]:
@@ -160,7 +170,7 @@ def _parse_statements(text: str) -> ast.Module | None:
     try:
         with warnings.catch_warnings(action="ignore"):
             return ast.parse(text)
-    except (SyntaxError, ValueError, RecursionError):
+    except (SyntaxError, ValueError, RecursionError, MemoryError):
         return None
 
 

@@ -17,6 +17,7 @@ from swarmbus.operations.builders.python.poetry import read_poetry_lock
 from swarmbus.operations.builders.python.project_files import find_dependency_file
 from swarmbus.operations.builders.python.requirements_file import read_requirements_file
 from swarmbus.operations.builders.toolchain import BuildRequest
+from swarmbus.spec.apps.needs.detection import detect_needs
 from tests.support.inputs.source_apps import write_files
 
 POSTGRES = {"DATABASE_URL": "postgresql://host/app"}
@@ -133,7 +134,6 @@ def test_collectstatic_uses_settings_of_server(tmp_path: Path, line: str, env: d
         ("django.core.exceptions.ImproperlyConfigured: Set the API_KEY environment variable", "APP API_KEY=VALUE`"),
         ("decouple.UndefinedValueError: SECRET_KEY not found.", 'APP SECRET_KEY="$(openssl rand -hex 32)"`'),
         ("ModuleNotFoundError: No module named 'storages'", "storages"),
-        ("other", "APP DJANGO_SETTINGS_MODULE=shop.settings.prod`"),
     ],
 )
 def test_collectstatic_failure_names_its_remedy(tmp_path: Path, output: str, expected: str) -> None:
@@ -142,6 +142,16 @@ def test_collectstatic_failure_names_its_remedy(tmp_path: Path, output: str, exp
     assert command.diagnose(f"Traceback\n{output}\n")[-1].endswith(expected)
 
 
+@pytest.mark.parametrize(("module", "is_suggested"), [("shop.settings.dev", True), ("shop.settings", False)])
+def test_collectstatic_failure_suggests_production_settings(tmp_path: Path, module: str, is_suggested: bool) -> None:
+    (command,) = list_django_commands(create_request(tmp_path, "", DJANGO_SETTINGS_MODULE=module), tmp_path, str)
+    assert command.diagnose is not None
+    assert ("APP DJANGO_SETTINGS_MODULE=shop.settings.prod`" in "".join(command.diagnose("error"))) == is_suggested
+
+
 def test_unserved_static_files_cause_warning_until_variable_is_set(tmp_path: Path) -> None:
     assert "APP ENABLE_WHITENOISE=1" in next(warn_about_static_files(create_request(tmp_path, ""), tmp_path))
     assert not list(warn_about_static_files(create_request(tmp_path, "", ENABLE_WHITENOISE="0"), tmp_path))
+    for env, expected in (({}, ["1"]), ({"ENABLE_WHITENOISE": "0"}, [])):
+        needs = detect_needs(tmp_path, {"web": "gunicorn shop.wsgi"}, env)
+        assert [each.value for each in needs.variables if each.name == "ENABLE_WHITENOISE"] == expected

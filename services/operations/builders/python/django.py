@@ -13,9 +13,8 @@ from msgspec.structs import replace
 
 from swarmbus.operations.builders.toolchain import APP_DIR, BuildCommand, BuildRequest
 from swarmbus.spec.apps.command_tokens import list_command_tokens
-from swarmbus.spec.apps.python import SETTINGS_MODULE, read_code
+from swarmbus.spec.apps.python import SETTINGS_MODULE, WHITENOISE_VARIABLE, lacks_static_file_server, read_code
 
-WHITENOISE_VARIABLE: Final = "ENABLE_WHITENOISE"
 WHITENOISE_HOOK: Final = """
 import os, sys
 class Finder:
@@ -54,7 +53,6 @@ _MISSING_VARIABLE: Final = re.compile(
 """Matches the errors of ``os.environ``, django-environ, python-decouple, environs, and Django itself."""
 _MISSING_MODULE: Final = re.compile(r"No module named '(\w+)")
 _PRODUCTION_SETTINGS: Final = re.compile(r"((?:\w+/)*(?:settings[/_]prod(?:uction)?|prod(?:uction)?_settings))\.py")
-_SERVES_STATIC_FILES: Final = re.compile(r"(?i)whitenoise|servestatic|dj_static|storages\.backends|views\.static")
 _SKIPPED: Final = (
     "Unknown command: 'collectstatic'",
     "STATIC_ROOT is not set",
@@ -128,9 +126,7 @@ def warn_about_static_files(request: BuildRequest, packages: Path) -> Iterator[s
     """Yield a warning if nothing in a Django project seems to serve its static files."""
     if _find_manage_script(request, packages) is None or WHITENOISE_VARIABLE in request.env:
         return
-    names = (name for name in request.files if re.search(r"(settings.*|[aw]sgi|urls)\.py$", name))
-    code = "\n".join(read_code(request.directory / name) for name in names)
-    if "django.contrib.staticfiles" in code and not _SERVES_STATIC_FILES.search(code):
+    if lacks_static_file_server(request.directory, request.files):
         yield (
             "Django doesn't serve static files in production, so pages may lack their styles\n  hint: to serve them with "
             f"WhiteNoise, run `swarmctl env set APP {WHITENOISE_VARIABLE}=1`, and deploy again"
@@ -172,7 +168,8 @@ def _diagnose_failure(
     production: Sequence[str], served: str, suggest_package: Callable[[str], str], output: str
 ) -> list[str]:
     remedies = []
-    if production and served not in production:
+    is_development = re.search(r"dev|local", served.rpartition(".")[2]) or _MISSING_MODULE.search(output)
+    if production and served not in production and is_development:
         remedies.append(f"to use the production settings, run `swarmctl env set APP {_VARIABLE}={production[0]}`")
     if names := _MISSING_VARIABLE.findall(output):
         value = '"$(openssl rand -hex 32)"' if re.fullmatch(r"(DJANGO_)?SECRET_KEY", names[-1]) else "VALUE"

@@ -23,7 +23,7 @@ from swarmbus.kit.errors import InvalidArgument
 from swarmbus.operations.builders.binaries import find_system_requirements
 from swarmbus.operations.builders.build_cache import compute_cache_key, get_or_build_directory, hash_files
 from swarmbus.operations.builders.python.distributions import Package, Target, get_host_architecture, select_wheel
-from swarmbus.operations.builders.python.django import WHITENOISE_HOOK, WHITENOISE_VARIABLE
+from swarmbus.operations.builders.python.django import WHITENOISE_HOOK
 from swarmbus.operations.builders.python.drivers import Addition, list_driver_additions
 from swarmbus.operations.builders.python.interpreters import Interpreter, ensure_interpreter_directory
 from swarmbus.operations.builders.python.project_files import list_entered_directories, read_pyproject_table
@@ -44,7 +44,7 @@ from swarmbus.operations.builders.python.unusable_packages import (
 from swarmbus.operations.builders.python.workspace import Workspace, hash_path
 from swarmbus.operations.builders.source_files import walk_files
 from swarmbus.operations.builders.uv import UvFailed
-from swarmbus.spec.apps.python import find_supplied_servers
+from swarmbus.spec.apps.python import WHITENOISE_VARIABLE, find_supplied_servers
 
 _LAYOUT: Final = 2
 """The version of the cache layout. Change it whenever a code change makes the same inputs produce other files."""

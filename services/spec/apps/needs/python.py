@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from swarmbus.spec.apps.needs.model import AppNeeds, Migration, VariableNeed
+from swarmbus.spec.apps.needs.model import AppNeeds, Migration, VariableNeed, VariableRole
 from swarmbus.spec.apps.needs.python_databases import (
     build_trial_variables,
     find_main_database,
@@ -21,6 +21,7 @@ from swarmbus.spec.apps.needs.python_evaluator import Evaluator
 from swarmbus.spec.apps.needs.python_program import Program, find_program
 from swarmbus.spec.apps.needs.python_values import NONE
 from swarmbus.spec.apps.needs.python_variables import find_production_variables, list_variables
+from swarmbus.spec.apps.python import WHITENOISE_VARIABLE, lacks_static_file_server
 
 _MIGRATES: Final = re.compile(r"(?:manage\.py|django-admin|-m django) +migrate\b|\b(?:db|alembic|aerich)\b.* upgrade\b")
 _SETS_ALEMBIC_URL: Final = re.compile(
@@ -45,6 +46,10 @@ def detect_python_needs(directory: Path, processes: Mapping[str, str], env: Mapp
     for each in (*production, *list_variables(program, env, run)):
         if not any(each.name in database.variables for database in databases):
             variables.setdefault(each.name, each)
+    is_built = program.manage_script and processes.get("web")  # An image has no command here.
+    if is_built and WHITENOISE_VARIABLE not in env and lacks_static_file_server(directory, program.files):
+        source = "django.contrib.staticfiles"
+        variables[WHITENOISE_VARIABLE] = VariableNeed(WHITENOISE_VARIABLE, VariableRole.PRODUCTION, source, "1")
     return AppNeeds(
         databases=databases,
         variables=tuple(variables.values()),
