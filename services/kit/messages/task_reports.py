@@ -12,6 +12,22 @@ from swarmbus.kit.model.workloads.task_reports import StatusReport
 
 HEARTBEAT_RESULTS_MAX = 200
 """The maximum number of results in one heartbeat. If a node has more, they take turns."""
+HEARTBEAT_DATABASE_TASKS_MAX = 100
+DATABASES_MAX = 8
+"""The maximum number of unsaved databases that are reported for one task."""
+SEARCH_DATABASES_COMMAND = ("swarmbus-search-databases",)
+"""A command for an exec session that the agent answers itself, with a line for each of the task's unsaved databases.
+
+An agent of an earlier release fails to find such a program.
+"""
+
+
+class UnsavedDatabases(Value, frozen=True, kw_only=True):
+    """The SQLite databases that a task of an application wrote outside its volumes."""
+
+    task_id: TaskId
+    paths: tuple[str, ...]
+    """Relative to the application's files for a native process, and absolute in a container."""
 
 
 class StatusResult(Value, frozen=True, kw_only=True):
@@ -38,6 +54,7 @@ class TaskReport(Value, frozen=True, kw_only=True):
     """The seconds since the report was written, or since the command printed it if it has no ``written_at``."""
     is_stale: bool = False
     """Whether the report is older than its ``max_age_s``, the command keeps failing, or the task's node is down."""
+    unsaved_databases: tuple[str, ...] = ()
 
 
 class TaskReportsRequest(Value, frozen=True, kw_only=True):
@@ -45,6 +62,8 @@ class TaskReportsRequest(Value, frozen=True, kw_only=True):
 
     services: tuple[str, ...] = ()
     """IDs, names, or ID prefixes. Empty means all services."""
+    wants_databases: bool = False
+    """Whether to return the tasks that have ``UnsavedDatabases`` instead, including finished ones."""
 
 
 class TaskReportsReply(Value, frozen=True, kw_only=True):

@@ -15,6 +15,7 @@ from swarmbus.kit.model.networking.ingress import LABELS, effective_port
 from swarmbus.kit.model.networking.port_policies import format_access_options
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import escape_template
+from swarmbus.kit.model.workloads.persistent_paths import split_links
 from swarmbus.spec.apps.detection import detect_start_command
 from swarmbus.spec.apps.manifests.model import DeclaredProcess
 from swarmbus.spec.apps.node_workspaces import find_enclosing_workspace
@@ -117,6 +118,7 @@ def format_cd_command(member: str) -> str:
 
 def extract_shell_line(argv: Sequence[str]) -> str | None:
     """Return the line of a Procfile command or of a plain ``sh -c`` command, or None for any other command."""
+    argv = split_links(argv)[1]
     if tuple(argv[:-1]) == _SHELL:
         return argv[-1].rpartition("\n")[2]
     return argv[2] if len(argv) > 2 and argv[0] in {"sh", "bash"} and argv[1] == "-c" else None
