@@ -66,6 +66,7 @@ __all__ = [
     "Observed",
     "Option",
     "OptionKind",
+    "OwnFiles",
     "Recovered",
     "Rejected",
     "Stats",
@@ -77,6 +78,7 @@ __all__ = [
     "SupportsHealthWatch",
     "SupportsHostVolumes",
     "SupportsLogs",
+    "SupportsOwnFiles",
     "SupportsProgress",
     "SupportsSignal",
     "SupportsStats",
@@ -441,6 +443,27 @@ class SupportsUsageSource(Protocol):
 
     async def locate_usage(self) -> UsageSource | None:
         """Return the source of a started task's usage figures, or None if the agent must call ``stats``."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OwnFiles:
+    """Where the agent can read the files that are deleted with a task."""
+
+    directory: str
+    since: float
+    """A file with a later modification time was written by the task."""
+    prefix: str = ""
+    """Precedes each path below ``directory`` in a report."""
+    skipped: frozenset[str] = frozenset()
+    """The paths, with the prefix, of volumes and of system directories."""
+
+
+@runtime_checkable
+class SupportsOwnFiles(Protocol):
+    """A controller whose task's files the agent can search."""
+
+    async def locate_own_files(self) -> OwnFiles | None:
+        """Return the location of a started task's files, or None if they are out of reach. Raises OSError."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -20,6 +20,7 @@ from swarmbus.agent.drivers.api import Driver, DriverContext
 from swarmbus.agent.drivers.task_files import TaskFileStore
 from swarmbus.agent.drivers.task_ports import PortRange
 from swarmbus.agent.shell.database import TaskDatabase
+from swarmbus.agent.shell.database_files import DatabaseFileMonitor
 from swarmbus.agent.shell.disk_usage import DiskUsageMonitor
 from swarmbus.agent.shell.drivers import TaskDriverRegistry
 from swarmbus.agent.shell.firewall import TaskFirewall
@@ -116,6 +117,7 @@ class AgentApp(DeferredReadinessMixin):
             self._build_node_facts(),
         )
         self._status_commands = StatusCommandRunner(runtime.clock, self._find_task)
+        self._database_files = DatabaseFileMonitor(lambda: self.tasks.entries.values())  # noqa: PLW0108 - self.tasks is created later
         self._leases = LeaseClient(runtime.bus, runtime.node.facts.node_id, lambda: self._link.managers)
         self._sockets = TaskSockets(TaskFileStore.of(settings.state_dir), self._leases.send, self._find_task)
         self.tasks = TaskRunner(
@@ -133,7 +135,7 @@ class AgentApp(DeferredReadinessMixin):
             volume_path=self._volumes.machine.path,
             on_finished=self._volumes.notify_tasks_changed,
             on_mount=self._local_volumes.request_scan,
-            on_change=self._status_commands.on_task_change,
+            on_change=self._on_task_change,
             overlay=self._overlay,
             copies=self._create_copy_context(),
         )
@@ -145,6 +147,10 @@ class AgentApp(DeferredReadinessMixin):
 
     def _list_storage_directories(self) -> tuple[str, ...]:
         return (str(self._settings.state_dir.absolute()), *self._drivers.get_storage_directories())
+
+    def _on_task_change(self, entry: ManagedTask) -> None:
+        self._status_commands.on_task_change(entry)
+        self._database_files.on_task_change(entry)
 
     def _find_task(self, task_id: TaskId) -> ManagedTask | None:
         return self.tasks.entries.get(task_id)
@@ -173,6 +179,7 @@ class AgentApp(DeferredReadinessMixin):
             usage=self._usage,
             metrics=self._metrics,
             status_commands=self._status_commands,
+            database_files=self._database_files,
             retained_images=self._retained_images,
             addr=advertised,
             local_addr=self._local,
@@ -249,6 +256,7 @@ class AgentApp(DeferredReadinessMixin):
             await self._session.notify_shutdown(shutdown_notice)
         await self._metrics.close()
         await self._status_commands.close()
+        await self._database_files.close()
         await self.tasks.close()
         await self._sockets.close()
         await self._leases.close()

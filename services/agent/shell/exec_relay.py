@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing
 
 from swarmbus.agent.drivers import api
+from swarmbus.agent.shell.database_files import search_task
 from swarmbus.agent.shell.exec_sessions import open_exec_session
 from swarmbus.agent.shell.outbox import publish_output_with_retry
 from swarmbus.agent.shell.tasks import TaskRunner
@@ -21,6 +22,7 @@ from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages import exec as messages
 from swarmbus.kit.messages.exec import ExecInput, ExecOutput, ExecRequest, Measured, OutputChunk
+from swarmbus.kit.messages.task_reports import SEARCH_DATABASES_COMMAND
 from swarmbus.kit.model.ids import ExecId
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.runtime.clock import Clock
@@ -85,6 +87,12 @@ class ExecRelay:
         if isinstance(request.act, messages.Measure):
             await self._stream_task_stats(request, controller, request.act.interval_s)
             return None
+        if request.act == messages.RunCommand(argv=SEARCH_DATABASES_COMMAND):
+            entry = self._tasks.entries.get(request.task_id)
+            if entry is not None and (paths := await search_task(entry)):
+                chunk = OutputChunk(data="".join(f"{each}\n" for each in paths).encode())
+                await self._publish_output(ExecOutput(conversation_id=request.conversation_id, pieces=(chunk,)))
+            return 0
         session = await open_exec_session(controller, request.act, self._node_addr)
         try:
             async with TaskOwner("conversation") as owner:

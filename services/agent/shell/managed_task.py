@@ -52,6 +52,9 @@ class ManagedTask(Struct, eq=False):
     stopped_at: float = 0.0
     """The wall-clock time at which this agent started stopping the task."""
     log_copy_attempts: int = 0
+    is_searched: bool = False
+    """Whether the searches for ``unsaved_databases`` have started."""
+    unsaved_databases: tuple[str, ...] = ()
 
     def on_stopping(self, now: float) -> None:
         """Record the time of the stop, and let the driver prepare for a wake if the service is scaling to zero."""

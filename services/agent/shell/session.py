@@ -35,6 +35,7 @@ from swarmbus.agent.core.session import (
     StopReconnecting,
 )
 from swarmbus.agent.core.status_reports import RETRY_DELAY_S
+from swarmbus.agent.shell.database_files import DatabaseFileMonitor
 from swarmbus.agent.shell.exec_relay import ExecRelay
 from swarmbus.agent.shell.host_usage import HostUsageMeter
 from swarmbus.agent.shell.image_retention import ListedImageRetainer
@@ -104,6 +105,7 @@ class DispatcherSession:
         usage: TaskUsageMonitor,
         metrics: MetricCommandRunner,
         status_commands: StatusCommandRunner,
+        database_files: DatabaseFileMonitor,
         retained_images: ListedImageRetainer,
         addr: str,
         local_addr: str,
@@ -122,6 +124,7 @@ class DispatcherSession:
         self._usage = usage
         self._metrics = metrics
         self._status_commands = status_commands
+        self._database_files = database_files
         self._retained_images = retained_images
         self._addr = addr
         self._local_addr = local_addr
@@ -439,6 +442,7 @@ class _SessionAttempt:
             metrics=session._metrics.get_latest_values(),
             wants_retained_images=session._retained_images.is_list_due(),
             status_results=session._status_commands.take_results(),
+            unsaved_databases=session._database_files.list_results(),
         )
         reply = await self._connection.call(
             messages.HEARTBEAT, request, timeout_s=get_heartbeat_timeout_s(self._session._link)

@@ -47,6 +47,7 @@ from swarmbus.agent.drivers.docker.state import (
     convert_container_stats,
     exit_status,
     format_port_and_protocol,
+    parse_engine_timestamp,
 )
 from swarmbus.agent.drivers.local_volumes import build_missing_directory_error
 from swarmbus.agent.drivers.task_files import TaskFile, TaskFileStore, files_by_index, get_container_path
@@ -70,6 +71,10 @@ if TYPE_CHECKING:
 ENGINE_RETRY_S = 30.0
 """An unresponsive engine is queried again after this long, or as soon as it reconnects."""
 
+_SYSTEM_DIRECTORIES = frozenset(
+    {f"{top}/{name}" for top in ("", "/usr", "/usr/local") for name in ("bin", "go", "include", "lib", "sbin", "share")}
+    | {"/dev", "/etc", "/proc", "/run", "/sys", "/tmp", "/var/lib/apt", "/var/lib/dpkg", "/var/tmp"}  # noqa: S108 - these paths are skipped
+)
 _DISK_FULL = re.compile(
     "no space left on device|disk quota exceeded|507 Insufficient Storage|no room for [0-9]+ MB more"
 )
@@ -426,6 +431,20 @@ class DockerController:
     async def locate_usage(self) -> api.UsageSource | None:
         container = await self._require_started_container()
         return await asyncio.to_thread(find_container_cgroups, container.id, container.state.pid)
+
+    async def locate_own_files(self) -> api.OwnFiles | None:
+        container = await self._require_started_container()
+        pid = container.state.pid
+        # The cgroups show that the process is the container's, and not an unrelated one in this PID namespace.
+        if not pid or await asyncio.to_thread(find_container_cgroups, container.id, pid) is None:
+            return None
+        mounts = (each for each in self._bundle.container.mounts if each.source or each.type is MountType.TMPFS)
+        return api.OwnFiles(
+            directory=f"/proc/{pid}/root",
+            since=parse_engine_timestamp(container.state.started_at),
+            prefix="/",
+            skipped=_SYSTEM_DIRECTORIES | {each.target.rstrip("/") for each in mounts},
+        )
 
     async def _find_container(self) -> InspectedContainer | None:
         """Return the task's container, ignoring an unrelated container with the same name."""

@@ -267,6 +267,10 @@ class ProcessController:
     async def locate_usage(self) -> api.UsageSource | None:
         return read_task_processes(self._task_dir)
 
+    async def locate_own_files(self) -> api.OwnFiles | None:
+        since = (self._directory / "prepared.json").stat().st_mtime  # It is written after the application's files.
+        return api.OwnFiles(directory=str(self._directory / "work"), since=since)
+
     async def list_endpoints(self) -> tuple[TaskEndpoint, ...]:
         prepared = read_prepared_record(self._directory) or PreparedTaskRecord()
         return tuple(
