@@ -1,4 +1,4 @@
-"""Turns the results of a service's status command into issues.
+"""Turns the results of a service's status command, and its unsaved databases, into issues.
 
 Invariants:
 
@@ -19,6 +19,7 @@ from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import WARN
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.syntax.time_format import format_age
+from swarmbus.kit.model.workloads.persistent_paths import format_database_remedy
 from swarmbus.kit.model.workloads.task_reports import WARNINGS_MAX, get_status_command
 
 
@@ -46,6 +47,15 @@ def find_status_issues(context: IssueContext, service: Service) -> Iterator[Issu
     problems = (_describe_missing_report(context, service, task, received) for task, received in results)
     if (problem := next(filter(None, problems), None) or _find_outdated_node(context, service)) is not None:
         yield problem
+
+
+def find_unsaved_database_issues(context: IssueContext, service: Service) -> Iterator[Issue]:
+    results = [] if context.task_reports is None else list(context.task_reports.databases.list_results(service))
+    if paths := sorted({path for _, found in results for path in found})[:WARNINGS_MAX]:
+        text = f"service {service.name} wrote the SQLite database {', '.join(paths)} outside a volume, where it is lost"
+        since = min(task.meta.created_at for task, _ in results)
+        remedy = format_database_remedy(service.spec, paths)
+        yield build_service_issue("service", service, WARN, text, "unsaved-database", since=since, remedy=remedy)
 
 
 def _describe_missing_report(

@@ -15,6 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.object_lookup import find_service
+from swarmbus.dispatcher.core.metrics.unsaved_databases import UnsavedDatabaseReports
 from swarmbus.kit.messages.task_reports import (
     HEARTBEAT_RESULTS_MAX,
     StatusResult,
@@ -27,6 +28,7 @@ from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.workloads.task_reports import (
     InvalidStatusReport,
+    StatusReport,
     get_status_command,
     sanitize_status_report,
     sanitize_status_text,
@@ -53,6 +55,7 @@ class TaskReports:
         self._results: dict[ServiceId, dict[TaskId, ReceivedResult]] = {}
         self.outdated_nodes: set[NodeId] = set()
         """The nodes whose release doesn't run status commands."""
+        self.databases = UnsavedDatabaseReports(state)
 
     def record_results(self, node: NodeId, results: Sequence[StatusResult] | None, now: float) -> None:
         if results is None:
@@ -75,6 +78,7 @@ class TaskReports:
                     del self._results[obj.service_id]
         elif event.new is None:
             self.outdated_nodes.discard(NodeId(obj.id))
+            self.databases.record(NodeId(obj.id), ())
 
     def list_results(self, service_id: ServiceId) -> list[tuple[Task, ReceivedResult]]:
         """Return the results of a service's tasks, by slot."""
@@ -90,12 +94,27 @@ class TaskReports:
         state = self._state
         if request.services:
             services = {service.id: service for service in (find_service(state, ref) for ref in request.services)}
+        elif request.wants_databases:
+            services = dict(state.services)
         else:
             services = {each: state.services[each] for each in sorted(self._results) if each in state.services}
         yield TaskReportsReply()
         for service in services.values():
-            for report in self.list_reports(service, now):
+            for report in self._list_databases(service) if request.wants_databases else self.list_reports(service, now):
                 yield TaskReportsReply(reports=(report,))
+
+    def _list_databases(self, service: Service) -> list[TaskReport]:
+        return [
+            TaskReport(
+                service_id=service.id,
+                service_name=service.name,
+                task_id=task.id,
+                node_id=task.node_id or NodeId(""),
+                report=StatusReport(),
+                unsaved_databases=paths,
+            )
+            for task, paths in self.databases.list_results(service)
+        ]
 
     def list_reports(self, service: Service, now: float) -> Iterator[TaskReport]:
         for task, received in self.list_results(service.id):
