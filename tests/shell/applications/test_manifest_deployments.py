@@ -93,7 +93,7 @@ def test_deployed_application_ignores_blueprint_until_it_adopts_it(tmp_path: Pat
     adopted, output = load(tmp_path, {})
     assert (list_lines(adopted)["web"], get_env(adopted)) == (
         "serve --port $PORT",
-        {"RENDER": "true", "MODE": "production"},
+        {"RENDER": "true", "MODE": "production", "SWARMBUS_PERSISTENT_DIRS": "/var/data"},
     )
     assert 'swarmctl env set shop KEY="$(openssl rand -hex 32)"' in output
 

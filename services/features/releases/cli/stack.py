@@ -148,7 +148,7 @@ def add_drop_settings_flag(parser: CommandParser) -> None:
     add_boolean_flag(
         parser,
         "--drop-settings",
-        help="confirm the removal of access controls, or of resources that a percentage target refers to",
+        help="confirm the removal of access controls, of persistent paths, or of resources that a percentage target refers to",
     )
 
 

@@ -25,6 +25,7 @@ from swarmbus.kit.model.states import RestartCondition
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL, get_requested_pinning, get_volume_key
 from swarmbus.kit.model.validation.secret_variables import select_secret_variables_label
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
+from swarmbus.kit.model.workloads.persistent_paths import prefix_links, split_links
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL
 from swarmbus.spec.stack.procfile import parse_procfile_command
 
@@ -71,17 +72,18 @@ def build_one_off_spec(
 
 
 def build_one_off_command(source: specs.ServiceSpec, command: Sequence[str]) -> tuple[str, ...]:
-    """Return the arguments that run a user's command, after the profile scripts that the source service loads.
+    """Return the arguments that run a user's command, after the source service's links and profile scripts.
 
     A single argument that contains spaces is a shell command line.
     """
     is_line = len(command) == 1 and len(command[0].split()) > 1
-    *shell, script = (*source.task.container.command, *source.task.container.args) or ("",)
+    links, own = split_links((*source.task.container.command, *source.task.container.args))
+    *shell, script = own or ("",)
     setup = script.rpartition("\n")[0] if tuple(shell) == parse_procfile_command("")[:-1] else ""
     if not setup and not is_line:
-        return tuple(command)
+        return prefix_links(links, command)
     line = command[0] if is_line else f"exec {shlex.join(command)}"
-    return parse_procfile_command(f"{setup}\n{line}".lstrip("\n"))
+    return prefix_links(links, parse_procfile_command(f"{setup}\n{line}".lstrip("\n")))
 
 
 def _resolve_volumes(

@@ -155,7 +155,7 @@ def _plan_files(sqlite_files: Sequence[str], manifest: AppManifest, state: AppSt
         return
     subject, reason = f"a volume for {', '.join(paths)}", "otherwise, each deployment loses the data"
     warning = ""
-    if state.unsaved_files:
+    if state.unsaved_files and state.has_stack_file:  # A deployment copies the data of PERSISTENT_PATHS.
         warning = (
             f"the running tasks' {', '.join(state.unsaved_files)} isn't copied; to save it, use `swarmctl cp` first"
         )
@@ -168,6 +168,8 @@ def _plan_files(sqlite_files: Sequence[str], manifest: AppManifest, state: AppSt
         yield SetupItem(subject, reason, "\n".join(lines), warning=warning)
         return
     values = {PERSISTENT_PATHS: ",".join((stored, *paths) if stored else paths)}
-    is_declared = not state.has_worked and not warning and all(each in manifest.persistent_paths for each in paths)
+    is_declared = (
+        not state.has_worked and not state.unsaved_files and all(each in manifest.persistent_paths for each in paths)
+    )
     command = format_env_command(state.name, values)
     yield SetupItem(subject, reason, command, values, is_declared=is_declared, warning=warning)

@@ -22,13 +22,15 @@ from swarmbus.features.releases.core.attachments import describe_entry
 from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.stack import variables_record
 from swarmbus.features.releases.workflows.stack.deployment import Deployment
+from swarmbus.features.releases.workflows.stack.persistent_paths import parse_persistent_paths
+from swarmbus.features.releases.workflows.stack.unsaved_databases import search_services, warn_before_replacement
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound, SwarmError, Unimplemented
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Dependency, ServiceSpec
 from swarmbus.kit.model.states import DependencyCondition
 from swarmbus.kit.model.syntax.image_names import split_image
-from swarmbus.kit.model.workloads.app_variables import RELEASE_COMMAND, is_app_process
+from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, RELEASE_COMMAND, is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
@@ -79,6 +81,13 @@ async def change_variables(deployment: Deployment, app: str, changes: Changes) -
         # Updating the processes would rerun the previous command, whose failure would undo this change.
         if len(changes) == 1:
             return False
+    if PERSISTENT_PATHS in changes:
+        note(f"{PERSISTENT_PATHS} takes effect at the next `swarmctl deploy`")
+        if changes.keys() <= {PERSISTENT_PATHS, RELEASE_COMMAND}:
+            return False
+        if any(each.task is not None for each in await search_services(context, processes)):
+            note("so do the other variables, because a restart now would delete a SQLite database")
+            return False
 
     async def plan_specs(variables: variables_record.AppVariables) -> list[tuple[Service, ServiceSpec]]:
         return [(x, variables_record.add_variables(x.spec, variables)) for x in await list_app_processes(context, app)]
@@ -109,6 +118,7 @@ async def release_changes(
             )
             return False
         note(f"warning: the last deployment failed before it created {', '.join(missing)}; run `swarmctl deploy` again")
+    await warn_before_replacement(context, await list_app_processes(context, app), ())
     unapproved = tuple(name for name in changes if name in old.unapproved or not is_admin)
     previous = records.VariableChanges(values={name: old.values.get(name) for name in changes}, unapproved=unapproved)
     release = records.ReleasePlan(stack=app, source=source, is_app=True, previous_variables=previous)
@@ -201,6 +211,8 @@ def check_variables(changes: Changes) -> None:
             raise InvalidArgument.at(name, "must be UTF-8 text without null bytes", hint="encode it with base64")
         if len(f"{name}={value}".encode()) > VARIABLE_BYTES_MAX:
             raise InvalidArgument.at(name, f"must be at most {VARIABLE_BYTES_MAX} bytes", hint="use a secret instead")
+        if name == PERSISTENT_PATHS:
+            parse_persistent_paths(value.split(","))
 
 
 def find_outdated_processes(processes: Sequence[Service], variables: variables_record.AppVariables) -> list[Service]:

@@ -21,6 +21,7 @@ from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, NotFound, 
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.progress import Stage
 from swarmbus.kit.model.validation.validate import NAME_LENGTH_MAX
@@ -48,21 +49,31 @@ async def open_one_off_command(
         admin_only = await fetch_admin_only(context, [source.spec]) if variables.unapproved else HOST_ACCESS_ONLY
         spec = add_variables(source.spec, variables, admin_only)
         source = replace(source, spec=spec)
-    has_mounts = bool(source.spec.task.container.mounts)
-    volumes = await list_local_volumes(client) if has_mounts else ()
-    tasks = await client.services.tasks(source.id) if has_mounts else ()
-    running = (each for each in tasks if each.status.state is each.desired_state is TaskState.RUNNING)
-    name = f"{app}_run-{SystemIds().new('run')[:8]}"[:NAME_LENGTH_MAX].rstrip("_-")
-    spec = build_one_off_spec(source, name, volumes, [each.node_id for each in running if each.node_id])
     context.output.on_interrupt = "interrupted: the command was not started"
-    service = await client.services.create(spec)
-    try:
-        task_id = await _wait_until_running(context, service)
+    async with open_one_off_task(context, await plan_one_off_task(context, app, source)) as task_id:
         context.output.on_interrupt = "interrupted: the cluster kills the command if it is still running"
         act = replace(command, argv=build_one_off_command(source.spec, command.argv))
         async with client.exec.open(task_id, act) as session:
             yield session
         context.output.on_interrupt = ""
+
+
+async def plan_one_off_task(context: Context, app: str, source: Service) -> ServiceSpec:
+    client = context.client
+    has_mounts = bool(source.spec.task.container.mounts)
+    volumes = await list_local_volumes(client) if has_mounts else ()
+    tasks = await client.services.tasks(source.id) if has_mounts else ()
+    running = (each for each in tasks if each.status.state is each.desired_state is TaskState.RUNNING)
+    name = f"{app}_run-{SystemIds().new('run')[:8]}"[:NAME_LENGTH_MAX].rstrip("_-")
+    return build_one_off_spec(source, name, volumes, [each.node_id for each in running if each.node_id])
+
+
+@asynccontextmanager
+async def open_one_off_task(context: Context, spec: ServiceSpec) -> AsyncIterator[TaskId]:
+    client = context.client
+    service = await client.services.create(spec)
+    try:
+        yield await _wait_until_running(context, service)
     finally:
         # Ignore errors, because the leader also removes the service. It usually has by now.
         with suppress(SwarmError):

@@ -69,7 +69,7 @@ Programs = Mapping[ImageBuildOptions, PackagedApp]
 """Packaged applications by their ``build`` options."""
 
 
-async def warn_about_files(context: Context, builds: Mapping[str, ImageBuildOptions]) -> None:
+async def warn_about_files(context: Context, builds: Mapping[str, ImageBuildOptions], *, is_app: bool = False) -> None:
     """Warn about secret files that aren't uploaded, and about uploaded SQLite databases, whose changes won't persist."""
     folders = dict.fromkeys((each.folder, each.include) for each in builds.values() if each.folder is not None)
     for folder, include in folders:
@@ -87,7 +87,8 @@ async def warn_about_files(context: Context, builds: Mapping[str, ImageBuildOpti
                     "  hint: a build always reads registry settings such as .npmrc; to upload them too, replace the "
                     "credential with a variable such as ${NPM_TOKEN}"
                 )
-        if names := await asyncio.to_thread(source_files.find_sqlite_databases, folder, include):
+        # The nodes report which databases an application really writes.
+        if not is_app and (names := await asyncio.to_thread(source_files.find_sqlite_databases, folder, include)):
             listed = ", ".join(names[: source_files.REPORTED_MAX])
             context.output.print_to_stderr(
                 f"warning: each new version starts with the local copy of {listed}, and loses data written in the cluster"

@@ -21,7 +21,7 @@ from swarmbus.features.releases.workflows.rollout.port_changes import find_dropp
 from swarmbus.features.releases.workflows.rollout.rollout import Rollout
 from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.rollout.transient import is_transient
-from swarmbus.features.releases.workflows.stack import apply
+from swarmbus.features.releases.workflows.stack import apply, unsaved_databases
 from swarmbus.features.releases.workflows.stack.build import (
     Programs,
     build_and_push,
@@ -29,6 +29,7 @@ from swarmbus.features.releases.workflows.stack.build import (
     specs_for_plan,
     warn_about_files,
 )
+from swarmbus.features.releases.workflows.stack.carried_data import carry_data_over
 from swarmbus.features.releases.workflows.stack.deploy_output import format_deploy_result
 from swarmbus.features.releases.workflows.stack.drift import find_manual_changes
 from swarmbus.features.releases.workflows.stack.options import DEFAULT_PATH, DeployOptions
@@ -128,7 +129,8 @@ class Deployment:
         context.output.on_interrupt = "interrupted: no service was changed"
         self.stack = file.name
         file, end, planner = await prepare_deployment(context, file, self.options)
-        await warn_about_files(context, file.builds)
+        await warn_about_files(context, file.builds, is_app=app is not None)
+        await unsaved_databases.warn_before_replacement(context, planner.snapshot.services, file.services)
         existing = planner.snapshot.service_specs
         async with package_apps(context, file.builds, file.services, existing.values()) as programs:
             # Plan before uploading, so that a rejected deployment uploads nothing.
@@ -169,7 +171,10 @@ class Deployment:
             backups=encode_backups(file),
             pruned=tuple((each.noun, each.name) for each in plan.payloads if each.verb == "remove"),
         )
+        await carry_data_over(context, file, may_drop=self.options.drops_settings)
         is_applied = await self.release(release, release_job=find_release_job(file))
+        if app is not None and self.options.wait:
+            await unsaved_databases.warn_after_deployment(context, file.name)
         await apply.check_not_rotated(context.client, plan, planner.snapshot.admin_only.newly_trusted)
         if is_applied and release.backups and not self.status.has_backups:
             await apply_backup_jobs(context, release.backups)

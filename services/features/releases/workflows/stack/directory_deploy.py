@@ -43,6 +43,7 @@ from swarmbus.features.releases.workflows.stack.options import (
     load_stack,
     read_stack_file,
 )
+from swarmbus.features.releases.workflows.stack.persistent_paths import apply_persistent_paths
 from swarmbus.features.releases.workflows.stack.plan import DeploymentPlan
 from swarmbus.features.releases.workflows.stack.rollback import roll_back_stack
 from swarmbus.features.releases.workflows.stack.rollback_target import guess_stack_name, report_rejection
@@ -130,6 +131,7 @@ async def _load_app(
         *unexpanded_port_warnings(file.services),
     ):
         context.output.print_to_stderr(f"warning: {remark}")
+    file = await apply_persistent_paths(context, file, existing, may_drop=options.drops_settings)
     if found.programs:
         file = replace(file, retired=frozenset(each.name for each in existing if is_app_process(each.spec)))
     version = await asyncio.to_thread(compute_version_name, directory, context.clock)

@@ -1,18 +1,112 @@
-"""Puts the files that ``PERSISTENT_PATHS`` names on a volume."""
+"""Puts the paths of ``PERSISTENT_PATHS`` on volumes. See ``kit/model/workloads/persistent_paths.py``."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import posixpath
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from msgspec.structs import replace
 
+from swarmbus.features.releases.workflows.stack.variables_record import fetch_variables
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
+from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.states import UpdateOrder
+from swarmbus.kit.model.workloads import persistent_paths as model
+from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, is_app_process
+from swarmbus.kit.model.workloads.persistent_paths import get_entry_path, is_covered
+from swarmbus.operations.context import Context
 from swarmbus.spec.stack.file import StackFile
 
-PERSISTENT_PATHS: Final = "PERSISTENT_PATHS"
-"""The application variable with the paths, separated by commas."""
+ENTRIES_MAX: Final = 32
+_RESERVED: Final = (
+    *("/bin", "/dev", "/etc", "/lib", "/lib32", "/lib64", "/proc", "/run", "/sbin", "/sys", "/var/run"),
+    *("/tmp", "/usr/bin", "/usr/lib", "/usr/local/bin", "/usr/local/lib", "/usr/sbin", f"/{model.LINKED_VOLUME}"),  # noqa: S108 - the path is rejected
+)
 
 
 def add_persistent_paths(file: StackFile, paths: Sequence[str]) -> StackFile:
     """Return the stack with more paths to keep, which are absolute or relative to the application's directory."""
     return replace(file, persistent_paths=tuple(dict.fromkeys((*file.persistent_paths, *paths))))
+
+
+def parse_persistent_paths(texts: Iterable[str]) -> tuple[str, ...]:
+    """Return the normalized entries, without those inside another one. Raises InvalidArgument."""
+    entries = {get_entry_path(each): each for each in map(_parse_entry, filter(None, map(str.strip, texts)))}
+    if len(entries) > ENTRIES_MAX:
+        raise InvalidArgument.at(PERSISTENT_PATHS, f"must have at most {ENTRIES_MAX} paths", hint="name a directory")
+    return tuple(entries[path] for path in sorted(entries) if not is_covered(path, entries.keys() - {path}))
+
+
+def _parse_entry(text: str) -> str:
+    def reject(reason: str, hint: str) -> InvalidArgument:
+        return InvalidArgument.at(PERSISTENT_PATHS, reason, ascii(text[:200])[1:-1], hint)
+
+    written = text.removeprefix(model.FILE_PREFIX)
+    if not model.PATH_PATTERN.fullmatch(written) or ".." in written.split("/") or written.startswith("//"):
+        raise reject("has an invalid path", "separate paths with commas, and use no `..`, as in db.sqlite3,uploads")
+    path, is_file = posixpath.normpath(written), model.is_file_entry(text)
+    if path == "." or is_covered(path, _RESERVED) or any(is_covered(each, [path]) for each in _RESERVED):
+        raise reject("would hide the application's code or a system directory", "name a path that has only data")
+    if is_file and path.startswith("/"):
+        hint = "name its directory, or use a path relative to the application; end a directory's name with /"
+        raise reject("can't have the absolute path of a file", hint)
+    return model.format_entry(path, is_file=is_file)
+
+
+async def apply_persistent_paths(
+    context: Context, file: StackFile, existing: Sequence[Service], *, may_drop: bool
+) -> StackFile:
+    """Return the stack with the volumes of its persistent paths.
+
+    Raises FailedPrecondition if a deployed path would no longer be kept, unless ``may_drop`` is set.
+    """
+    names = {each.annotations.name for each in file.services}
+    specs = (each.spec for each in existing if each.name in names)
+    deployed = list(dict.fromkeys(entry for spec in specs for entry in model.list_persistent_paths(spec)))
+    value = (await fetch_variables(context.client, file.name)).values.get(PERSISTENT_PATHS, "")
+    stored = deployed if value == REDACTED_VALUE else value.split(",")
+    entries = parse_persistent_paths((*stored, *file.persistent_paths))
+    # An absolute directory has its own volume, so its parent doesn't have its data.
+    kept = [each for each in entries if not each.startswith("/")]
+    if dropped := [each for each in deployed if each not in entries and not is_covered(each, kept)]:
+        change = f"{file.name} would no longer see its data in {', '.join(dropped)}, which {PERSISTENT_PATHS} lacks"
+        if not may_drop:
+            error = FailedPrecondition(change)
+            command = model.format_set_command(file.name, (*entries, *dropped))
+            error.add_note(f"to keep using that data, run `{command}`")
+            error.add_note("to leave it unused on its volume, run `swarmctl deploy --drop-settings`")
+            raise error
+        context.output.print_to_stderr(f"warning: {change}; the data stays on its volume")
+    if not entries:
+        return file
+    services = (
+        with_persistent_paths(file.name, each, entries) if is_app_process(each) else each for each in file.services
+    )
+    return replace(file, services=tuple(services), persistent_paths=entries)
+
+
+def with_persistent_paths(stack: str, spec: ServiceSpec, entries: Sequence[str]) -> ServiceSpec:
+    name, container = spec.annotations.name, spec.task.container
+    relative = tuple(each for each in entries if not each.startswith("/"))
+    if relative and (spec.task.driver != "process" or container.read_only):
+        reason = f"can have only absolute directories, because {name} is a container or is read-only"
+        hint = "name the directory that has the data in the container, such as /app/data"
+        raise InvalidArgument.at(PERSISTENT_PATHS, reason, relative[0], hint)
+    own = [each.target for each in container.mounts]
+    directories = [get_entry_path(each) for each in entries if each.startswith("/") and not is_covered(each, own)]
+    # A task could replace a mount point inside its volume with a link, which the node would follow.
+    if outer := [each for each in directories if any(is_covered(target, [each]) for target in own)]:
+        raise InvalidArgument.at(PERSISTENT_PATHS, f"contains a mount point of {name}", outer[0], "remove one of them")
+    added = [model.build_mount(stack, each) for each in (*([""] if relative else []), *directories)]
+    if not added:
+        return spec
+    container = replace(container, mounts=(*container.mounts, *added))
+    if directories and spec.task.driver == "process":
+        # A node without a sandbox rejects a task that names its mount points, instead of running it without the mounts.
+        container = replace(container, env=(*container.env, f"SWARMBUS_PERSISTENT_DIRS={':'.join(directories)}"))
+    update = replace(spec.update, order=UpdateOrder.STOP_FIRST)
+    spec = replace(spec, task=replace(spec.task, container=container), update=update)
+    return model.with_links(spec, model.Links(model.find_app_directory(spec.task), relative))

@@ -1,19 +1,113 @@
-"""Reports the SQLite files that an application writes outside its volumes."""
+"""Reports the SQLite databases that an application writes outside its volumes.
+
+A running task is searched on request. For a finished task, the leader has the result of its node's last search. A node
+or a leader of an earlier release yields nothing.
+"""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
+from typing import Final, NamedTuple
 
+from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.kit.errors import SwarmError
-from swarmbus.kit.model.objects import Service
+from swarmbus.kit.messages.task_reports import DATABASES_MAX, SEARCH_DATABASES_COMMAND
+from swarmbus.kit.model.objects import Service, Task
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.workloads.app_variables import is_app_process
+from swarmbus.kit.model.workloads.completion import is_unscheduled_job
+from swarmbus.kit.model.workloads.persistent_paths import (
+    find_entry_for_database,
+    format_database_remedy,
+    is_covered,
+    list_persistent_paths,
+)
+from swarmbus.kit.model.workloads.task_reports import sanitize_status_text
 from swarmbus.operations.context import Context
+
+SEARCH_TIMEOUT_S: Final = 10.0
+SEARCHED_TASKS_MAX: Final = 8
+"""The number of a service's tasks that are searched on request."""
+
+
+class UnsavedDatabase(NamedTuple):
+    service: Service
+    path: str
+    task: Task | None = None
+    """The running task that has the file."""
+
+    @property
+    def entry(self) -> str:
+        """The entry of ``PERSISTENT_PATHS`` that would keep the file, or an empty string."""
+        return find_entry_for_database(self.service.spec.task, self.path)
+
+    def is_inside(self, entries: Sequence[str]) -> bool:
+        return is_covered(self.path if self.path.startswith("/") else self.entry or ".", entries)
+
+
+async def list_running_tasks(context: Context, service: Service) -> list[Task]:
+    tasks = await context.client.services.tasks(service.id)
+    return sorted((x for x in tasks if x.status.state is TaskState.RUNNING), key=lambda each: each.slot)
+
+
+async def search_services(context: Context, services: Sequence[Service]) -> list[UnsavedDatabase]:
+    """Return the databases of the services that are built from source. A failed search yields none."""
+    processes = {each.id: each for each in services if is_app_process(each.spec)}
+    found: list[UnsavedDatabase] = []
+    running = set()
+
+    async def search(service: Service, task: Task) -> None:
+        with suppress(SwarmError):
+            code, output, _ = await context.client.exec.run(task.id, SEARCH_DATABASES_COMMAND)
+            if code == 0:
+                running.add(task.id)
+                lines = output.decode(errors="replace").splitlines()[:DATABASES_MAX]
+                found.extend(UnsavedDatabase(service, sanitize_status_text(each), task) for each in lines)
+
+    with suppress(SwarmError, TimeoutError):
+        async with asyncio.timeout(SEARCH_TIMEOUT_S):
+            reports = await context.client.services.unsaved_databases(*processes) if processes else ()
+            try:
+                for service in processes.values():
+                    tasks = (await list_running_tasks(context, service))[:SEARCHED_TASKS_MAX]
+                    await asyncio.gather(*(search(service, task) for task in tasks))
+            finally:
+                for report in (each for each in reports if each.task_id not in running):
+                    found += (UnsavedDatabase(processes[report.service_id], x) for x in report.unsaved_databases)
+    return sorted(found, key=lambda each: (each.path, each.service.name, each.task.slot if each.task else 0))
 
 
 async def find_unsaved_databases(context: Context, services: Sequence[Service]) -> tuple[str, ...]:
-    """Return the entries that ``PERSISTENT_PATHS`` lacks for these services. A failed check returns none."""
-    paths: list[str] = []
+    """Return the entries that ``PERSISTENT_PATHS`` lacks for these services."""
+    return tuple(dict.fromkeys(filter(None, (each.entry for each in await search_services(context, services)))))
+
+
+async def warn_before_replacement(context: Context, services: Sequence[Service], specs: Sequence[ServiceSpec]) -> None:
+    """Warn about the databases of running tasks that a deployment of these specs doesn't keep."""
+    found = await search_services(context, services)
+    kept = [entry for spec in specs for entry in list_persistent_paths(spec)]
+    lost = [each for each in found if each.task is not None and not each.is_inside(kept)]
+    if lost:
+        _print_warning(context, lost, "this release deletes that data if it replaces the task")
+        context.output.print_to_stderr("  hint: to save the data first, interrupt this command now")
+
+
+async def warn_after_deployment(context: Context, stack: str) -> None:
     with suppress(SwarmError):
-        for each in await context.client.services.status_reports(*(x.id for x in services)) if services else ():
-            paths += filter(None, each.report.facts.get("unsaved-databases", "").split(",")) if each.report else ()
-    return tuple(dict.fromkeys(paths))
+        if found := await search_services(context, await list_stack_services(context, stack)):
+            _print_warning(context, found, "that data is lost at every restart and deployment")
+
+
+def _print_warning(context: Context, found: Sequence[UnsavedDatabase], consequence: str) -> None:
+    paths = list(dict.fromkeys(each.path for each in found))
+    writers = list(dict.fromkeys(each.service.name for each in found))
+    spec = min((each.service.spec for each in found), key=is_unscheduled_job)
+    note = context.output.print_to_stderr
+    note(
+        f"warning: DATA LOSS: {' and '.join(writers)} wrote the SQLite database {', '.join(paths)} outside a volume; "
+        f"{consequence}"
+    )
+    note(f"  hint: to keep it, {format_database_remedy(spec, paths)}")

@@ -25,6 +25,7 @@ from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.app_variables import (
     ADMIN_RECORD_LABEL,
+    PERSISTENT_PATHS,
     VARIABLES_LABEL,
     format_record_name,
     parse_record_revision,
@@ -66,7 +67,8 @@ def add_variables(spec: ServiceSpec, variables: AppVariables, admin_only: AdminO
             f"as an admin, review `swarmctl env ls {app}`, and then set or unset these variables in one command"
         )
         raise error
-    return with_app_variables(spec, variables.environment)
+    # Setting this variable must not replace the tasks, which still have the data that the next deployment copies.
+    return with_app_variables(spec, {x: value for x, value in variables.environment.items() if x != PERSISTENT_PATHS})
 
 
 def check_used_variables(used: Mapping[str, str], variables: AppVariables) -> None:

@@ -1,0 +1,198 @@
+"""Copies a running task's data to the volume when a path first becomes persistent.
+
+Invariants:
+
+- A copy counts only if no file changed while it was read. It is then what a power failure would leave, from which SQLite
+  recovers.
+- Data on the volume is never overwritten.
+- If the copy fails, no service changes, unless the user accepts the loss.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import posixpath
+import shlex
+from collections.abc import Sequence
+from tempfile import TemporaryFile
+from typing import IO, Final
+
+from msgspec.structs import replace
+
+from swarmbus.features.releases.workflows.apps.one_off import open_one_off_task, plan_one_off_task
+from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
+from swarmbus.features.releases.workflows.stack.unsaved_databases import (
+    UnsavedDatabase,
+    list_running_tasks,
+    search_services,
+)
+from swarmbus.kit.errors import FailedPrecondition, SwarmError
+from swarmbus.kit.messages.exec import CHUNK_BYTES_MAX, RunCommand
+from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.objects import Service, Task
+from swarmbus.kit.model.states import LogStream
+from swarmbus.kit.model.workloads import persistent_paths as model
+from swarmbus.kit.model.workloads.app_variables import is_app_process
+from swarmbus.kit.model.workloads.task_reports import sanitize_status_text
+from swarmbus.operations.context import Context
+from swarmbus.spec.stack.file import StackFile
+from swarmbus.spec.stack.procfile import WEB
+
+ATTEMPTS_MAX: Final = 3
+COPY_TIMEOUT_S: Final = 1800.0
+_ERROR_BYTES_MAX: Final = 4096
+_ENTER: Final = 'cd "${SWARMBUS_APP_DIR:?}" && cd "./$1" && shift || exit; '
+LIST_SCRIPT: Final = _ENTER + 'for p; do [ -L "./$p" ] || [ ! -e "./$p" ] || printf "%s\\n" "$p"; done'
+READ_SCRIPT: Final = _ENTER + (
+    'p=./$1; list() { for f in "$p" "$p-wal" "$p-journal"; do [ ! -e "$f" ] || printf "%s\\n" "$f"; done; }; '
+    'sum() { list | while IFS= read -r f; do find "$f" -type f ! -name "*-shm" -exec cksum {} +; done | sort; }; '
+    'a=$(sum); list | tar -cf - -T - || exit; [ "$a" = "$(sum)" ] || { echo "it changed during the copy" >&2; exit 1; }'
+)
+"""Prints a path and its SQLite journals as a tar archive."""
+WRITE_SCRIPT: Final = (
+    f'set -e; cd "${{{model.LINKED_VOLUME_VARIABLE}:?}}"; '
+    'cat > "$1.tar"; [ "$(wc -c < "$1.tar")" -eq "$3" ]; mkdir "$1"; tar -C "$1" -xf "$1.tar"; rm "$1.tar"; '
+    'p=./$2; if [ -e "$p" ]; then echo exists; exit; fi; mkdir -p "$(dirname "$p")"; rm -f "$p-wal" "$p-journal"; '
+    'for f in "$p-wal" "$p-journal" "$p"; do [ ! -e "$1/$f" ] || mv "$1/$f" "$f"; done; rm -rf "$1"; sync -f . || sync'
+)
+"""Extracts such an archive of a given size in a new directory, and moves the path into place, its journals first.
+
+If the volume already has the path, it prints a line instead of moving it.
+"""
+
+
+async def carry_data_over(context: Context, file: StackFile, *, may_drop: bool) -> None:
+    """Copy the data in the stack's newly persistent paths. Raises FailedPrecondition, unless ``may_drop`` is set."""
+    if not file.persistent_paths:
+        return
+    processes = [each for each in await list_stack_services(context, file.name) if is_app_process(each.spec)]
+    running = [(each, task) for each in processes for task in await list_running_tasks(context, each)]
+    kept = [entry for service, _ in running for entry in model.list_persistent_paths(service.spec)]
+    new = [each for each in file.persistent_paths if not model.is_covered(each, kept)]
+    if not new or not running:
+        return
+    databases = [each for each in await search_services(context, processes) if each.task is not None]
+    for entry in new:
+        inside = [each for each in databases if each.is_inside([entry])]
+        writers = {each.task.id for each in inside if each.task is not None}
+        service, task = min(running, key=lambda x: (x[1].id not in writers, x[0].name != f"{file.name}_{WEB}"))
+        try:
+            if entry.startswith("/"):
+                _check_directory(context, entry, inside)
+            elif service.spec.task.driver == "process":
+                await _copy_path(context, file.name, service, task, model.get_entry_path(entry))
+        except (SwarmError, OSError) as reason:
+            problem = f"cannot copy {entry} from the running task of {service.name} to its volume: {reason}"
+            if not may_drop:
+                raise _build_error(problem, file.name, service, task, entry) from None
+            context.output.print_to_stderr(f"warning: {problem}; that data is lost")
+        if len(writers) > 1:
+            context.output.print_to_stderr(f"warning: several tasks wrote their own {entry}; the other copies are lost")
+
+
+def _check_directory(context: Context, entry: str, databases: Sequence[UnsavedDatabase]) -> None:
+    if databases:
+        raise FailedPrecondition(f"it has the database {databases[0].path}, and only relative paths are copied")
+    context.output.print_to_stderr(
+        f"warning: files that the running tasks wrote in {entry} are not copied to its volume"
+    )
+
+
+def format_manual_scripts(app_directory: str, entry: str) -> tuple[str, str]:
+    """Return a script that prints a path as an archive in the old task, and one that extracts it in a new task."""
+    directory, names, databases = model.get_entry_path(entry), ".", "./*"
+    if model.is_file_entry(entry):
+        directory, name = posixpath.split(directory)
+        databases = shlex.quote(f"./{name}")
+        names = f"{databases}*"
+    source, target = shlex.quote(posixpath.join(app_directory, directory)), shlex.quote(directory or ".")
+    if not entry.startswith("/"):
+        target = f'"${model.LINKED_VOLUME_VARIABLE}"/{target}'
+    # The journal of the new, empty database would corrupt the restored one.
+    return f"cd {source} && tar -cf - {names}", f"cd {target} && rm -f {databases}-wal {databases}-shm && tar -xf -"
+
+
+def _build_error(problem: str, stack: str, service: Service, task: Task, entry: str) -> FailedPrecondition:
+    save, restore = map(shlex.quote, format_manual_scripts(model.find_app_directory(service.spec.task), entry))
+    error = FailedPrecondition(problem)
+    error.add_note(
+        "no service was changed; to copy the data yourself, run these commands while the application is idle:"
+    )
+    error.add_note(f"swarmctl exec {task.id} sh -c {save} > ~/{stack}-data.tar")
+    error.add_note("swarmctl deploy --drop-settings")
+    error.add_note(f"swarmctl exec -i {service.name} sh -c {restore} < ~/{stack}-data.tar")
+    error.add_note(f"swarmctl service update --force {service.name}")
+    return error
+
+
+async def _copy_path(context: Context, stack: str, service: Service, task: Task, path: str) -> None:
+    directory = model.find_app_directory(service.spec.task)
+    if not await _run_script(context, task.id, LIST_SCRIPT, directory, path):
+        return
+    spec, mount = await plan_one_off_task(context, stack, service), model.build_mount(stack)
+    # Unlike in other one-off tasks, the mount pins the volume, so that the new tasks run where the copy is.
+    mounts = (*(each for each in spec.task.container.mounts if each.source != mount.source), mount)
+    spec = replace(spec, task=replace(spec.task, container=replace(spec.task.container, mounts=mounts)))
+    staging = f".from-{task.id}-{spec.annotations.name[-8:]}"
+    with TemporaryFile() as archive:
+        async with asyncio.timeout(COPY_TIMEOUT_S):
+            await _download(context, task.id, _build_command(READ_SCRIPT, directory, path), archive)
+            command = _build_command(WRITE_SCRIPT, staging, path, str(archive.tell()))
+            async with open_one_off_task(context, spec) as target:
+                is_present = await _upload(context, target, command, archive)
+    if is_present:
+        context.output.print_to_stderr(
+            f"warning: volume {mount.source} already has {path}, which the application uses from now on; "
+            f"the running task's copy is saved there as {staging}/{path}"
+        )
+    else:
+        context.output.print_to_stderr(
+            f"copied {path} from {service.name} to volume {mount.source}; anything that the old task still writes is lost"
+        )
+
+
+def _build_command(script: str, *arguments: str) -> tuple[str, ...]:
+    return "sh", "-c", script, "sh", *arguments
+
+
+async def _run_script(context: Context, task: TaskId, script: str, *arguments: str) -> bytes:
+    code, output, errors = await context.client.exec.run(task, _build_command(script, *arguments))
+    if code != 0:
+        raise FailedPrecondition(_describe_failure(errors))
+    return output
+
+
+async def _download(context: Context, task: TaskId, command: tuple[str, ...], archive: IO[bytes]) -> None:
+    errors = b""
+    for _ in range(ATTEMPTS_MAX):
+        errors = b""
+        archive.seek(0)
+        archive.truncate()
+        async with context.client.exec.open(task, RunCommand(argv=command)) as session:
+            async for chunk in session.output():
+                if chunk.stream is LogStream.STDOUT:
+                    archive.write(chunk.data)
+                else:
+                    errors = (errors + chunk.data)[:_ERROR_BYTES_MAX]
+        if session.exit_code == 0:
+            return
+    raise FailedPrecondition(_describe_failure(errors))
+
+
+async def _upload(context: Context, task: TaskId, command: tuple[str, ...], archive: IO[bytes]) -> bool:
+    """Run a command with the archive as its input, and return whether it printed anything to standard output."""
+    output = dict.fromkeys((LogStream.STDOUT, LogStream.STDERR), b"")
+    archive.seek(0)
+    async with context.client.exec.open(task, RunCommand(argv=command, input=True)) as session:
+        while data := archive.read(CHUNK_BYTES_MAX):
+            await session.write(data)
+        await session.close_input()
+        async for chunk in session.output():
+            output[chunk.stream] = (output[chunk.stream] + chunk.data)[:_ERROR_BYTES_MAX]
+    if session.exit_code != 0:
+        raise FailedPrecondition(_describe_failure(output[LogStream.STDERR]))
+    return bool(output[LogStream.STDOUT])
+
+
+def _describe_failure(errors: bytes) -> str:
+    return sanitize_status_text(errors.decode(errors="replace")) or "the command failed"
