@@ -111,8 +111,8 @@ def test_setup_stores_nothing_when_database_is_rejected(
 ) -> None:
     Path("app.json").write_text('{"addons": ["heroku-postgresql"]}')
     assert deploy("--setup") != 0  # The manager doesn't support databases.
-    assert not (server.state.configs)
-    assert not (server.state.services)
+    assert not server.state.configs
+    assert not server.state.services
     assert deploy() == 0
     assert "shop was deployed without: PostgreSQL" in capsys.readouterr().err
 

@@ -112,7 +112,7 @@ def test_manifest_databases_of_one_kind_get_their_own_names() -> None:
 @pytest.mark.parametrize(
     "state",
     [
-        {"unsaved_files": ("db.sqlite3",), "has_worked": True},
+        {"has_unsaved_data": True, "has_worked": True},
         {"persistent_paths": ("db.sqlite3",), "has_volumes": True, "has_worked": True},
         {"has_stack_file": True, "has_mounts": True, "has_volumes": True, "has_worked": True},
         {"has_volumes": True},
@@ -126,6 +126,23 @@ def test_setup_never_replaces_sqlite_data_with_empty_database(state: dict[str, A
 def test_setup_offers_database_when_volume_has_only_uploads() -> None:
     found = plan(ONLY_DATABASE, persistent_paths=("uploads",), has_volumes=True, has_worked=True)
     assert list_remedies(found) == ["swarmctl db create shop_db --attach shop"]
+
+
+def test_setup_keeps_sqlite_file_of_running_task() -> None:
+    found = plan(ONLY_DATABASE, unsaved_files=("db.sqlite3",), has_unsaved_data=True, has_worked=True)
+    assert list_remedies(found) == ["swarmctl env set shop PERSISTENT_PATHS=db.sqlite3"]
+    assert found.notes[0].endswith("to start over with PostgreSQL: swarmctl db create shop_db --attach shop")
+
+
+def test_setup_lists_required_database_but_does_not_create_it_next_to_unexpected_sqlite_file() -> None:
+    (item,) = plan(AppNeeds(databases=(POSTGRES,)), has_unsaved_data=True, has_worked=True).items
+    assert (item.remedy, item.is_automatic) == ("swarmctl db create shop_db --attach shop", False)
+
+
+def test_setup_stores_only_paths_that_deployment_accepts() -> None:
+    needs = AppNeeds(sqlite_files=("/tmp/a.db", "../b.db", "c,d.db", "var/data"))
+    assert list_remedies(plan(needs)) == ["swarmctl env set shop PERSISTENT_PATHS=file:var/data"]
+    assert plan(needs, is_native=False) == SetupPlan()
 
 
 def test_optional_database_is_mentioned_and_its_sqlite_file_is_added_to_volume() -> None:
@@ -167,8 +184,8 @@ def test_stack_file_gets_lines_for_migration_and_volume() -> None:
     migration, volume = plan(DJANGO._replace(databases=(), variables=()), has_stack_file=True).items
     assert '["sh", "-c", "python manage.py migrate"]' in migration.remedy
     assert "volumes:" in volume.remedy
-    assert not (migration.is_automatic)
-    assert not (volume.is_automatic)
+    assert not migration.is_automatic
+    assert not volume.is_automatic
 
 
 def test_commands_quote_or_omit_text_from_repository() -> None:

@@ -22,6 +22,7 @@ from swarmbus.features.releases.core.setup.model import (
     format_env_command,
     is_variable_name,
 )
+from swarmbus.kit.model.workloads.persistent_paths import is_covered
 from swarmbus.spec.apps.needs.model import DatabaseKind, DatabaseNeed
 
 ENGINE_NAMES: Final = {
@@ -86,8 +87,12 @@ def plan_databases(
         item = _plan_database(need, state, taken, is_primary=is_primary)
         is_new = is_declared and not state.has_worked
         command = f": {item.remedy}" if item.remedy else ""
-        if is_storage and (data := _describe_sqlite_data(sqlite_files, state, is_new=is_new)):
-            if not state.has_worked or state.unsaved_files:
+        data = _describe_sqlite_data(sqlite_files, state, is_new=is_new) if is_storage else ""
+        if data and not (sqlite_files or need.is_optional):  # That data may have another purpose, such as a cache.
+            items.append(item._replace(reason=f"{item.reason}; it would not have the data of {data}", database=None))
+            variables.update(need.variables)
+        elif data:
+            if not state.has_worked or state.has_unsaved_data:
                 notes.append(f"{state.name} keeps using {data}; to start over with {item.subject}{command}")
         elif need.is_optional and not any(name in required for name in _list_addresses(need)):
             notes.append(f"optional: {item.subject} ({need.source}){command}")
@@ -100,10 +105,6 @@ def plan_databases(
 
 def names_sqlite_file(values: Iterable[str]) -> bool:
     return any(_SQLITE.search(each) for each in values)
-
-
-def is_persistent(path: str, state: AppState) -> bool:
-    return any(f"{path}/".startswith(f"{each.removeprefix('./').rstrip('/')}/") for each in state.persistent_paths)
 
 
 def _merge_needs(detected: Sequence[DatabaseNeed], declared: Sequence[DatabaseNeed]) -> list[tuple[DatabaseNeed, bool]]:
@@ -152,18 +153,18 @@ def _is_provided(need: DatabaseNeed, state: AppState, *, is_primary: bool, is_de
 
 def _describe_sqlite_data(sqlite_files: Sequence[str], state: AppState, *, is_new: bool) -> str:
     """Return the SQLite data that a new database would hide, or an empty string if there is none."""
-    if state.unsaved_files:
-        return f"the SQLite file {state.unsaved_files[0]}"
-    if any(each.prefix and each.kind is DatabaseKind.POSTGRES for each in state.databases) and not sqlite_files:
-        return ""
+    if state.has_unsaved_data:
+        return "the SQLite file of its running task"
     if is_new and not state.has_volumes:
         return ""
-    is_kept = names_sqlite_file(state.persistent_paths) or any(is_persistent(each, state) for each in sqlite_files)
+    is_kept = names_sqlite_file(state.persistent_paths) or any(
+        is_covered(x, state.persistent_paths) for x in sqlite_files
+    )
     if is_kept or (state.has_volumes and names_sqlite_file(state.environment.values())):
-        return "SQLite on its volume"
+        return "the SQLite file on its volume"
     # After `stack rm`, and in a stack file, nothing shows which files a volume has.
     is_unknown = state.has_stack_file or not state.persistent_paths
-    return "the SQLite data that its volume may have" if sqlite_files and state.has_volumes and is_unknown else ""
+    return "the SQLite file that its volume may have" if sqlite_files and state.has_volumes and is_unknown else ""
 
 
 def _plan_database(need: DatabaseNeed, state: AppState, taken: Collection[str], *, is_primary: bool) -> SetupItem:

@@ -43,6 +43,8 @@ class AppState(NamedTuple):
     """The database servers that run as ordinary services of its stack."""
     service_names: Collection[str] = ()
     has_stack_file: bool = False
+    is_native: bool = True
+    """Whether all of its processes are native ones that can write to their directory."""
     has_release_job: bool = False
     has_mounts: bool = False
     """Whether its stack file gives a process a volume or a directory of the host."""
@@ -50,7 +52,9 @@ class AppState(NamedTuple):
     """Whether its processes have written to volumes, even before ``stack rm``."""
     persistent_paths: tuple[str, ...] = ()
     unsaved_files: tuple[str, ...] = ()
-    """The SQLite files that its running tasks have outside their volumes."""
+    """The entries of ``PERSISTENT_PATHS`` that would keep the SQLite files of its running tasks."""
+    has_unsaved_data: bool = False
+    """Whether a running task has a SQLite file outside its volumes, even one that no entry can keep."""
     has_processes: bool = False
     has_worked: bool = False
     """Whether a deployed version may have had users. False until the first deployment succeeds."""

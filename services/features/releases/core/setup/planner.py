@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from swarmbus.features.releases.core.setup.chosen_port import PUBLISHED_PORT
-from swarmbus.features.releases.core.setup.databases import is_persistent, names_sqlite_file, plan_databases
+from swarmbus.features.releases.core.setup.databases import names_sqlite_file, plan_databases
 from swarmbus.features.releases.core.setup.model import (
     AppState,
     SetupItem,
@@ -20,6 +20,7 @@ from swarmbus.features.releases.core.setup.model import (
     is_variable_name,
 )
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, RELEASE_COMMAND
+from swarmbus.kit.model.workloads.persistent_paths import PATH_PATTERN, format_entry, is_covered
 from swarmbus.spec.apps.manifests.model import AppManifest
 from swarmbus.spec.apps.needs.model import AppNeeds, Migration, VariableNeed, VariableRole
 
@@ -48,7 +49,7 @@ def plan_setup(needs: AppNeeds, manifest: AppManifest, state: AppState) -> Setup
         *databases.items,
         *(item for _, item in planned if item is not None),
         *_plan_migration(needs.migration, state),
-        *_plan_files(needs.sqlite_files if uses_default_files else (), manifest, state),
+        *_plan_files(needs.sqlite_files if uses_default_files else (), state),
         *_plan_unknown([need for need, item in planned if item is None and need.is_required], state),
     )
     notes = databases.notes if items or not state.has_worked else []
@@ -145,31 +146,29 @@ def _plan_migration(migration: Migration | None, state: AppState) -> Iterator[Se
         yield SetupItem("a migration", migration.source, format_env_command(state.name, values), values)
 
 
-def _plan_files(sqlite_files: Sequence[str], manifest: AppManifest, state: AppState) -> Iterator[SetupItem]:
+def _plan_files(sqlite_files: Sequence[str], state: AppState) -> Iterator[SetupItem]:
+    """Yield the volume for the files that running tasks have, and for those that the application would create."""
     stored = state.environment.get(PERSISTENT_PATHS)
-    # A stack file's volume may have the files at another path, which only the running tasks show.
-    expected = () if state.has_mounts else (*manifest.persistent_paths, *sqlite_files)
-    wanted = dict.fromkeys((*expected, *state.unsaved_files))
-    paths = [each for each in wanted if each.isprintable() and "," not in each and not is_persistent(each, state)]
+    # Only the tasks show where a container has its files, or whether a stack file's volume has them.
+    expected = () if state.has_mounts or not state.is_native else sqlite_files
+    valid = (format_entry(x, is_file=True) for x in expected if PATH_PATTERN.fullmatch(x) and _is_relative(x))
+    paths = [x for x in dict.fromkeys((*valid, *state.unsaved_files)) if not is_covered(x, state.persistent_paths)]
     if not paths or stored == "":
         return
     subject, reason = f"a volume for {', '.join(paths)}", "otherwise, each deployment loses the data"
-    warning = ""
-    if state.unsaved_files and state.has_stack_file:  # A deployment copies the data of PERSISTENT_PATHS.
-        warning = (
-            f"the running tasks' {', '.join(state.unsaved_files)} isn't copied; to save it, use `swarmctl cp` first"
-        )
-    if state.has_stack_file:
-        lines = (
-            "store the data under /data, and add these lines to the stack file:",
-            '  volumes: ["data:/data"]  # in each service that uses the data',
-            "  volumes: {data: {}}      # at the top level",
-        )
-        yield SetupItem(subject, reason, "\n".join(lines), warning=warning)
-        return
     values = {PERSISTENT_PATHS: ",".join((stored, *paths) if stored else paths)}
-    is_declared = (
-        not state.has_worked and not state.unsaved_files and all(each in manifest.persistent_paths for each in paths)
-    )
     command = format_env_command(state.name, values)
-    yield SetupItem(subject, reason, command, values, is_declared=is_declared, warning=warning)
+    if not state.has_stack_file:
+        yield SetupItem(subject, reason, command, values)
+        return
+    lines = (
+        "store the data under /data, and add these lines to the stack file:",
+        '  volumes: ["data:/data"]  # in each service that uses the data',
+        "  volumes: {data: {}}      # at the top level",
+        f"or, to keep the data where it is, run `{command}`",
+    )
+    yield SetupItem(subject, reason, "\n".join(lines))
+
+
+def _is_relative(path: str) -> bool:
+    return not {"", ".", ".."} & set(path.split("/"))

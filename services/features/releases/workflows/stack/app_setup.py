@@ -35,7 +35,7 @@ from swarmbus.features.releases.workflows.stack.plan import DeploymentPlan
 from swarmbus.features.releases.workflows.stack.providers import StackState, fetch_stack_state, load_setup_provider
 from swarmbus.features.releases.workflows.stack.setup_state import collect_environment, fetch_app_state
 from swarmbus.features.releases.workflows.stack.ttl import record_expiry, with_expiry
-from swarmbus.features.releases.workflows.stack.unsaved_databases import find_unsaved_databases
+from swarmbus.features.releases.workflows.stack.unsaved_databases import search_services
 from swarmbus.kit.errors import Conflict, PermissionDenied, SwarmError, Unavailable
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.stacks import matches_any_stack
@@ -143,11 +143,11 @@ async def _plan(
     stack = await fetch_stack_state(context, file, existing, is_preview=options.ttl is not None)
     environment = collect_environment(file, stack, commands)
     manifest = (await fetch_adoption(context, directory, file.name, existing)).manifest
-    # A manifest may build the processes from a subdirectory.
-    source = next((x.folder for x in file.builds.values() if x.folder and app.programs), directory)
-    needs = await asyncio.to_thread(detect_needs, source, commands, environment)
-    unsaved = await find_unsaved_databases(context, [each for each in existing if is_app_process(each.spec)])
-    if not (any(needs) or unsaved or manifest.file or manifest.variables):
+    needs = await asyncio.to_thread(lambda: detect_needs(_find_source(directory, file), commands, environment))
+    # A finished job's file, such as that of a migration without its database, has no data that anyone can still use.
+    found = [each for each in await search_services(context, existing) if each.task is not None]
+    unsaved = tuple(dict.fromkeys(each.entry for each in found if each.entry))
+    if not (any(needs) or unsaved or manifest.databases or manifest.needs or manifest.variables):
         return SetupPlan(), stack, 0
     if provider := load_setup_provider():
         needs = needs._replace(databases=tuple(map(provider.restrict_need, needs.databases)))
@@ -158,9 +158,16 @@ async def _plan(
         defaults=app.defaults - stack.variables.environment.keys(),
         has_stack_file=not app.programs,
         unsaved_files=unsaved,
+        has_unsaved_data=bool(found),
     )
     state = await fetch_app_state(context, file, stack, existing, base)
     return plan_setup(needs, manifest, state), stack, state.chosen_port
+
+
+def _find_source(directory: Path, file: StackFile) -> Path:
+    """Return the subdirectory that all processes are built from, if there is one, and otherwise the directory."""
+    folders = {(each.folder or directory).resolve() for each in file.builds.values()}
+    return folders.pop() if len(folders) == 1 and min(folders).is_relative_to(directory.resolve()) else directory
 
 
 async def _apply(

@@ -26,7 +26,7 @@ from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.databases import recognize_database
 from swarmbus.kit.model.storage.local_volumes import can_mount_volume, get_volume_key
-from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, is_app_process
+from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.operations.context import Context
 from swarmbus.operations.reachability import find_public_hosts
@@ -53,16 +53,16 @@ async def fetch_app_state(
     others = [each for each in (*file.services, *stack.specs.values()) if not is_app_process(each)]
     engines = {found.engine for each in (*others, *processes) if (found := recognize_database(each.task))}
     uses = [use for each in processes for use in each.task.container.secrets]
-    stored = (each.strip() for each in base.environment.get(PERSISTENT_PATHS, "").split(","))
     state = base._replace(
         secrets={name for use in uses for name in (use.target.name, use.secret_name.removeprefix(f"{file.name}_"))},
         databases=() if provider is None else await provider.list_databases(context, file, stack),
         servers={kind for kind, name in ENGINE_NAMES.items() if name in engines},
         service_names={*stack.specs, *(each.annotations.name for each in file.services)},
+        is_native=all(x.task.driver == "process" and not x.task.container.read_only for x in processes),
         has_release_job=any(map(is_unscheduled_job, processes)),
-        has_mounts=base.has_stack_file and any(map(_has_data_mount, processes)),
+        has_mounts=base.has_stack_file and not file.persistent_paths and any(map(_has_data_mount, processes)),
         has_volumes=any(_has_data_mount(each.spec) for each in deployed) or await _has_unused_volume(context, file),
-        persistent_paths=(*filter(None, stored), *file.persistent_paths),
+        persistent_paths=file.persistent_paths,
         has_processes=bool(deployed),
         has_worked=bool(deployed) and not await has_only_failed(context, file.name),
         is_preview=stack.is_preview,

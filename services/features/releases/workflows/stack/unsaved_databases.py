@@ -80,11 +80,6 @@ async def search_services(context: Context, services: Sequence[Service]) -> list
     return sorted(found, key=lambda each: (each.path, each.service.name, each.task.slot if each.task else 0))
 
 
-async def find_unsaved_databases(context: Context, services: Sequence[Service]) -> tuple[str, ...]:
-    """Return the entries that ``PERSISTENT_PATHS`` lacks for these services."""
-    return tuple(dict.fromkeys(filter(None, (each.entry for each in await search_services(context, services)))))
-
-
 async def warn_before_replacement(context: Context, services: Sequence[Service], specs: Sequence[ServiceSpec]) -> None:
     """Warn about the databases of running tasks that a deployment of these specs doesn't keep."""
     found = await search_services(context, services)

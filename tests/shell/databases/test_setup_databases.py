@@ -1,0 +1,53 @@
+"""Tests the databases that ``deploy --setup`` plans, against the real control API of an in-memory cluster."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from swarmbus.features.databases.core import definitions, specs
+from swarmbus.features.databases.workflows import app_setup
+from swarmbus.features.releases.core.setup.model import DatabaseSetup
+from swarmbus.features.releases.workflows.stack.providers import StackState
+from swarmbus.features.releases.workflows.stack.variables_record import AppVariables
+from swarmbus.kit.model.ids import NetworkId, SecretId
+from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.spec.apps.needs.model import DatabaseKind, DatabaseNeed
+from swarmbus.spec.stack.file import StackFile
+from tests.shell.databases.test_database_permissions import CONFINED, Cluster
+
+FILE = StackFile(name="shop", services=())
+STACK = StackState("shop", {}, AppVariables())
+NEED = DatabaseNeed(DatabaseKind.POSTGRES, "app.json", {"DB_HOST": "{host}"})
+
+
+def test_operators_preview_gets_confined_database_that_expires() -> None:
+    preview, wanted = STACK._replace(is_preview=True), [DatabaseSetup("shop_db", NEED)]
+    plan = Cluster().run(
+        lambda context: app_setup.plan_databases(context, FILE, preview, wanted, ()), UserRole.OPERATOR
+    )
+    (server,) = (each for each in plan.objects if isinstance(each, ServiceSpec))
+    database = definitions.parse_database(server)
+    assert (database.stack, database.is_preview, database.is_confined) == ("shop", True, True)
+    assert [each.rpartition("/")[2] for each in plan.volumes] == [database.instance.data_volume]
+    assert plan.entries == {"@database/shop_db/DATABASE/": "", "@database/shop_db/DATABASE//DB_HOST": "{host}"}
+
+
+@pytest.mark.parametrize("by_admin", [False, True])
+def test_admin_reuses_retained_database_only_if_admin_created_it(by_admin: bool) -> None:
+    instance = definitions.build_instance("shop_db", CONFINED.engine, 18, "0a0a")
+    cluster, database = Cluster(), replace(CONFINED, name="shop_db", stack="shop", instance=instance)
+    cluster.add_objects(database, by_admin=by_admin)
+    secret_ids = {name: SecretId(name) for name in specs.list_secret_files(database)}
+    references = specs.References(image="", secret_ids=secret_ids, network_id=NetworkId("network"))
+    cluster.add_service(specs.build_server_spec(database, references, None))
+    (found,) = cluster.run(lambda context: app_setup.list_databases(context, FILE, STACK))
+    assert (found.is_own, found.is_trusted) == (True, by_admin)
+
+
+def test_setup_names_unavailable_version_and_extension() -> None:
+    need = NEED._replace(variables={"A": "{unknown}"}, major_version=9, extensions=("plsh",))
+    assert app_setup.restrict_need(need) == DatabaseNeed(
+        DatabaseKind.POSTGRES, "app.json; not available: the extension plsh, version 9", {}
+    )
