@@ -9,15 +9,19 @@ from msgspec.structs import replace
 
 from swarmbus import Client
 from swarmbus.cli.swarmctl import main
+from swarmbus.features.releases.workflows.stack.app_detection import AppDefinition
 from swarmbus.features.releases.workflows.stack.app_setup import SetupOffer
+from swarmbus.features.releases.workflows.stack.declared_commands import add_declared_commands
 from swarmbus.features.releases.workflows.stack.directory_deploy import load_app_directory
 from swarmbus.features.releases.workflows.stack.manifest_adoption import MANIFEST_LABEL
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.features.releases.workflows.stack.planner import plan_stack
 from swarmbus.kit.errors import Conflict, InvalidArgument, PermissionDenied
 from swarmbus.operations.context import Context
-from swarmbus.spec.stack.file import StackFile
-from swarmbus.spec.stack.procfile import extract_shell_line
+from swarmbus.spec.apps.manifests.model import AppManifest
+from swarmbus.spec.stack.file import StackFile, parse_stack_files
+from swarmbus.spec.stack.local_files import LOCAL_FILES
+from swarmbus.spec.stack.procfile import extract_shell_line, render_stack_file
 from tests.shell.applications.test_app_variables import env, server, store, with_client  # noqa: F401
 from tests.support.inputs.source_apps import write_files
 
@@ -149,3 +153,17 @@ def test_deployment_is_rejected_when_release_command_is_removed_before_planning(
     env("unset", "RELEASE_COMMAND")
     with pytest.raises(Conflict, match="RELEASE_COMMAND was changed"):
         with_client(lambda client: plan_stack(Context(client, Output()), replace(file, builds={}), DeployOptions()))
+
+
+@pytest.mark.parametrize(("variable", "line"), [(None, "/app/migrate"), ("echo $A", "echo $A")])
+def test_container_runs_release_command_of_manifest_or_variable(
+    tmp_path: Path, variable: str | None, line: str
+) -> None:
+    manifest = AppManifest(file="fly.toml", release="/app/migrate", is_for_image=True)
+    found = AppDefinition("Dockerfile", "", {"web": ""}, container_port=8080)
+    app, declared = add_declared_commands(tmp_path, "shop", found, manifest, variable)
+    text = render_stack_file("shop", app.programs, {}, 8080, None, declared)
+    file = parse_stack_files([(str(tmp_path / "Dockerfile"), text)], "shop", {}, reader=LOCAL_FILES)
+    assert list_lines(file) == {"web": None, "release": line}
+    native, _ = add_declared_commands(tmp_path, "shop", found._replace(container_port=0), manifest, None)
+    assert ("release" in native.programs, "uses a path in the image" in native.notes[0]) == (False, True)

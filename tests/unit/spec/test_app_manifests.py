@@ -223,6 +223,7 @@ def test_only_one_of_several_manifests_is_used(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "text"),
     [
+        ("render.yaml", "# empty"),
         ("render.yaml", "services: ["),
         ("render.yaml", "[" * 5000),
         ("render.yaml", "#" * 300_000),

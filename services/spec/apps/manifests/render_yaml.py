@@ -135,10 +135,13 @@ def _load(directory: Path) -> Table:
     check_size(RENDER_YAML, len(text))
     try:
         # This loader reads each scalar as text, so a version such as 3.10 isn't a number.
-        return get_table(yaml.BaseLoader(text).get_single_data())
+        data = get_table(yaml.BaseLoader(text).get_single_data())
     except (yaml.YAMLError, RecursionError) as error:
         mark = getattr(error, "problem_mark", None)
         raise InvalidArgument.at(RENDER_YAML + (f":{mark.line + 1}" if mark else ""), "is not valid YAML") from None
+    if not data:
+        raise InvalidArgument.at(RENDER_YAML, "has no settings")
+    return data
 
 
 def _with_merged_keys(table: Table) -> Table:

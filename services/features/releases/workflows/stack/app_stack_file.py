@@ -68,13 +68,13 @@ async def find_stack_file(context: Context, directory: Path, name: str, *, is_of
         no_docker = "" if is_offline else await _explain_no_docker(context, existing)
         found = await asyncio.to_thread(detect_app_definition, directory, no_docker)
     variable = None if is_offline else await _fetch_release_command(context, name, found, existing)
-    found, declared = await asyncio.to_thread(add_declared_commands, directory, name, found, manifest, variable)
+    app, declared = await asyncio.to_thread(add_declared_commands, directory, name, found, manifest, variable)
     replicas = {**manifest.replicas, **_get_current_replica_counts(name, existing)}
-    scaling = _get_current_scaling(context, name, existing, is_native=not found.container_port)
+    scaling = _get_current_scaling(context, name, existing, is_native=not app.container_port)
     text = await asyncio.to_thread(
-        render_stack_file, name, found.programs, replicas, found.container_port, scaling, declared
+        render_stack_file, name, app.programs, replicas, app.container_port, scaling, declared
     )
-    return found._replace(text=text)
+    return app._replace(text=text)
 
 
 async def _fetch_release_command(
