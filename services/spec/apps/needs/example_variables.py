@@ -13,9 +13,9 @@ from swarmbus.spec.apps.needs.variable_names import classify_variable, is_variab
 
 VARIABLES_MAX: Final = 200
 _DIRECTORIES: Final = ("", ".env", ".envs", "env", "docker", "config", "deploy")
-_EXAMPLE_WORDS: Final = frozenset({"example", "sample", "template", "dist", "tpl", "tmpl", "default", "defaults"})
-_ENV_WORDS: Final = frozenset({"env", "envs", "envrc", "dotenv", "flaskenv"})
-_OTHER_WORDS: Final = frozenset({"test", "testing", "ci", "e2e", "js", "mjs", "ts", "py", "go", "json", "yml", "yaml"})
+_EXAMPLE_TERMS: Final = frozenset({"example", "sample", "template", "dist", "tpl", "tmpl", "default", "defaults"})
+_ENV_TERMS: Final = frozenset({"env", "envs", "envrc", "dotenv", "flaskenv"})
+_OTHER_TERMS: Final = frozenset({"test", "testing", "ci", "e2e", "js", "mjs", "ts", "py", "go", "json", "yml", "yaml"})
 _ASSIGNMENT: Final = re.compile(r"(?m)^[ \t]*(?:export[ \t]+)?([A-Z][A-Z0-9_]+)[ \t]*=")
 _MULTILINE_VALUE: Final = re.compile(r"""=[ \t]*(?:"[^"]*"|'[^']*')""")
 
@@ -42,5 +42,5 @@ def _list_example_files(directory: Path) -> list[str]:
 
 
 def _is_example_file(path: str) -> bool:
-    words = set(re.split(r"[./_-]", path.lower()))
-    return path.isprintable() and bool(words & _EXAMPLE_WORDS and words & _ENV_WORDS) and not words & _OTHER_WORDS
+    terms = set(re.split(r"[./_-]", path.lower()))
+    return path.isprintable() and bool(terms & _EXAMPLE_TERMS and terms & _ENV_TERMS) and not terms & _OTHER_TERMS

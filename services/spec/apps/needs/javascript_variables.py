@@ -116,7 +116,7 @@ def _is_rejected(before: str, after: str) -> bool:
 
 
 def _find_usage(alias: str, text: str) -> Usage:
-    """Return how the code treats a constant that contains a variable's value."""
+    """Return the usage of a constant that contains a variable's value."""
     check = re.search(rf"!{alias}\b", text)
     if check and _is_rejected(
         text[max(0, check.start() - _CONTEXT_CHARACTERS) : check.start() + 1], text[check.end() :]

@@ -34,7 +34,7 @@ from swarmbus.spec.apps.static_site import is_static_site
 _SQLITE_FILE: Final = "production.db"
 """The file that is proposed if an application takes the path from a variable, and has no default."""
 _SUFFIXES: Final = (".js", ".mjs", ".cjs", ".ts", ".mts", ".tsx", "config.json", "database.json", "www")
-_RELEVANT_WORDS: Final = ("env", "Env", "onfig", "sqlite", ".db", "host", "postgres", "Joi", "igrat", "dialect")
+_RELEVANT_TERMS: Final = ("env", "Env", "onfig", "sqlite", ".db", "host", "postgres", "Joi", "igrat", "dialect")
 _DRIVERS: Final = {
     DatabaseKind.POSTGRES: (
         "pg",
@@ -113,7 +113,7 @@ def _detect_package_needs(directory: Path, processes: Mapping[str, str], env: Ma
     sources = {
         path: remove_unused_text(text)
         for path, text in read_server_files(directory, _SUFFIXES)
-        if any(word in text for word in _RELEVANT_WORDS) and not text.startswith(("'use client'", '"use client"'))
+        if any(term in text for term in _RELEVANT_TERMS) and not text.startswith(("'use client'", '"use client"'))
     }
     schema = _read_prisma_schema(directory)
     reads = merge_reads(
@@ -184,7 +184,7 @@ def _list_drivers(package: NodePackage, schema: _PrismaSchema, code: str) -> lis
 
 
 def _choose_selector(kind: DatabaseKind, driver: str, package: NodePackage, code: str) -> str:
-    """Return the value of a variable such as ``DB_CLIENT``: one that the code mentions, or else the library's."""
+    """Return the value of a variable such as ``DB_CLIENT``, preferably a spelling that the code mentions."""
     values = [driver, str(kind)] if package.depends_on("knex") else [str(kind)]
     if kind is DatabaseKind.POSTGRES and not any(map(package.depends_on, ("sequelize", "typeorm", "@strapi/strapi"))):
         values += ["postgresql", "pg"]

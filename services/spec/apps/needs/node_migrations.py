@@ -1,4 +1,4 @@
-"""Chooses the command that applies a Node.js application's migrations. One that can delete data is never chosen."""
+"""Chooses the command that applies a Node.js application's migrations. A destructive command is never chosen."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _APPLYING_COMMAND: Final = re.compile(
 _SCRIPT_NAME: Final = re.compile(
     r"(?:(?:db|database)[:_-])?(?:run[:_-])?migrat(?:e|ions?)(?:[:_-](?:db|up|run|latest|deploy|apply|prod|production))*"
 )
-_UNSAFE_WORD: Final = re.compile(
+_UNSAFE_TERM: Final = re.compile(
     r"(?i)(?<![a-z])(?:dev|development|local|test|staging|reset|force|fresh|refresh|drop\w*|down|undo|redo|revert|rollback"
     r"|seed\w*|push|sync|truncate|wipe|clean|clear|rm|make|create|new|watch|nodemon|docker|studio|wrangler|loss)(?![a-z])"
     r"|migration:generate|drizzle-kit generate"
@@ -86,7 +86,7 @@ def _find_script_command(directory: Path, package: NodePackage, name: str) -> st
     command = f"npm run {shlex.quote(name)}"
     lines = list_command_lines(directory, [command], [package.scripts])
     text = "\n".join(lines)
-    if _UNSAFE_WORD.search(text) or not _has_migrations(directory, text):
+    if _UNSAFE_TERM.search(text) or not _has_migrations(directory, text):
         return ""
     if _APPLYING_COMMAND.search(text):
         return command

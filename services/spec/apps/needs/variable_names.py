@@ -12,17 +12,17 @@ _NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,127}")
 _PLATFORM_VARIABLE: Final = re.compile(
     r"PORT|HOST|HOSTNAME|HOME|PATH|PWD|USER|LANG|TZ|TMPDIR|CI|NODE_ENV|NEXT_RUNTIME|(?:npm|SWARMBUS)_.*"
 )
-_OWN_SECRET_WORDS: Final = frozenset(
+_OWN_SECRET_TERMS: Final = frozenset(
     {"APP", "APPLICATION", "SERVER", "SITE", "ADMIN", "USER", "MY", "PROD", "PRODUCTION"}
     | {"DJANGO", "FLASK", "WTF", "EXPRESS", "NEXTAUTH", "NEXT", "NUXT", "BETTER", "PAYLOAD", "PASSPORT", "IRON"}
     | {"SESSION", "SESSIONS", "COOKIE", "COOKIES", "JWT", "AUTH", "CSRF", "HONEYPOT", "SECURITY", "SECURE", "HASH"}
     | {"ACCESS", "REFRESH", "RESET", "FORGOT", "CONFIRM", "VERIFICATION", "PASSWORD", "TOKEN", "SIGNING", "AT", "RT"}
     | {"SECRET", "SECRETS", "SECRETKEY", "KEY", "BASE", "SALT"}
 )
-"""The words in the names of an application's own secrets. Any other word may name a third party."""
+"""The terms in the names of an application's own secrets. Any other term may name a third party."""
 _SECRET_NOUN: Final = re.compile(r"SECRET|(?:^|_)SALT$|(?:JWT|SESSION|COOKIE|CSRF|SIGNING)_KEY$|SESSION_PASSWORD$")
 _CREDENTIAL: Final = re.compile(r"ACCESS_KEY|^(?:ACCESS|USER|ADMIN)_SECRET|^(?:PASSWORD_)?SALT$")
-"""Matches names of only generic words that still need a specific value, such as S3's key or a bcrypt cost."""
+"""Matches names of only generic terms that still need a specific value, such as S3's key or a bcrypt cost."""
 _PREFIXED_SECRET: Final = re.compile(r"\w+_(?:(?:SESSION|COOKIE|CSRF)_SECRET(?:_KEY)?|DJANGO_SECRET_KEY)")
 _STRAPI_SECRETS: Final = frozenset({"APP_KEYS", "API_TOKEN_SALT", "TRANSFER_TOKEN_SALT"})
 _PUBLIC_PREFIX: Final = r"(?:(?:NEXT_|NUXT_)?PUBLIC_|VITE_|DJANGO_)?"
@@ -81,7 +81,7 @@ def is_generated_secret(name: str) -> bool:
     if name in _STRAPI_SECRETS or _PREFIXED_SECRET.fullmatch(name):
         return "PUBLIC" not in name
     return (
-        _OWN_SECRET_WORDS.issuperset(name.split("_"))
+        _OWN_SECRET_TERMS.issuperset(name.split("_"))
         and bool(_SECRET_NOUN.search(name))
         and not _CREDENTIAL.search(name)
     )
