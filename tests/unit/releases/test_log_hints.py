@@ -90,6 +90,7 @@ def test_error_without_database_leads_to_one_command(output: str, expected: str)
         ('permission denied to create extension "bloom"', "`swarmctl db update pg --extension bloom`"),
         ('extension "postgis" is not available', "doesn't have postgis"),
         ("The asyncio extension requires an async driver to be used.", "--env 'DATABASE_URL=postgresql+asyncpg://"),
+        ("Error: The server does not support SSL connections", "--env 'DATABASE_URL={url}?sslmode=disable'`"),
         ("Error: self-signed certificate", "--env 'DATABASE_URL={url}?sslmode=no-verify'`"),
     ],
 )

@@ -50,6 +50,10 @@ _URL_REMEDIES: Final = {
         "if the error is about the database, whose certificate is self-signed, turn off its verification",
         "{url}?sslmode=no-verify",
     ),
+    r"server does not support SSL|SSL is not enabled on the server": (
+        "the database doesn't use TLS, so turn it off in the URL",
+        "{url}?sslmode=disable",
+    ),
 }
 """The errors that another form of a PostgreSQL URL fixes, each with its explanation and that form."""
 
