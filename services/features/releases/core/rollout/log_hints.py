@@ -26,7 +26,7 @@ _TITLES: Final = {
     DatabaseKind.MYSQL: "MySQL",
     DatabaseKind.MONGODB: "MongoDB",
 }
-_USUAL_NAMES: Final = {
+_EXAMPLE_NAMES: Final = {
     DatabaseKind.POSTGRES: ("DB_HOST", "DB_PORT", "DB_NAME", "DB_USER", "DB_PASSWORD"),
     DatabaseKind.REDIS: ("REDIS_HOST", "REDIS_PORT", "REDIS_PASSWORD"),
 }
@@ -128,7 +128,7 @@ class _Hints:
         if stored:
             unset = f"swarmctl env unset {self._app} {' '.join(stored)}"
             return f"{problem}, because `env set` takes precedence; {self._suggest_server(kind, stored)}, and then `{unset}`"
-        templates = map_database_variables(kind, _USUAL_NAMES[kind])
+        templates = map_database_variables(kind, _EXAMPLE_NAMES[kind])
         return f"{problem}; run {setup}, or name the variables that it reads, as in `{self._format_attach(link, templates)}`"
 
     def _suggest_server(self, kind: DatabaseKind, templates: Mapping[str, str]) -> str:
@@ -137,8 +137,8 @@ class _Hints:
         if link := self._attached.get(kind):
             return f"run `{self._format_attach(link, templates)}`"
         name = f"{self._app}_redis --engine valkey" if kind is DatabaseKind.REDIS else f"{self._app}_db"
-        usual = "REDIS_URL" if kind is DatabaseKind.REDIS else "DATABASE_URL"
-        flags = _format_flags(each for each in templates.items() if each[0] != usual)
+        default = "REDIS_URL" if kind is DatabaseKind.REDIS else "DATABASE_URL"
+        flags = _format_flags(each for each in templates.items() if each[0] != default)
         return f"run `swarmctl db create {name} --attach {self._app}{flags}`"
 
     def _format_attach(self, link: Attachment, templates: Mapping[str, str]) -> str:
