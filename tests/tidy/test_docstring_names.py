@@ -15,6 +15,7 @@ EXTERNAL = {
     *("CanRemoveMember", "IsTaskDirty"),  # SwarmKit functions
     *("ControlMaster", "EnvironmentFile", "FileDescriptorStoreMax", "PrivateTmp"),  # ssh and systemd settings
     "DelegateSubgroup",  # a systemd setting
+    *("JavaScript", "TypeScript"),
 }
 
 
