@@ -74,11 +74,11 @@ def check(tmp_path: Path, packages: Path) -> Check:
         base = {"gunicorn": "print(flush=True); input()", "shop/wsgi.py": WSGI, "shop/settings.py": settings}
         write_files(tmp_path, base | (files or {}))
         before = sorted(tmp_path.rglob("*"))
-        env = {"PATH": os.environ["PATH"], "PYTHONPATH": str(packages), "SWARMBUS_TASK_ID": str(tmp_path), **variables}
+        env = {"PATH": os.environ["PATH"], "PYTHONPATH": str(packages), **variables}
         container = ContainerSpec(env=tuple(f"{name}={value}" for name, value in variables.items()))
-        spec = replace(SPEC, task=TaskSpec(container=container))
-        argv, source = build_probe_command(SettingsTarget(Service(id="s", spec=spec), "t", (ADDRESS,)))
-        line = f"{prefix} exec {shlex.join((sys.executable, str(tmp_path / 'gunicorn')))} {argument}"
+        spec = replace(SPEC, task=TaskSpec(driver="process", container=container))
+        argv, source = build_probe_command(SettingsTarget(Service(id="s", spec=spec), str(tmp_path), (ADDRESS,)))
+        line = f"export SWARMBUS_TASK_ID={shlex.quote(str(tmp_path))}; {prefix} exec {shlex.join((sys.executable, str(tmp_path / 'gunicorn')))} {argument}"
         with subprocess.Popen(
             ("sh", "-c", line), cwd=tmp_path, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE
         ) as server:

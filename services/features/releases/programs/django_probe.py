@@ -65,9 +65,11 @@ def _read_source(path: Path) -> str:
     return ""
 
 
-def _list_python_processes() -> Iterator[_Server]:
-    """Yield the task's Python processes. Without a sandbox, /proc also has the processes of the host."""
-    task = os.environ.get("SWARMBUS_TASK_ID")
+def _list_python_processes(task: str | None) -> Iterator[_Server]:
+    """Yield the task's Python processes. Without a sandbox, /proc also has the processes of the host.
+
+    ``task`` is the ID in the variables of a native process, which an exec session lacks. It is None in a container.
+    """
     for process in sorted(Path("/proc").glob("[0-9]*"), key=lambda each: int(each.name)):
         with suppress(OSError):
             program = os.path.basename(os.readlink(process / "exe"))
@@ -78,7 +80,8 @@ def _list_python_processes() -> Iterator[_Server]:
             argv = os.fsdecode((process / "cmdline").read_bytes()).rstrip("\0").split("\0")
             directory = os.readlink(process / "cwd")
             if "PATH" not in environment:  # The process has overwritten its variables and arguments with a title.
-                environment, argv = dict(os.environ), re.findall(r"[^\s\[\]]+", " ".join(argv))
+                environment = {**os.environ, "SWARMBUS_TASK_ID": task} if task else dict(os.environ)
+                argv = re.findall(r"[^\s\[\]]+", " ".join(argv))
                 if task and not f"{directory}/".startswith(f"{os.getcwd()}/"):
                     continue
             shares_mounts = os.readlink(process / "ns/mnt") == os.readlink("/proc/self/ns/mnt")
@@ -367,7 +370,7 @@ def main(source: str, request: dict[str, Any]) -> None:
                 importlib.import_module(name)
         print(RESULT_PREFIX + json.dumps(_Probe(request).run()))
         return
-    servers = list(_list_python_processes())
+    servers = list(_list_python_processes(request["task"]))
     for server in reversed(servers):  # A launcher such as poetry precedes the server that it starts.
         entry = _find_entry(server)
         if entry is not None:

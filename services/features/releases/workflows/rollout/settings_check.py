@@ -80,6 +80,7 @@ def build_probe_command(target: SettingsTarget) -> tuple[tuple[str, ...], bytes]
     persistent = dict(each.partition("=")[::2] for each in container.env).get("PERSISTENT_PATHS", "").split(",")
     mounted = (each.target for each in container.mounts if each.type is not MountType.TMPFS)
     request = {
+        "task": target.task_id if target.service.spec.task.driver == "process" else None,
         "hosts": app_settings.list_hosts(target.addresses),
         "url": app_settings.format_site_url(target.addresses),
         "has_tls": any(each.scheme == "https" for each in target.addresses),
