@@ -29,6 +29,10 @@ SUPPLIED_SERVERS: Final = ("gunicorn", "uvicorn")
 """The servers that are installed with an application that runs them but doesn't list them as dependencies."""
 WHITENOISE_VARIABLE: Final = "ENABLE_WHITENOISE"
 """The variable that makes a build add WhiteNoise to a Django project."""
+OVERRIDE_VARIABLE: Final = "OVERRIDE_SETTINGS"
+"""The variable that lists the Django settings to override. The next two have the values."""
+KEY_VARIABLE: Final = "DJANGO_SECRET_KEY"
+HOSTS_VARIABLE: Final = "DJANGO_ALLOWED_HOSTS"
 _SERVES_STATIC_FILES: Final = re.compile(r"(?i)whitenoise|servestatic|dj_static|storages\.backends|views\.static")
 _WSGI_FRAMEWORKS: Final = ("Flask", "Bottle")
 _ASGI_FRAMEWORKS: Final = ("FastAPI", "Starlette", "Quart", "Litestar")

@@ -1,4 +1,4 @@
-"""Prepares the static files of a Django project: collects them, and optionally has WhiteNoise serve them."""
+"""Collects the static files of a Django project, and warns if nothing serves them."""
 
 from __future__ import annotations
 
@@ -13,37 +13,14 @@ from msgspec.structs import replace
 
 from swarmbus.operations.builders.toolchain import APP_DIR, BuildCommand, BuildRequest
 from swarmbus.spec.apps.command_tokens import list_command_tokens
-from swarmbus.spec.apps.python import SETTINGS_MODULE, WHITENOISE_VARIABLE, lacks_static_file_server, read_code
+from swarmbus.spec.apps.python import (
+    OVERRIDE_VARIABLE,
+    SETTINGS_MODULE,
+    WHITENOISE_VARIABLE,
+    lacks_static_file_server,
+    read_code,
+)
 
-WHITENOISE_HOOK: Final = """
-import os, sys
-class Finder:
-    def find_spec(self, name, path, target=None):
-        if name != "django.core.handlers.base":
-            return None
-        from importlib.machinery import PathFinder
-        spec = PathFinder.find_spec(name, path)
-        execute = spec.loader.exec_module
-        def execute_and_patch(module):
-            execute(module)
-            load = module.BaseHandler.load_middleware
-            def load_with_whitenoise(*args, **options):
-                add_middleware()
-                return load(*args, **options)
-            module.BaseHandler.load_middleware = load_with_whitenoise
-        spec.loader.exec_module = execute_and_patch
-        return spec
-def add_middleware():
-    from django.conf import settings
-    names = list(settings.MIDDLEWARE or ())
-    if settings.STATIC_URL and not any("whitenoise" in each.lower() for each in names):
-        index = next((i + 1 for i, each in enumerate(names) if each.endswith(".SecurityMiddleware")), 0)
-        settings.MIDDLEWARE = [*names[:index], "whitenoise.middleware.WhiteNoiseMiddleware", *names[index:]]
-        if not os.path.isdir(settings.STATIC_ROOT or ""):
-            settings.WHITENOISE_USE_FINDERS = True
-sys.meta_path.insert(0, Finder())
-"""
-"""A module that Python imports at startup. It adds the middleware when a server loads the application."""
 _VARIABLE: Final = "DJANGO_SETTINGS_MODULE"
 _SELECTS_SETTINGS: Final = re.compile(rf"""(?:{_VARIABLE}=|--settings[= ])["']?([\w.]+)""")
 _MISSING_VARIABLE: Final = re.compile(
@@ -53,6 +30,7 @@ _MISSING_VARIABLE: Final = re.compile(
 """Matches the errors of ``os.environ``, django-environ, python-decouple, environs, and Django itself."""
 _MISSING_MODULE: Final = re.compile(r"No module named '(\w+)")
 _PRODUCTION_SETTINGS: Final = re.compile(r"((?:\w+/)*(?:settings[/_]prod(?:uction)?|prod(?:uction)?_settings))\.py")
+_MEDIA_ROUTE: Final = re.compile(r"\bstatic\(\s*(?:settings\.)?MEDIA_URL")
 _SKIPPED: Final = (
     "Unknown command: 'collectstatic'",
     "STATIC_ROOT is not set",
@@ -123,10 +101,18 @@ def list_django_commands(
 
 
 def warn_about_static_files(request: BuildRequest, packages: Path) -> Iterator[str]:
-    """Yield a warning if nothing in a Django project seems to serve its static files."""
-    if _find_manage_script(request, packages) is None or WHITENOISE_VARIABLE in request.env:
+    """Yield a warning if nothing in a Django project seems to serve its static files or its uploads."""
+    if _find_manage_script(request, packages) is None:
         return
-    if lacks_static_file_server(request.directory, request.files):
+    routes = (name for name in request.files if name.endswith("urls.py"))
+    if "DEBUG" in request.env.get(OVERRIDE_VARIABLE, "") and any(
+        _MEDIA_ROUTE.search(read_code(request.directory / name)) for name in routes
+    ):
+        yield (
+            "static() in urls.py serves uploaded files only in debug mode, so their links return 404\n  hint: add a "
+            "route for MEDIA_URL that doesn't depend on DEBUG, or use remote storage"
+        )
+    if WHITENOISE_VARIABLE not in request.env and lacks_static_file_server(request.directory, request.files):
         yield (
             "Django doesn't serve static files in production, so pages may lack their styles\n  hint: to serve them with "
             f"WhiteNoise, run `swarmctl env set APP {WHITENOISE_VARIABLE}=1`, and deploy again"

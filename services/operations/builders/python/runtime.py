@@ -23,7 +23,7 @@ from swarmbus.kit.errors import InvalidArgument
 from swarmbus.operations.builders.binaries import find_system_requirements
 from swarmbus.operations.builders.build_cache import compute_cache_key, get_or_build_directory, hash_files
 from swarmbus.operations.builders.python.distributions import Package, Target, get_host_architecture, select_wheel
-from swarmbus.operations.builders.python.django import WHITENOISE_HOOK
+from swarmbus.operations.builders.python.django_hook import build_django_hook
 from swarmbus.operations.builders.python.drivers import Addition, list_driver_additions
 from swarmbus.operations.builders.python.interpreters import Interpreter, ensure_interpreter_directory
 from swarmbus.operations.builders.python.project_files import list_entered_directories, read_pyproject_table
@@ -133,7 +133,7 @@ class RuntimeBuilder:
         needs_setuptools = _imports_setuptools_module(modules, plan.target)
         # The requirement lines are sorted, because their order doesn't affect the result.
         inputs = (plan.interpreter_dir, sorted(plan.wheels), plan.wheel_hashes, built, has_src, needs_setuptools)
-        hooks = [WHITENOISE_HOOK] if request.is_set(WHITENOISE_VARIABLE) else []
+        hooks = [hook] if (hook := build_django_hook(request)) else []
         key = compute_cache_key(_LAYOUT, inputs, self._is_setuptools_pinned(plan.target), *hooks)
 
         def fill(tree: Path) -> None:
@@ -149,8 +149,8 @@ class RuntimeBuilder:
             if has_src:
                 (packages / "_app-src.pth").write_text(format_search_path_line("src"))
             if hooks:
-                (packages / "_app_whitenoise.py").write_text(WHITENOISE_HOOK)
-                (packages / "_app-whitenoise.pth").write_text("import _app_whitenoise\n")
+                (packages / "_app_django.py").write_text(hook)
+                (packages / "_app-django.pth").write_text("import _app_django\n")
             for script in (packages / "bin").glob("*"):
                 script.replace(tree / "bin" / script.name)
             shutil.rmtree(packages / "bin", ignore_errors=True)

@@ -7,20 +7,22 @@ from pathlib import Path
 
 from swarmbus.spec.apps.needs.example_variables import list_example_variables
 from swarmbus.spec.apps.needs.go import detect_go_needs
-from swarmbus.spec.apps.needs.model import AppNeeds, DatabaseNeed, VariableNeed
+from swarmbus.spec.apps.needs.model import UNKNOWN_SITE, AppNeeds, DatabaseNeed, Site, VariableNeed
 from swarmbus.spec.apps.needs.node import detect_node_needs
 from swarmbus.spec.apps.needs.python import detect_python_needs
 from swarmbus.spec.apps.needs.variable_names import map_database_variables
 
 
-def detect_needs(directory: Path, processes: Mapping[str, str], env: Mapping[str, str]) -> AppNeeds:
+def detect_needs(
+    directory: Path, processes: Mapping[str, str], env: Mapping[str, str], site: Site = UNKNOWN_SITE
+) -> AppNeeds:
     """Return what an application needs, whether or not ``env`` already provides it. Its code is parsed, never run.
 
     ``processes`` has the command of each process. ``env`` selects among alternatives, such as settings modules, so a
     ``PRODUCTION`` variable is omitted if ``env`` has already made that choice.
     """
     # Alongside a server in another language, package.json usually only builds the assets.
-    found = detect_python_needs(directory, processes, env)
+    found = detect_python_needs(directory, processes, env, site)
     if found is None:
         found = detect_go_needs(directory, processes, env)
         if found == AppNeeds():

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from enum import StrEnum
 from types import MappingProxyType
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 
 class DatabaseKind(StrEnum):
@@ -68,6 +68,19 @@ class Migration(NamedTuple):
     command: str
     """A shell command that runs in the application's directory, without input, and is safe to repeat."""
     source: str
+
+
+class Site(NamedTuple):
+    """What is known about a deployment besides its source and its variables."""
+
+    is_image: bool = False
+    """Whether Docker builds it, so that the build can't add anything."""
+    host: str = ""
+    has_worked: bool = False
+    """Whether a deployed version may have stored data."""
+
+
+UNKNOWN_SITE: Final = Site()
 
 
 class AppNeeds(NamedTuple):

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from swarmbus.spec.apps.needs.model import AppNeeds, Migration, VariableNeed, VariableRole
+from swarmbus.spec.apps.needs.model import AppNeeds, Migration, Site, VariableNeed, VariableRole
 from swarmbus.spec.apps.needs.python_databases import (
     build_trial_variables,
     find_main_database,
@@ -18,6 +18,7 @@ from swarmbus.spec.apps.needs.python_databases import (
     list_sqlite_files,
 )
 from swarmbus.spec.apps.needs.python_evaluator import Evaluator
+from swarmbus.spec.apps.needs.python_overrides import find_fixed_database, list_override_variables
 from swarmbus.spec.apps.needs.python_program import Program, find_program
 from swarmbus.spec.apps.needs.python_values import NONE
 from swarmbus.spec.apps.needs.python_variables import find_production_variables, list_variables
@@ -30,14 +31,19 @@ _SETS_ALEMBIC_URL: Final = re.compile(
 _MIGRATION_CALL: Final = re.compile(r"flask_migrate\.upgrade|alembic\.command\.upgrade")
 
 
-def detect_python_needs(directory: Path, processes: Mapping[str, str], env: Mapping[str, str]) -> AppNeeds | None:
+def detect_python_needs(
+    directory: Path, processes: Mapping[str, str], env: Mapping[str, str], site: Site
+) -> AppNeeds | None:
     """Return the needs of a Python application, or None if the processes run no Python program."""
     if (program := find_program(directory, processes)) is None:
         return None
     production = find_production_variables(program, env)
     env = {**env, **{each.name: each.value for each in production if each.is_required}}
     run = unattached = program.evaluate(env, is_deep=True)
+    is_built = program.manage_script and processes.get("web") and not site.is_image
     main = find_main_database(program, env, run)
+    fixed = find_fixed_database(program, env, run, site) if is_built and main is None else None
+    main = main or fixed
     if main is not None and main.variables:
         env = {**build_trial_variables(main), **env}
         run = program.evaluate(env, is_deep=True)
@@ -46,7 +52,9 @@ def detect_python_needs(directory: Path, processes: Mapping[str, str], env: Mapp
     for each in (*production, *list_variables(program, env, run)):
         if not any(each.name in database.variables for database in databases):
             variables.setdefault(each.name, each)
-    is_built = program.manage_script and processes.get("web")  # An image has no command here.
+    if is_built:
+        overrides = list_override_variables(program, env, variables.values(), site.host, has_fixed_database=bool(fixed))
+        variables |= {each.name: each for each in overrides}
     if is_built and WHITENOISE_VARIABLE not in env and lacks_static_file_server(directory, program.files):
         source = "django.contrib.staticfiles"
         variables[WHITENOISE_VARIABLE] = VariableNeed(WHITENOISE_VARIABLE, VariableRole.PRODUCTION, source, "1")

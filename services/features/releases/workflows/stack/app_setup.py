@@ -43,6 +43,8 @@ from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
 from swarmbus.spec.apps.needs.detection import detect_needs
+from swarmbus.spec.apps.needs.model import Site
+from swarmbus.spec.apps.python import OVERRIDE_VARIABLE
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.procfile import extract_shell_line
 
@@ -143,15 +145,14 @@ async def _plan(
     stack = await fetch_stack_state(context, file, existing, is_preview=options.ttl is not None)
     environment = collect_environment(file, stack, commands)
     manifest = (await fetch_adoption(context, directory, file.name, existing)).manifest
-    needs = await asyncio.to_thread(lambda: detect_needs(_find_source(directory, file), commands, environment))
+    source = await asyncio.to_thread(_find_source, directory, file)
+    site = Site(is_image=not any(each.folder for each in file.builds.values()))
+    needs = await asyncio.to_thread(detect_needs, source, commands, environment, site)
     # A finished job's file, such as that of a migration without its database, has no data that anyone can still use.
     found = [each for each in await search_services(context, existing) if each.task is not None]
     unsaved = tuple(dict.fromkeys(each.entry for each in found if each.entry))
     if not (any(needs) or unsaved or manifest.databases or manifest.needs or manifest.variables):
         return SetupPlan(), stack, 0
-    if provider := load_setup_provider():
-        needs = needs._replace(databases=tuple(map(provider.restrict_need, needs.databases)))
-        manifest = manifest._replace(databases=tuple(map(provider.restrict_need, manifest.databases)))
     base = AppState(
         file.name,
         environment,
@@ -161,6 +162,12 @@ async def _plan(
         has_unsaved_data=bool(found),
     )
     state = await fetch_app_state(context, file, stack, existing, base)
+    if any(each.name == OVERRIDE_VARIABLE for each in needs.variables):  # Only these needs depend on the state.
+        site = site._replace(host=state.host, has_worked=state.has_worked)
+        needs = await asyncio.to_thread(detect_needs, source, commands, environment, site)
+    if provider := load_setup_provider():
+        needs = needs._replace(databases=tuple(map(provider.restrict_need, needs.databases)))
+        manifest = manifest._replace(databases=tuple(map(provider.restrict_need, manifest.databases)))
     return plan_setup(needs, manifest, state), stack, state.chosen_port
 
 

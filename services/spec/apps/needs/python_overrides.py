@@ -1,0 +1,84 @@
+"""Finds the Django settings that are unfit for production and that no variable of the project controls."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator, Mapping
+from typing import Final
+
+from swarmbus.spec.apps.needs.model import DatabaseKind, DatabaseNeed, Site, VariableNeed, VariableRole
+from swarmbus.spec.apps.needs.python_evaluator import Evaluator
+from swarmbus.spec.apps.needs.python_program import Program
+from swarmbus.spec.apps.needs.python_values import NONE, Value, collect_reads, walk_values
+from swarmbus.spec.apps.needs.variable_names import map_database_variables
+from swarmbus.spec.apps.python import HOSTS_VARIABLE, KEY_VARIABLE, OVERRIDE_VARIABLE
+
+_TRIAL_HOST: Final = "trial.example.net"
+_DEVELOPMENT_HOST: Final = re.compile(r"[\w-]*|127\.0\.0\.1|0\.0\.0\.0|::1|host\.docker\.internal")
+"""Matches the developer's own host, and the name of a Compose service."""
+
+
+def find_fixed_database(program: Program, env: Mapping[str, str], run: Evaluator, site: Site) -> DatabaseNeed | None:
+    """Return the need for PostgreSQL if the settings have the address of a development server."""
+    database = run.settings.get("DATABASES", NONE).get("default")
+    engine, host = database.get("ENGINE"), database.get("HOST")
+    # If the application has worked, the server at that address has its data.
+    if "DATABASES" not in _list_overridden(env) if OVERRIDE_VARIABLE in env else site.has_worked:
+        return None
+    if "postg" not in engine.text or not host.is_known or host.reads or not _DEVELOPMENT_HOST.fullmatch(host.text):
+        return None
+    variables = map_database_variables(DatabaseKind.POSTGRES, sorted(collect_reads([database])))
+    source = f"DATABASES in {_find_settings_file(program, run)}"
+    return DatabaseNeed(DatabaseKind.POSTGRES, source, {**variables, "DATABASE_URL": "{url}"})
+
+
+def list_override_variables(
+    program: Program, env: Mapping[str, str], own: Collection[VariableNeed], host: str, *, has_fixed_database: bool
+) -> Iterator[VariableNeed]:
+    """Yield the variables that override settings. ``own`` has the needs for the variables that the project reads."""
+    trial = {
+        each.name: each.value.replace("{host}", _TRIAL_HOST).replace("{url}", f"https://{_TRIAL_HOST}") or "trial"
+        for each in own
+        if each.role in {VariableRole.SECRET, VariableRole.HOST}
+    }
+    run = program.evaluate({**env, **trial})
+    names = [*_list_unfit_settings(run, host), *(["DATABASES"] if has_fixed_database else [])]
+    listed = _list_overridden(env) if OVERRIDE_VARIABLE in env else names
+    source = _find_settings_file(program, run)
+    if "SECRET_KEY" in listed:
+        yield VariableNeed(KEY_VARIABLE, VariableRole.SECRET, source)
+    if "ALLOWED_HOSTS" in listed:
+        yield VariableNeed(HOSTS_VARIABLE, VariableRole.HOST, source, "{host}")
+    if names and OVERRIDE_VARIABLE not in env:
+        yield VariableNeed(OVERRIDE_VARIABLE, VariableRole.PRODUCTION, source, ",".join(names))
+
+
+def _list_overridden(env: Mapping[str, str]) -> list[str]:
+    return env[OVERRIDE_VARIABLE].replace(",", " ").split()
+
+
+def _find_settings_file(program: Program, run: Evaluator) -> str:
+    return program.modules.find(program.find_settings_module(run)) or program.manage_script
+
+
+def _list_unfit_settings(run: Evaluator, host: str) -> Iterator[str]:
+    debug, key = run.settings.get("DEBUG", NONE), run.settings.get("SECRET_KEY", NONE)
+    if debug.is_known and debug.data and not debug.reads:
+        yield "DEBUG"
+    if any(re.fullmatch(r"django_(?:on_)?heroku\.settings", each.name) for each in run.calls):
+        # The package accepts every host. It also reads SECRET_KEY, which may be set already.
+        if key.text and not key.reads and run.environment.read(Value("SECRET_KEY"), NONE).data is None:
+            yield "SECRET_KEY"
+        return
+    if key.text and not key.reads:
+        yield "SECRET_KEY"
+    hosts = run.settings.get("ALLOWED_HOSTS", Value([]) if "INSTALLED_APPS" in run.settings else NONE)
+    if isinstance(hosts.data, list) and not any(_may_accept(each, host) for each in walk_values([hosts])):
+        yield "ALLOWED_HOSTS"
+
+
+def _may_accept(entry: Value, host: str) -> bool:
+    pattern = entry.text.lower()
+    if not entry.is_known or pattern == "*" or _TRIAL_HOST in pattern:
+        return True
+    return bool(host) and (pattern == host or (pattern.startswith(".") and f".{host}".endswith(pattern)))
