@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from swarmbus.spec.apps.needs.detection import detect_needs
-from swarmbus.spec.apps.needs.model import AppNeeds, DatabaseKind, VariableRole
+from swarmbus.spec.apps.needs.model import AppNeeds, DatabaseKind, Site, VariableRole
 
 PARTS = "://{user}:{password}@{host}:{port}/{name}"
 SQLITE = "DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': BASE_DIR / 'db.sqlite3'}}\n"
@@ -62,7 +62,7 @@ def get_required(needs: AppNeeds, role: VariableRole) -> dict[str, str]:
         ("import other\nDEBUG = other.parse(os.getenv('DEBUG', 'yes'))", {"DEBUG": "False"}),
         ("DEBUG = True\nif os.getenv('STAGE', 'dev') == 'prod':\n  DEBUG = False", {"STAGE": "prod"}),
         ("DEBUG = os.getenv('DEBUG') == '1'", {}),
-        ("DEBUG = True", {}),
+        ("DEBUG = True", {"OVERRIDE_SETTINGS": "DEBUG"}),
     ],
 )
 def test_debug_mode_is_turned_off_as_it_is_parsed(tmp_path: Path, settings: str, expected: dict[str, str]) -> None:
@@ -129,7 +129,7 @@ def test_production_settings_are_selected_for_server_and_migration(tmp_path: Pat
     expected = {"DJANGO_SETTINGS_MODULE": "shop.settings.production", "SECRET_KEY": ""}
     assert {each.name: each.value for each in needs.variables} == expected
     chosen = detect(tmp_path, {}, "gunicorn shop.wsgi", {"DJANGO_SETTINGS_MODULE": "shop.settings.dev"})
-    assert [each.name for each in chosen.variables] == ["ONLY_IN_DEVELOPMENT"]
+    assert [each.name for each in chosen.variables] == ["ONLY_IN_DEVELOPMENT", "OVERRIDE_SETTINGS"]
 
 
 def test_django_configurations_class_is_selected(tmp_path: Path) -> None:
@@ -282,7 +282,7 @@ def test_examples_complete_the_code_and_asset_packages_are_ignored(tmp_path: Pat
         "A = " + "(" * 5000 + ")" * 5000,
         "A = " + "-" * 20000 + "1",
         "A = 'a'\n" + "A = A + A\n" * 100,
-        "DATABASES = []\nDATABASES.append(DATABASES)\nALLOWED_HOSTS = DATABASES",
+        "DATABASES = []\nDATABASES.append(DATABASES)\nALLOWED_HOSTS = ['*', DATABASES]",
         "def f():\n  return [f(), f(), f(), f(), f(), f(), f(), f()]\nf()",
         "A = f'{0x" + "f" * 9000 + "}'",
         "open(BASE_DIR / 'written', 'w')\n(BASE_DIR / 'written').touch()",
@@ -312,3 +312,47 @@ def test_driver_in_an_extra_is_optional_unless_for_production(tmp_path: Path, ex
 def test_signing_key_without_a_default_is_required(tmp_path: Path, line: str, name: str) -> None:
     needs = detect(tmp_path, {"app.py": f"import os, flask\napp = flask.Flask(__name__)\n{line}"}, "gunicorn app:app")
     assert set(get_required(needs, VariableRole.SECRET)) == {name}
+
+
+LITERALS = "DEBUG = True\nSECRET_KEY = 'committed'\nALLOWED_HOSTS = ['.shop.test']\n"
+FIXED_SERVER = "DATABASES = {'default': {'ENGINE': 'django.db.backends.postgresql', 'HOST': 'db'}}\n"
+
+
+@pytest.mark.parametrize(
+    ("settings", "site", "expected"),
+    [
+        (LITERALS, Site(), "DEBUG,SECRET_KEY,ALLOWED_HOSTS"),
+        (LITERALS, Site(host="www.shop.test"), "DEBUG,SECRET_KEY"),
+        (LITERALS + FIXED_SERVER, Site(is_image=True), ""),
+        (LITERALS + "if os.getenv('SECRET_KEY'): SECRET_KEY = os.environ['SECRET_KEY']", Site(), "DEBUG,ALLOWED_HOSTS"),
+        ("ALLOWED_HOSTS = []\nif os.getenv('HOSTS'): ALLOWED_HOSTS.append(os.getenv('HOSTS'))", Site(), ""),
+        ("DEBUG = False\nSECRET_KEY = open('key').read()\nALLOWED_HOSTS = ['*']", Site(), ""),
+        (FIXED_SERVER, Site(), "DATABASES"),
+        (FIXED_SERVER, Site(has_worked=True), ""),
+        (FIXED_SERVER.replace("'db'", "'db.example.com'"), Site(), ""),
+        (FIXED_SERVER.replace("postgresql", "mysql"), Site(), ""),
+    ],
+)
+def test_only_unfit_literals_are_overridden(tmp_path: Path, settings: str, site: Site, expected: str) -> None:
+    detect_django(tmp_path, settings)
+    needs = detect_needs(tmp_path, {"web": "gunicorn shop.wsgi"}, {}, site)
+    found = {each.name: each.value for each in needs.variables}
+    assert found.get("OVERRIDE_SETTINGS", "") == expected
+    assert ("DJANGO_SECRET_KEY" in found) == ("SECRET_KEY" in expected)
+    assert ("DJANGO_ALLOWED_HOSTS" in found) == ("ALLOWED_HOSTS" in expected)
+    assert any(each.variables for each in needs.databases) == ("DATABASES" in expected)
+
+
+@pytest.mark.parametrize(("listed", "expected"), [("", []), ("SECRET_KEY", ["DJANGO_SECRET_KEY"])])
+def test_chosen_overrides_decide_which_variables_are_needed(tmp_path: Path, listed: str, expected: list[str]) -> None:
+    needs = detect(tmp_path, build_django(LITERALS + FIXED_SERVER), "gunicorn shop.wsgi", {"OVERRIDE_SETTINGS": listed})
+    assert ([each.name for each in needs.variables], needs.databases) == (expected, ())
+
+
+@pytest.mark.parametrize(
+    ("line", "count"),
+    [("app.secret_key = b'x'", 1), ("app.config['SECRET_KEY'] = 'x'", 1), ("app.secret_key = os.getenv('K', 'x')", 0)],
+)
+def test_literal_flask_key_causes_warning(tmp_path: Path, line: str, count: int) -> None:
+    files = {"app.py": f"import os, flask\napp = flask.Flask(__name__)\n{line}", "requirements.txt": "flask"}
+    assert len(detect(tmp_path, files, "gunicorn app:app").warnings) == count

@@ -90,3 +90,5 @@ class AppNeeds(NamedTuple):
     """None if there is none, or if one of the application's commands already runs it."""
     sqlite_files: tuple[str, ...] = ()
     """The SQLite files that the application uses if it gets none of ``databases``, relative to its directory."""
+    warnings: tuple[str, ...] = ()
+    """Problems that only an edit can fix."""

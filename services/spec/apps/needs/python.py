@@ -18,7 +18,7 @@ from swarmbus.spec.apps.needs.python_databases import (
     list_sqlite_files,
 )
 from swarmbus.spec.apps.needs.python_evaluator import Evaluator
-from swarmbus.spec.apps.needs.python_overrides import find_fixed_database, list_override_variables
+from swarmbus.spec.apps.needs.python_overrides import find_fixed_database, list_override_variables, warn_about_flask_key
 from swarmbus.spec.apps.needs.python_program import Program, find_program
 from swarmbus.spec.apps.needs.python_values import NONE
 from swarmbus.spec.apps.needs.python_variables import find_production_variables, list_variables
@@ -63,6 +63,7 @@ def detect_python_needs(
         variables=tuple(variables.values()),
         migration=_find_migration(program, program.evaluate(env)),
         sqlite_files=list_sqlite_files(program, unattached),
+        warnings=tuple(warn_about_flask_key(program, env, variables.values())),
     )
 
 

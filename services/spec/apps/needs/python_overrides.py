@@ -1,4 +1,4 @@
-"""Finds the Django settings that are unfit for production and that no variable of the project controls."""
+"""Finds the settings that are unfit for production and that no variable of the project controls."""
 
 from __future__ import annotations
 
@@ -36,12 +36,7 @@ def list_override_variables(
     program: Program, env: Mapping[str, str], own: Collection[VariableNeed], host: str, *, has_fixed_database: bool
 ) -> Iterator[VariableNeed]:
     """Yield the variables that override settings. ``own`` has the needs for the variables that the project reads."""
-    trial = {
-        each.name: each.value.replace("{host}", _TRIAL_HOST).replace("{url}", f"https://{_TRIAL_HOST}") or "trial"
-        for each in own
-        if each.role in {VariableRole.SECRET, VariableRole.HOST}
-    }
-    run = program.evaluate({**env, **trial})
+    run = _evaluate_with_own(program, env, own)
     names = [*_list_unfit_settings(run, host), *(["DATABASES"] if has_fixed_database else [])]
     listed = _list_overridden(env) if OVERRIDE_VARIABLE in env else names
     source = _find_settings_file(program, run)
@@ -51,6 +46,27 @@ def list_override_variables(
         yield VariableNeed(HOSTS_VARIABLE, VariableRole.HOST, source, "{host}")
     if names and OVERRIDE_VARIABLE not in env:
         yield VariableNeed(OVERRIDE_VARIABLE, VariableRole.PRODUCTION, source, ",".join(names))
+
+
+def warn_about_flask_key(program: Program, env: Mapping[str, str], own: Collection[VariableNeed]) -> Iterator[str]:
+    """Yield a warning if a Flask application's key is a literal."""
+    if program.manage_script or "flask" not in program.packages:
+        return
+    key = _evaluate_with_own(program, env, own).settings.get("SECRET_KEY", NONE)
+    if (key.text or isinstance(key.data, bytes)) and not key.reads:
+        yield (
+            "Flask's secret key is in the source code, so its readers can forge sessions\n"
+            '  hint: replace it with os.environ["SECRET_KEY"], and run `swarmctl deploy --setup`'
+        )
+
+
+def _evaluate_with_own(program: Program, env: Mapping[str, str], own: Collection[VariableNeed]) -> Evaluator:
+    trial = {
+        each.name: each.value.replace("{host}", _TRIAL_HOST).replace("{url}", f"https://{_TRIAL_HOST}") or "trial"
+        for each in own
+        if each.role in {VariableRole.SECRET, VariableRole.HOST}
+    }
+    return program.evaluate({**env, **trial})
 
 
 def _list_overridden(env: Mapping[str, str]) -> list[str]:

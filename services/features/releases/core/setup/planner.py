@@ -59,7 +59,7 @@ def plan_setup(needs: AppNeeds, manifest: AppManifest, state: AppState) -> Setup
     generated = [each.name for each in manifest.variables if each.is_generated and each.name in state.defaults]
     if generated and has_old_data and not state.has_processes:
         notes.append(f"warning: {_describe_lost_key(', '.join(generated))}")
-    return SetupPlan(items, tuple(notes))
+    return SetupPlan(items, (*notes, *(f"warning: {each}" for each in needs.warnings)))
 
 
 def _select_unset(
