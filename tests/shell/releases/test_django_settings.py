@@ -22,6 +22,7 @@ from swarmbus.kit.model.published_addresses import PublishedAddress
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, PortConfig, ServiceSpec, TaskSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.workloads.app_variables import PROGRAM
+from swarmbus.operations.builders.python.django_hook import build_django_hook
 from tests.support.inputs.source_apps import write_files
 
 WHEELS = Path(sys.prefix) / "django-wheels"
@@ -69,6 +70,7 @@ def check(tmp_path: Path, packages: Path) -> Check:
         files: dict[str, str] | None = None,
         prefix: str = "",
         argument: str = "shop.wsgi",
+        driver: str = "docker",
         **variables: str,
     ) -> SettingsReport | None:
         base = {"gunicorn": "print(flush=True); input()", "shop/wsgi.py": WSGI, "shop/settings.py": settings}
@@ -89,6 +91,7 @@ def check(tmp_path: Path, packages: Path) -> Check:
         assert b"hunter2" not in output
         found = parse_probe_output(output)
         assert found is not None, output
+        spec = replace(spec, task=replace(spec.task, driver=driver))  # Only a native build can override settings.
         return SettingsAdvice(spec, (ADDRESS,), found).build_report() if found.kind == "django" else None
 
     return run
@@ -142,6 +145,60 @@ def test_django_warning_names_lines_when_variable_would_break_site(check: Check)
     assert report.hints[0] == f"run `swarmctl env set shop {NEW_KEY}`"
     assert report.hints[1].startswith("no variable controls ALLOWED_HOSTS or SECRET_KEY,")
     assert [each.split(",")[0] for each in report.hints[2:]] == [f"in shop/settings.py:{line}" for line in (3, 4, 2)]
+
+
+LITERALS = "SECRET_KEY = 'hunter2'\nDEBUG = True\nALLOWED_HOSTS = ['old.test']\n"
+OVERRIDES = {
+    "OVERRIDE_SETTINGS": "DEBUG,SECRET_KEY,ALLOWED_HOSTS,DATABASES",
+    "DJANGO_SECRET_KEY": "new",
+    "DJANGO_ALLOWED_HOSTS": "shop.test",
+}
+HOOK = {"hook/sitecustomize.py": build_django_hook({"OVERRIDE_SETTINGS"}.__contains__)}
+
+
+def test_django_warning_starts_with_command_that_overrides_literals(check: Check) -> None:
+    assert check(LITERALS, driver="process").hints[0] == (
+        f"run `swarmctl env set shop DJANGO_{NEW_KEY} DJANGO_ALLOWED_HOSTS=shop.test ENABLE_WHITENOISE=1 "
+        "OVERRIDE_SETTINGS=DEBUG,SECRET_KEY,ALLOWED_HOSTS --check-path none && swarmctl deploy --name shop`"
+    )
+
+
+def test_django_check_sees_overridden_settings(check: Check) -> None:
+    prefix = "export PYTHONPATH=$PYTHONPATH:$PWD/hook PYTHONDONTWRITEBYTECODE=1;"
+    assert check(LITERALS, HOOK, prefix, **OVERRIDES) == SettingsReport(service="shop_web")
+
+
+@pytest.mark.parametrize(
+    ("variables", "expression", "expected"),
+    [
+        ({}, "s.DEBUG, s.SECRET_KEY, s.JWT, s.MIDDLEWARE", "False new {'SIGNING_KEY': 'new'} []"),
+        ({}, "s.ALLOWED_HOSTS, s.CSRF_TRUSTED_ORIGINS", "['old.test', 'shop.test'] ['https://shop.test']"),
+        ({}, "ManifestStaticFilesStorage('none', '/s/').url('missing.css')", "/s/missing.css"),
+        ({}, "db['HOST']", "db"),
+        ({"DATABASE_URL": "postgres://u:p%40@h:1/n"}, "db['HOST'], db['PASSWORD'], db['NAME']", "h p@ n"),
+        ({"OVERRIDE_SETTINGS": ""}, "s.DEBUG, s.SECRET_KEY", "True hunter2"),
+        ({"DJANGO_SECRET_KEY": ""}, "s.DEBUG", "DJANGO_SECRET_KEY is not set"),
+        ({"OVERRIDE_SETTINGS": "DEBUGG"}, "s.DEBUG", "can list only DEBUG, SECRET_KEY, ALLOWED_HOSTS, DATABASES"),
+    ],
+)
+def test_hook_overrides_listed_settings(
+    tmp_path: Path, packages: Path, variables: dict[str, str], expression: str, expected: str
+) -> None:
+    settings = (
+        f"{LITERALS}JWT = dict(SIGNING_KEY=SECRET_KEY)\nSTATIC_URL = '/s/'\n"
+        "INSTALLED_APPS = ['debug_toolbar']\nMIDDLEWARE = ['debug_toolbar.Middleware']\n"
+        "DATABASES = dict(default=dict(ENGINE='django.db.backends.postgresql', HOST='db'))"
+    )
+    write_files(tmp_path, {**HOOK, "shop.py": settings})
+    env = {"PYTHONPATH": f"{packages}:hook", "DJANGO_SETTINGS_MODULE": "shop", **OVERRIDES, **variables}
+    script = (
+        "from django.conf import settings as s; from django.contrib.staticfiles.storage import *\n"
+        f"db = s.DATABASES['default']; print({expression})"
+    )
+    argv = (sys.executable, "-c", script)
+    result = subprocess.run(argv, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
+    assert (result.stdout + result.stderr).strip().endswith(expected)
+    assert bool(result.returncode) == bool(result.stderr)
 
 
 def test_django_issue_hides_current_hosts_from_viewers(check: Check) -> None:

@@ -6,9 +6,9 @@ application's interpreter, which can be Python 3.7.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
-from swarmbus.operations.builders.toolchain import BuildRequest
 from swarmbus.spec.apps.python import HOSTS_VARIABLE, KEY_VARIABLE, OVERRIDE_VARIABLE, WHITENOISE_VARIABLE
 
 _FINDER: Final = """
@@ -114,8 +114,8 @@ patches["django.contrib.staticfiles.storage"] = patch_storage
 """Overrides the listed settings after the project's module has run."""
 
 
-def build_django_hook(request: BuildRequest) -> str:
+def build_django_hook(is_set: Callable[[str], bool]) -> str:
     """Return the module's source, or an empty string if no variable of the application asks for it."""
     parts = {WHITENOISE_VARIABLE: _WHITENOISE, OVERRIDE_VARIABLE: _OVERRIDES}
-    source = "".join(text for variable, text in parts.items() if request.is_set(variable))
+    source = "".join(text for variable, text in parts.items() if is_set(variable))
     return source and _FINDER + source

@@ -133,7 +133,7 @@ class RuntimeBuilder:
         needs_setuptools = _imports_setuptools_module(modules, plan.target)
         # The requirement lines are sorted, because their order doesn't affect the result.
         inputs = (plan.interpreter_dir, sorted(plan.wheels), plan.wheel_hashes, built, has_src, needs_setuptools)
-        hooks = [hook] if (hook := build_django_hook(request)) else []
+        hooks = [hook] if (hook := build_django_hook(request.is_set)) else []
         key = compute_cache_key(_LAYOUT, inputs, self._is_setuptools_pinned(plan.target), *hooks)
 
         def fill(tree: Path) -> None:

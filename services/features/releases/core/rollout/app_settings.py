@@ -18,6 +18,7 @@ from swarmbus.kit.model.published_addresses import PublishedAddress
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.workloads.app_variables import is_app_process
+from swarmbus.spec.apps.python import HOSTS_VARIABLE, KEY_VARIABLE, OVERRIDE_VARIABLE, WHITENOISE_VARIABLE
 
 SERVICES_MAX: Final = 8
 """The number of services that a release checks. Each takes one of the user's exec sessions."""
@@ -27,6 +28,7 @@ _DEBUG_RISK: Final = "so error pages show source code and settings to every visi
 _NEW_KEY: Final = '"$(openssl rand -hex 32)"'
 
 _Flag = Literal["debug", "weak_key", "rejects_host", "needs_https", "needs_build"]
+_OVERRIDABLE: Final[dict[_Flag, str]] = {"debug": "DEBUG", "weak_key": "SECRET_KEY", "rejects_host": "ALLOWED_HOSTS"}
 _Name = Annotated[str, Meta(pattern=r"\A[A-Za-z_][A-Za-z0-9_]{0,63}\Z")]
 _Change = Annotated[str, Meta(pattern=r"\A(?:key|url|commas|spaces|json|=[A-Za-z0-9_.]{0,100})\Z")]
 _Path = Annotated[str, Meta(pattern=r"\A[\w ./:@+-]{0,200}\Z")]
@@ -102,6 +104,7 @@ class SettingsAdvice:
     def list_steps(self, *, shows_values: bool = True) -> Iterator[str]:
         """Yield the steps that fix all problems, in order. Without ``shows_values``, they have no current value."""
         settings, assignments = self._settings, []
+        yield from self._list_override_steps(shows_values=shows_values)
         changes = {"SECRET_KEY": "key"} if "weak_key" in settings.left else {}
         for name, change in (settings.changes | changes).items():
             old = self._variables.get(name, "") if change in {"commas", "spaces", "json"} else ""
@@ -124,6 +127,32 @@ class SettingsAdvice:
             names = [name for name, _ in edits if name != "DEBUG" or "rejects_host" not in settings.left]
             yield f"{reason} {' or '.join(names)}, so change the settings, and deploy again"
             yield from (text for _, text in edits)
+
+    def _list_override_steps(self, *, shows_values: bool) -> Iterator[str]:
+        """Yield one command that replaces the other steps, if those include edits and a build can override settings."""
+        settings, variables = self._settings, self._variables
+        names = [name for flag, name in _OVERRIDABLE.items() if flag in settings.left]
+        listed = [
+            each for each in (*_OVERRIDABLE.values(), "DATABASES") if each in variables.get(OVERRIDE_VARIABLE, "")
+        ]
+        if not self._app or self._spec.task.driver != "process" or not set(names) - set(listed):
+            return
+        changes = dict(settings.changes)
+        if "SECRET_KEY" in names and not variables.get(KEY_VARIABLE):
+            changes[KEY_VARIABLE] = "key"
+        if "ALLOWED_HOSTS" in names:
+            changes[HOSTS_VARIABLE] = "commas"
+        if "DEBUG" in names and WHITENOISE_VARIABLE not in variables:
+            changes[WHITENOISE_VARIABLE] = "=1"
+        changes[OVERRIDE_VARIABLE] = "=" + ",".join(dict.fromkeys((*listed, *names)))
+        old = {name: variables.get(name, "") for name, each in changes.items() if each in {"commas", "spaces", "json"}}
+        if "needs_https" in settings.left - settings.found or any(
+            x and (not shows_values or "{{" in x) for x in old.values()
+        ):
+            return
+        text = " ".join(f"{name}={self._format_value(each, old.get(name, ''))}" for name, each in changes.items())
+        yield f"run `swarmctl env set {self._app} {text} --check-path none && swarmctl deploy --name {self._app}`"
+        yield "or, to fix the source instead, follow these steps:"
 
     def _format_value(self, change: str, old: str) -> str:
         if change == "key":
