@@ -40,7 +40,7 @@ def test_admin_reuses_retained_database_only_if_admin_created_it(by_admin: bool)
     cluster, database = Cluster(), replace(CONFINED, name="shop_db", stack="shop", instance=instance)
     cluster.add_objects(database, by_admin=by_admin)
     secret_ids = {name: SecretId(name) for name in specs.list_secret_files(database)}
-    references = specs.References(image="", secret_ids=secret_ids, network_id=NetworkId("network"))
+    references = specs.References(image="", secret_ids=secret_ids, network_id=NetworkId("shop_db-network"))
     cluster.add_service(specs.build_server_spec(database, references, None))
     (found,) = cluster.run(lambda context: app_setup.list_databases(context, FILE, STACK))
     assert (found.is_own, found.is_trusted) == (True, by_admin)

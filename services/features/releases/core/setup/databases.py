@@ -157,10 +157,10 @@ def _describe_sqlite_data(sqlite_files: Sequence[str], state: AppState, *, is_ne
         return "the SQLite file of its running task"
     if is_new and not state.has_volumes:
         return ""
-    is_kept = names_sqlite_file(state.persistent_paths) or any(
+    is_persistent = names_sqlite_file(state.persistent_paths) or any(
         is_covered(x, state.persistent_paths) for x in sqlite_files
     )
-    if is_kept or (state.has_volumes and names_sqlite_file(state.environment.values())):
+    if is_persistent or (state.has_volumes and names_sqlite_file(state.environment.values())):
         return "the SQLite file on its volume"
     # After `stack rm`, and in a stack file, nothing shows which files a volume has.
     is_unknown = state.has_stack_file or not state.persistent_paths
@@ -178,8 +178,8 @@ def _plan_database(need: DatabaseNeed, state: AppState, taken: Collection[str], 
         return SetupItem(subject, need.source, external)
     if need.kind in RECIPE_KINDS:
         return SetupItem(subject, need.source, format_recipe_command(need.kind, app))
-    usual = _USUAL_TEMPLATES[need.kind] if is_primary else {}
-    templates = {name: text for name, text in need.variables.items() if name not in own and usual.get(name) != text}
+    defaults = _USUAL_TEMPLATES[need.kind] if is_primary else {}
+    templates = {name: text for name, text in need.variables.items() if name not in own and defaults.get(name) != text}
     need = need._replace(variables=templates)
     flags = "".join(f" --env {shlex.quote(f'{name}={text}')}" for name, text in templates.items())
     name = _choose_name(need, state, taken, is_primary=is_primary)

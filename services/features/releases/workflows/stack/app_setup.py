@@ -124,8 +124,8 @@ class SetupOffer:
         if others := [each for each in plan.items if not each.is_declared]:
             lines.append(f"{self._app} needs:")
             for item in others:
-                shown = item._replace(remedy=item.remedy or self._command)
-                lines += format_items([shown], with_remedies=not (self._is_accepted and item.is_automatic))
+                displayed = item._replace(remedy=item.remedy or self._command)
+                lines += format_items([displayed], with_remedies=not (self._is_accepted and item.is_automatic))
         if lines := [*lines, *plan.notes]:
             note("\n".join(lines))
 
@@ -218,8 +218,8 @@ async def _check_permissions(context: Context, file: StackFile, stack: StackStat
             if privilege := admin_only.describe(spec):
                 raise PermissionDenied(f"only an admin can set up {file.name}: {spec.annotations.name} {privilege}")
     for spec in planned:
-        kept = replace(stack.variables, unapproved=stack.variables.unapproved.difference(names))
-        variables_record.add_variables(spec, kept, admin_only)
+        updated = replace(stack.variables, unapproved=stack.variables.unapproved.difference(names))
+        variables_record.add_variables(spec, updated, admin_only)
 
 
 async def _store(context: Context, stack: StackState, values: Mapping[str, str | None]) -> None:
