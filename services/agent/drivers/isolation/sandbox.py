@@ -370,6 +370,8 @@ def _build_mount_args(mount: Mount, volume: Path | None) -> Iterator[str]:
             str(volume),
             str(volume),
         )
+    if not os.path.exists(os.path.dirname(target)):  # bubblewrap would create parents that only root can enter.
+        yield from parent_directory_args(Path(target))
     if mount.type is not MountType.TMPFS:
         yield from ("--ro-bind" if mount.read_only else "--bind", str(volume or mount.source), target)
     else:
