@@ -10,6 +10,8 @@ from urllib.error import HTTPError
 from urllib.parse import urldefrag, urlencode, urljoin, urlsplit
 from urllib.request import HTTPCookieProcessor, ProxyHandler, Request, build_opener
 
+from tests.support.waiting import scaled
+
 PAGES_MAX = 20
 TIMEOUT_S = 30.0
 _AVOIDED = ("logout", "signout", "delete", "remove")
@@ -68,7 +70,7 @@ class SiteVisitor:
         body = None if values is None else urlencode(values).encode()
         request = Request(url, body, {"Accept": "text/html, */*", "Referer": url})
         try:
-            response = self._opener.open(request, timeout=TIMEOUT_S)
+            response = self._opener.open(request, timeout=scaled(TIMEOUT_S))
         except HTTPError as error:
             response = error
         except (OSError, HTTPException, ValueError) as error:
