@@ -5,12 +5,13 @@ from __future__ import annotations
 import re
 import secrets
 import shlex
+from functools import partial
 from pathlib import Path
 
 from tests.process.applications.test_deployment_hints import DJANGO, NEEDS_PYTHON, environment
 from tests.process.applications.test_detected_applications import deploy, node, pytestmark
 from tests.support.inputs.source_apps import write_files
-from tests.support.nodes.swarm import SwarmNode
+from tests.support.nodes.swarm import SwarmNode, run_swarmctl
 
 __all__ = ["environment", "node", "pytestmark"]
 SETTINGS = """import os
@@ -28,10 +29,11 @@ def test_debug_mode_is_issue_until_printed_command_has_run(
 ) -> None:
     files = DJANGO | {"shop/settings.py": SETTINGS, "requirements.txt": "django\ngunicorn"}
     directory = write_files(tmp_path / "unsafe", files)
+    swarmctl = partial(run_swarmctl, "-s", node.control_socket)
 
     def follow_last_line(output: str) -> str:
         command = re.fullmatch(r"  hint: run `swarmctl (.*)`", output.splitlines()[-1])[1]
-        issue = node.swarmctl("why", "unsafe", check=False).stdout
+        issue = swarmctl("why", "unsafe").stdout
         assert "DEBUG = True" in issue
         assert command in issue
         assert "hunter2" not in issue + output
@@ -40,6 +42,8 @@ def test_debug_mode_is_issue_until_printed_command_has_run(
     assert "SITE_HOSTS=" in follow_last_line(deploy(node, directory, code=1, **environment))
     # The host alone makes the release succeed.
     host = f"SITE_HOSTS={node.remote_api.partition(':')[0]}"
-    command = follow_last_line(node.swarmctl("env", "set", "unsafe", host, "--stable=0s").stderr)
-    assert "WARNING" not in node.swarmctl(*shlex.split(command), "--stable=0s").stderr
-    assert "DEBUG" not in node.swarmctl("why", "unsafe").stdout
+    unsafe = swarmctl("env", "set", "unsafe", host, "--stable=0s")
+    fixed = swarmctl(*shlex.split(follow_last_line(unsafe.stderr)), "--stable=0s")
+    assert (unsafe.returncode, fixed.returncode) == (0, 0)
+    assert "WARNING" not in fixed.stderr
+    assert "DEBUG" not in swarmctl("why", "unsafe").stdout
