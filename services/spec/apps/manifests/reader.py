@@ -12,10 +12,12 @@ from swarmbus.spec.apps.manifests.fly_toml import FLY_TOML, read_fly_toml
 from swarmbus.spec.apps.manifests.model import AppManifest
 from swarmbus.spec.apps.manifests.render_variables import RENDER_YAML
 from swarmbus.spec.apps.manifests.render_yaml import read_render_yaml
+from swarmbus.spec.apps.needs.source_text import is_inside
 from swarmbus.spec.apps.needs.variable_names import classify_variable, is_variable_name
 
 _READERS: Final = {APP_JSON: read_app_json, RENDER_YAML: read_render_yaml, FLY_TOML: read_fly_toml}
 """The manifests, in order of precedence."""
+MANIFEST_FILES: Final = frozenset(_READERS)
 
 
 def read_app_manifest(directory: Path, preferred: str = "") -> AppManifest:
@@ -35,6 +37,8 @@ def read_app_manifest(directory: Path, preferred: str = "") -> AppManifest:
 
 def _read_file(directory: Path, name: str) -> AppManifest:
     try:
+        if not is_inside(directory, directory / name):
+            raise InvalidArgument("it is a link to a file outside the application's directory")
         manifest = _READERS[name](directory)
     except InvalidArgument as error:
         return AppManifest(warnings=(f"{name} is ignored: {error}",), is_unreadable=True, file=name)

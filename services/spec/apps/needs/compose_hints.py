@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from swarmbus.spec.apps.needs.model import DatabaseKind, DatabaseNeed
-from swarmbus.spec.apps.needs.source_text import read_source_text
+from swarmbus.spec.apps.needs.source_text import is_inside, read_source_text
 
 _FILES_MAX: Final = 16
 _IMAGE: Final = re.compile(r"""(?m)^[ \t]+image:[ \t]*["']?([\w./-]{1,200})(?::(?:pg)?(\d{1,2})\b)?""")
@@ -24,6 +24,7 @@ def list_compose_databases(directory: Path) -> dict[DatabaseKind, DatabaseNeed]:
     """Return the first database of each kind in the Compose files."""
     found: dict[DatabaseKind, DatabaseNeed] = {}
     files = (path for parent in ("", "docker/") for path in directory.glob(f"{parent}*compose*.y*ml"))
+    files = (path for path in files if is_inside(directory, path))
     for path in sorted(files, key=lambda each: (len(str(each)), each))[:_FILES_MAX]:
         for image, version in _IMAGE.findall(read_source_text(path)):
             name = image.rpartition("/")[2]

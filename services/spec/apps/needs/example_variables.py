@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from swarmbus.spec.apps.needs.model import VariableNeed
-from swarmbus.spec.apps.needs.source_text import read_source_text
+from swarmbus.spec.apps.needs.source_text import is_inside, read_source_text
 from swarmbus.spec.apps.needs.variable_names import classify_variable, is_variable_name
 
 VARIABLES_MAX: Final = 200
@@ -38,7 +38,7 @@ def _list_example_files(directory: Path) -> list[str]:
             paths += [os.path.join(parent, name) for name in sorted(os.listdir(directory / parent))]
         except OSError:
             continue
-    return [path for path in paths if _is_example_file(path)]
+    return [path for path in paths if _is_example_file(path) and is_inside(directory, directory / path)]
 
 
 def _is_example_file(path: str) -> bool:

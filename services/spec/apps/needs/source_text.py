@@ -24,6 +24,11 @@ _SKIPPED_FILE: Final = re.compile(
 )
 
 
+def is_inside(directory: Path, path: Path) -> bool:
+    """Return whether a path stays in a directory when its symbolic links are followed."""
+    return Path(os.path.realpath(path)).is_relative_to(os.path.realpath(directory))
+
+
 def read_source_text(path: Path) -> str:
     """Return a file's text, or an empty string if the file is missing, unreadable, or too large to be handwritten."""
     try:
@@ -39,7 +44,7 @@ def read_server_files(directory: Path, suffixes: tuple[str, ...]) -> Iterator[tu
     remaining_bytes = TOTAL_BYTES_MAX
     for path, entry in islice(_walk_directory(directory), ENTRIES_MAX):
         if entry.name.endswith(suffixes) and not _SKIPPED_FILE.search(entry.name) and path.isprintable():
-            text = read_source_text(Path(entry))
+            text = read_source_text(Path(entry)) if not entry.is_symlink() or is_inside(directory, Path(entry)) else ""
             if (remaining_bytes := remaining_bytes - len(text)) < 0:
                 return
             yield path, text
