@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.claims import Claims
 from swarmbus.kit.model.security.host_access import task_host_access
 from swarmbus.kit.model.security.system_secrets import find_system_secrets
@@ -51,6 +52,12 @@ async def fetch_admin_only(context: Context, specs: Collection[ServiceSpec]) -> 
     current = [each.spec for each in services]
     trusted = _find_trusted([*current, *specs], system)
     return AdminOnly(system, trusted, trusted - _find_trusted(current, system))
+
+
+async def select_most_trusted(context: Context, services: Sequence[Service]) -> list[Service]:
+    """Return the admin-only services if there are any, because an operator may have created the others, or else all."""
+    admin_only = await fetch_admin_only(context, [each.spec for each in services])
+    return [each for each in services if admin_only.describe(each.spec, is_current=True)] or list(services)
 
 
 async def check_login_services(context: Context, stack: str, promoted: Iterable[str], admin_only: AdminOnly) -> None:
