@@ -23,15 +23,17 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
+from swarmbus.operations.admin_only import select_most_trusted
 from swarmbus.operations.context import Context
 from swarmbus.spec.apps.manifests.app_json import APP_JSON
 from swarmbus.spec.apps.manifests.model import APP_NAME, AppManifest
-from swarmbus.spec.apps.manifests.reader import read_app_manifest
+from swarmbus.spec.apps.manifests.reader import MANIFEST_FILES, read_app_manifest
 
 MANIFEST_LABEL: Final = "swarmctl.manifest"
 """The label with the name of the adopted manifest, and a digest of the warnings that were shown for it.
 
-It grants nothing, and it isn't a reserved label, because an older leader would not let an operator set one.
+It isn't a reserved label, because an older leader would not let an operator set one. An adopted manifest supplies
+commands, so if an application has admin-only processes, only their labels count.
 """
 _FAILED: Final = frozenset({ReleaseState.FAILED, ReleaseState.ROLLED_BACK})
 
@@ -47,11 +49,12 @@ class Adoption(NamedTuple):
 
 async def fetch_adoption(context: Context, directory: Path, app: str, existing: Sequence[Service]) -> Adoption:
     """Return what applies to an application with these services. Raises InvalidArgument."""
-    processes = [each for each in existing if is_app_process(each.spec)]
+    processes = await select_most_trusted(context, [each for each in existing if is_app_process(each.spec)])
     is_first = not processes or await has_only_failed(context, app)
     # A rollback leaves one-time jobs at the newer version.
     lasting = [each for each in processes if not is_unscheduled_job(each.spec)] or processes
-    label = next(filter(None, (each.spec.annotations.labels.get(MANIFEST_LABEL) for each in lasting)), "")
+    labels = (each.spec.annotations.labels.get(MANIFEST_LABEL, "") for each in lasting)
+    label = next((each for each in labels if each.partition(":")[0] in MANIFEST_FILES), "")
     manifest = await asyncio.to_thread(read_app_manifest, directory, label.partition(":")[0])
     adoption = decide_adoption(manifest, label, lasting[0].name if lasting else "", is_first=is_first)
     warnings = tuple(each.replace(APP_NAME, app) for each in adoption.manifest.warnings)
