@@ -11,12 +11,13 @@ import pytest
 from swarmbus import deploy_directory
 from swarmbus.cli.swarmctl import main
 from swarmbus.features.releases.cli import deploy as deploy_command
+from swarmbus.features.releases.core.setup.model import SetupItem, SetupPlan
 from swarmbus.features.releases.workflows.stack import app_setup
 from swarmbus.features.releases.workflows.stack.variables_record import fetch_variables
 from swarmbus.kit.messages import control
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.spec.apps.needs.model import AppNeeds, DatabaseKind, DatabaseNeed, VariableNeed, VariableRole
-from tests.shell.applications.test_app_variables import effective_env, with_client
+from tests.shell.applications.test_app_variables import effective_env, store, with_client
 from tests.support.fakes.control_server import ControlServer, ServedSocket
 
 STACK = 'services:\n  web: {image: "web:1", ports: ["80"], deploy: {labels: {swarmbus.program: here}}}\n'
@@ -134,3 +135,22 @@ def test_operator_cannot_set_up_admin_only_application(
 def test_deploy_directory_applies_setup(server: ControlServer, tmp_path: Path) -> None:
     with_client(lambda client: deploy_directory(client, tmp_path, name="shop", setup=True, wait=False))
     assert effective_env(server)["DEBUG"] == "0"
+
+
+@pytest.mark.parametrize(("privilege", "is_deployed"), [("", True), ("cap_add: [SYS_ADMIN], ", False)])
+def test_setup_never_approves_value_of_operator(
+    server: ControlServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, privilege: str, is_deployed: bool
+) -> None:
+    (tmp_path / "stack.yaml").write_text(STACK.replace("ports", f"{privilege}ports"))
+    with_client(lambda client: store(client, is_admin=False, PERSISTENT_PATHS="/planted"))
+    plan = SetupPlan((SetupItem("a volume", "", "", {"PERSISTENT_PATHS": "/planted,/data"}),))
+    monkeypatch.setattr(app_setup, "plan_setup", lambda *_: plan)
+    assert (deploy("--setup") == 0) is is_deployed
+    assert with_client(lambda client: fetch_variables(client, "shop")).unapproved == {"PERSISTENT_PATHS"}
+
+
+def test_address_with_port_of_operator_is_unapproved(server: ControlServer) -> None:
+    with_client(lambda client: store(client, is_admin=False, SWARMBUS_PUBLISHED_PORT="30123"))
+    assert deploy("--setup") == 0
+    unapproved = with_client(lambda client: fetch_variables(client, "shop")).unapproved
+    assert unapproved == {"SWARMBUS_PUBLISHED_PORT", "SITE_URL"}

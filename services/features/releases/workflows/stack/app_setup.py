@@ -12,12 +12,13 @@ from __future__ import annotations
 import asyncio
 import base64
 import secrets
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from swarmbus.features.releases.core.setup.chosen_port import PUBLISHED_PORT
 from swarmbus.features.releases.core.setup.model import AppState, SetupItem, SetupPlan
 from swarmbus.features.releases.core.setup.planner import FERNET, plan_setup
 from swarmbus.features.releases.core.setup.text import format_items, format_reminder
@@ -40,7 +41,7 @@ from swarmbus.kit.errors import Conflict, PermissionDenied, SwarmError, Unavaila
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.workloads.app_variables import is_app_process
-from swarmbus.operations.admin_only import fetch_admin_only
+from swarmbus.operations.admin_only import fetch_admin_only, select_most_trusted
 from swarmbus.operations.context import Context
 from swarmbus.spec.apps.needs.detection import detect_needs
 from swarmbus.spec.apps.needs.model import Site
@@ -150,7 +151,12 @@ async def _plan(
     needs = await asyncio.to_thread(detect_needs, source, commands, environment, site)
     # A finished job's file, such as that of a migration without its database, has no data that anyone can still use.
     found = [each for each in await search_services(context, existing) if each.task is not None]
-    unsaved = tuple(dict.fromkeys(each.entry for each in found if each.entry))
+    # These paths become a variable of the user who accepts, so an operator's service must not supply them to an admin.
+    trusted = {
+        each.name for each in await select_most_trusted(context, [x for x in existing if is_app_process(x.spec)])
+    }
+    trusted &= {each.annotations.name for each in processes}
+    unsaved = tuple(dict.fromkeys(each.entry for each in found if each.entry and each.service.name in trusted))
     if not (any(needs) or unsaved or manifest.databases or manifest.needs or manifest.variables):
         return SetupPlan(), stack, 0
     base = AppState(
@@ -184,7 +190,7 @@ async def _apply(
     values: dict[str, str | None] = {name: value for each in items for name, value in each.values.items()}
     check_variables(values)
     file, end = await with_expiry(context, await confine_native_processes(context, file, stack.specs), options.ttl)
-    await _check_permissions(context, file, stack, [*generated, *values])
+    await _check_permissions(context, file, stack)
     wanted, provider, databases = [each.database for each in items if each.database], load_setup_provider(), None
     if wanted and provider is not None:
         databases = await provider.plan_databases(context, file, stack, wanted, {port})
@@ -203,7 +209,7 @@ async def _apply(
     await _store(context, stack, generated | values)
 
 
-async def _check_permissions(context: Context, file: StackFile, stack: StackState, names: Collection[str]) -> None:
+async def _check_permissions(context: Context, file: StackFile, stack: StackState) -> None:
     """Raise the error that would reject the deployment, or make the new variables block an admin's deployment."""
     user = await context.client.whoami()
     if user.role is UserRole.VIEWER:
@@ -218,8 +224,7 @@ async def _check_permissions(context: Context, file: StackFile, stack: StackStat
             if privilege := admin_only.describe(spec):
                 raise PermissionDenied(f"only an admin can set up {file.name}: {spec.annotations.name} {privilege}")
     for spec in planned:
-        updated = replace(stack.variables, unapproved=stack.variables.unapproved.difference(names))
-        variables_record.add_variables(spec, updated, admin_only)
+        variables_record.add_variables(spec, stack.variables, admin_only)
 
 
 async def _store(context: Context, stack: StackState, values: Mapping[str, str | None]) -> None:
@@ -227,7 +232,8 @@ async def _store(context: Context, stack: StackState, values: Mapping[str, str |
     if not values:
         return
     is_admin = await context.get_role() is UserRole.ADMIN
-    changes = VariableChanges(values=dict(values), unapproved=() if is_admin else tuple(values))
+    unapproved = _list_derived(stack.variables, values) if is_admin else tuple(values)
+    changes = VariableChanges(values=dict(values), unapproved=unapproved)
 
     def change(old: variables_record.AppVariables) -> variables_record.AppVariables:
         for name, value in values.items():
@@ -241,6 +247,12 @@ async def _store(context: Context, stack: StackState, values: Mapping[str, str |
         context.output.print_to_stderr(f"attaching {request.name} to {stack.name}")
     if stored.environment:
         context.output.print_to_stderr(f"setting {', '.join(stored.environment)}")
+
+
+def _list_derived(stored: variables_record.AppVariables, values: Mapping[str, str | None]) -> tuple[str, ...]:
+    """Return the entries that extend an unapproved value, or contain an unapproved port. A setup approves neither."""
+    port = stored.values.get(PUBLISHED_PORT) if PUBLISHED_PORT in stored.unapproved else None
+    return tuple(x for x, value in values.items() if x in stored.unapproved or (port and f":{port}" in (value or "")))
 
 
 def _generate_secret(form: str) -> str:
