@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
 from swarmbus import Client
 from swarmbus.cli.swarmctl import main
+from swarmbus.features.releases.workflows.stack import build, planner
 from swarmbus.features.releases.workflows.stack.app_detection import AppDefinition
 from swarmbus.features.releases.workflows.stack.app_setup import SetupOffer
 from swarmbus.features.releases.workflows.stack.declared_commands import add_declared_commands
@@ -17,8 +19,10 @@ from swarmbus.features.releases.workflows.stack.manifest_adoption import MANIFES
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.features.releases.workflows.stack.planner import plan_stack
 from swarmbus.kit.errors import Conflict, InvalidArgument, PermissionDenied
+from swarmbus.kit.model.specs import Annotations, ContainerSpec, ServiceSpec, TaskSpec
 from swarmbus.operations.context import Context
 from swarmbus.spec.apps.manifests.model import AppManifest
+from swarmbus.spec.apps.needs.example_variables import list_example_variables
 from swarmbus.spec.stack.file import StackFile, parse_stack_files
 from swarmbus.spec.stack.local_files import LOCAL_FILES
 from swarmbus.spec.stack.procfile import extract_shell_line, render_stack_file
@@ -147,11 +151,13 @@ def test_release_command_of_operator_never_gets_host_access(tmp_path: Path) -> N
         load(tmp_path, {"Procfile": "web: serve"})
 
 
-def test_deployment_is_rejected_when_release_command_is_removed_before_planning(tmp_path: Path) -> None:
-    env("set", "RELEASE_COMMAND=planted")
-    file, _ = load(tmp_path, {"Procfile": "web: serve"})
-    env("unset", "RELEASE_COMMAND")
-    with pytest.raises(Conflict, match="RELEASE_COMMAND was changed"):
+@pytest.mark.parametrize("entry", ["RELEASE_COMMAND=planted", "RELEASE_COMMAND=", "PERSISTENT_PATHS=lib", "MODE=debug"])
+def test_deployment_is_rejected_when_used_variable_is_removed_before_planning(tmp_path: Path, entry: str) -> None:
+    name = entry.partition("=")[0]
+    env("set", entry)
+    file, _ = load(tmp_path, {"render.yaml": BLUEPRINT})
+    env("unset", name)
+    with pytest.raises(Conflict, match=f"{name} was changed"):
         with_client(lambda client: plan_stack(Context(client, Output()), replace(file, builds={}), DeployOptions()))
 
 
@@ -167,3 +173,59 @@ def test_container_runs_release_command_of_manifest_or_variable(
     assert list_lines(file) == {"web": None, "release": line}
     native, _ = add_declared_commands(tmp_path, "shop", found._replace(container_port=0), manifest, None)
     assert ("release" in native.programs, "uses a path in the image" in native.notes[0]) == (False, True)
+
+
+def test_build_ignores_variable_that_plan_does_not_check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    file, _ = load(tmp_path, {"Procfile": "web: serve"})
+    prepare = planner.prepare_deployment
+
+    async def prepare_and_set(context: Context, *arguments: Any) -> Any:
+        prepared = await prepare(context, *arguments)
+        await store(context.client, is_admin=False, PYTHON_EXTRAS="planted")
+        return prepared
+
+    def report_variables(_: object, variables: dict[str, str], *__: object) -> None:
+        raise Conflict(f"built with {sorted(variables)}")
+
+    monkeypatch.setattr(planner, "prepare_deployment", prepare_and_set)
+    monkeypatch.setattr(build, "_build_image", report_variables)
+    with pytest.raises(Conflict, match=r"built with \[\]"):
+        with_client(lambda client: plan_stack(Context(client, Output()), file, DeployOptions()))
+
+
+def create_extra_process(file: StackFile, label: str) -> None:
+    """Create a container that an operator could have added to the stack."""
+    labels = {**file.services[0].annotations.labels, MANIFEST_LABEL: label}
+    spec = ServiceSpec(
+        annotations=Annotations(name="shop_a", labels=labels), task=TaskSpec(container=ContainerSpec(image="a:1"))
+    )
+    with_client(lambda client: client.services.create(spec))
+
+
+def test_service_of_operator_cannot_adopt_manifest(tmp_path: Path) -> None:
+    before, _ = load(tmp_path, {"Procfile": "web: serve"}, creates=True)
+    create_extra_process(before, "render.yaml")
+    after, output = load(tmp_path, {"render.yaml": BLUEPRINT})
+    assert (after.builds, "render.yaml is ignored" in output) == (before.builds, True)
+
+
+def test_label_with_unknown_file_is_ignored(tmp_path: Path) -> None:
+    load(tmp_path, {"Procfile": "web: serve"}, creates=True)
+    assert main(["service", "update", "--detach", "--label-add", f"{MANIFEST_LABEL}=planted", "shop_web"]) == 0
+    assert "planted" not in load(tmp_path, {})[1]
+
+
+def test_notes_have_no_control_characters(tmp_path: Path) -> None:
+    manifest = AppManifest(file="fly.toml", release="/app/migrate\x1b[2J\nforged", is_for_image=True)
+    found, _ = add_declared_commands(tmp_path, "shop", AppDefinition("Procfile", "", {"web": "a"}), manifest, None)
+    assert [each.isprintable() for each in found.notes] == [True]
+
+
+def test_links_to_files_outside_directory_are_not_read(tmp_path: Path) -> None:
+    write_files(tmp_path, {"private": '{"env": {"PRIVATE": "a"}}', "env/example": "PRIVATE=a", "shop/own": "OWN=a"})
+    links = {"app.json": "../private", ".env.example": "../env/example", "env": "../env", ".env.sample": "own"}
+    for name, target in links.items():
+        (tmp_path / "shop" / name).symlink_to(target)
+    file, output = load(tmp_path / "shop", {"Procfile": "web: serve"})
+    assert (get_env(file), "PRIVATE" in output, "app.json is ignored: it is a link" in output) == ({}, False, True)
+    assert [each.name for each in list_example_variables(tmp_path / "shop")] == ["OWN"]

@@ -24,7 +24,7 @@ from swarmbus.features.releases.workflows.stack.declared_variables import add_de
 from swarmbus.features.releases.workflows.stack.manifest_adoption import fetch_adoption, with_manifest_label
 from swarmbus.features.releases.workflows.stack.persistent_paths import add_persistent_paths
 from swarmbus.features.releases.workflows.stack.providers import list_attached_variables
-from swarmbus.features.releases.workflows.stack.variables_record import fetch_variables
+from swarmbus.features.releases.workflows.stack.variables_record import fetch_variables, with_used_variables
 from swarmbus.features.releases.workflows.stack.versions import (
     PROGRAM,
 )
@@ -117,6 +117,7 @@ async def apply_app_manifest(
     manifest, is_first, label = await fetch_adoption(context, directory, file.name, existing)
     stored = await fetch_variables(context.client, file.name)
     already_set = stored.values
+    file = with_used_variables(file, stored, (each.name for each in manifest.variables))
     if stored.values.get(RELEASE_COMMAND) and has_stack_file:
         context.output.print_to_stderr(
             f"warning: {RELEASE_COMMAND} is ignored, because the application has a stack file; define a job named "

@@ -20,7 +20,7 @@ from swarmbus.client.images import with_image, with_resolved_image
 from swarmbus.features.releases.core.attachments import list_attachments
 from swarmbus.features.releases.workflows.stack.app_source import compute_version_name
 from swarmbus.features.releases.workflows.stack.deploy_output import describe_upload
-from swarmbus.features.releases.workflows.stack.variables_record import fetch_variables
+from swarmbus.features.releases.workflows.stack.variables_record import AppVariables
 from swarmbus.features.releases.workflows.stack.versions import choose_image_tag
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.images import RegistryImage
@@ -104,14 +104,18 @@ async def package_apps(
     builds: Mapping[str, ImageBuildOptions],
     specs: Sequence[ServiceSpec],
     existing: Collection[ServiceSpec],
+    variables: AppVariables,
 ) -> AsyncIterator[Programs]:
-    """Package each source directory once, for the nodes that can run it. ``existing`` has the current service specs."""
+    """Package each source directory once, for the nodes that can run it. ``existing`` has the current service specs.
+
+    ``variables`` must be those that the plan checks. An operator could otherwise set one only while the build reads it.
+    """
     found: dict[ImageBuildOptions, PackagedApp] = {}
     with ExitStack() as stack:
         for build in builds.values():
             if build.folder is not None and build not in found:
                 owners = [spec for spec in specs if builds.get(spec.annotations.name) == build]
-                one = await _package_directory(context, build, owners, existing)
+                one = await _package_directory(context, build, owners, existing, variables)
                 found[build] = one._replace(program=stack.enter_context(one.program))
         yield found
 
@@ -216,7 +220,11 @@ def _with_app_image(spec: ServiceSpec, image: str, packed: PackagedApp) -> Servi
 
 
 async def _package_directory(
-    context: Context, build: ImageBuildOptions, owners: Sequence[ServiceSpec], existing: Collection[ServiceSpec]
+    context: Context,
+    build: ImageBuildOptions,
+    owners: Sequence[ServiceSpec],
+    existing: Collection[ServiceSpec],
+    variables: AppVariables,
 ) -> PackagedApp:
     assert build.folder is not None, "the caller selects the builds of native processes"
     nodes = await context.client.nodes.list(stale=True)
@@ -230,7 +238,6 @@ async def _package_directory(
     def report(message: str) -> None:
         loop.call_soon_threadsafe(context.output.print_to_stderr, name_app(message))
 
-    variables = await fetch_variables(context.client, app)
     if unapproved := variables.unapproved & variables.environment.keys():
         names = ", ".join(sorted(unapproved)[: source_files.REPORTED_MAX])
         report(f"note: build commands don't receive the values of variables that were not set by an admin: {names}")

@@ -5,6 +5,8 @@ Invariants:
 - A copy counts only if no file changed while it was read. It is then what a power failure would leave, from which SQLite
   recovers.
 - Data on the volume is never overwritten.
+- The source is one of the stack file's services. If any of its processes is admin-only, so is the source, because an
+  operator's files could otherwise run as code there.
 - If the copy fails, no service changes, unless the user accepts the loss.
 """
 
@@ -22,6 +24,8 @@ from msgspec.structs import replace
 from swarmbus.features.releases.workflows.apps.one_off import open_one_off_task, plan_one_off_task
 from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.stack.unsaved_databases import (
+    SEARCH_TIMEOUT_S,
+    SEARCHED_TASKS_MAX,
     UnsavedDatabase,
     list_running_tasks,
     search_services,
@@ -30,10 +34,11 @@ from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.kit.messages.exec import CHUNK_BYTES_MAX, RunCommand
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Service, Task
-from swarmbus.kit.model.states import LogStream
+from swarmbus.kit.model.states import LogStream, UpdateState
 from swarmbus.kit.model.workloads import persistent_paths as model
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.task_reports import sanitize_status_text
+from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.procfile import WEB
@@ -65,8 +70,8 @@ async def carry_data_over(context: Context, file: StackFile, *, may_drop: bool) 
     """Copy the data in the stack's newly persistent paths. Raises FailedPrecondition, unless ``may_drop`` is set."""
     if not file.persistent_paths:
         return
-    processes = [each for each in await list_stack_services(context, file.name) if is_app_process(each.spec)]
-    running = [(each, task) for each in processes for task in await list_running_tasks(context, each)]
+    running, _ = await _list_sources(context, file)
+    processes = list({service.id: service for service, _ in running}.values())
     kept = [entry for service, _ in running for entry in model.list_persistent_paths(service.spec)]
     new = [each for each in file.persistent_paths if not model.is_covered(each, kept)]
     if not new or not running:
@@ -88,6 +93,70 @@ async def carry_data_over(context: Context, file: StackFile, *, may_drop: bool) 
             context.output.print_to_stderr(f"warning: {problem}; that data is lost")
         if len(writers) > 1:
             context.output.print_to_stderr(f"warning: several tasks wrote their own {entry}; the other copies are lost")
+
+
+async def _list_sources(
+    context: Context, file: StackFile
+) -> tuple[list[tuple[Service, Task]], list[tuple[Service, Task, str]]]:
+    """Return the running tasks whose data may be copied, and the other ones with the reason."""
+    admin_only = await fetch_admin_only(context, file.services)
+    is_privileged = any(admin_only.describe(each) for each in file.services if is_app_process(each))
+    names = {each.annotations.name for each in file.services}
+    sources, excluded = list[tuple[Service, Task]](), list[tuple[Service, Task, str]]()
+    for service in await list_stack_services(context, file.name):
+        update = service.update_status
+        is_updating = update is not None and update.state in {UpdateState.UPDATING, UpdateState.PAUSED}
+        for task in await list_running_tasks(context, service) if is_app_process(service.spec) else ():
+            # During an update, a task can still run the version from before its service became admin-only.
+            is_outdated = is_updating and task.spec_version != service.spec_version
+            if service.name not in names:
+                excluded.append((service, task, "this deployment doesn't define that service"))
+            elif is_privileged and (is_outdated or not admin_only.describe(service.spec, is_current=True)):
+                excluded.append((service, task, f"an operator may have written it, and {file.name} is admin-only"))
+            else:
+                sources.append((service, task))
+    return sources, excluded
+
+
+async def check_excluded_data(context: Context, file: StackFile, *, may_drop: bool) -> None:
+    """Report the data that ``carry_data_over`` won't copy because of its source.
+
+    Raises FailedPrecondition if the deployment stops the task that has it, unless ``may_drop`` is set.
+    """
+    if not file.persistent_paths:
+        return
+    sources, excluded = await _list_sources(context, file)
+    kept = [entry for service, _ in sources for entry in model.list_persistent_paths(service.spec)]
+    stopped = {*file.retired, *(each.annotations.name for each in file.services)}
+    for service in {service.id: service for service, _, _ in excluded}.values():
+        own = (*kept, *model.list_persistent_paths(service.spec))
+        new = [each for each in file.persistent_paths if not model.is_covered(each, own)]
+        tasks = {task.id: reason for each, task, reason in excluded if each is service}
+        if not new or not (found := await _find_data(context, service, list(tasks), new)):
+            continue
+        problem = f"{', '.join(found)} of {service.name} is not copied to the volume: {min(tasks.values())}"
+        if service.name in stopped and not may_drop:
+            error = FailedPrecondition(problem)
+            error.add_note(f"nothing was changed; to review or save that data, use `swarmctl exec {service.name}`")
+            error.add_note("to deploy without it, run `swarmctl deploy --drop-settings`")
+            raise error
+        context.output.print_to_stderr(f"warning: {problem}")
+
+
+async def _find_data(context: Context, service: Service, tasks: Sequence[TaskId], entries: Sequence[str]) -> list[str]:
+    """Return the entries in which one of the tasks may have data."""
+    databases = [each for each in await search_services(context, [service]) if each.task and each.task.id in tasks]
+    found = {entry for entry in entries if any(each.is_inside([entry]) for each in databases)}
+    relative = {model.get_entry_path(each): each for each in entries if not each.startswith("/")}
+    directory = model.find_app_directory(service.spec.task)
+    for task in tasks[:SEARCHED_TASKS_MAX] if relative and service.spec.task.driver == "process" else ():
+        try:
+            async with asyncio.timeout(SEARCH_TIMEOUT_S):
+                output = await _run_script(context, task, LIST_SCRIPT, directory, *relative)
+            found.update(relative[each] for each in output.decode(errors="replace").splitlines() if each in relative)
+        except (SwarmError, OSError):
+            found.update(relative.values())
+    return sorted(found)
 
 
 def _check_directory(context: Context, entry: str, databases: Sequence[UnsavedDatabase]) -> None:

@@ -9,6 +9,7 @@ import re
 from pathlib import Path
 
 from swarmbus.features.releases.workflows.stack.app_detection import AppDefinition
+from swarmbus.kit.model.security.control_chars import replace_control_chars
 from swarmbus.kit.model.workloads.app_variables import RELEASE_COMMAND
 from swarmbus.spec.apps.manifests.commands import convert_command
 from swarmbus.spec.apps.manifests.fields import format_release_remedy
@@ -48,6 +49,7 @@ def add_declared_commands(
         if variable:
             warnings.append(f"{RELEASE_COMMAND} is ignored, because the {PROCFILE} has a {RELEASE} line")
     elif variable is not None:
+        found = found._replace(used_variables={RELEASE_COMMAND: variable})
         release = convert_command(variable) if "\n" in variable else variable.strip()
     elif (
         manifest.is_for_image and not found.container_port and re.search(r"(?<![^\s'\"])/(?!bin/|usr/|dev/)\w", release)
@@ -62,9 +64,8 @@ def add_declared_commands(
         found = found._replace(programs={**found.programs, RELEASE: release})
         if variable is None:
             shown[RELEASE] = release
-        else:
-            found = found._replace(used_variables={RELEASE_COMMAND: variable})
     notes = [f"using these commands from {manifest.file}:"] if shown else []
     notes += [f"  {name}: {line}" if line.isprintable() else f"  {name}: {line!r}" for name, line in shown.items()]
     notes += [f"warning: {each}" for each in warnings]
-    return found._replace(notes=(*found.notes, *notes)), DeclaredCommands(directory, root, build, processes)
+    found = found._replace(notes=(*found.notes, *map(replace_control_chars, notes)))
+    return found, DeclaredCommands(directory, root, build, processes)

@@ -29,7 +29,7 @@ from swarmbus.features.releases.workflows.stack.build import (
     specs_for_plan,
     warn_about_files,
 )
-from swarmbus.features.releases.workflows.stack.carried_data import carry_data_over
+from swarmbus.features.releases.workflows.stack.carried_data import carry_data_over, check_excluded_data
 from swarmbus.features.releases.workflows.stack.deploy_output import format_deploy_result
 from swarmbus.features.releases.workflows.stack.drift import find_manual_changes
 from swarmbus.features.releases.workflows.stack.options import DEFAULT_PATH, DeployOptions
@@ -125,14 +125,14 @@ class Deployment:
 
     async def run(self, file: StackFile, app: SourceDeploySettings | None = None) -> DeploymentPlan:
         """Deploy a stack, and return the plan that was applied."""
-        context, note = self.context, self.context.output.print_to_stderr
+        context, note, self.stack = self.context, self.context.output.print_to_stderr, file.name
         context.output.on_interrupt = "interrupted: no service was changed"
-        self.stack = file.name
         file, end, planner = await prepare_deployment(context, file, self.options)
         await warn_about_files(context, file.builds, is_app=app is not None)
         await unsaved_databases.warn_before_replacement(context, planner.snapshot.services, file.services)
-        existing = planner.snapshot.service_specs
-        async with package_apps(context, file.builds, file.services, existing.values()) as programs:
+        await check_excluded_data(context, file, may_drop=self.options.drops_settings)
+        existing, variables = planner.snapshot.service_specs, planner.snapshot.variables
+        async with package_apps(context, file.builds, file.services, existing.values(), variables) as programs:
             # Plan before uploading, so that a rejected deployment uploads nothing.
             plan = await planner.build_plan(
                 replace(file, services=specs_for_plan(file.builds, file.services, existing, programs))

@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.features.releases.workflows.stack.variables_record import fetch_variables
+from swarmbus.features.releases.workflows.stack.variables_record import fetch_variables, with_used_variables
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
@@ -66,7 +66,8 @@ async def apply_persistent_paths(
     names = {each.annotations.name for each in file.services}
     specs = (each.spec for each in existing if each.name in names)
     deployed = list(dict.fromkeys(entry for spec in specs for entry in model.list_persistent_paths(spec)))
-    value = (await fetch_variables(context.client, file.name)).values.get(PERSISTENT_PATHS, "")
+    variables = await fetch_variables(context.client, file.name)
+    file, value = with_used_variables(file, variables, [PERSISTENT_PATHS]), variables.values.get(PERSISTENT_PATHS, "")
     stored = deployed if value == REDACTED_VALUE else value.split(",")
     entries = parse_persistent_paths((*stored, *file.persistent_paths))
     # An absolute directory has its own volume, so its parent doesn't have its data.

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from swarmbus.client.services import fetch_listed_statuses
-from swarmbus.features.releases.core.setup.chosen_port import with_chosen_port
+from swarmbus.features.releases.core.setup.chosen_port import PUBLISHED_PORT, with_chosen_port
 from swarmbus.features.releases.core.unresolvable_names import find_unresolvable_names
 from swarmbus.features.releases.records import PlanAction, concurrent_change_error
 from swarmbus.features.releases.workflows.rollout.backup_steps import plan_backups
@@ -57,6 +57,7 @@ from swarmbus.features.releases.workflows.stack.variables_record import (
     add_variables,
     check_used_variables,
     fetch_variables,
+    with_used_variables,
 )
 from swarmbus.kit import errors
 from swarmbus.kit.messages.control import Filters
@@ -303,6 +304,7 @@ async def prepare_deployment(
     file = replace(file, services=tuple(by_name.values()), networks=select_network_drivers(file.networks, nodes))
     snapshot = await read_snapshot(context, file)
     file = replace(file, services=with_chosen_port(file.services, snapshot.variables.environment))
+    file = with_used_variables(file, snapshot.variables, [PUBLISHED_PORT])
     stack = StackState(file.name, snapshot.service_specs, snapshot.variables, is_preview=end is not None)
     file, providers = await plan_provided_services(context, file, stack)
     if end is not None:
@@ -315,8 +317,8 @@ async def prepare_deployment(
 async def plan_stack(context: Context, file: StackFile, options: DeployOptions) -> tuple[StackFile, DeploymentPlan]:
     """Return the file with the images that it would run, and the plan. Changes nothing."""
     file, _, planner = await prepare_deployment(context, file, options)
-    existing = planner.snapshot.service_specs
-    async with package_apps(context, file.builds, file.services, existing.values()) as programs:
+    existing, variables = planner.snapshot.service_specs, planner.snapshot.variables
+    async with package_apps(context, file.builds, file.services, existing.values(), variables) as programs:
         file = replace(file, services=specs_for_plan(file.builds, file.services, existing, programs))
     plan = await planner.build_plan(file)
     plan = replace(plan, by_hand=await find_manual_changes(context, plan))

@@ -6,7 +6,7 @@ code, so an operator could otherwise control the process by setting one before a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -33,6 +33,7 @@ from swarmbus.kit.model.workloads.app_variables import (
 )
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, expiry_label_value
 from swarmbus.operations.admin_only import HOST_ACCESS_ONLY, AdminOnly
+from swarmbus.spec.stack.file import StackFile
 
 WRITE_ATTEMPTS_MAX: Final = 10
 
@@ -69,6 +70,12 @@ def add_variables(spec: ServiceSpec, variables: AppVariables, admin_only: AdminO
         raise error
     # Setting this variable must not replace the tasks, which still have the data that the next deployment copies.
     return with_app_variables(spec, {x: value for x, value in variables.environment.items() if x != PERSISTENT_PATHS})
+
+
+def with_used_variables(file: StackFile, variables: AppVariables, names: Iterable[str]) -> StackFile:
+    """Return the stack with a record of the stored variables that have shaped it, for ``check_used_variables``."""
+    used = {name: variables.values[name] for name in names if name in variables.values}
+    return replace(file, used_variables={**used, **file.used_variables})
 
 
 def check_used_variables(used: Mapping[str, str], variables: AppVariables) -> None:
