@@ -211,7 +211,7 @@ class _Probe:
 
     def _load(self, changes: dict[str, str]) -> dict[str, Any]:
         request = self._request
-        read: list[str] = []
+        read: list[Any] = []
         os.environ.update(changes)
         os.environ.update(request["added"])
         given, environ = set(os.environ.values()), type(os.environ)
