@@ -11,7 +11,7 @@ from tests.tidy.test_project_conventions import ROOT, python_files
 CLASS_NAME = re.compile(r"\b(?:[A-Z][a-z]+){2,}\b|(?<=``)[A-Z][a-z]+(?=``)")
 """A name in CamelCase, or a capitalized word that is marked as code."""
 EXTERNAL = {
-    *("GitHub", "MessagePack", "OpenTelemetry", "SwarmKit", "WebSocket"),
+    *("GitHub", "MarkupSafe", "MessagePack", "OpenTelemetry", "SwarmKit", "WebSocket"),
     *("CanRemoveMember", "IsTaskDirty"),  # SwarmKit functions
     *("ControlMaster", "EnvironmentFile", "FileDescriptorStoreMax", "PrivateTmp"),  # ssh and systemd settings
     "DelegateSubgroup",  # a systemd setting
