@@ -123,9 +123,9 @@ def test_blueprint_root_directory_stays_inside_application(tmp_path: Path, root:
         ("go build -ldflags '-s; -w' -o app", "go build -ldflags '-s; -w' -o app", ""),
         ("cd ui && npm ci && npm run build", "cd ui && npm ci --include=dev && npm run build", ""),
         (
-            "cd api\nflask db upgrade # it's safe\npython seed.py || true",
+            "cd api\nflask db upgrade # it's safe\npython init_db.py || true",
             "",
-            "cd api && flask db upgrade && { python seed.py || true; }",
+            "cd api && flask db upgrade && { python init_db.py || true; }",
         ),
         ("chmod +x build.sh && ./build.sh", "python manage.py compilemessages", "python manage.py migrate"),
         ("./assets.sh", "bash ./assets.sh", ""),
@@ -136,7 +136,28 @@ def test_build_command_is_split_into_build_and_release(tmp_path: Path, command: 
     script = ["#!/bin/bash", "set -o errexit", "poetry install", *(f"python manage.py {each}" for each in steps)]
     (tmp_path / "build.sh").write_text("\r\n".join(script))
     (tmp_path / "assets.sh").write_text("sass a b")
-    assert split_build_command(tmp_path, command) == (build, release, ())
+    assert split_build_command(tmp_path, command) == (build, release, (), ())
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        "npx prisma migrate reset --force",
+        "npx prisma db push --accept-data-loss",
+        "python manage.py flush --no-input",
+        "python manage.py loaddata users",
+        "python seed.py",
+        "npm run db:reset",
+        "npm run prepare-all",
+        "flask drop-db",
+    ],
+)
+def test_destructive_build_step_is_left_to_user(tmp_path: Path, step: str) -> None:
+    text = f"services: [{{type: web, env: node, buildCommand: make clean && {step}, startCommand: serve}}]"
+    scripts = json.dumps({"scripts": {"prepare-all": "tsc && sequelize db:drop"}})
+    manifest = read(tmp_path, {"render.yaml": text, "package.json": scripts})
+    assert (manifest.build, manifest.release) == ("make clean", "")
+    assert all(each in "".join(manifest.warnings) for each in (step, "swarmctl run"))
 
 
 def test_blueprint_root_directory_is_implied_by_cd_to_dependencies(tmp_path: Path) -> None:
@@ -150,11 +171,11 @@ def test_blueprint_root_directory_is_implied_by_cd_to_dependencies(tmp_path: Pat
 
 def test_build_command_reports_packages_that_are_not_installed(tmp_path: Path) -> None:
     statements = ("apt-get install ffmpeg", "pip install pillow", "pip install -r requirements/prod.txt")
-    assert split_build_command(tmp_path, " && ".join(statements)) == ("", "", statements)
+    assert split_build_command(tmp_path, " && ".join(statements)) == ("", "", statements, ())
 
 
 def test_compound_statements_run_unchanged_as_one_line(tmp_path: Path) -> None:
-    text = "if [[ -z $NO ]]; then\n  cat <<'END'\nit's a superuser; done\nEND\nfi\nfalse seed\ncat seed"
+    text = "if [[ -z $NO ]]; then\n  cat <<'END'\nit's a superuser; done\nEND\nfi\nfalse migrate\ncat migrate"
     line = split_build_command(tmp_path, text).release
     result = subprocess.run(["sh", "-c", line], capture_output=True, text=True, check=False)
     assert ("\n" in line, result.stdout, result.stderr, result.returncode) == (False, "it's a superuser; done\n", "", 1)

@@ -3,18 +3,22 @@
 On Render, one build command installs packages, builds assets, and often migrates the database. Here, the builders
 install the packages, and the build runs on the user's computer, which can't reach the database. The command is therefore
 split into statements: installations are dropped, those that use the database become the release line, and the rest
-remain the build line.
+remain the build line. A statement that can delete or overwrite data is in neither line.
 """
 
 from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from swarmbus.kit.errors import InvalidArgument
+from swarmbus.spec.apps.command_tokens import list_command_lines
 from swarmbus.spec.apps.manifests.fields import FILE_BYTES_MAX
+from swarmbus.spec.apps.needs.data_risks import DESTRUCTIVE_TERMS
+from swarmbus.spec.apps.node import read_node_package
 from swarmbus.spec.apps.source_tree import read_optional_text
 
 _TOKEN: Final = re.compile(
@@ -61,6 +65,12 @@ _USES_DATABASE: Final = re.compile(
     r"|(?<![a-z])(?:migrat(?:e|ions?)|seed\w*|(?:init|create|setup)[_:-]?(?:db|database|tables)|create_all|psql)\b"
     r"(?![:_ -](?:generate|create)|/)|\bdb[: ](?:push|deploy|setup|init)\b|\bdrizzle-kit +push|superuser"
 )
+_NAMES_DATABASE: Final = re.compile(
+    r"(?i)(?<![a-z])(?:(?:drop|reset)?(?:db|database)|drop_all|prisma|sequelize|typeorm|knex|alembic|drizzle-kit)(?![a-z])"
+)
+_DESTRUCTIVE: Final = re.compile(
+    rf"(?i)(?<![a-z])(?:(?:{DESTRUCTIVE_TERMS})(?:db|database)?|migrate[ :]dev|delete from)(?![a-z])"
+)
 _PORT_ARGUMENT: Final = re.compile(
     r"""(?P<option>--port[= ]+|(?<!\S)-p +(?=\d{4})|\bPORT=)\d+\b"""
     r"""|(?:(?<=--bind[= ])|(?<=-b )|(?=['"]?[0\[]))(?P<quote>['"]?)(?P<host>0\.0\.0\.0|\[::\]|):\d+\b(?P=quote)"""
@@ -73,6 +83,8 @@ class BuildParts(NamedTuple):
     release: str
     skipped: tuple[str, ...]
     """The statements that install something that the application's dependency files may lack."""
+    destructive: tuple[str, ...] = ()
+    """The commands that can delete or overwrite data, which are left to the user."""
 
 
 def convert_command(text: str) -> str:
@@ -128,7 +140,7 @@ def split_build_command(directory: Path, text: str) -> BuildParts:
     """Return the parts of a build command that runs in a directory, including those of the scripts that it calls."""
     build: list[str] = []
     release: list[str] = []
-    skipped, is_in_root = [], True
+    skipped, destructive, is_in_root, scripts = [], [], True, _read_package_scripts(directory)
     for statement in _expand_scripts(directory, text):
         if _NO_EFFECT.fullmatch(statement) or _COLLECTS_STATIC.fullmatch(statement):
             continue
@@ -143,11 +155,35 @@ def split_build_command(directory: Path, text: str) -> BuildParts:
         elif _INSTALLS_NODE.fullmatch(statement):
             if not is_in_root:  # The build has NODE_ENV=production, with which npm omits the build tools.
                 build.append(f"{statement} --include=dev" if statement.startswith("npm") else statement)
+        elif _runs_destructive(directory, statement, scripts if is_in_root else {}):
+            destructive.append(join_statements([*filter(_CONTEXT.fullmatch, release), statement]))
         else:
             (release if _uses_database(statement) else build).append(statement)
     build, release = _without_unused_context(build), _without_unused_context(release)
     is_default = len(build) == 1 and _DEFAULT_BUILD.fullmatch(build[0])
-    return BuildParts("" if is_default else join_statements(build), join_statements(release), tuple(skipped))
+    line = "" if is_default else join_statements(build)
+    return BuildParts(line, join_statements(release), tuple(skipped), tuple(destructive))
+
+
+def _read_package_scripts(directory: Path) -> Mapping[str, str]:
+    try:
+        package = read_node_package(directory)
+    except InvalidArgument:  # The build reports an invalid file.
+        return {}
+    return package.scripts if package else {}
+
+
+def _runs_destructive(directory: Path, statement: str, scripts: Mapping[str, str]) -> bool:
+    """Return whether a statement, or a script that it calls, can delete or overwrite a database's data."""
+    if _DEFAULT_BUILD.fullmatch(statement):  # The builder runs this script even without a build line.
+        return False
+    lines = list_command_lines(directory, [statement], [scripts])
+    return any(_is_destructive(each) for line in lines for each in split_statements(line))
+
+
+def _is_destructive(statement: str) -> bool:
+    is_about_data = _uses_database(statement) or _NAMES_DATABASE.search(statement)
+    return bool(is_about_data and _DESTRUCTIVE.search(statement) and not _NO_EFFECT.fullmatch(statement))
 
 
 def _is_installation(statement: str) -> bool:
@@ -174,7 +210,8 @@ def _expand_scripts(directory: Path, text: str) -> Iterator[str]:
         script = read_optional_text(directory / name) if name else ""
         is_shell = len(script) <= FILE_BYTES_MAX and (name.endswith(".sh") or re.match(r"#!.*sh\b", script))
         inner = _list_statements(script) if is_shell else []
-        if any(_is_installation(each) or _INSTALLS_NODE.fullmatch(each) or _uses_database(each) for each in inner):
+        tests = (_is_installation, _INSTALLS_NODE.fullmatch, _uses_database, _is_destructive)
+        if any(test(each) for each in inner for test in tests):
             path = f"./{name.removeprefix('./')}"
             yield from (re.sub(r"\$0\b|\$\{(?:0|BASH_SOURCE(?:\[0\])?)\}", path, each) for each in inner)
         else:

@@ -255,6 +255,8 @@ def _read_build_and_release(directory: Path, root: str, main: Table, ignored: Ig
     for statement in parts.skipped:
         remedy = "list its packages in the application's dependency file, or install system packages on the nodes"
         ignored.add(f"`{statement}` in the build command", remedy)
+    for line in parts.destructive:
+        ignored.add(f"`{line}` in the build command", f"it can delete or overwrite data; {format_run_remedy(line)}")
     lines = dict.fromkeys(filter(None, (parts.release, _read_command(main, "preDeployCommand", root))))
     # The first line may change the directory.
     return parts.build, join_statements([f"( {x} )" if len(lines) > 1 and "cd " in x else x for x in lines])

@@ -12,6 +12,7 @@ from typing import Final
 from swarmbus.spec.apps.command_tokens import list_command_tokens
 from swarmbus.spec.apps.go import GO_MOD, list_go_programs
 from swarmbus.spec.apps.needs.compose_hints import list_compose_databases
+from swarmbus.spec.apps.needs.data_risks import list_remote_kinds
 from swarmbus.spec.apps.needs.model import AppNeeds, DatabaseKind
 from swarmbus.spec.apps.needs.source_text import read_server_files, read_source_text
 from swarmbus.spec.apps.needs.sqlite_paths import list_sqlite_files
@@ -61,7 +62,6 @@ def detect_go_needs(directory: Path, processes: Mapping[str, str], env: Mapping[
             reads_libpq_variables=found[0].endswith(_LIBPQ_DRIVERS)
             and not has_sqlite
             and not _FIXED_ADDRESS.search(code),
-            requires_tls=found[0].endswith("lib/pq"),
             is_configured=f'"{found[0]}' in code,
         )
         for kind, pattern in _DRIVERS.items()
@@ -70,7 +70,8 @@ def detect_go_needs(directory: Path, processes: Mapping[str, str], env: Mapping[
     ]
     databases = choose_databases(drivers, reads, list_compose_databases(directory), env)
     files = list_sqlite_files(sources, reads, env) if has_sqlite or 'sqlite3"' in code or '/sqlite"' in code else ()
-    return AppNeeds(databases, list_required_variables(reads, databases), None, files)
+    remote = list_remote_kinds(databases, {name: read.default for name, read in reads.items()})
+    return AppNeeds(databases, list_required_variables(reads, databases), None, files, remote_kinds=remote)
 
 
 def _runs_go(directory: Path, processes: Mapping[str, str]) -> bool:

@@ -92,3 +92,5 @@ class AppNeeds(NamedTuple):
     """The SQLite files that the application uses if it gets none of ``databases``, relative to its directory."""
     warnings: tuple[str, ...] = ()
     """Problems that only an edit can fix."""
+    remote_kinds: tuple[DatabaseKind, ...] = ()
+    """The kinds of databases that the code finds on another computer if it gets no address."""

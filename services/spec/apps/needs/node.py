@@ -13,6 +13,7 @@ from swarmbus.kit.errors import InvalidArgument
 from swarmbus.spec.apps.command_tokens import list_command_tokens
 from swarmbus.spec.apps.go import GO_MOD
 from swarmbus.spec.apps.needs.compose_hints import list_compose_databases
+from swarmbus.spec.apps.needs.data_risks import list_remote_kinds
 from swarmbus.spec.apps.needs.example_variables import list_example_variables
 from swarmbus.spec.apps.needs.javascript_variables import find_variable_reads, remove_unused_text
 from swarmbus.spec.apps.needs.model import AppNeeds, DatabaseKind, VariableNeed, VariableRole
@@ -34,7 +35,19 @@ from swarmbus.spec.apps.static_site import is_static_site
 _SQLITE_FILE: Final = "production.db"
 """The file that is proposed if an application takes the path from a variable, and has no default."""
 _SUFFIXES: Final = (".js", ".mjs", ".cjs", ".ts", ".mts", ".tsx", "config.json", "database.json", "www")
-_RELEVANT_TERMS: Final = ("env", "Env", "onfig", "sqlite", ".db", "host", "postgres", "Joi", "igrat", "dialect")
+_RELEVANT_TERMS: Final = (
+    "env",
+    "Env",
+    "onfig",
+    "sqlite",
+    ".db",
+    "host",
+    "postgres",
+    "Joi",
+    "igrat",
+    "dialect",
+    "secret",
+)
 _DRIVERS: Final = {
     DatabaseKind.POSTGRES: (
         "pg",
@@ -74,6 +87,7 @@ _SQLITE_DRIVERS: Final = (
 _FIXED_ADDRESS: Final = re.compile(
     r"""["'`]postgres(?:ql)?://|\bhost["']?: *["'][^{}]{0,300}\bdatabase\b|\bdatabase\b[^{}]{0,300}\bhost["']?: *["']"""
 )
+_FIXED_SECRET: Final = re.compile(r"""[sS]ession\(\s*\{[^;]{0,500}?\bsecret: *(["'])[^"'\n]{1,200}\1\s*[,}]""")
 _LOADED_EXAMPLE: Final = re.compile(r"""(?:loadEnvFile\(|\bpath: *)["'](?:\./)?\.env\.example["']""")
 """Matches code that takes its defaults from the example file."""
 _PRISMA_SCHEMAS: Final = ("prisma/*.prisma", "prisma/schema/*.prisma", "*.prisma", "src/*/*.prisma", "db/*.prisma")
@@ -134,7 +148,18 @@ def _detect_package_needs(directory: Path, processes: Mapping[str, str], env: Ma
     migration = None
     if "release" not in processes and (has_server or files):
         migration = find_node_migration(directory, package, processes.values(), sources, schema.path)
-    return AppNeeds(databases, tuple({each.name: each for each in variables}.values()), migration, files)
+    unique = tuple({each.name: each for each in variables}.values())
+    remote = list_remote_kinds(databases, {name: read.default for name, read in reads.items()})
+    return AppNeeds(databases, unique, migration, files, _warn_about_session_secret(sources), remote)
+
+
+def _warn_about_session_secret(sources: Mapping[str, str]) -> tuple[str, ...]:
+    paths = [path for path, text in sources.items() if path.isprintable() and _FIXED_SECRET.search(text)]
+    return tuple(
+        f"{path} has a fixed session secret, so anyone who can read the code can forge sessions; replace it with "
+        "process.env.SESSION_SECRET, and deploy again"
+        for path in paths[:1]
+    )
 
 
 def _runs_node(directory: Path, package: NodePackage, processes: Mapping[str, str]) -> bool:
@@ -176,7 +201,7 @@ def _list_drivers(package: NodePackage, schema: _PrismaSchema, code: str) -> lis
                     and is_direct
                     and not _FIXED_ADDRESS.search(code),
                     # In node-postgres, the URL's parameter overrides the code's option.
-                    requires_tls=installed[0] in {"pg", "pg-promise"} and bool(re.search(r"\bssl[\"']?:", code)),
+                    verifies_tls=installed[0] in {"pg", "pg-promise"} and bool(re.search(r"\bssl[\"']?:", code)),
                     is_configured=is_configured,
                 )
             )

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from swarmbus.spec.apps.command_tokens import list_command_lines
+from swarmbus.spec.apps.needs.data_risks import DESTRUCTIVE_TERMS
 from swarmbus.spec.apps.needs.model import Migration
 from swarmbus.spec.apps.needs.source_text import read_source_text
 from swarmbus.spec.apps.node import PACKAGE_JSON, NodePackage
@@ -23,8 +24,8 @@ _SCRIPT_NAME: Final = re.compile(
     r"(?:(?:db|database)[:_-])?(?:run[:_-])?migrat(?:e|ions?)(?:[:_-](?:db|up|run|latest|deploy|apply|prod|production))*"
 )
 _UNSAFE_TERM: Final = re.compile(
-    r"(?i)(?<![a-z])(?:dev|development|local|test|staging|reset|force|fresh|refresh|drop\w*|down|undo|redo|revert|rollback"
-    r"|seed\w*|push|sync|truncate|wipe|clean|clear|rm|make|create|new|watch|nodemon|docker|studio|wrangler|loss)(?![a-z])"
+    rf"(?i)(?<![a-z])(?:{DESTRUCTIVE_TERMS}|dev|development|local|test|staging"
+    r"|push|sync|rm|make|create|new|watch|nodemon|docker|studio|wrangler)(?![a-z])"
     r"|migration:generate|drizzle-kit generate"
 )
 _UNSAFE_CODE: Final = re.compile(

@@ -9,12 +9,14 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from swarmbus.spec.apps.needs.model import AppNeeds, Migration, Site, VariableNeed, VariableRole
+from swarmbus.spec.apps.needs.data_risks import list_remote_kinds
+from swarmbus.spec.apps.needs.model import AppNeeds, DatabaseKind, Migration, Site, VariableNeed, VariableRole
 from swarmbus.spec.apps.needs.python_databases import (
     build_trial_variables,
     find_main_database,
     find_mongodb,
     find_redis,
+    has_remote_database,
     list_sqlite_files,
 )
 from swarmbus.spec.apps.needs.python_evaluator import Evaluator
@@ -58,12 +60,16 @@ def detect_python_needs(
     if is_built and WHITENOISE_VARIABLE not in env and lacks_static_file_server(directory, program.files):
         source = "django.contrib.staticfiles"
         variables[WHITENOISE_VARIABLE] = VariableNeed(WHITENOISE_VARIABLE, VariableRole.PRODUCTION, source, "1")
+    remote = list_remote_kinds(databases, {name: x.default.text for name, x in unattached.environment.reads.items()})
+    if has_remote_database(unattached):
+        remote += (main.kind if main else DatabaseKind.POSTGRES,)
     return AppNeeds(
         databases=databases,
         variables=tuple(variables.values()),
         migration=_find_migration(program, program.evaluate(env)),
         sqlite_files=list_sqlite_files(program, unattached),
         warnings=tuple(warn_about_flask_key(program, env, variables.values())),
+        remote_kinds=tuple(dict.fromkeys(remote)),
     )
 
 

@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
+from swarmbus.spec.apps.needs.data_risks import is_remote_address
 from swarmbus.spec.apps.needs.model import DatabaseKind, DatabaseNeed
 from swarmbus.spec.apps.needs.python_evaluator import Evaluator
 from swarmbus.spec.apps.needs.python_program import OPTIONAL_SOURCE, SETTINGS_VARIABLE, Program
@@ -71,6 +72,14 @@ def find_main_database(program: Program, env: Mapping[str, str], run: Evaluator)
                 is_alternative = is_doubtful and bool(list_sqlite_files(program, run))
                 return DatabaseNeed(kind, source, variables, is_optional=is_alternative or not variables)
     return None
+
+
+def has_remote_database(run: Evaluator) -> bool:
+    """Return whether an evaluation connects to a SQL database on another computer."""
+    database = run.settings.get("DATABASES", NONE).get("default")
+    clients = (fields.get(key, NONE) for _, fields in _list_addresses(run) for key in ("URL", "HOST"))
+    urls = (each.find_argument(0, "default", "url") for each in run.calls if each.name.startswith("dj_database_url."))
+    return any(is_remote_address(each.text) for each in (database.get("HOST"), *clients, *urls) if each is not None)
 
 
 def build_trial_variables(need: DatabaseNeed) -> dict[str, str]:

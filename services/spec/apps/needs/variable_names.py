@@ -69,9 +69,14 @@ class DatabaseField(NamedTuple):
     template: str
 
 
+def is_printable_name(name: str) -> bool:
+    """Return whether a variable's name from a repository is safe to print in a command."""
+    return bool(_NAME.fullmatch(name))
+
+
 def is_variable_name(name: str) -> bool:
-    """Return whether a name from a repository is safe to print in a command, and isn't one that every task has."""
-    return bool(_NAME.fullmatch(name)) and not _PLATFORM_VARIABLE.fullmatch(name)
+    """Return whether a name is printable, and isn't one that every task has."""
+    return is_printable_name(name) and not _PLATFORM_VARIABLE.fullmatch(name)
 
 
 def is_generated_secret(name: str) -> bool:

@@ -66,8 +66,8 @@ class Driver(NamedTuple):
     """The value that selects this driver in a variable such as ``DB_CLIENT``."""
     reads_libpq_variables: bool = False
     """Whether the driver takes the parts of the address that the code leaves out from ``PGHOST`` and the like."""
-    requires_tls: bool = False
-    """Whether the driver may insist on TLS, which the cluster's databases don't offer, unless it is turned off."""
+    verifies_tls: bool = False
+    """Whether the driver is node-postgres with TLS options, which may reject a database's self-signed certificate."""
     is_configured: bool = False
     """Whether the code names this kind of database, as opposed to only installing its driver."""
 
@@ -162,9 +162,8 @@ def _map_main_variables(
     if driver.reads_libpq_variables and "{url}" not in variables.values():
         mapped = "".join(variables.values())
         variables |= {name: template for name, template in _LIBPQ_VARIABLES.items() if template not in mapped}
-    if driver.requires_tls:
-        variables |= {name: "{url}?sslmode=disable" for name, template in variables.items() if template == "{url}"}
-        variables["PGSSLMODE"] = "disable"
+    if driver.verifies_tls:
+        variables |= {name: "{url}?sslmode=no-verify" for name, template in variables.items() if template == "{url}"}
     for name, read in reads.items():
         if name in selectors:
             variables[name] = driver.selector

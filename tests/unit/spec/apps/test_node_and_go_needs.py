@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from swarmbus.spec.apps.needs.detection import detect_needs
 from swarmbus.spec.apps.needs.go import detect_go_needs
 from swarmbus.spec.apps.needs.model import AppNeeds, DatabaseKind, VariableRole
 from swarmbus.spec.apps.needs.node import detect_node_needs
@@ -91,7 +92,7 @@ def test_variables_that_a_library_reads_are_required(tmp_path: Path, version: st
         (package("mongoose") | {"db.js": "mongoose.connect('mongodb://localhost/a')"}, {}),
         (
             package("pg") | {"db.js": "new Pool({connectionString: process.env.DATABASE_URL, ssl: true})"},
-            {"postgres": {"DATABASE_URL": "{url}?sslmode=disable", "PGSSLMODE": "disable"}},
+            {"postgres": {"DATABASE_URL": "{url}?sslmode=no-verify"}},
         ),
         (package("@prisma/client pg") | prisma("mysql"), {"mysql": URL}),
         (package("ioredis") | {"a.js": "process.env.CACHE || 'redis://localhost'"}, {"redis": {"CACHE": "{url}"}}),
@@ -243,7 +244,7 @@ def test_go_application_needs_its_drivers_and_required_variables(tmp_path: Path)
     modules = "github.com/lib/pq v1\ngithub.com/redis/go-redis/v9 v9\ngithub.com/go-sql-driver/mysql v1 // indirect\n"
     needs = detect_go_needs(write_files(tmp_path, {"go.mod": modules, "main.go": GO_SOURCE}), {}, {})
     assert {each.kind: each.variables for each in needs.databases} == {
-        DatabaseKind.POSTGRES: {"STORE": "{url}?sslmode=disable", "PGSSLMODE": "disable"},
+        DatabaseKind.POSTGRES: {"STORE": "{url}"},
         DatabaseKind.REDIS: {"REDIS_ADDR": "{host}:{port}"},
     }
     assert {each.name for each in needs.variables} == {"API_KEY", "TOKEN", "JWT_SECRET"}
@@ -252,3 +253,40 @@ def test_go_application_needs_its_drivers_and_required_variables(tmp_path: Path)
 def test_go_sqlite_file_is_listed(tmp_path: Path) -> None:
     files = {"go.mod": "modernc.org/sqlite v1", "main.go": 'sql.Open("sqlite", "file:data/a.db?cache=shared")'}
     assert detect_go_needs(write_files(tmp_path, files), {}, {}) == AppNeeds(sqlite_files=("data/a.db",))
+
+
+@pytest.mark.parametrize(
+    ("host", "is_remote"), [("db.prod.example.com", True), ("10.0.0.7", True), ("localhost", False), ("db", False)]
+)
+@pytest.mark.parametrize(
+    ("web", "files"),
+    [
+        ("npm start", package("pg") | {"db.js": "connect(process.env.DATABASE_URL || 'postgres://u:p@ADDRESS/x')"}),
+        ("npm start", package("pg") | {"db.js": "new Pool({host: process.env.DB_HOST || 'ADDRESS'})"}),
+        (
+            "./app",
+            {
+                "go.mod": "module a\nrequire github.com/lib/pq v1.0.0",
+                "main.go": 'package main\ntype C struct {\nURL string `env:"DATABASE_URL" envDefault:"postgres://ADDRESS/x"`\n}',
+            },
+        ),
+        (
+            "python app.py",
+            {
+                "requirements.txt": "psycopg2",
+                "app.py": "import os, psycopg2\npsycopg2.connect(os.getenv('DATABASE_URL') or 'postgres://ADDRESS/x')",
+            },
+        ),
+    ],
+)
+def test_remote_default_is_reported(
+    tmp_path: Path, web: str, files: dict[str, str], host: str, is_remote: bool
+) -> None:
+    write_files(tmp_path, {name: text.replace("ADDRESS", host) for name, text in files.items()})
+    assert detect_needs(tmp_path, {"web": web}, {}).remote_kinds == (DatabaseKind.POSTGRES,) * is_remote
+
+
+@pytest.mark.parametrize(("value", "count"), [("'keyboard cat'", 1), ("process.env.SECRET", 0)])
+def test_fixed_session_secret_is_reported_without_its_value(tmp_path: Path, value: str, count: int) -> None:
+    found = detect(tmp_path, package() | {"app.js": f"app.use(session({{resave: false, secret: {value}}}))"})
+    assert ["keyboard" in each for each in found.warnings] == [False] * count
