@@ -149,7 +149,8 @@ def test_copy_to_volume_rejects_truncated_archive_and_never_overwrites(tmp_path:
     archive = run_script(tmp_path / "old", READ_SCRIPT, ".", "var/a.db").stdout
 
     def write(staging: str, data: bytes) -> subprocess.CompletedProcess[bytes]:
-        return run_script(tmp_path / "old", WRITE_SCRIPT, staging, "var/a.db", str(len(archive)), data=data)
+        arguments = (staging, "var/a.db", str(len(archive)), f"task-{staging}", "own")
+        return run_script(tmp_path / "old", WRITE_SCRIPT, *arguments, data=data)
 
     assert write("one", archive[:-512]).returncode != 0
     assert not (tmp_path / "volume/var").exists()
@@ -157,6 +158,23 @@ def test_copy_to_volume_rejects_truncated_archive_and_never_overwrites(tmp_path:
     assert run_task(tmp_path / "new", ("var/a.db",), sys.executable, "-c", INSERT, "var/a.db").stdout[0] == "2"
     assert write("three", archive).stdout == b"exists\n"
     assert run_task(tmp_path / "new", ("var/a.db",), sys.executable, "-c", INSERT, "var/a.db").stdout[0] == "3"
+
+
+@pytest.mark.parametrize(
+    ("task", "replaces", "is_replaced"),
+    [("a", "own", True), ("b", "own", False), ("a", "never", False), ("b", "always", True)],
+)
+def test_second_copy_replaces_only_unused_copy(tmp_path: Path, task: str, replaces: str, is_replaced: bool) -> None:
+    (old := tmp_path / "old").mkdir()
+    for text, arguments in (("first", ("a", "own")), ("second", (task, replaces))):
+        (old / "a.db").write_text(text)
+        archive = run_script(old, READ_SCRIPT, ".", "a.db").stdout
+        done = run_script(old, WRITE_SCRIPT, text, "a.db", str(len(archive)), *arguments, data=archive)
+    assert (done.returncode, done.stdout) == (0, b"replaced\n" if is_replaced else b"exists\n")
+    versions = [
+        (tmp_path / "volume" / x / "a.db").read_text() for x in (".", "second.old" if is_replaced else "second")
+    ]
+    assert versions == (["second", "first"] if is_replaced else ["first", "second"])
 
 
 @pytest.mark.parametrize("entry", ["my data/a.db", "my data"])

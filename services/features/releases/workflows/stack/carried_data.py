@@ -4,7 +4,9 @@ Invariants:
 
 - A copy counts only if no file changed while it was read. It is then what a power failure would leave, from which SQLite
   recovers.
-- Data on the volume is never overwritten.
+- Data on the volume is never deleted. It is moved aside if the user chooses that, or if it is an earlier copy from the
+  same task. Updates stop the old task first, so no server has used such a copy.
+- If the volume has any other version of a path, the user must choose one.
 - The source is one of the stack file's services. If any of its processes is admin-only, so is the source, because an
   operator's files could otherwise run as code there.
 - If the copy fails, no service changes, unless the user accepts the loss.
@@ -15,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import posixpath
 import shlex
+import zlib
 from collections.abc import Sequence
 from tempfile import TemporaryFile
 from typing import IO, Final
@@ -57,13 +60,22 @@ READ_SCRIPT: Final = _ENTER + (
 WRITE_SCRIPT: Final = (
     f'set -e; cd "${{{model.LINKED_VOLUME_VARIABLE}:?}}"; '
     'cat > "$1.tar"; [ "$(wc -c < "$1.tar")" -eq "$3" ]; mkdir "$1"; tar -C "$1" -xf "$1.tar"; rm "$1.tar"; '
-    'p=./$2; if [ -e "$p" ]; then echo exists; exit; fi; mkdir -p "$(dirname "$p")"; rm -f "$p-wal" "$p-journal"; '
+    'p=./$2; m=.source-$(printf %s "$2" | cksum | cut -d " " -f 1); if [ -e "$p" ]; then '
+    'case $5 in always) ;; own) [ -f "$m" ] && [ "$(cat "$m")" = "$4" ];; *) false;; esac || { echo exists; exit; }; '
+    'mkdir -p "$(dirname "$1.old/$p")"; for f in "$p" "$p-wal" "$p-journal"; do [ ! -e "$f" ] || mv "$f" "$1.old/$f"; '
+    'done; rm -f "$p-shm"; echo replaced; fi; '
+    'printf %s "$4" > "$m"; mkdir -p "$(dirname "$p")"; rm -f "$p-wal" "$p-journal"; '
     'for f in "$p-wal" "$p-journal" "$p"; do [ ! -e "$1/$f" ] || mv "$1/$f" "$f"; done; rm -rf "$1"; sync -f . || sync'
 )
 """Extracts such an archive of a given size in a new directory, and moves the path into place, its journals first.
 
-If the volume already has the path, it prints a line instead of moving it.
+The last arguments are the ID of the archive's task, and when to move an existing path aside: ``always``, ``never``, or
+if it is that task's ``own`` copy. If the path exists, the script prints ``replaced``, or else ``exists``.
 """
+
+
+class _TwoVersions(FailedPrecondition):
+    """Both the volume and a running task have a path, and either may be the one to keep."""
 
 
 async def carry_data_over(context: Context, file: StackFile, *, may_drop: bool) -> None:
@@ -72,20 +84,29 @@ async def carry_data_over(context: Context, file: StackFile, *, may_drop: bool) 
         return
     running, _ = await _list_sources(context, file)
     processes = list({service.id: service for service, _ in running}.values())
-    kept = [entry for service, _ in running for entry in model.list_persistent_paths(service.spec)]
-    new = [each for each in file.persistent_paths if not model.is_covered(each, kept)]
-    if not new or not running:
-        return
     databases = [each for each in await search_services(context, processes) if each.task is not None]
-    for entry in new:
+    for entry in file.persistent_paths:
         inside = [each for each in databases if each.is_inside([entry])]
         writers = {each.task.id for each in inside if each.task is not None}
-        service, task = min(running, key=lambda x: (x[1].id not in writers, x[0].name != f"{file.name}_{WEB}"))
+        # After a failed deployment, a service can have the path while its old task still writes its own file.
+        lacking = [
+            (service, task)
+            for service, task in running
+            if task.id in writers or not model.is_covered(entry, model.list_persistent_paths(service.spec))
+        ]
+        if not lacking:
+            continue
+        is_used = len(lacking) < len(running)
+        service, task = min(lacking, key=lambda x: (x[1].id not in writers, x[0].name != f"{file.name}_{WEB}"))
         try:
             if entry.startswith("/"):
                 _check_directory(context, entry, inside)
             elif service.spec.task.driver == "process":
-                await _copy_path(context, file.name, service, task, model.get_entry_path(entry))
+                await _copy_path(context, file.name, service, task, model.get_entry_path(entry), is_used=is_used)
+        except _TwoVersions as conflict:
+            if not may_drop:
+                raise
+            context.output.print_to_stderr(f"warning: {conflict}; the application uses the volume's version")
         except (SwarmError, OSError) as reason:
             problem = f"cannot copy {entry} from the running task of {service.name} to its volume: {reason}"
             if not may_drop:
@@ -194,10 +215,14 @@ def _build_error(problem: str, stack: str, service: Service, task: Task, entry: 
     return error
 
 
-async def _copy_path(context: Context, stack: str, service: Service, task: Task, path: str) -> None:
+async def _copy_path(context: Context, stack: str, service: Service, task: Task, path: str, *, is_used: bool) -> None:
     directory = model.find_app_directory(service.spec.task)
     if not await _run_script(context, task.id, LIST_SCRIPT, directory, path):
         return
+    # The user creates this file to choose the task's version.
+    choice = f".swarmbus-keep-{zlib.crc32(path.encode()):08x}"
+    is_chosen = await _run_script(context, task.id, LIST_SCRIPT, ".", choice)
+    replaces = "always" if is_chosen else "never" if is_used else "own"
     spec, mount = await plan_one_off_task(context, stack, service), model.build_mount(stack)
     # Unlike in other one-off tasks, the mount pins the volume, so that the new tasks run where the copy is.
     mounts = (*(each for each in spec.task.container.mounts if each.source != mount.source), mount)
@@ -206,18 +231,24 @@ async def _copy_path(context: Context, stack: str, service: Service, task: Task,
     with TemporaryFile() as archive:
         async with asyncio.timeout(COPY_TIMEOUT_S):
             await _download(context, task.id, _build_command(READ_SCRIPT, directory, path), archive)
-            command = _build_command(WRITE_SCRIPT, staging, path, str(archive.tell()))
+            command = _build_command(WRITE_SCRIPT, staging, path, str(archive.tell()), task.id, replaces)
             async with open_one_off_task(context, spec) as target:
-                is_present = await _upload(context, target, command, archive)
-    if is_present:
-        context.output.print_to_stderr(
-            f"warning: volume {mount.source} already has {path}, which the application uses from now on; "
-            f"the running task's copy is saved there as {staging}/{path}"
+                result = await _upload(context, target, command, archive)
+    if result == b"exists":
+        error = _TwoVersions(
+            f"volume {mount.source} already has {path}, and so does the running task of {service.name}, "
+            f"whose version is now saved on the volume as {staging}/{path}"
         )
-    else:
-        context.output.print_to_stderr(
-            f"copied {path} from {service.name} to volume {mount.source}; anything that the old task still writes is lost"
-        )
+        choose, deploy = shlex.quote(f'touch "$SWARMBUS_APP_DIR/{choice}"'), f"swarmctl deploy --name {stack}"
+        error.add_note(f"to use the task's version, run `swarmctl exec {task.id} sh -c {choose} && {deploy}`")
+        error.add_note(f"to use the volume's version, run `{deploy} --drop-settings`")
+        error.add_note("either way, the other version stays on the volume")
+        raise error
+    context.output.print_to_stderr(
+        f"copied {path} from {service.name} to volume {mount.source}; anything that the old task still writes is lost"
+    )
+    if result:
+        context.output.print_to_stderr(f"the volume's earlier {path} is saved there as {staging}.old/{path}")
 
 
 def _build_command(script: str, *arguments: str) -> tuple[str, ...]:
@@ -248,8 +279,8 @@ async def _download(context: Context, task: TaskId, command: tuple[str, ...], ar
     raise FailedPrecondition(_describe_failure(errors))
 
 
-async def _upload(context: Context, task: TaskId, command: tuple[str, ...], archive: IO[bytes]) -> bool:
-    """Run a command with the archive as its input, and return whether it printed anything to standard output."""
+async def _upload(context: Context, task: TaskId, command: tuple[str, ...], archive: IO[bytes]) -> bytes:
+    """Run a command with the archive as its input, and return its output."""
     output = dict.fromkeys((LogStream.STDOUT, LogStream.STDERR), b"")
     archive.seek(0)
     async with context.client.exec.open(task, RunCommand(argv=command, input=True)) as session:
@@ -260,7 +291,7 @@ async def _upload(context: Context, task: TaskId, command: tuple[str, ...], arch
             output[chunk.stream] = (output[chunk.stream] + chunk.data)[:_ERROR_BYTES_MAX]
     if session.exit_code != 0:
         raise FailedPrecondition(_describe_failure(output[LogStream.STDERR]))
-    return bool(output[LogStream.STDOUT])
+    return output[LogStream.STDOUT].strip()
 
 
 def _describe_failure(errors: bytes) -> str:
