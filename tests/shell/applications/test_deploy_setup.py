@@ -5,6 +5,8 @@ from __future__ import annotations
 import io
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,7 +14,9 @@ from swarmbus import deploy_directory
 from swarmbus.cli.swarmctl import main
 from swarmbus.features.releases.cli import deploy as deploy_command
 from swarmbus.features.releases.core.setup.model import SetupItem, SetupPlan
+from swarmbus.features.releases.workflows.apps import environment
 from swarmbus.features.releases.workflows.stack import app_setup
+from swarmbus.features.releases.workflows.stack.unsaved_databases import UnsavedDatabase
 from swarmbus.features.releases.workflows.stack.variables_record import fetch_variables
 from swarmbus.kit.messages import control
 from swarmbus.kit.model.security.users import UserRole
@@ -154,3 +158,37 @@ def test_address_with_port_of_operator_is_unapproved(server: ControlServer) -> N
     assert deploy("--setup") == 0
     unapproved = with_client(lambda client: fetch_variables(client, "shop")).unapproved
     assert unapproved == {"SWARMBUS_PUBLISHED_PORT", "SITE_URL"}
+
+
+def test_bug_in_detection_is_only_warning(
+    server: ControlServer, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
+    monkeypatch.setattr(app_setup, "detect_needs", Mock(side_effect=IndexError("bug")))
+    assert deploy() == 0
+    assert "cannot check what shop needs" in capsys.readouterr().err
+
+
+def test_stack_deploy_never_drops_persistent_path_unasked(server: ControlServer, capsys: Capture) -> None:
+    assert main(["env", "set", "shop", "PERSISTENT_PATHS=/app/data"]) == 0
+    assert deploy() == 0
+    command = ["stack", "deploy", "-c", "stack.yaml", "--detach", "shop"]
+    assert main(command) != 0
+    assert "seeing its data in /app/data" in capsys.readouterr().err
+    assert main([*command, "--drop-settings"]) == 0
+
+
+def test_env_set_warns_first_and_waits_for_pending_volume(
+    server: ControlServer, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
+    async def search(_: object, services: Any) -> list[UnsavedDatabase]:
+        return [UnsavedDatabase(each, "/app/data/a.db", Mock()) for each in services]
+
+    assert deploy() == 0
+    monkeypatch.setattr(environment, "search_services", search)
+    capsys.readouterr()
+    assert main(["env", "set", "--detach", "shop", "A=1"]) == 0
+    assert capsys.readouterr().err.startswith("warning: DATA LOSS")
+    for assignment in ("PERSISTENT_PATHS=/app/data", "A=2"):
+        assert main(["env", "set", "--detach", "shop", assignment]) == 0
+    assert "DATA LOSS" not in capsys.readouterr().err
+    assert (effective_env(server)["A"], read_stored()["A"]) == ("1", "2")

@@ -52,13 +52,17 @@ class Output(list[str]):
         self.append(text)
 
 
-def load(directory: Path, files: dict[str, str], *, creates: bool = False) -> tuple[StackFile, str]:
+def load(
+    directory: Path, files: dict[str, str], *, creates: bool = False, ttl: str | None = None
+) -> tuple[StackFile, str]:
     """Write files, and return the stack that a deployment would apply, and its output."""
     write_files(directory, files)
     output = Output()
 
     async def run(client: Client) -> StackFile:
-        file, _ = await load_app_directory(Context(client, output), directory, DeployOptions(name="shop"), SetupOffer())
+        file, _ = await load_app_directory(
+            Context(client, output), directory, DeployOptions(name="shop", ttl=ttl), SetupOffer()
+        )
         for spec in file.services if creates else ():
             await client.services.create(spec)
         return file
@@ -229,3 +233,20 @@ def test_links_to_files_outside_directory_are_not_read(tmp_path: Path) -> None:
     file, output = load(tmp_path / "shop", {"Procfile": "web: serve"})
     assert (get_env(file), "PRIVATE" in output, "app.json is ignored: it is a link" in output) == ({}, False, True)
     assert [each.name for each in list_example_variables(tmp_path / "shop")] == ["OWN"]
+
+
+@pytest.mark.parametrize(
+    ("variable", "ttl", "is_kept"),
+    [
+        ("DATABASE_URL, value: 'postgres://db.example.com/x'", "1d", False),
+        ("DB_HOST, value: db.example.com", "1d", False),
+        ("DB_HOST, value: db.example.com", None, True),
+        ("DATABASE_URL, value: 'sqlite:///a.db'", "1d", True),
+    ],
+)
+def test_preview_omits_release_line_for_remote_database(
+    tmp_path: Path, variable: str, ttl: str | None, is_kept: bool
+) -> None:
+    service = f"type: web, startCommand: serve, preDeployCommand: ./migrate, envVars: [{{key: {variable}}}]"
+    file, output = load(tmp_path, {"render.yaml": f"services: [{{{service}}}]"}, ttl=ttl)
+    assert ("release" in list_lines(file), "release command is ignored" in output) == (is_kept, not is_kept)

@@ -22,6 +22,7 @@ from swarmbus.kit.model.published_addresses import PublishedAddress
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, PortConfig, ServiceSpec, TaskSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.workloads.app_variables import PROGRAM
+from swarmbus.kit.model.workloads.persistent_paths import Links, prefix_links
 from swarmbus.operations.builders.python.django_hook import build_django_hook
 from tests.support.inputs.source_apps import write_files
 
@@ -77,7 +78,10 @@ def check(tmp_path: Path, packages: Path) -> Check:
         write_files(tmp_path, base | (files or {}))
         before = sorted(tmp_path.rglob("*"))
         env = {"PATH": os.environ["PATH"], "PYTHONPATH": str(packages), **variables}
-        container = ContainerSpec(env=tuple(f"{name}={value}" for name, value in variables.items()))
+        links = Links(entries=tuple(filter(None, [variables.pop("PERSISTENT_PATHS", "")])))
+        container = ContainerSpec(
+            command=prefix_links(links, ()), env=tuple(f"{name}={value}" for name, value in variables.items())
+        )
         spec = replace(SPEC, task=TaskSpec(driver="process", container=container))
         argv, source = build_probe_command(SettingsTarget(Service(id="s", spec=spec), str(tmp_path), (ADDRESS,)))
         line = f"export SWARMBUS_TASK_ID={shlex.quote(str(tmp_path))}; {prefix} exec {shlex.join((sys.executable, str(tmp_path / 'gunicorn')))} {argument}"

@@ -35,6 +35,7 @@ DJANGO = AppNeeds(
 ONLY_DATABASE = AppNeeds(databases=(POSTGRES,), sqlite_files=("db.sqlite3",))
 ATTACHED = KnownDatabase("shop_db", DatabaseKind.POSTGRES, "DATABASE", ("DATABASE_URL",), is_own=True, is_trusted=True)
 RETAINED = ATTACHED._replace(prefix="", variables=())
+MOUNT = "swarmctl env set shop PERSISTENT_PATHS=db.sqlite3 && swarmctl deploy --name shop"
 NO_MANIFEST = AppManifest()
 
 
@@ -130,7 +131,7 @@ def test_setup_offers_database_when_volume_has_only_uploads() -> None:
 
 def test_setup_keeps_sqlite_file_of_running_task() -> None:
     found = plan(ONLY_DATABASE, unsaved_files=("db.sqlite3",), has_unsaved_data=True, has_worked=True)
-    assert list_remedies(found) == ["swarmctl env set shop PERSISTENT_PATHS=db.sqlite3"]
+    assert list_remedies(found) == [MOUNT]
     assert found.notes[0].endswith("to start over with PostgreSQL: swarmctl db create shop_db --attach shop")
 
 
@@ -219,3 +220,41 @@ def test_chosen_port_applies_only_to_dynamic_ports(port: str, text: str, expecte
 def test_reminder_ends_with_commands_in_order() -> None:
     lines = format_reminder("shop", plan(DJANGO).items, "swarmctl deploy --setup", has_failed=True)
     assert lines[-2:] == ["    swarmctl env set shop API_TOKEN=VALUE", "    swarmctl deploy --setup"]
+
+
+@pytest.mark.parametrize(("is_remote", "has_worked"), [(True, True), (True, False), (False, True)])
+def test_setup_never_switches_working_application_from_remote_default(is_remote: bool, has_worked: bool) -> None:
+    needs = AppNeeds(databases=(POSTGRES,), remote_kinds=(DatabaseKind.POSTGRES,) * is_remote)
+    (item,) = plan(needs, has_worked=has_worked).items
+    assert item.remedy == "swarmctl db create shop_db --attach shop"
+    assert item.is_automatic is not (is_remote and has_worked)
+
+
+@pytest.mark.parametrize(
+    ("needs", "state", "is_automatic"),
+    [
+        (ONLY_DATABASE, {}, True),
+        (ONLY_DATABASE, {"databases": (ATTACHED,)}, True),
+        (AppNeeds(sqlite_files=("db.sqlite3",)), {}, True),
+        (AppNeeds(), {}, False),
+        (AppNeeds(), {"databases": (ATTACHED,)}, False),
+        (ONLY_DATABASE, {"databases": (ATTACHED._replace(is_own=False),)}, False),
+        (ONLY_DATABASE, {"environment": {"DATABASE_URL": "postgres://db.example.com/shop"}}, False),
+    ],
+)
+def test_preview_migrates_only_its_own_database(needs: AppNeeds, state: dict[str, Any], is_automatic: bool) -> None:
+    items = plan(needs._replace(migration=DJANGO.migration), is_preview=True, **state).items
+    assert [each.is_automatic for each in items if each.subject == "a migration"] == [is_automatic]
+
+
+def test_volume_for_unsaved_data_precedes_commands_that_restart_tasks() -> None:
+    found = plan(DJANGO, unsaved_files=("db.sqlite3",), has_unsaved_data=True, has_worked=True)
+    assert found.items[0].remedy == MOUNT
+    lines = format_reminder("shop", found.items, "swarmctl deploy --setup", has_failed=True)
+    assert lines[-3:-1] == [f"    {MOUNT}", "    swarmctl env set shop DATABASE_URL=VALUE API_TOKEN=VALUE"]
+
+
+def test_setup_mounts_volume_of_removed_stack() -> None:
+    found = plan(ONLY_DATABASE, has_volumes=True)
+    assert [(each.remedy, each.values) for each in found.items] == [(MOUNT, {"PERSISTENT_PATHS": "db.sqlite3"})]
+    assert found.notes[0].startswith("shop has an unused volume")

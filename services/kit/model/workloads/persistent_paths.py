@@ -126,6 +126,13 @@ def list_persistent_paths(spec: ServiceSpec) -> tuple[str, ...]:
     return (*get_links(spec.task).entries, *(format_entry(each, is_file=False) for each in absolute))
 
 
+def list_dropped_paths(old: Iterable[str], new: Sequence[str]) -> list[str]:
+    """Return the entries whose data the new entries don't keep in use."""
+    # An absolute directory has its own volume, so its parent doesn't have its data.
+    relative = [each for each in new if not each.startswith("/")]
+    return [each for each in old if each not in new and not is_covered(each, relative)]
+
+
 def find_entry_for_database(task: TaskSpec, path: str) -> str:
     """Return the entry that would keep a database, or an empty string if there is none.
 

@@ -51,7 +51,7 @@ _URL_REMEDIES: Final = {
         "{url}?sslmode=no-verify",
     ),
     r"server does not support SSL|SSL is not enabled on the server": (
-        "the database doesn't use TLS, so turn it off in the URL",
+        "if the database is from an earlier release, it doesn't accept TLS, so turn that off in the URL",
         "{url}?sslmode=disable",
     ),
 }

@@ -20,10 +20,11 @@ from swarmbus.features.releases.core.setup.model import (
     KnownDatabase,
     SetupItem,
     format_env_command,
-    is_variable_name,
 )
 from swarmbus.kit.model.workloads.persistent_paths import is_covered
-from swarmbus.spec.apps.needs.model import DatabaseKind, DatabaseNeed
+from swarmbus.spec.apps.needs.data_risks import is_remote_address, list_address_variables
+from swarmbus.spec.apps.needs.model import AppNeeds, DatabaseKind, DatabaseNeed
+from swarmbus.spec.apps.needs.variable_names import is_printable_name
 
 ENGINE_NAMES: Final = {
     DatabaseKind.POSTGRES: "PostgreSQL",
@@ -62,12 +63,13 @@ class DatabasePlan(NamedTuple):
     """The variables that attachments set, or that the items cover."""
     uses_server: bool
     """Whether the application has or gets a database that replaces its SQLite files."""
+    is_own: bool
+    """Whether all data that a migration can reach is known to belong to this stack, once the items are provided."""
 
 
 def plan_databases(
-    detected: Sequence[DatabaseNeed],
+    needs: AppNeeds,
     declared: Sequence[DatabaseNeed],
-    sqlite_files: Sequence[str],
     required: Collection[str],
     state: AppState,
 ) -> DatabasePlan:
@@ -75,7 +77,8 @@ def plan_databases(
     items, notes, seen = list[SetupItem](), list[str](), set[DatabaseKind]()
     variables = {name for each in state.databases for name in each.variables}
     uses_server = any(each.prefix and each.kind is DatabaseKind.POSTGRES for each in state.databases)
-    for need, is_declared in _merge_needs(detected, declared):
+    merged, sqlite_files = _merge_needs(needs.databases, declared), needs.sqlite_files
+    for need, is_declared in merged:
         is_primary, is_storage = need.kind not in seen, need.kind is not DatabaseKind.REDIS
         seen.add(need.kind)
         if _selects_other_engine(need, state):
@@ -92,15 +95,57 @@ def plan_databases(
             items.append(item._replace(reason=f"{item.reason}; it would not have the data of {data}", database=None))
             variables.update(need.variables)
         elif data:
+            usage = f"keeps using {data}"
+            if state.has_unused_volume and not state.has_unsaved_data:
+                usage = "has an unused volume, which may have its SQLite data"
             if not state.has_worked or state.has_unsaved_data:
-                notes.append(f"{state.name} keeps using {data}; to start over with {item.subject}{command}")
-        elif need.is_optional and not any(name in required for name in _list_addresses(need)):
+                notes.append(f"{state.name} {usage}; to start over with {item.subject}{command}")
+        elif need.is_optional and not any(name in required for name in list_address_variables(need)):
             notes.append(f"optional: {item.subject} ({need.source}){command}")
+        elif state.has_worked and item.database and _has_remote_default(need, needs, state):
+            items.append(_leave_to_user(item, need, state))
+            variables.update(need.variables)
         else:
             items.append(item._replace(is_declared=is_new and item.is_automatic))
             variables.update(need.variables, _USUAL_TEMPLATES.get(need.kind, ()) if is_primary else ())
             uses_server |= is_storage and item.is_automatic
-    return DatabasePlan(items, notes, variables, uses_server)
+    storage = [need for need, _ in merged if need.kind is not DatabaseKind.REDIS]
+    return DatabasePlan(items, notes, variables, uses_server, _has_own_data(needs, storage, items, state))
+
+
+def _has_remote_default(need: DatabaseNeed, needs: AppNeeds, state: AppState) -> bool:
+    values = (state.environment.get(name, "") for name in list_address_variables(need))
+    return need.kind in needs.remote_kinds or any(map(is_remote_address, values))
+
+
+def _leave_to_user(item: SetupItem, need: DatabaseNeed, state: AppState) -> SetupItem:
+    address = next(iter(list_address_variables(need)), _USUAL_ADDRESSES[need.kind][0])
+    keep = format_env_command(state.name, {address: "VALUE"})
+    warning = (
+        f"{state.name} may be using the database at the default address in its source, and another one would not "
+        f"have that data; to keep using it, run only `{keep}` with that address"
+    )
+    return item._replace(remedy=item.remedy or keep, database=None, warning=warning)
+
+
+def _has_own_data(
+    needs: AppNeeds, storage: Sequence[DatabaseNeed], items: Sequence[SetupItem], state: AppState
+) -> bool:
+    planned = [each.database for each in items if each.database and each.database.need.kind is not DatabaseKind.REDIS]
+    attached = [each for each in state.databases if each.prefix and each.kind is not DatabaseKind.REDIS]
+    if not all(each.is_own for each in attached):
+        return False
+    addresses = {name for each in storage for name in list_address_variables(each)}
+    supplied = {name for each in attached for name in each.variables}
+    supplied.update(name for x in planned for name in (*x.need.variables, *_USUAL_TEMPLATES.get(x.need.kind, ())))
+    for name in addresses.union(*(_USUAL_ADDRESSES[each.kind] for each in storage)):
+        value, is_replaced = state.environment.get(name, ""), name in state.defaults and name in supplied
+        if value and not is_replaced and not names_sqlite_file([value]):
+            return False
+    if addresses & supplied:
+        return True
+    uses_sqlite = bool(needs.sqlite_files) or names_sqlite_file(state.environment.values())
+    return uses_sqlite and set(needs.remote_kinds) <= {DatabaseKind.REDIS}
 
 
 def names_sqlite_file(values: Iterable[str]) -> bool:
@@ -125,13 +170,12 @@ def _merge_needs(detected: Sequence[DatabaseNeed], declared: Sequence[DatabaseNe
         )
         merged[index] = first, is_declared
     return [
-        (need._replace(variables={name: text for name, text in need.variables.items() if is_variable_name(name)}), flag)
+        (
+            need._replace(variables={name: text for name, text in need.variables.items() if is_printable_name(name)}),
+            flag,
+        )
         for need, flag in merged
     ]
-
-
-def _list_addresses(need: DatabaseNeed) -> list[str]:
-    return [name for name, text in need.variables.items() if "{url}" in text or "{host}" in text]
 
 
 def _selects_other_engine(need: DatabaseNeed, state: AppState) -> bool:
@@ -141,7 +185,7 @@ def _selects_other_engine(need: DatabaseNeed, state: AppState) -> bool:
 
 
 def _is_provided(need: DatabaseNeed, state: AppState, *, is_primary: bool, is_declared: bool) -> bool:
-    addresses, attached = _list_addresses(need), [each for each in state.databases if each.prefix]
+    addresses, attached = list_address_variables(need), [each for each in state.databases if each.prefix]
     for name in (*addresses, *(_USUAL_ADDRESSES[need.kind] if is_primary else ())):
         value = state.environment.get(name)
         if value is not None and not (name in state.defaults and (is_declared or _DEVELOPMENT_ADDRESS.search(value))):
@@ -169,7 +213,7 @@ def _describe_sqlite_data(sqlite_files: Sequence[str], state: AppState, *, is_ne
 
 def _plan_database(need: DatabaseNeed, state: AppState, taken: Collection[str], *, is_primary: bool) -> SetupItem:
     subject, app = ENGINE_NAMES[need.kind], state.name
-    address = next(iter(_list_addresses(need)), _USUAL_ADDRESSES[need.kind][0])
+    address = next(iter(list_address_variables(need)), _USUAL_ADDRESSES[need.kind][0])
     external = format_env_command(app, {address: "VALUE"})
     own = [name for name in need.variables if name in state.environment and name not in state.defaults]
     if credentials := [name for name in own if need.variables[name] in {"{user}", "{password}", "{name}", "{port}"}]:

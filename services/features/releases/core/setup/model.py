@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 from collections.abc import Collection, Mapping
 from types import MappingProxyType
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from swarmbus.spec.apps.needs.model import DatabaseKind, DatabaseNeed
-
-_VARIABLE: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,63}")
 
 
 class KnownDatabase(NamedTuple):
@@ -66,6 +63,11 @@ class AppState(NamedTuple):
     chosen_port: int = 0
     """The port in ``url``, if it is free and not yet the application's."""
 
+    @property
+    def has_unused_volume(self) -> bool:
+        """Whether it has volumes, and this deployment mounts none, as after ``stack rm``."""
+        return self.has_volumes and not (self.persistent_paths or self.has_mounts)
+
 
 class DatabaseSetup(NamedTuple):
     """A database to attach, which is first created unless it exists."""
@@ -92,6 +94,8 @@ class SetupItem(NamedTuple):
     """Whether a manifest requests it for this deployment, so that it needs no acceptance."""
     warning: str = ""
     """A consequence that the user must know before accepting."""
+    is_urgent: bool = False
+    """Whether its remedy must come first, because any other one restarts the tasks, which deletes data."""
 
     @property
     def is_automatic(self) -> bool:
@@ -102,11 +106,6 @@ class SetupPlan(NamedTuple):
     items: tuple[SetupItem, ...] = ()
     notes: tuple[str, ...] = ()
     """Lines about things that the application can do without."""
-
-
-def is_variable_name(name: str) -> bool:
-    """Return whether a name from a repository is safe to print in a command."""
-    return bool(_VARIABLE.fullmatch(name))
 
 
 def format_env_command(app: str, values: Mapping[str, str]) -> str:

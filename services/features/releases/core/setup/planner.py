@@ -17,12 +17,12 @@ from swarmbus.features.releases.core.setup.model import (
     SetupItem,
     SetupPlan,
     format_env_command,
-    is_variable_name,
 )
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, RELEASE_COMMAND
 from swarmbus.kit.model.workloads.persistent_paths import PATH_PATTERN, format_entry, is_covered
 from swarmbus.spec.apps.manifests.model import AppManifest
 from swarmbus.spec.apps.needs.model import AppNeeds, Migration, VariableNeed, VariableRole
+from swarmbus.spec.apps.needs.variable_names import is_printable_name
 
 FERNET: Final = "fernet"
 VARIABLES_MAX: Final = 100
@@ -38,17 +38,18 @@ def plan_setup(needs: AppNeeds, manifest: AppManifest, state: AppState) -> Setup
     """Return what an application lacks. The plan of a complete application is empty."""
     variables = _select_unset(needs.variables, manifest.needs, state)
     required = {each.name for each in variables if each.is_required}
-    databases = plan_databases(needs.databases, manifest.databases, needs.sqlite_files, required, state)
+    databases = plan_databases(needs, manifest.databases, required, state)
     variables = [each for each in variables if each.name not in databases.variables]
     declared = set() if state.has_worked else {each.name for each in manifest.needs}
     wanted = [x for x in variables if x.is_required or (x.name in declared and x.role is not VariableRole.OTHER)]
     has_old_data = not state.has_worked and (state.has_volumes or any(each.is_own for each in state.databases))
     planned = [(x, _plan_variable(x, state, is_declared=x.name in declared, has_old_data=has_old_data)) for x in wanted]
-    uses_default_files = not databases.uses_server and not names_sqlite_file(state.environment.values())
+    has_chosen_file = names_sqlite_file(state.environment.values()) and not state.has_unused_volume
+    uses_default_files = not databases.uses_server and not has_chosen_file
     items = (
         *databases.items,
         *(item for _, item in planned if item is not None),
-        *_plan_migration(needs.migration, state),
+        *_plan_migration(needs.migration, state, has_own_data=databases.is_own),
         *_plan_files(needs.sqlite_files if uses_default_files else (), state),
         *_plan_unknown([need for need, item in planned if item is None and need.is_required], state),
     )
@@ -59,7 +60,10 @@ def plan_setup(needs: AppNeeds, manifest: AppManifest, state: AppState) -> Setup
     generated = [each.name for each in manifest.variables if each.is_generated and each.name in state.defaults]
     if generated and has_old_data and not state.has_processes:
         notes.append(f"warning: {_describe_lost_key(', '.join(generated))}")
-    return SetupPlan(items, (*notes, *(f"warning: {each}" for each in needs.warnings)))
+    return SetupPlan(
+        tuple(sorted(items, key=lambda each: not each.is_urgent)),
+        (*notes, *(f"warning: {each}" for each in needs.warnings)),
+    )
 
 
 def _select_unset(
@@ -70,7 +74,7 @@ def _select_unset(
     by_name: dict[str, list[VariableNeed]] = {}
     for need in (*declared, *detected):
         is_set = any(each in state.environment for each in (need.name, f"{need.name}_FILE"))
-        if is_variable_name(need.name) and not is_set and need.name not in {*mounted, *_ASSIGNED_BY_CLUSTER}:
+        if is_printable_name(need.name) and not is_set and need.name not in {*mounted, *_ASSIGNED_BY_CLUSTER}:
             by_name.setdefault(need.name, []).append(need)
     chosen = (
         min(same, key=lambda each: (each.role is VariableRole.OTHER, not each.is_required))._replace(
@@ -130,7 +134,7 @@ def _plan_unknown(needs: Sequence[VariableNeed], state: AppState) -> Iterator[Se
         yield SetupItem(", ".join(names), reason, format_env_command(state.name, dict.fromkeys(names, "VALUE")))
 
 
-def _plan_migration(migration: Migration | None, state: AppState) -> Iterator[SetupItem]:
+def _plan_migration(migration: Migration | None, state: AppState, *, has_own_data: bool) -> Iterator[SetupItem]:
     if migration is None or state.has_release_job or RELEASE_COMMAND in state.environment:
         return
     if state.has_stack_file:
@@ -143,7 +147,11 @@ def _plan_migration(migration: Migration | None, state: AppState) -> Iterator[Se
         yield SetupItem("a migration", migration.source, "\n".join(lines))
     else:
         values = {RELEASE_COMMAND: migration.command}
-        yield SetupItem("a migration", migration.source, format_env_command(state.name, values), values)
+        item = SetupItem("a migration", migration.source, format_env_command(state.name, values), values)
+        if state.is_preview and not has_own_data:
+            warning = "this preview may use another deployment's database, which the migration would change"
+            item = item._replace(values={}, warning=warning)
+        yield item
 
 
 def _plan_files(sqlite_files: Sequence[str], state: AppState) -> Iterator[SetupItem]:
@@ -158,8 +166,12 @@ def _plan_files(sqlite_files: Sequence[str], state: AppState) -> Iterator[SetupI
     subject, reason = f"a volume for {', '.join(paths)}", "otherwise, each deployment loses the data"
     values = {PERSISTENT_PATHS: ",".join((stored, *paths) if stored else paths)}
     command = format_env_command(state.name, values)
+    if state.has_unused_volume:
+        reason = "its volume from an earlier deployment is unused until then"
+    if state.has_unsaved_data or state.has_unused_volume:
+        command += f" && swarmctl deploy --name {state.name}"
     if not state.has_stack_file:
-        yield SetupItem(subject, reason, command, values)
+        yield SetupItem(subject, reason, command, values, is_urgent=state.has_unsaved_data)
         return
     lines = (
         "store the data under /data, and add these lines to the stack file:",
@@ -167,7 +179,7 @@ def _plan_files(sqlite_files: Sequence[str], state: AppState) -> Iterator[SetupI
         "  volumes: {data: {}}      # at the top level",
         f"or, to keep the data where it is, run `{command}`",
     )
-    yield SetupItem(subject, reason, "\n".join(lines))
+    yield SetupItem(subject, reason, "\n".join(lines), is_urgent=state.has_unsaved_data)
 
 
 def _is_relative(path: str) -> bool:

@@ -29,7 +29,8 @@ def format_reminder(app: str, items: Sequence[SetupItem], command: str, *, has_f
     lines += (f"  {each.warning}" for each in items if each.warning)
     has_placeholder = any("=VALUE" in each.remedy for each in manual)
     lines.append("  hint: replace each VALUE, and run:" if has_placeholder else "  hint: to fix that:")
-    lines += (f"    {line}" for each in manual for line in each.remedy.splitlines())
+    listed = [each for each in items if not each.is_automatic or (manual and each.is_urgent)]
+    lines += (f"    {line}" for each in listed for line in each.remedy.splitlines())
     # These commands update a running application themselves.
     is_released = all(each.remedy.startswith(("swarmctl env set", "swarmctl db attach")) for each in manual)
     return lines if is_released and not has_failed and len(manual) == len(items) else [*lines, f"    {command}"]

@@ -23,7 +23,11 @@ from swarmbus.features.releases.workflows.rollout.steps import list_stack_servic
 from swarmbus.features.releases.workflows.stack import variables_record
 from swarmbus.features.releases.workflows.stack.deployment import Deployment
 from swarmbus.features.releases.workflows.stack.persistent_paths import parse_persistent_paths
-from swarmbus.features.releases.workflows.stack.unsaved_databases import search_services, warn_before_replacement
+from swarmbus.features.releases.workflows.stack.unsaved_databases import (
+    UnsavedDatabase,
+    search_services,
+    warn_before_restart,
+)
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound, SwarmError, Unimplemented
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import UserRole
@@ -71,6 +75,11 @@ async def change_variables(deployment: Deployment, app: str, changes: Changes) -
             variables_record.add_variables(process.spec, new, admin_only)  # Reject the change before it is stored.
         return new
 
+    restarts = not changes or not changes.keys() <= {PERSISTENT_PATHS, RELEASE_COMMAND}
+    unsaved = [x for x in await search_services(context, processes if restarts else ()) if x.task is not None]
+    is_deferred = bool(unsaved) and (PERSISTENT_PATHS in changes or await _awaits_volume(context, app, unsaved))
+    if not is_deferred:
+        warn_before_restart(context, unsaved)
     old, _ = await variables_record.update_variables(context.client, app, change, is_admin=is_admin)
     _report_changes(context, app, old, changes)
     if not processes:
@@ -85,15 +94,22 @@ async def change_variables(deployment: Deployment, app: str, changes: Changes) -
         note(f"{PERSISTENT_PATHS} takes effect at the next `swarmctl deploy`")
         if changes.keys() <= {PERSISTENT_PATHS, RELEASE_COMMAND}:
             return False
-        if any(each.task is not None for each in await search_services(context, processes)):
-            note("so do the other variables, because a restart now would delete a SQLite database")
-            return False
+    if is_deferred:
+        note("the variables take effect at the next `swarmctl deploy`, because a restart now would delete SQLite data")
+        return False
 
     async def plan_specs(variables: variables_record.AppVariables) -> list[tuple[Service, ServiceSpec]]:
         return [(x, variables_record.add_variables(x.spec, variables)) for x in await list_app_processes(context, app)]
 
     source = f"env {'unset' if None in changes.values() else 'set'} {' '.join(changes)}"
-    return await release_changes(deployment, app, source, old, changes, plan_specs)
+    return await release_changes(deployment, app, source, old, changes, plan_specs, has_warned=True)
+
+
+async def _awaits_volume(context: Context, app: str, unsaved: Sequence[UnsavedDatabase]) -> bool:
+    """Return whether the next deployment would copy one of these databases to a volume."""
+    stored = (await variables_record.fetch_variables(context.client, app)).values.get(PERSISTENT_PATHS, "")
+    entries = [*filter(None, map(str.strip, stored.split(",")))]
+    return any(each.is_inside(entries) for each in unsaved)
 
 
 async def release_changes(
@@ -103,10 +119,13 @@ async def release_changes(
     old: variables_record.AppVariables,
     changes: Changes,
     plan_specs: SpecPlanner,
+    *,
+    has_warned: bool = False,
 ) -> bool:
     """Apply stored changes to a deployed application, as a release. Return False if the application doesn't run.
 
     ``old`` has the variables before the changes, and ``source`` names the command in the release history.
+    ``has_warned`` is set if the caller has reported the SQLite data that a restart deletes.
     """
     context, note = deployment.context, deployment.context.output.print_to_stderr
     is_admin = await context.get_role() is UserRole.ADMIN
@@ -118,7 +137,9 @@ async def release_changes(
             )
             return False
         note(f"warning: the last deployment failed before it created {', '.join(missing)}; run `swarmctl deploy` again")
-    await warn_before_replacement(context, await list_app_processes(context, app), ())
+    if not has_warned:
+        found = await search_services(context, await list_app_processes(context, app))
+        warn_before_restart(context, [each for each in found if each.task is not None])
     unapproved = tuple(name for name in changes if name in old.unapproved or not is_admin)
     previous = records.VariableChanges(values={name: old.values.get(name) for name in changes}, unapproved=unapproved)
     release = records.ReleasePlan(stack=app, source=source, is_app=True, previous_variables=previous)

@@ -22,6 +22,7 @@ from swarmbus.features.releases.workflows.rollout.steps import list_stack_servic
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.model.states import LogStream, MountType
+from swarmbus.kit.model.workloads.persistent_paths import get_entry_path, list_persistent_paths
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations.context import Context
 
@@ -77,14 +78,13 @@ async def _check(context: Context, target: SettingsTarget) -> SettingsReport | N
 def build_probe_command(target: SettingsTarget) -> tuple[tuple[str, ...], bytes]:
     """Return the command that runs the probe, and its input."""
     container = target.service.spec.task.container
-    persistent = dict(each.partition("=")[::2] for each in container.env).get("PERSISTENT_PATHS", "").split(",")
     mounted = (each.target for each in container.mounts if each.type is not MountType.TMPFS)
     request = {
         "task": target.task_id if target.service.spec.task.driver == "process" else None,
         "hosts": app_settings.list_hosts(target.addresses),
         "url": app_settings.format_site_url(target.addresses),
         "has_tls": any(each.scheme == "https" for each in target.addresses),
-        "volumes": [*mounted, *filter(None, map(str.strip, persistent))],
+        "volumes": [*mounted, *map(get_entry_path, list_persistent_paths(target.service.spec))],
     }
     return ("sh", "-c", _LAUNCHER, "sh", json.dumps(request)), files(programs).joinpath("django_probe.py").read_bytes()
 

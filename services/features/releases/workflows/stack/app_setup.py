@@ -90,7 +90,7 @@ class SetupOffer:
         note, self._app = context.output.print_to_stderr, app.file.name
         try:
             plan, stack, port = await _plan(context, directory, app, options)
-        except SwarmError as error:
+        except Exception as error:  # A bug in the detection must not fail a working deployment.
             if self._is_accepted or isinstance(error, Unavailable):
                 raise
             note(f"warning: cannot check what {self._app} needs: {error}")

@@ -19,7 +19,11 @@ from swarmbus.features.releases.workflows.stack.app_detection import (
     read_app_definition,
 )
 from swarmbus.features.releases.workflows.stack.confinement import confine_native_processes
-from swarmbus.features.releases.workflows.stack.declared_commands import add_declared_commands, define_manifest_app
+from swarmbus.features.releases.workflows.stack.declared_commands import (
+    add_declared_commands,
+    define_manifest_app,
+    without_remote_release,
+)
 from swarmbus.features.releases.workflows.stack.declared_variables import add_declared_variables, select_trusted_specs
 from swarmbus.features.releases.workflows.stack.manifest_adoption import fetch_adoption, with_manifest_label
 from swarmbus.features.releases.workflows.stack.persistent_paths import add_persistent_paths
@@ -45,7 +49,9 @@ from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.procfile import RELEASE, render_stack_file
 
 
-async def find_stack_file(context: Context, directory: Path, name: str, *, is_offline: bool = False) -> AppDefinition:
+async def find_stack_file(
+    context: Context, directory: Path, name: str, *, is_offline: bool = False, is_preview: bool = False
+) -> AppDefinition:
     """Return the stack file of a directory. For a Procfile, the text is that of the equivalent stack file.
 
     That file has the replica counts and the scaling settings from the cluster, unless ``is_offline`` is set.
@@ -68,6 +74,10 @@ async def find_stack_file(context: Context, directory: Path, name: str, *, is_of
         no_docker = "" if is_offline else await _explain_no_docker(context, existing)
         found = await asyncio.to_thread(detect_app_definition, directory, no_docker)
     variable = None if is_offline else await _fetch_release_command(context, name, found, existing)
+    if is_preview and variable is None:
+        stored = (await fetch_variables(context.client, name)).environment
+        checked = await asyncio.to_thread(without_remote_release, directory, name, found, manifest, stored)
+        found, manifest = checked
     app, declared = await asyncio.to_thread(add_declared_commands, directory, name, found, manifest, variable)
     replicas = {**manifest.replicas, **_get_current_replica_counts(name, existing)}
     scaling = _get_current_scaling(context, name, existing, is_native=not app.container_port)

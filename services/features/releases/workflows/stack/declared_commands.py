@@ -6,6 +6,7 @@ A Procfile takes precedence over both, and the variable over the manifest.
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from pathlib import Path
 
 from swarmbus.features.releases.workflows.stack.app_detection import AppDefinition
@@ -14,6 +15,10 @@ from swarmbus.kit.model.workloads.app_variables import RELEASE_COMMAND
 from swarmbus.spec.apps.manifests.commands import convert_command
 from swarmbus.spec.apps.manifests.fields import format_release_remedy
 from swarmbus.spec.apps.manifests.model import APP_NAME, AppManifest, DeclaredProcess
+from swarmbus.spec.apps.needs.data_risks import has_remote_url, is_remote_address
+from swarmbus.spec.apps.needs.detection import detect_needs
+from swarmbus.spec.apps.needs.model import DatabaseKind
+from swarmbus.spec.apps.needs.variable_names import map_database_variables
 from swarmbus.spec.stack.procfile import BUILD, PROCFILE, RELEASE, DeclaredCommands, read_build_command
 
 
@@ -21,6 +26,31 @@ def define_manifest_app(manifest: AppManifest) -> AppDefinition:
     """Return the definition of an application whose processes are those of its manifest."""
     programs = {name: each.line for name, each in manifest.processes.items()}
     return AppDefinition(manifest.file, "", programs)
+
+
+def without_remote_release(
+    directory: Path, app: str, found: AppDefinition, manifest: AppManifest, stored: Mapping[str, str]
+) -> tuple[AppDefinition, AppManifest]:
+    """Return a preview's definition and manifest, without a release line that may reach a database elsewhere."""
+    if not manifest.release or RELEASE in found.programs:
+        return found, manifest
+    env = {**{each.name: each.value for each in manifest.variables if each.value}, **stored}
+    hosts = [name for name, text in map_database_variables(DatabaseKind.POSTGRES, env).items() if text == "{host}"]
+    is_remote = any(map(has_remote_url, (manifest.release, *env.values()))) or any(
+        is_remote_address(env[name]) for name in hosts
+    )
+    if not is_remote:
+        needs = detect_needs(directory / manifest.root, found.programs, env)
+        replaced = {each.kind for each in needs.databases} & {each.kind for each in manifest.databases}
+        is_remote = bool({*needs.remote_kinds} - replaced - {DatabaseKind.REDIS})
+    if not is_remote:
+        return found, manifest
+    remedy = format_release_remedy("COMMAND" if "://" in manifest.release else manifest.release).replace(APP_NAME, app)
+    warning = (
+        f"warning: {manifest.file}: the release command is ignored, because this preview may use another "
+        f"deployment's database; {remedy}"
+    )
+    return found._replace(notes=(*found.notes, warning)), manifest._replace(release="")
 
 
 def add_declared_commands(

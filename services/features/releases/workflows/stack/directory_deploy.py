@@ -114,7 +114,7 @@ async def _load_app(
     if sources:
         found = AppDefinition(", ".join(map(str, files)), "", {})
     else:
-        found = await find_stack_file(context, directory, options.name)
+        found = await find_stack_file(context, directory, options.name, is_preview=options.ttl is not None)
         sources = [(str(directory / found.file), found.text)]
     for note in found.notes:
         context.output.print_to_stderr(note)

@@ -1,4 +1,4 @@
-"""Keeps a deployment from silently removing a port's access controls, or the base of a percentage target.
+"""Keeps a deployment from silently removing a port's access controls, a persistent path, or a target's base.
 
 Invariant: without an explicit option, a stack file can't remove a control, or revert a known manual change.
 """
@@ -19,6 +19,7 @@ from swarmbus.kit.model.scaling_specs import ScaleTarget
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.syntax.scaling_syntax import format_target_value
+from swarmbus.kit.model.workloads.persistent_paths import list_dropped_paths, list_persistent_paths
 from swarmbus.kit.model.workloads.scaling import get_percentage_base
 from swarmbus.operations.context import Context
 
@@ -27,11 +28,13 @@ async def check_dropped_settings(context: Context, steps: Sequence[ServiceStep],
     """Return a warning for each such setting that changes. Raises FailedPrecondition if that needs ``is_allowed``."""
     warnings = []
 
-    async def confirm(change: str, *, needs_option: bool, cause: str = "") -> None:
+    async def confirm(change: str, *, needs_option: bool, cause: str = "", remedy: str = "") -> None:
         # A viewer can only plan, and can't see which spec was deployed.
         if needs_option and not is_allowed and await context.get_role() is not UserRole.VIEWER:
             error = FailedPrecondition(f"the deployment {change}{cause}")
-            error.add_note("put this value in the stack file, or confirm the change with --drop-settings")
+            error.add_note(
+                f"{remedy or 'put this value in the stack file'}, or confirm the change with --drop-settings"
+            )
             raise error
         warnings.append(f"the deployment {change}")
 
@@ -39,6 +42,10 @@ async def check_dropped_settings(context: Context, steps: Sequence[ServiceStep],
         for control, wanted in find_controls_lost_in_move(step.old, (each.spec for each in steps if each.spec)):
             await confirm(f"removes or changes {control}", needs_option=not wanted)
         if step.old and step.spec:
+            if paths := list_dropped_paths(list_persistent_paths(step.old), list_persistent_paths(step.spec)):
+                change = f"keeps {step.name} from seeing its data in {', '.join(paths)}, which stays on its volume"
+                remedy = "run `swarmctl deploy` in the application's directory, which applies PERSISTENT_PATHS"
+                await confirm(change, needs_option=True, remedy=remedy)
             for target in find_orphaned_targets(step.old, step.spec):
                 change = f"removes the {target.metric} reservation or limit of {step.name}"
                 await confirm(

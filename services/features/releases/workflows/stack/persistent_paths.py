@@ -70,17 +70,14 @@ async def apply_persistent_paths(
     file, value = with_used_variables(file, variables, [PERSISTENT_PATHS]), variables.values.get(PERSISTENT_PATHS, "")
     stored = deployed if value == REDACTED_VALUE else value.split(",")
     entries = parse_persistent_paths((*stored, *file.persistent_paths))
-    # An absolute directory has its own volume, so its parent doesn't have its data.
-    kept = [each for each in entries if not each.startswith("/")]
-    if dropped := [each for each in deployed if each not in entries and not is_covered(each, kept)]:
+    # ``check_dropped_settings`` covers every deployment, but a setup would already have changed the application.
+    if not may_drop and (dropped := model.list_dropped_paths(deployed, entries)):
         change = f"{file.name} would no longer see its data in {', '.join(dropped)}, which {PERSISTENT_PATHS} lacks"
-        if not may_drop:
-            error = FailedPrecondition(change)
-            command = model.format_set_command(file.name, (*entries, *dropped))
-            error.add_note(f"to keep using that data, run `{command}`")
-            error.add_note("to leave it unused on its volume, run `swarmctl deploy --drop-settings`")
-            raise error
-        context.output.print_to_stderr(f"warning: {change}; the data stays on its volume")
+        error = FailedPrecondition(change)
+        command = model.format_set_command(file.name, (*entries, *dropped))
+        error.add_note(f"to keep using that data, run `{command}`")
+        error.add_note("to leave it unused on its volume, run `swarmctl deploy --drop-settings`")
+        raise error
     if not entries:
         return file
     services = (

@@ -90,13 +90,21 @@ async def warn_before_replacement(context: Context, services: Sequence[Service],
         context.output.print_to_stderr("  hint: to save the data first, interrupt this command now")
 
 
+def warn_before_restart(context: Context, found: Sequence[UnsavedDatabase]) -> None:
+    """Warn about the databases of tasks that are replaced at once, which leaves no time to save them."""
+    if found:
+        _print_warning(
+            context, found, "this command deletes that data if it restarts the task", "such data from now on"
+        )
+
+
 async def warn_after_deployment(context: Context, stack: str) -> None:
     with suppress(SwarmError):
         if found := await search_services(context, await list_stack_services(context, stack)):
             _print_warning(context, found, "that data is lost at every restart and deployment")
 
 
-def _print_warning(context: Context, found: Sequence[UnsavedDatabase], consequence: str) -> None:
+def _print_warning(context: Context, found: Sequence[UnsavedDatabase], consequence: str, kept: str = "it") -> None:
     paths = list(dict.fromkeys(each.path for each in found))
     writers = list(dict.fromkeys(each.service.name for each in found))
     spec = min((each.service.spec for each in found), key=is_unscheduled_job)
@@ -105,4 +113,4 @@ def _print_warning(context: Context, found: Sequence[UnsavedDatabase], consequen
         f"warning: DATA LOSS: {' and '.join(writers)} wrote the SQLite database {', '.join(paths)} outside a volume; "
         f"{consequence}"
     )
-    note(f"  hint: to keep it, {format_database_remedy(spec, paths)}")
+    note(f"  hint: to keep {kept}, {format_database_remedy(spec, paths)}")
