@@ -92,6 +92,29 @@ class VariableChanges(Value, frozen=True, kw_only=True):
     """The names among ``values`` whose values no admin has set."""
 
 
+class Fixable(StrEnum):
+    """A problem that ``deploy --setup`` can fix."""
+
+    HOST = "rejects_host"
+    DEBUG = "debug"
+    KEY = "weak_key"
+    SQLITE = "sqlite"
+    POSTGRES = "postgres"
+    REDIS = "redis"
+
+
+class HintScope(Value, frozen=True, kw_only=True):
+    """What the hints of a release leave out, because of the command that started it."""
+
+    offered: tuple[str, ...] = ()
+    """The ``Fixable`` problems that get no hint, because the command's output ends with the setup that fixes them."""
+    has_default_name: bool = False
+    """Whether ``swarmctl deploy`` finds the application's name without ``--name``."""
+
+    def format_deploy_command(self, app: str) -> str:
+        return "swarmctl deploy" if self.has_default_name else f"swarmctl deploy --name {app}"
+
+
 class ReleasePlan(Value, frozen=True, kw_only=True):
     """Everything that is needed to apply, verify, and roll back a release."""
 
@@ -134,6 +157,7 @@ class ReleasePlan(Value, frozen=True, kw_only=True):
     """The type and name of each secret, config, and network that is removed once the new version works."""
     public_hosts: dict[NodeId, str] = {}
     """The hosts at which the user reaches some nodes. The addresses of the release have them instead of the nodes' own."""
+    hint_scope: HintScope = HintScope()
 
     @property
     def has_chosen_path(self) -> bool:

@@ -144,7 +144,7 @@ PYTHON_CASES = {
         DJANGO,
         [
             Step(2, r"such as `(.*)`", 'echo "$HINT" > requirements.txt'),
-            Step(1, r'add "(.*)" to ALLOWED_HOSTS', replace_text("shop.test", "shop/settings.py")),
+            Step(1, r"\n    (swarmctl deploy --setup.*)", RUN),
         ],
     ),
     "nested-requirements": (

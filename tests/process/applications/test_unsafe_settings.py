@@ -39,7 +39,10 @@ def test_debug_mode_is_issue_until_printed_command_has_run(
         assert "hunter2" not in issue + output
         return command.replace("$(openssl rand -hex 32)", secrets.token_hex())
 
-    assert "SITE_HOSTS=" in follow_last_line(deploy(node, directory, code=1, **environment))
+    rejected = deploy(node, directory, code=1, **environment)
+    assert "is not safe to expose" in rejected
+    assert rejected.splitlines()[-1].startswith("    swarmctl deploy --setup")
+    assert "SITE_HOSTS=" in swarmctl("why", "unsafe").stdout
     # The host alone makes the release succeed.
     host = f"SITE_HOSTS={node.remote_api.partition(':')[0]}"
     unsafe = swarmctl("env", "set", "unsafe", host, "--stable=0s")

@@ -243,3 +243,13 @@ def test_operator_can_change_variables_unless_application_is_restricted_to_admin
 def test_config_set_suggests_env_set(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["config", "set", "A=1"]) == 2
     assert "swarmctl env set APP" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("entries", [("PYTHON_VERSION=3.12",), ("OVERRIDE_SETTINGS=DEBUG", "KEY=1")])
+def test_variables_that_need_build_wait_for_next_deployment(server: ControlServer, entries: tuple[str, ...]) -> None:
+    stack = STACK.replace('image: "web:1"', "x-driver: process, command: serve")
+    deploy(stack)
+    assert env("set", *entries) == 0
+    assert effective_env(server) == {"MODE": "file"}
+    deploy(stack)
+    assert len(effective_env(server)) == 1 + len(entries)

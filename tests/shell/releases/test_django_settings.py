@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.features.releases.core.rollout.app_settings import SettingsAdvice, judge_debug_page
+from swarmbus.features.releases.core.rollout.app_settings import EffectiveSettings, SettingsAdvice, judge_debug_page
 from swarmbus.features.releases.core.rollout.events import SettingsTarget
-from swarmbus.features.releases.records import SettingsReport
+from swarmbus.features.releases.records import Fixable, HintScope, SettingsReport
 from swarmbus.features.releases.workflows.rollout.settings_check import build_probe_command, parse_probe_output
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.published_addresses import PublishedAddress
@@ -163,7 +163,7 @@ HOOK = {"hook/sitecustomize.py": build_django_hook({"OVERRIDE_SETTINGS"}.__conta
 def test_django_warning_starts_with_command_that_overrides_literals(check: Check) -> None:
     assert check(LITERALS, driver="process").hints[0] == (
         f"run `swarmctl env set shop DJANGO_{NEW_KEY} DJANGO_ALLOWED_HOSTS=shop.test ENABLE_WHITENOISE=1 "
-        "OVERRIDE_SETTINGS=DEBUG,SECRET_KEY,ALLOWED_HOSTS --check-path none && swarmctl deploy --name shop`"
+        "OVERRIDE_SETTINGS=DEBUG,SECRET_KEY,ALLOWED_HOSTS && swarmctl deploy --name shop`"
     )
 
 
@@ -264,3 +264,11 @@ def test_debug_pages_are_recognized_in_responses() -> None:
     assert "Django" in judge_debug_page(SPEC, b"because you have <code>DEBUG = True</code> in").dangers[0]
     assert "Werkzeug" in judge_debug_page(SPEC, b"if (!EVALEX_TRUSTED) {").dangers[0]
     assert judge_debug_page(SPEC, b"HTTP/1.1 404 Not Found\r\n\r\n") is None
+
+
+@pytest.mark.parametrize(("offered", "has_hints"), [((Fixable.DEBUG, Fixable.KEY), False), ((Fixable.KEY,), True)])
+def test_dangers_have_no_hints_if_setup_fixes_all_of_them(offered: tuple[str, ...], has_hints: bool) -> None:
+    settings = EffectiveSettings(kind="django", found=frozenset({"debug", "weak_key"}), changes={"PROD": "=1"})
+    report = SettingsAdvice(SPEC, (ADDRESS,), settings, HintScope(offered=offered)).build_report()
+    assert (len(report.dangers), bool(report.hints)) == (2, has_hints)
+    assert "PROD=1" in report.remedy

@@ -9,6 +9,7 @@ from swarmbus.features.databases.core.definitions import build_instance
 from swarmbus.features.databases.records import Database, Engine
 from swarmbus.features.releases.core.attachments import Attachment
 from swarmbus.features.releases.core.rollout.log_hints import list_log_hints
+from swarmbus.features.releases.records import Fixable, HintScope
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import with_app_variables
 from swarmbus.spec.stack.file import parse_stack_files
@@ -119,3 +120,32 @@ def test_hint_names_stored_variable_that_hides_attachment() -> None:
 )
 def test_other_output_has_no_hint(output: str) -> None:
     assert not list_hints(ATTACHED, output)
+
+
+def test_database_that_setup_offers_gets_no_hint() -> None:
+    assert list_log_hints(BARE, [REFUSED], HintScope(offered=(Fixable.POSTGRES,))) == []
+    assert POSTGRES in list_log_hints(BARE, [REFUSED], HintScope(offered=(Fixable.REDIS,)))[0]
+
+
+IMPORT = 'Traceback (most recent call last):\n  File "/app/models.py", line 3, in <module>\n'
+PACKAGE = '  File "/lib/python3.14/site-packages/pydantic/fields.py", line 361, in collect\n'
+
+
+@pytest.mark.parametrize(
+    ("output", "version"),
+    [
+        ("ModuleNotFoundError: No module named 'distutils'", "3.11"),
+        ("ModuleNotFoundError: No module named 'cgi'", "3.12"),
+        ("AttributeError: module 'pkgutil' has no attribute 'get_loader'", "3.12"),
+        (f"{IMPORT}{PACKAGE}pydantic.errors.PydanticUserError: Field 'id' requires a type annotation", "3.12"),
+        (f"{IMPORT}{PACKAGE.replace('3.14', '3.12')}TypeError: no", ""),
+        (f"{IMPORT}{PACKAGE}ValueError: no", ""),
+        (f"{IMPORT}TypeError: no", ""),
+        (f"{PACKAGE}TypeError: no", ""),
+    ],
+)
+def test_crash_on_recent_python_suggests_older_one(output: str, version: str) -> None:
+    hints = list_log_hints(BARE, output.splitlines(), HintScope(has_default_name=True))
+    expected = [f"swarmctl env set shop PYTHON_VERSION={version} && swarmctl deploy"] if version else []
+    assert [each.split("`")[1] for each in hints] == expected
+    assert list_hints(with_app_variables(BARE, {"PYTHON_VERSION": "3.14"}), output) == []

@@ -10,7 +10,7 @@ import pytest
 from swarmbus.client.build import service_spec
 from swarmbus.features.releases.core.setup.chosen_port import PUBLISHED_PORT, with_chosen_port
 from swarmbus.features.releases.core.setup.model import AppState, KnownDatabase, SetupPlan
-from swarmbus.features.releases.core.setup.planner import plan_setup
+from swarmbus.features.releases.core.setup.planner import list_offered, plan_setup
 from swarmbus.features.releases.core.setup.text import format_reminder
 from swarmbus.kit.model.workloads.app_variables import PROGRAM
 from swarmbus.spec.apps.manifests.model import AppManifest, DeclaredVariable
@@ -258,3 +258,11 @@ def test_setup_mounts_volume_of_removed_stack() -> None:
     found = plan(ONLY_DATABASE, has_volumes=True)
     assert [(each.remedy, each.values) for each in found.items] == [(MOUNT, {"PERSISTENT_PATHS": "db.sqlite3"})]
     assert found.notes[0].startswith("shop has an unused volume")
+
+
+def test_setup_offers_to_keep_files_only_if_no_other_command_precedes_it() -> None:
+    items = plan(DJANGO).items
+    assert {"weak_key", "postgres"} <= set(list_offered(items, can_keep_files=True))
+    assert "sqlite" not in list_offered(items, can_keep_files=True)
+    assert "sqlite" in list_offered([each for each in items if each.is_automatic], can_keep_files=True)
+    assert list_offered((), can_keep_files=True) == ()

@@ -152,11 +152,10 @@ async def _deploy_application(context: Context, flags: argparse.Namespace) -> Co
             raise
         print_error_with_hints(context.output, error)
         code = exit_code_for_error(error)
-    if reminder := offer.format_reminder(has_failed=code != CommandExitCode.OK):
-        context.output.flush()
-        context.output.print_to_stderr(reminder)
     context.output.flush()
     await report_settings(deployment, deployment.stack)
+    if reminder := offer.format_reminder(has_failed=code != CommandExitCode.OK):
+        context.output.print_to_stderr(f"\n{reminder}")
     return code
 
 

@@ -97,7 +97,7 @@ async def report_outcome(
 
 
 async def report_settings(deployment: Deployment, stack: str) -> None:
-    """Print the warnings about a server's settings, which must be a command's last output."""
+    """Print the warnings about a server's settings, which only the next command to run may follow."""
     note = deployment.context.output.print_to_stderr
     if not deployment.options.wait and deployment.number and await has_django_server(deployment.context, stack):
         note(f"warning: debug mode was not checked yet; when the release has finished, run `swarmctl why {stack}`")

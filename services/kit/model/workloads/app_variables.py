@@ -30,6 +30,8 @@ RELEASE_COMMAND: Final = "RELEASE_COMMAND"
 """The variable that acts as the release line of an application that has neither such a line nor a stack file."""
 PERSISTENT_PATHS: Final = "PERSISTENT_PATHS"
 """The variable with the paths that are kept on a volume, separated by commas."""
+PYTHON_VERSION: Final = "PYTHON_VERSION"
+"""The variable that selects the Python version of a build."""
 _RECORD_NAME: Final = re.compile(r"(?P<app>.+)_swarmbus\.env\.(?P<revision>[1-9][0-9]{0,8})")
 
 

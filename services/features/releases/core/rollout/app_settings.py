@@ -13,7 +13,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
-from swarmbus.features.releases.records import ReleaseStatus, SettingsReport
+from swarmbus.features.releases.records import Fixable, HintScope, ReleaseStatus, SettingsReport
 from swarmbus.kit.model.published_addresses import PublishedAddress
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
@@ -81,10 +81,17 @@ def format_site_url(addresses: Sequence[PublishedAddress]) -> str:
 class SettingsAdvice:
     """The problems of one Django service, and their fix."""
 
-    def __init__(self, spec: ServiceSpec, addresses: Sequence[PublishedAddress], settings: EffectiveSettings) -> None:
+    def __init__(
+        self,
+        spec: ServiceSpec,
+        addresses: Sequence[PublishedAddress],
+        settings: EffectiveSettings,
+        scope: HintScope = HintScope(),
+    ) -> None:
         self._spec, self._settings, self._name = spec, settings, spec.annotations.name
         self._hosts, self._url = list_hosts(addresses), format_site_url(addresses)
         self._app = shlex.quote(spec.annotations.labels.get(STACK_LABEL, "")) if is_app_process(spec) else ""
+        self._offered, self._deploy = scope.offered, scope.format_deploy_command(self._app)
         self._variables = dict(each.partition("=")[::2] for each in spec.task.container.env)
 
     def build_report(self) -> SettingsReport:
@@ -93,18 +100,21 @@ class SettingsAdvice:
             "weak_key": f"{self._name} uses a SECRET_KEY from its source code, so its readers can forge signed data",
         }
         dangers = tuple(text for flag, text in texts.items() if flag in self._settings.found)
+        is_offered = all(flag in self._offered for flag in _OVERRIDABLE if flag in self._settings.found)
         return SettingsReport(
             service=self._name,
             dangers=dangers,
             remedy="; ".join(self.list_steps(shows_values=False)) if dangers else "",
-            hints=tuple(self.list_steps()) if dangers else (),
+            hints=tuple(self.list_steps()) if dangers and not is_offered else (),
             warnings=tuple(self._list_database_warnings()),
         )
 
     def list_steps(self, *, shows_values: bool = True) -> Iterator[str]:
         """Yield the steps that fix all problems, in order. Without ``shows_values``, they have no current value."""
         settings, assignments = self._settings, []
-        yield from self._list_override_steps(shows_values=shows_values)
+        if command := self._format_override_command(shows_values=shows_values):
+            yield f"run `{command}`"
+            return
         changes = {"SECRET_KEY": "key"} if "weak_key" in settings.left else {}
         for name, change in (settings.changes | changes).items():
             old = self._variables.get(name, "") if change in {"commas", "spaces", "json"} else ""
@@ -114,11 +124,10 @@ class SettingsAdvice:
                 assignments.append(f"{name}={self._format_value(change, old)}")
         if "needs_https" in settings.left - settings.found:
             yield "the production settings redirect to HTTPS, so first set `x-ingress: {host: NAME, tls: auto}` on port 443"
-        deploy = f"swarmctl deploy --name {self._app}"
         if assignments and not self._app:
             yield f"set these variables in the stack file, and deploy again: {' '.join(assignments)}"
         elif assignments and "needs_build" in settings.left - settings.found:  # Pages fail until collectstatic has run.
-            yield f"run `swarmctl env set {self._app} {' '.join(assignments)} --check-path none && {deploy}`"
+            yield f"run `swarmctl env set {self._app} {' '.join(assignments)} --check-path none && {self._deploy}`"
         elif assignments:
             yield f"run `swarmctl env set {self._app} {' '.join(assignments)}`"
         if edits := list(self._list_edits()):
@@ -128,15 +137,15 @@ class SettingsAdvice:
             yield f"{reason} {' or '.join(names)}, so change the settings, and deploy again"
             yield from (text for _, text in edits)
 
-    def _list_override_steps(self, *, shows_values: bool) -> Iterator[str]:
-        """Yield one command that replaces the other steps, if those include edits and a build can override settings."""
+    def _format_override_command(self, *, shows_values: bool) -> str:
+        """Return one command that replaces the other steps, if those include edits and a build can override settings."""
         settings, variables = self._settings, self._variables
         names = [name for flag, name in _OVERRIDABLE.items() if flag in settings.left]
         listed = [
             each for each in (*_OVERRIDABLE.values(), "DATABASES") if each in variables.get(OVERRIDE_VARIABLE, "")
         ]
         if not self._app or self._spec.task.driver != "process" or not set(names) - set(listed):
-            return
+            return ""
         changes = dict(settings.changes)
         if "SECRET_KEY" in names and not variables.get(KEY_VARIABLE):
             changes[KEY_VARIABLE] = "key"
@@ -149,10 +158,9 @@ class SettingsAdvice:
         if "needs_https" in settings.left - settings.found or any(
             x and (not shows_values or "{{" in x) for x in old.values()
         ):
-            return
+            return ""
         text = " ".join(f"{name}={self._format_value(each, old.get(name, ''))}" for name, each in changes.items())
-        yield f"run `swarmctl env set {self._app} {text} --check-path none && swarmctl deploy --name {self._app}`"
-        yield "or, to fix the source instead, follow these steps:"
+        return f"swarmctl env set {self._app} {text} && {self._deploy}"
 
     def _format_value(self, change: str, old: str) -> str:
         if change == "key":
@@ -180,10 +188,11 @@ class SettingsAdvice:
         if settings.empty_sqlite and not settings.is_saved:
             fix = "put it on a volume, or use a database server"
             if self._app:
-                fix = f"run `swarmctl deploy --name {self._app} --setup`, which offers a database server or a volume"
+                fix = f"run `{self._deploy} --setup`, which offers a database server or a volume"
+            hint = "" if Fixable.SQLITE in self._offered else f"\n  hint: if the application stores data, {fix}"
             yield (
                 f"the database of {self._name} is the SQLite file {shlex.quote(settings.empty_sqlite)}, which has no "
-                f"tables and is lost whenever a task is replaced\n  hint: if the application stores data, {fix}"
+                f"tables and is lost whenever a task is replaced{hint}"
             )
         elif settings.empty_sqlite:
             yield f"the database of {self._name} has no tables\n  hint: {migrate}"
@@ -215,4 +224,6 @@ def format_reports(status: ReleaseStatus) -> Iterator[str]:
     for report in (each for each in reports if each.dangers):
         yield f"\nWARNING: {report.service} is not safe to expose"
         yield from (f"  - {danger}" for danger in report.dangers)
-        yield from (f"  hint: {hint}" for hint in report.hints)
+        hints = [f"  hint: {hint}" for hint in report.hints]
+        printed = {note for each in status.errors if each.service == report.service for note in each.notes}
+        yield from ["  hint: the steps under the error above fix this too"] if hints and {*hints} <= printed else hints

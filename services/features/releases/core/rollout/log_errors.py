@@ -14,6 +14,14 @@ from swarmbus.spec.apps.needs.variable_names import is_variable_name
 
 MISSING_VARIABLES_MAX: Final = 20
 
+_REMOVED_FROM_PYTHON: Final = {
+    r"No module named '(?:imp|distutils|asyncore|asynchat|smtpd)'|has no attribute '(?:ImpImporter|SafeConfigParser)'": "3.11",
+    r"No module named '(?:cgi|cgitb|crypt|imghdr|sndhdr|audioop|pipes|telnetlib|uu|xdrlib|lib2to3)'": "3.12",
+    r"module '(?:pkgutil|ast)' has no attribute|cannot import name '\w+' from '(?:pkgutil|ast)'": "3.12",
+}
+"""The errors about removed parts of the standard library, each with a version that has them."""
+_NEW_PYTHON_PACKAGE: Final = re.compile(r"/python3\.(?:1[3-9]|[2-9]\d)/site-packages/")
+_INCOMPATIBILITY: Final = re.compile(r"(?m)^(?:[\w.]+\.)?(?:Attribute|Import|Name|Type|PydanticUser|Config)Error: ")
 _PORTS: Final = {
     DatabaseKind.POSTGRES: "5432",
     DatabaseKind.REDIS: "6379",
@@ -182,3 +190,14 @@ def find_missing_extensions(text: str) -> Iterator[str]:
     yield from (
         name for pattern, name in _EXTENSION_OBJECTS.items() if re.search(f"(?:{pattern}) does not exist", text)
     )
+
+
+def find_older_python(text: str) -> str:
+    """Return a Python version that may not have an error of a recent one, or an empty string."""
+    if version := next((each for pattern, each in _REMOVED_FROM_PYTHON.items() if re.search(pattern, text)), ""):
+        return version
+    traceback = text.rpartition("Traceback (most recent call last)")[2]
+    last_frame = traceback.rpartition('  File "')[2]
+    is_in_package = _NEW_PYTHON_PACKAGE.search(last_frame.partition("\n")[0]) and _INCOMPATIBILITY.search(last_frame)
+    # A request's traceback has no module's frame, apart from that of the server's own script.
+    return "3.12" if is_in_package and re.search(r'\.py", line \d+, in <module>', traceback) else ""

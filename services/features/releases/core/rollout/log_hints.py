@@ -10,9 +10,11 @@ from typing import Final
 from swarmbus.features.releases.core.attachments import Attachment, list_attachments
 from swarmbus.features.releases.core.recipes import RECIPE_KINDS, format_recipe_command
 from swarmbus.features.releases.core.rollout import log_errors
+from swarmbus.features.releases.core.setup.model import FIXABLE_DATABASES
+from swarmbus.features.releases.records import Fixable, HintScope
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.kit.model.workloads.app_variables import RELEASE_COMMAND, VARIABLES_LABEL
+from swarmbus.kit.model.workloads.app_variables import PYTHON_VERSION, RELEASE_COMMAND, VARIABLES_LABEL
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.spec.apps.needs.model import DatabaseKind
 from swarmbus.spec.apps.needs.variable_names import find_database_field, is_generated_secret, map_database_variables
@@ -58,19 +60,21 @@ _URL_REMEDIES: Final = {
 """The errors that another form of a PostgreSQL URL fixes, each with its explanation and that form."""
 
 
-def list_log_hints(spec: ServiceSpec, lines: Sequence[str]) -> list[str]:
+def list_log_hints(spec: ServiceSpec, lines: Sequence[str], scope: HintScope = HintScope()) -> list[str]:
     """Return the hints for errors that an application doesn't have on its developer's computer."""
     text = "\n".join(line[:_LINE_LENGTH_MAX] for line in lines[-SEARCHED_LINES:])
-    return list(dict.fromkeys(_Hints(spec, text).list_all()))
+    hints = _Hints(spec, text, scope)
+    return list(dict.fromkeys(hints.list_all())) or list(hints.list_python_hints())
 
 
 class _Hints:
-    def __init__(self, spec: ServiceSpec, text: str) -> None:
+    def __init__(self, spec: ServiceSpec, text: str, scope: HintScope) -> None:
         self._spec = spec
         self._text = text
         self._app = spec.annotations.labels.get(STACK_LABEL, spec.annotations.name)
         self._env = dict(each.partition("=")[::2] for each in spec.task.container.env)
-        self._deploy = f"swarmctl deploy --name {self._app}"
+        self._deploy = scope.format_deploy_command(self._app)
+        self._offered = scope.offered
         self._attached: dict[DatabaseKind, Attachment] = {}
         for each in sorted(list_attachments(spec), key=lambda each: each.prefix not in {"DATABASE", "REDIS"}):
             is_redis = each.prefix == "REDIS" or self._env.get(f"{each.prefix}_URL", "").startswith("redis")
@@ -89,12 +93,24 @@ class _Hints:
         yield from self._list_driver_hints()
         yield from self._list_schema_hints()
 
+    def list_python_hints(self) -> Iterator[str]:
+        if self._spec.task.driver != "process" or self._env.get(PYTHON_VERSION):
+            return
+        if version := log_errors.find_older_python(self._text):
+            yield (
+                "if the application or its packages were written for an older Python, run "
+                f"`swarmctl env set {self._app} {PYTHON_VERSION}={version} && {self._deploy}`"
+            )
+
+    def _is_offered(self, kind: DatabaseKind) -> bool:
+        return FIXABLE_DATABASES.get(kind) in self._offered
+
     def _list_variable_hints(self, missing: Sequence[str]) -> Iterator[str]:
         fields = {name: field for name in missing if (field := find_database_field(name))}
         kinds = dict.fromkeys(each.kind for each in fields.values() if each.kind is not None)
         if any(each.kind is None for each in fields.values()) and not kinds.keys() - {DatabaseKind.REDIS}:
             kinds[DatabaseKind.POSTGRES] = None
-        for kind in kinds:
+        for kind in (each for each in kinds if not self._is_offered(each)):
             templates = map_database_variables(kind, fields)
             yield f"the application needs {', '.join(templates)}; {self._suggest_server(kind, templates)}"
         if others := [name for name in missing if name not in fields]:
@@ -109,7 +125,7 @@ class _Hints:
                 down.add(kind)
                 yield f"database {link.name} doesn't accept connections; run `swarmctl why {link.name}`"
         for server in log_errors.find_unreachable_servers(self._text):
-            if server.kind not in down:
+            if server.kind not in down and not self._is_offered(server.kind):
                 yield self._describe_unreachable(server)
 
     def _describe_unreachable(self, server: log_errors.Unreachable) -> str:
@@ -164,6 +180,8 @@ class _Hints:
                 f"describes, and set its address with `swarmctl env set {self._app} {link.prefix}_URL=VALUE`"
             )
         if "no such table: " in self._text:
+            if Fixable.SQLITE in self._offered:
+                return
             yield f"the SQLite database has no tables; `{self._deploy} --setup` adds a volume and a detected migration"
             yield (
                 "otherwise, create the tables in a Procfile line such as `web: SETUP_COMMAND && START_COMMAND`, and "

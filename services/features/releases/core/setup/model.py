@@ -5,9 +5,12 @@ from __future__ import annotations
 import shlex
 from collections.abc import Collection, Mapping
 from types import MappingProxyType
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
+from swarmbus.features.releases.records import Fixable
 from swarmbus.spec.apps.needs.model import DatabaseKind, DatabaseNeed
+
+FIXABLE_DATABASES: Final = {DatabaseKind.POSTGRES: Fixable.POSTGRES, DatabaseKind.REDIS: Fixable.REDIS}
 
 
 class KnownDatabase(NamedTuple):
@@ -96,6 +99,8 @@ class SetupItem(NamedTuple):
     """A consequence that the user must know before accepting."""
     is_urgent: bool = False
     """Whether its remedy must come first, because any other one restarts the tasks, which deletes data."""
+    fixes: tuple[Fixable, ...] = ()
+    """The problems of a running application that its variables end."""
 
     @property
     def is_automatic(self) -> bool:

@@ -13,16 +13,19 @@ from typing import Final
 from swarmbus.features.releases.core.setup.chosen_port import PUBLISHED_PORT
 from swarmbus.features.releases.core.setup.databases import names_sqlite_file, plan_databases
 from swarmbus.features.releases.core.setup.model import (
+    FIXABLE_DATABASES,
     AppState,
     SetupItem,
     SetupPlan,
     format_env_command,
 )
+from swarmbus.features.releases.records import Fixable
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, RELEASE_COMMAND
 from swarmbus.kit.model.workloads.persistent_paths import PATH_PATTERN, format_entry, is_covered
 from swarmbus.spec.apps.manifests.model import AppManifest
 from swarmbus.spec.apps.needs.model import AppNeeds, Migration, VariableNeed, VariableRole
 from swarmbus.spec.apps.needs.variable_names import is_printable_name
+from swarmbus.spec.apps.python import OVERRIDE_VARIABLE, WHITENOISE_VARIABLE
 
 FERNET: Final = "fernet"
 VARIABLES_MAX: Final = 100
@@ -31,6 +34,7 @@ _OPTIONAL_MAX: Final = 8
 _ASSIGNED_BY_CLUSTER: Final = frozenset({"PORT"})
 _HOSTS_WITH_PORT: Final = frozenset({"SERVER_NAME"})
 """The variables that are compared with the whole Host header, as Flask does."""
+_OVERRIDDEN: Final = {"DEBUG": Fixable.DEBUG, "SECRET_KEY": Fixable.KEY, "ALLOWED_HOSTS": Fixable.HOST}
 _GENERATORS: Final = {"": "openssl rand -hex 32", FERNET: "openssl rand -base64 32 | tr +/ -_"}
 
 
@@ -48,7 +52,7 @@ def plan_setup(needs: AppNeeds, manifest: AppManifest, state: AppState) -> Setup
     uses_default_files = not databases.uses_server and not has_chosen_file
     items = (
         *databases.items,
-        *(item for _, item in planned if item is not None),
+        *(item._replace(fixes=_list_fixes(need)) for need, item in planned if item is not None),
         *_plan_migration(needs.migration, state, has_own_data=databases.is_own),
         *_plan_files(needs.sqlite_files if uses_default_files else (), state),
         *_plan_unknown([need for need, item in planned if item is None and need.is_required], state),
@@ -64,6 +68,30 @@ def plan_setup(needs: AppNeeds, manifest: AppManifest, state: AppState) -> Setup
         tuple(sorted(items, key=lambda each: not each.is_urgent)),
         (*notes, *(f"warning: {each}" for each in needs.warnings)),
     )
+
+
+def list_offered(items: Sequence[SetupItem], *, can_keep_files: bool) -> tuple[str, ...]:
+    """Return the problems that a setup of these items fixes.
+
+    ``can_keep_files`` is set if a setup adds a volume for the SQLite files that it finds in running tasks.
+    """
+    offered = [problem for each in items for problem in each.fixes]
+    kinds = {each.database.need.kind for each in items if each.database}
+    offered += (problem for kind, problem in FIXABLE_DATABASES.items() if kind in kinds)
+    # The command of a manual item precedes the setup, and its restart would delete the files.
+    if can_keep_files and items and all(each.is_automatic for each in items):
+        offered.append(Fixable.SQLITE)
+    return tuple(dict.fromkeys(each.value for each in offered))
+
+
+def _list_fixes(need: VariableNeed) -> tuple[Fixable, ...]:
+    if need.name == OVERRIDE_VARIABLE:
+        return tuple(problem for name, problem in _OVERRIDDEN.items() if name in need.value.split(","))
+    if need.role is VariableRole.PRODUCTION:
+        return () if need.name == WHITENOISE_VARIABLE else (Fixable.DEBUG,)
+    if need.role is VariableRole.SECRET:
+        return (Fixable.KEY,) if "SECRET" in need.name else ()
+    return (Fixable.HOST,)
 
 
 def _select_unset(

@@ -28,7 +28,8 @@ def format_reminder(app: str, items: Sequence[SetupItem], command: str, *, has_f
     manual = [each for each in items if not each.is_automatic]
     lines += (f"  {each.warning}" for each in items if each.warning)
     has_placeholder = any("=VALUE" in each.remedy for each in manual)
-    lines.append("  hint: replace each VALUE, and run:" if has_placeholder else "  hint: to fix that:")
+    action = "replace each VALUE, and run" if has_placeholder else "to fix that, and the problems that it causes"
+    lines.append(f"  hint: {action}:")
     listed = [each for each in items if not each.is_automatic or (manual and each.is_urgent)]
     lines += (f"    {line}" for each in listed for line in each.remedy.splitlines())
     # These commands update a running application themselves.

@@ -34,10 +34,11 @@ from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Dependency, ServiceSpec
 from swarmbus.kit.model.states import DependencyCondition
 from swarmbus.kit.model.syntax.image_names import split_image
-from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, RELEASE_COMMAND, is_app_process
+from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, PYTHON_VERSION, RELEASE_COMMAND, is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
+from swarmbus.spec.apps.python import OVERRIDE_VARIABLE
 
 VARIABLE_BYTES_MAX: Final = (128 << 10) - 1
 """The size limit of ``NAME=value``. Linux can't start a process with a larger variable."""
@@ -67,6 +68,7 @@ async def change_variables(deployment: Deployment, app: str, changes: Changes) -
     is_admin = (await context.client.whoami()).role is UserRole.ADMIN
     admin_only = await fetch_admin_only(context, [each.spec for each in processes])
 
+    needs_build = _needs_build(changes, processes)
     stored = records.VariableChanges(values=dict(changes), unapproved=() if is_admin else tuple(changes))
 
     def change(old: variables_record.AppVariables) -> variables_record.AppVariables:
@@ -75,7 +77,7 @@ async def change_variables(deployment: Deployment, app: str, changes: Changes) -
             variables_record.add_variables(process.spec, new, admin_only)  # Reject the change before it is stored.
         return new
 
-    restarts = not changes or not changes.keys() <= {PERSISTENT_PATHS, RELEASE_COMMAND}
+    restarts = not needs_build and (not changes or not changes.keys() <= {PERSISTENT_PATHS, RELEASE_COMMAND})
     unsaved = [x for x in await search_services(context, processes if restarts else ()) if x.task is not None]
     is_deferred = bool(unsaved) and (PERSISTENT_PATHS in changes or await _awaits_volume(context, app, unsaved))
     if not is_deferred:
@@ -84,6 +86,9 @@ async def change_variables(deployment: Deployment, app: str, changes: Changes) -
     _report_changes(context, app, old, changes)
     if not processes:
         note(f"{app} is not deployed yet; its first deployment will use these variables")
+        return False
+    if needs_build:
+        note("the variables take effect at the next `swarmctl deploy`, because they need a new build")
         return False
     if RELEASE_COMMAND in changes:
         note(f"the change to {RELEASE_COMMAND} takes effect at the next `swarmctl deploy`")
@@ -110,6 +115,13 @@ async def _awaits_volume(context: Context, app: str, unsaved: Sequence[UnsavedDa
     stored = (await variables_record.fetch_variables(context.client, app)).values.get(PERSISTENT_PATHS, "")
     entries = [*filter(None, map(str.strip, stored.split(",")))]
     return any(each.is_inside(entries) for each in unsaved)
+
+
+def _needs_build(changes: Changes, processes: Sequence[Service]) -> bool:
+    """Return whether a restart would only repeat the failure that the changes fix, and so undo them."""
+    if changes.get(OVERRIDE_VARIABLE):
+        return True
+    return changes.keys() == {PYTHON_VERSION} and all(each.spec.task.driver == "process" for each in processes)
 
 
 async def release_changes(

@@ -12,7 +12,8 @@ from swarmbus.features.releases.core.rollout.events import SettingsTarget
 from swarmbus.features.releases.core.rollout.failures import PortFailure, StartupFailed, TaskFailure
 from swarmbus.features.releases.core.rollout.log_hints import SEARCHED_LINES, list_log_hints
 from swarmbus.features.releases.core.rollout.responses import Reach, find_allowed_hosts
-from swarmbus.features.releases.workflows.rollout.settings_check import list_host_fixes
+from swarmbus.features.releases.records import Fixable, HintScope, ReleasePlan
+from swarmbus.features.releases.workflows.rollout.settings_check import fetch_host_advice
 from swarmbus.features.releases.workflows.stack.versions import format_short_image
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.model.objects import Service, Task
@@ -34,13 +35,17 @@ JOB_LINES: Final = 50
 _INTERNAL_FRAME: Final = re.compile(r"\s+at (?:.* \()?node:.*[\d)]$")
 
 
-async def describe_failure(context: Context, service: Service, failure: TaskFailure | PortFailure) -> StartupFailed:
+async def describe_failure(
+    context: Context, service: Service, failure: TaskFailure | PortFailure, plan: ReleasePlan
+) -> StartupFailed:
     if isinstance(failure, PortFailure):
-        return await _describe_port_failure(context, service, failure)
-    return await _describe_task_failure(context, service, failure)
+        return await _describe_port_failure(context, service, failure, plan)
+    return await _describe_task_failure(context, service, failure, plan.hint_scope)
 
 
-async def _describe_task_failure(context: Context, service: Service, failure: TaskFailure) -> StartupFailed:
+async def _describe_task_failure(
+    context: Context, service: Service, failure: TaskFailure, scope: HintScope
+) -> StartupFailed:
     """Return an error with the cause, the task's last output, and the version that runs now."""
     name, progress, status = service.name, failure.progress, service.update_status
     is_rolled_back = (
@@ -64,7 +69,7 @@ async def _describe_task_failure(context: Context, service: Service, failure: Ta
     error = StartupFailed(
         f"{name}: {outcome}: {reason}" + (f" ({failure.crashes} attempts)" if failure.crashes > 1 else "")
     )
-    _add_log_lines(error, service, lines, JOB_LINES if progress.job else LINES)
+    _add_log_lines(error, service, lines, scope, JOB_LINES if progress.job else LINES)
     for hint in _list_task_hints(service, task):
         error.add_note(f"  hint: {hint}")
     if is_rolled_back and progress.desired:
@@ -104,27 +109,27 @@ async def describe_exit(context: Context, service: Service, task: Task) -> Start
     """Return the error for a task that has exited, although its service is meant to keep running."""
     lines = await _fetch_log_lines(context, task.id)
     error = StartupFailed(f"{service.name}: failed: {await _describe_task_exit(context, service.name, task, lines)}")
-    _add_log_lines(error, service, lines)
+    _add_log_lines(error, service, lines, HintScope())
     error.add_note(f"  hint: run `swarmctl logs {task.id}` for the full output")
     return error
 
 
-async def _describe_port_failure(context: Context, service: Service, failure: PortFailure) -> StartupFailed:
+async def _describe_port_failure(
+    context: Context, service: Service, failure: PortFailure, plan: ReleasePlan
+) -> StartupFailed:
     """Return the error for a task whose response shows that the application doesn't work."""
     result = failure.result
     if host := result.rejected_host:
         error = StartupFailed(
             f"{service.name}: failed: {result}, because the application doesn't allow the host {host}"
         )
-        target = SettingsTarget(service, failure.task_id, failure.addresses)
-        for hint in await list_host_fixes(context, target) or _guess_host_fixes(service, host):
+        for hint in await _list_host_hints(context, service, failure, plan):
             error.add_note(f"  hint: {hint}")
-        error.add_note("  hint: if visitors use only another host name, use --check-path none")
         return error
     error = StartupFailed(
         f"{service.name}: failed: {result}" + (f", for {failure.waited_s:.0f} s" if failure.waited_s >= 1 else "")
     )
-    _add_log_lines(error, service, await _fetch_log_lines(context, failure.task_id))
+    _add_log_lines(error, service, await _fetch_log_lines(context, failure.task_id), plan.hint_scope)
     if result.reach is Reach.REFUSED and service.spec.task.driver == "process":
         error.add_note(f"  hint: {PORT_HINT}")
     elif result.reach is Reach.REFUSED:
@@ -140,6 +145,18 @@ async def _describe_port_failure(context: Context, service: Service, failure: Po
         error.add_note("  hint: with a health check and `order: start-first`, the old version would have kept serving")
     error.add_note("  hint: if this result is expected, use --check-path PATH or --check-path none, or set `x-verify`")
     return error
+
+
+async def _list_host_hints(context: Context, service: Service, failure: PortFailure, plan: ReleasePlan) -> list[str]:
+    if Fixable.HOST in plan.hint_scope.offered:
+        return []
+    target = SettingsTarget(service, failure.task_id, failure.addresses)
+    advice = await fetch_host_advice(context, target, plan.hint_scope)
+    steps = [*(advice.list_steps() if advice else ())] or [*_guess_host_fixes(service, failure.result.rejected_host)]
+    # A first release is never undone, so the warning about its settings ends the output, with the same steps.
+    if advice and all(step.old is None for step in plan.all_steps) and advice.build_report().hints:
+        steps = []
+    return [*steps, "if visitors use only another host name, use --check-path none"]
 
 
 def _guess_host_fixes(service: Service, host: str) -> Iterator[str]:
@@ -167,12 +184,14 @@ async def _fetch_log_lines(context: Context, task_id: str) -> list[str]:
     return [line for line in lines if not _INTERNAL_FRAME.match(line)]
 
 
-def _add_log_lines(error: StartupFailed, service: Service, lines: Sequence[str], count: int = LINES) -> None:
+def _add_log_lines(
+    error: StartupFailed, service: Service, lines: Sequence[str], scope: HintScope, count: int = LINES
+) -> None:
     """Add the last ``count`` lines, and the hints for all of them."""
     for line in lines[-count:]:
         error.add_note(f"    {line}")
     if is_app_process(service.spec):
-        for hint in list_log_hints(service.spec, lines):
+        for hint in list_log_hints(service.spec, lines, scope):
             error.add_note(f"  hint: {hint}")
 
 

@@ -121,9 +121,9 @@ class Rollout:
                 await apply_backup_jobs(context, plan.backups)
                 return events.Written()
             case events.Explain():
-                return events.Explained(await describe_failure(context, request.service, request.failure))
+                return events.Explained(await describe_failure(context, request.service, request.failure, plan))
             case events.CheckSettings():
-                return events.Checked(await check_settings(context, request.targets))
+                return events.Checked(await check_settings(context, request.targets, plan.hint_scope))
             case events.Inspect():
                 data = {each.name: await fetch_current_data(context, each, spec) for each, spec in request.restored}
                 return events.Inspected(data, frozenset(self._others.find_verified()))

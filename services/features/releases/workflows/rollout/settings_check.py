@@ -16,7 +16,7 @@ from swarmbus.features.releases.core.rollout import app_settings
 from swarmbus.features.releases.core.rollout.app_settings import EffectiveSettings, SettingsAdvice
 from swarmbus.features.releases.core.rollout.events import SettingsTarget
 from swarmbus.features.releases.core.rollout.ports import can_request
-from swarmbus.features.releases.records import SettingsReport
+from swarmbus.features.releases.records import HintScope, SettingsReport
 from swarmbus.features.releases.workflows.rollout import http_check
 from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.kit.errors import SwarmError
@@ -36,18 +36,20 @@ _LAUNCHER: Final = (
 """Reads the program from its input, because the cluster's events record the command of an exec session."""
 
 
-async def check_settings(context: Context, targets: Sequence[SettingsTarget]) -> tuple[SettingsReport, ...]:
+async def check_settings(
+    context: Context, targets: Sequence[SettingsTarget], scope: HintScope
+) -> tuple[SettingsReport, ...]:
     async with TaskOwner("settings") as owner:
-        checks = [owner.spawn(each.task_id, _check(context, each)) for each in targets]
+        checks = [owner.spawn(each.task_id, _check(context, each, scope)) for each in targets]
         return tuple(filter(None, [await each for each in checks]))
 
 
-async def list_host_fixes(context: Context, target: SettingsTarget) -> list[str]:
-    """Return the steps after which Django allows a service's hosts. The result is empty for any other application."""
+async def fetch_host_advice(context: Context, target: SettingsTarget, scope: HintScope) -> SettingsAdvice | None:
+    """Return the advice for a Django service that rejects its hosts, or None for any other application."""
     settings = await _run_probe(context, target) if app_settings.may_run_django(target.service.spec) else None
     if settings is None or "rejects_host" not in settings.found:
-        return []
-    return list(SettingsAdvice(target.service.spec, target.addresses, settings).list_steps())
+        return None
+    return SettingsAdvice(target.service.spec, target.addresses, settings, scope)
 
 
 async def has_django_server(context: Context, stack: str) -> bool:
@@ -57,12 +59,12 @@ async def has_django_server(context: Context, stack: str) -> bool:
     return False
 
 
-async def _check(context: Context, target: SettingsTarget) -> SettingsReport | None:
+async def _check(context: Context, target: SettingsTarget, scope: HintScope) -> SettingsReport | None:
     spec, settings = target.service.spec, await _run_probe(context, target)
     if settings is None or settings.kind == "other":
         return None
     if settings.kind == "django":
-        return SettingsAdvice(spec, target.addresses, settings).build_report()
+        return SettingsAdvice(spec, target.addresses, settings, scope).build_report()
     if settings.kind == "unloadable":
         context.output.print_to_stderr(f"{target.service.name}: its settings could not be checked")
     if (address := next((each for each in target.addresses if each.is_http and can_request(each)), None)) is None:

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from swarmbus.features.releases.core.setup.chosen_port import PUBLISHED_PORT
 from swarmbus.features.releases.core.setup.model import AppState, SetupItem, SetupPlan
-from swarmbus.features.releases.core.setup.planner import FERNET, plan_setup
+from swarmbus.features.releases.core.setup.planner import FERNET, list_offered, plan_setup
 from swarmbus.features.releases.core.setup.text import format_items, format_reminder
 from swarmbus.features.releases.records import VariableChanges
 from swarmbus.features.releases.workflows.apps.environment import check_variables
@@ -40,7 +40,7 @@ from swarmbus.features.releases.workflows.stack.unsaved_databases import search_
 from swarmbus.kit.errors import Conflict, PermissionDenied, SwarmError, Unavailable
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.stacks import matches_any_stack
-from swarmbus.kit.model.workloads.app_variables import is_app_process
+from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, is_app_process
 from swarmbus.operations.admin_only import fetch_admin_only, select_most_trusted
 from swarmbus.operations.context import Context
 from swarmbus.spec.apps.needs.detection import detect_needs
@@ -78,6 +78,12 @@ class SetupOffer:
         self._command = command
         self._app = ""
         self._missing: Sequence[SetupItem] = ()
+        self._can_keep_files = False
+
+    @property
+    def offered(self) -> tuple[str, ...]:
+        """The problems that the reminder's command fixes. There are none once the user has accepted the offer."""
+        return list_offered(self._missing, can_keep_files=self._can_keep_files)
 
     def format_reminder(self, *, has_failed: bool) -> str:
         """Return the text that ends the deployment's output, which is empty unless the application lacks something."""
@@ -96,14 +102,15 @@ class SetupOffer:
             note(f"warning: cannot check what {self._app} needs: {error}")
             return False
         self._print_plan(note, plan)
+        self._can_keep_files = bool(app.programs) and stack.variables.environment.get(PERSISTENT_PATHS) != ""
         offered = [each for each in plan.items if each.is_automatic]
         is_accepted = self._is_accepted
         if not is_accepted and any(not each.is_declared for each in offered):
             manual = ", ".join(each.subject for each in plan.items if not each.is_automatic)
             first, scope = (f"only you can provide {manual}; ", "the rest") if manual else ("", "all of this")
-            if self._ask is None or is_dry_run:
+            if is_dry_run:  # A deployment ends with this command.
                 note(f"{first}to set up {scope}, run `{self._command}`")
-            else:
+            elif self._ask is not None:
                 is_accepted = self._ask(f"{first}set up {scope} now? [y/N] ")
         chosen = [each for each in offered if is_accepted or each.is_declared]
         self._missing = () if is_accepted else plan.items  # If an accepted setup fails, its error has the remedy.

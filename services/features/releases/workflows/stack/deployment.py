@@ -13,7 +13,15 @@ from msgspec.structs import replace
 
 from swarmbus.features.releases.core.rollout.failures import decode_error
 from swarmbus.features.releases.messages import PACKED_PLAN_BYTES_MAX, PLAN_BYTES_MAX, ReleaseEvent, ReleaseProgress
-from swarmbus.features.releases.records import Release, ReleasePlan, ReleaseState, ReleaseStatus, ReleaseStep, pack_plan
+from swarmbus.features.releases.records import (
+    HintScope,
+    Release,
+    ReleasePlan,
+    ReleaseState,
+    ReleaseStatus,
+    ReleaseStep,
+    pack_plan,
+)
 from swarmbus.features.releases.workflows.rollout.backup_steps import apply_backup_jobs, encode_backups
 from swarmbus.features.releases.workflows.rollout.cleanup import prune_objects
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
@@ -67,6 +75,7 @@ class SourceDeploySettings(NamedTuple):
     """The origin and version of the source code, for the release history."""
     describe: Callable[[DeploymentPlan, Programs], Sequence[str]]
     """Returns the summary lines that are shown before the upload, instead of a message for each step. It may block."""
+    hint_scope: HintScope = HintScope()
 
 
 class _EventReplay:
@@ -168,13 +177,14 @@ class Deployment:
             rollback_targets=await _find_rollback_targets(context, before, rotated),
             built=tuple(file.builds),
             is_app=app is not None,
+            hint_scope=app.hint_scope if app else HintScope(),
             backups=encode_backups(file),
             pruned=tuple((each.noun, each.name) for each in plan.payloads if each.verb == "remove"),
         )
         await carry_data_over(context, file, may_drop=self.options.drops_settings)
         is_applied = await self.release(release, release_job=find_release_job(file))
         if app is not None and self.options.wait:
-            await unsaved_databases.warn_after_deployment(context, file.name)
+            await unsaved_databases.warn_after_deployment(context, file.name, app.hint_scope)
         await apply.check_not_rotated(context.client, plan, planner.snapshot.admin_only.newly_trusted)
         if is_applied and release.backups and not self.status.has_backups:
             await apply_backup_jobs(context, release.backups)

@@ -10,6 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from swarmbus.features.releases.records import HintScope
 from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.stack.app_detection import (
     AppDefinition,
@@ -105,7 +106,10 @@ async def load_app_directory(
     app = await _load_app(loading, directory, options, files, sources)
     if await offer.run(context, directory, app, options, is_dry_run=is_dry_run):
         app = await _load_app(loading, directory, options, files, sources)
-    return app.file, app.settings
+    is_default = not files and (
+        not options.name or options.name == await asyncio.to_thread(_guess_app_name, directory, ())
+    )
+    return app.file, app.settings._replace(hint_scope=HintScope(offered=offer.offered, has_default_name=is_default))
 
 
 async def _load_app(

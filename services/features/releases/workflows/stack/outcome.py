@@ -64,7 +64,8 @@ def _describe(
         )
     has_removed = any(step.spec is None and step.name not in {each.name for each in services} for step in changed)
     if is_first:
-        yield f"fix the cause and deploy again, or remove the stack with `swarmctl stack rm {plan.stack}`"
+        if not plan.hint_scope.offered:
+            yield f"fix the cause and deploy again, or remove the stack with `swarmctl stack rm {plan.stack}`"
     elif (
         (remaining or has_removed or failing & lasting.keys())
         and plan.previous_variables is None

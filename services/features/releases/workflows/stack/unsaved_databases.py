@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from swarmbus.features.releases.records import Fixable, HintScope
 from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.task_reports import DATABASES_MAX, SEARCH_DATABASES_COMMAND
@@ -98,13 +99,16 @@ def warn_before_restart(context: Context, found: Sequence[UnsavedDatabase]) -> N
         )
 
 
-async def warn_after_deployment(context: Context, stack: str) -> None:
+async def warn_after_deployment(context: Context, stack: str, scope: HintScope = HintScope()) -> None:
     with suppress(SwarmError):
         if found := await search_services(context, await list_stack_services(context, stack)):
-            _print_warning(context, found, "that data is lost at every restart and deployment")
+            is_offered = Fixable.SQLITE in scope.offered and all(each.entry and each.task for each in found)
+            _print_warning(context, found, "that data is lost at every restart and deployment", has_hint=not is_offered)
 
 
-def _print_warning(context: Context, found: Sequence[UnsavedDatabase], consequence: str, kept: str = "it") -> None:
+def _print_warning(
+    context: Context, found: Sequence[UnsavedDatabase], consequence: str, kept: str = "it", *, has_hint: bool = True
+) -> None:
     paths = list(dict.fromkeys(each.path for each in found))
     writers = list(dict.fromkeys(each.service.name for each in found))
     spec = min((each.service.spec for each in found), key=is_unscheduled_job)
@@ -113,4 +117,5 @@ def _print_warning(context: Context, found: Sequence[UnsavedDatabase], consequen
         f"warning: DATA LOSS: {' and '.join(writers)} wrote the SQLite database {', '.join(paths)} outside a volume; "
         f"{consequence}"
     )
-    note(f"  hint: to keep {kept}, {format_database_remedy(spec, paths)}")
+    if has_hint:
+        note(f"  hint: to keep {kept}, {format_database_remedy(spec, paths)}")
