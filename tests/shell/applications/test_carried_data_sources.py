@@ -50,7 +50,7 @@ def test_admin_only_application_gets_data_only_from_its_admin_only_processes(
     async def run_script(*_: object) -> bytes:
         return b"uploads\n"
 
-    async def copy(_: Context, __: str, service: Service, *___: object) -> None:
+    async def copy(_: Context, __: str, service: Service, *___: object, **_options: bool) -> None:
         copied.append(service.name)
 
     monkeypatch.setattr(carried_data, "list_stack_services", list_services)
