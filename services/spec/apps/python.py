@@ -24,6 +24,7 @@ DEPENDENCY_FILES: Final = (
     "Pipfile",
     "Pipfile.lock",
     "poetry.lock",
+    "requirements.in",
 )
 SUPPLIED_SERVERS: Final = ("gunicorn", "uvicorn")
 """The servers that are installed with an application that runs them but doesn't list them as dependencies."""

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import shlex
+import subprocess
+import sys
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -356,3 +359,66 @@ def test_chosen_overrides_decide_which_variables_are_needed(tmp_path: Path, list
 def test_literal_flask_key_causes_warning(tmp_path: Path, line: str, count: int) -> None:
     files = {"app.py": f"import os, flask\napp = flask.Flask(__name__)\n{line}", "requirements.txt": "flask"}
     assert len(detect(tmp_path, files, "gunicorn app:app").warnings) == count
+
+
+FLASK_MODELS = """\
+import os
+from flask import Flask
+from flask_sqlalchemy import SQLAlchemy
+app = Flask(__name__)
+app.config['SQLALCHEMY_DATABASE_URI'] = 'sqlite:///' + os.path.join(os.path.dirname(app.root_path), 'data.db')
+db = SQLAlchemy(app)
+class Note(db.Model): pass
+"""
+
+
+@pytest.mark.parametrize(
+    ("code", "web", "start"),
+    [
+        ("if __name__ == '__main__':\n  db.create_all()", "gunicorn shop:app", "from shop import app; app.app_c"),
+        ("@app.cli.command()\ndef init():\n  db.drop_all()\n  db.create_all()", "gunicorn shop:app", "import app;"),
+        ("def build():\n  return app", "gunicorn 'shop:build()'", "from shop import build; app = build();"),
+        ("with app.app_context():\n  db.create_all()", "gunicorn shop:app", ""),
+        ("@app.before_request\ndef init():\n  db.create_all()", "gunicorn shop:app", ""),
+        ("", "flask init-db && gunicorn shop:app", ""),
+        ("app.run()", "python shop/__init__.py", ""),
+    ],
+)
+def test_tables_are_created_unless_startup_creates_them(tmp_path: Path, code: str, web: str, start: str) -> None:
+    needs = detect(tmp_path, {"shop/__init__.py": FLASK_MODELS + code}, web)
+    assert needs.sqlite_files == ("data.db",)
+    assert start in needs.migration.command if needs.migration and start else not (needs.migration or start)
+
+
+def test_schema_file_runs_only_in_empty_database(tmp_path: Path) -> None:
+    code = (
+        "import os, sqlite3\nfrom flask import Flask\napp = Flask(__name__)\n"
+        "def connect():\n  return sqlite3.connect(os.path.join(app.instance_path, 'a.db'))\n"
+        "def init():\n  connect().executescript(open('schema.sql').read())\n"
+    )
+    files = {
+        "app.py": code,
+        "schema.sql": "drop table if exists t; create table t(x); insert into t values (random());",
+    }
+    migration = detect(tmp_path, files, "gunicorn app:app").migration
+    assert migration is not None
+    contents = set()
+    for _ in range(2):
+        command = migration.command.replace("python", shlex.quote(sys.executable), 1)
+        subprocess.run(("sh", "-c", command), cwd=tmp_path, check=True)
+        contents.add((tmp_path / "instance/a.db").read_bytes())
+    assert len(contents) == 1
+    assert b"CREATE TABLE" in contents.pop()
+
+
+@pytest.mark.parametrize(("names", "expected"), [("base dev production", "production"), ("base ci dev", "base")])
+def test_settings_module_is_chosen_if_project_names_none(tmp_path: Path, names: str, expected: str) -> None:
+    files = {f"shop/settings/{each}.py": "" for each in ("__init__", *names.split())}
+    needs = detect(tmp_path, {**files, "manage.py": "import django", "shop/wsgi.py": ""}, "gunicorn shop.wsgi")
+    assert get_required(needs, VariableRole.PRODUCTION)["DJANGO_SETTINGS_MODULE"] == f"shop.settings.{expected}"
+
+
+@pytest.mark.parametrize(("key", "expected"), [("SECRET_KEY", {"ALGORITHM": "HS256"}), ("PRIVATE_KEY", {})])
+def test_token_algorithm_has_value_only_with_shared_secret(tmp_path: Path, key: str, expected: dict[str, str]) -> None:
+    files = {"app.py": f"import os\nos.environ['{key}']\nos.environ['ALGORITHM']", "requirements.txt": "PyJWT"}
+    assert get_required(detect(tmp_path, files, "uvicorn app:app"), VariableRole.PRODUCTION) == expected

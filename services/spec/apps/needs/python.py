@@ -5,7 +5,7 @@ from __future__ import annotations
 import posixpath
 import re
 import shlex
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -22,6 +22,7 @@ from swarmbus.spec.apps.needs.python_databases import (
 from swarmbus.spec.apps.needs.python_evaluator import Evaluator
 from swarmbus.spec.apps.needs.python_overrides import find_fixed_database, list_override_variables, warn_about_flask_key
 from swarmbus.spec.apps.needs.python_program import Program, find_program
+from swarmbus.spec.apps.needs.python_tables import find_table_creation
 from swarmbus.spec.apps.needs.python_values import NONE
 from swarmbus.spec.apps.needs.python_variables import find_production_variables, list_variables
 from swarmbus.spec.apps.python import WHITENOISE_VARIABLE, lacks_static_file_server
@@ -63,17 +64,18 @@ def detect_python_needs(
     remote = list_remote_kinds(databases, {name: x.default.text for name, x in unattached.environment.reads.items()})
     if has_remote_database(unattached):
         remote += (main.kind if main else DatabaseKind.POSTGRES,)
+    sqlite_files = list_sqlite_files(program, unattached)
     return AppNeeds(
         databases=databases,
         variables=tuple(variables.values()),
-        migration=_find_migration(program, program.evaluate(env)),
-        sqlite_files=list_sqlite_files(program, unattached),
+        migration=_find_migration(program, program.evaluate(env), () if main else sqlite_files),
+        sqlite_files=sqlite_files,
         warnings=tuple(warn_about_flask_key(program, env, variables.values())),
         remote_kinds=tuple(dict.fromkeys(remote)),
     )
 
 
-def _find_migration(program: Program, run: Evaluator) -> Migration | None:
+def _find_migration(program: Program, run: Evaluator, sqlite_files: Sequence[str]) -> Migration | None:
     modules = program.modules
     if _MIGRATES.search(program.commands) or any(_MIGRATION_CALL.fullmatch(each.name) for each in run.calls):
         return None
@@ -93,7 +95,7 @@ def _find_migration(program: Program, run: Evaluator) -> Migration | None:
             return _build_migration(root, "python -m alembic upgrade head", config)
         if "[tool.aerich]" in modules.read(config := posixpath.join(root, "pyproject.toml")):
             return _build_migration(root, "aerich upgrade", config)
-    return None
+    return find_table_creation(program, run, sqlite_files)
 
 
 def _is_alembic_usable(program: Program, root: str, config: str) -> bool:

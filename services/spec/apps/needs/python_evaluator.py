@@ -434,6 +434,8 @@ class Evaluator:
             return Value(self.settings)
         if name == "instance_path":
             return Value(str(ROOT / self.modules.root / "instance"))
+        if name == "root_path" and (file := next((x.file for x in self.calls if x.name == "flask.Flask"), "")):
+            return Value(str((ROOT / file).parent))
         if path == "sys.argv":
             return wrap(["server"])
         if path == "django.conf.settings":

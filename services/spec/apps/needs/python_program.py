@@ -179,6 +179,7 @@ def _read_packages(reader: Modules) -> dict[str, str]:
     required, optional = _read_pyproject_dependencies(reader)
     texts = {"pyproject.toml": required}
     pending = ["requirements.txt", "Pipfile", "setup.py", "requirements/production.txt", "requirements/prod.txt"]
+    pending += [] if reader.has_file("requirements.txt") else ["requirements.in"]
     pending.append(posixpath.join(reader.root, "requirements.txt"))
     for file in pending:
         texts[file] = re.sub(r"#.*", "", reader.read(file))

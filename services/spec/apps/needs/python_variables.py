@@ -26,6 +26,8 @@ _STAGE_NAME: Final = re.compile(r"(?:^|_)(?:ENV|ENVIRONMENT|CONFIG|CONFIGURATION
 _PLATFORM_NAME: Final = re.compile(r"PROD|DEV|DEBUG|LOCAL|DEPLOY|DYNO|HEROKU|RENDER|RAILWAY|FLY_|WEBSITE_HOSTNAME")
 _DEVELOPMENT: Final = re.compile(r"(?i)(?:^|[._])(?:dev|local|debug|default)")
 _PRODUCTION: Final = re.compile(r"(?i)(?:^|[._])prod")
+_SETTINGS_MODULES: Final = (r"settings[._]prod(?:uction)?", r"settings\.(?:base|common|defaults?)", "settings")
+_TOKEN_SETTINGS: Final = {"ALGORITHM": "HS256", r"ACCESS_TOKEN_EXPIR\w+_MINUTES": "30"}
 _PLAIN_VALUE: Final = re.compile(r"[\w.:-]{1,100}")
 _OFF: Final = ("False", "false", "0", "")
 _ON: Final = ("True", "true", "1")
@@ -63,10 +65,22 @@ def _select_settings_module(program: Program, env: Mapping[str, str], run: Evalu
             for form in ("{}", "settings_{}", "{}_settings")
         )
         chosen = next((each for each in names if program.modules.has_file(program.modules.find(each) or "")), current)
+    chosen = chosen or _guess_settings_module(program)
     if not _PLAIN_VALUE.fullmatch(chosen) or chosen == current == program.find_management_settings(env):
         return []
     source = program.modules.find(chosen) or program.manage_script
     return [VariableNeed(SETTINGS_VARIABLE, VariableRole.PRODUCTION, source, chosen)]
+
+
+def _guess_settings_module(program: Program) -> str:
+    """Return the likeliest settings module of a project that names none, or an empty string."""
+    root = f"{program.modules.root}/"
+    modules = [each.removeprefix(root).removesuffix(".py").replace("/", ".") for each in program.files]
+    for pattern in _SETTINGS_MODULES:
+        if found := next((each for each in modules if re.fullmatch(rf"(?:\w+\.)*{pattern}", each)), ""):
+            return found
+    packages = (each.removesuffix(".__init__") for each in modules if each.endswith("settings.__init__"))
+    return next(packages, "")
 
 
 def _select_stage(program: Program, env: Mapping[str, str], run: Evaluator) -> list[VariableNeed]:
@@ -157,8 +171,18 @@ def list_variables(program: Program, env: Mapping[str, str], run: Evaluator) -> 
             yield need
         elif need.role is VariableRole.HOST or (read.is_mandatory and re.search(r"SITE_HOSTS?$|^SERVER_NAME$", name)):
             yield _describe_address(need, read)
+        elif read.is_required and (value := _find_token_setting(program, run, name)):
+            yield need._replace(role=VariableRole.PRODUCTION, value=value)
         elif read.is_required:
             yield need
+
+
+def _find_token_setting(program: Program, run: Evaluator, name: str) -> str:
+    """Return the usual value of a setting for JSON Web Tokens that a shared secret signs, or an empty string."""
+    names = " ".join(run.environment.reads)
+    if program.packages.keys().isdisjoint({"pyjwt", "python-jose"}) or "SECRET" not in names or "PRIVATE" in names:
+        return ""
+    return next((value for pattern, value in _TOKEN_SETTINGS.items() if re.fullmatch(f"(?:JWT_)?{pattern}", name)), "")
 
 
 def _describe_address(need: VariableNeed, read: Read) -> VariableNeed:

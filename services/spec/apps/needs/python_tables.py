@@ -1,0 +1,82 @@
+"""Finds the command that creates the tables of a Python application that has no migrations.
+
+The application's own command, such as ``flask init-db``, is never used, because it often drops the tables first.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+import shlex
+from collections.abc import Sequence
+from typing import Final
+
+from swarmbus.spec.apps.needs.model import Migration
+from swarmbus.spec.apps.needs.python_evaluator import Evaluator
+from swarmbus.spec.apps.needs.python_program import Program
+from swarmbus.spec.apps.needs.python_values import NONE, Function, Unknown
+from swarmbus.spec.apps.source_tree import find_source_files
+
+_CREATES_TABLES: Final = re.compile(r".*\.(?:create_all|executescript)")
+_CREATES_ON_REQUEST: Final = re.compile(r"before_(?:app_)?(?:first_)?request\b[^@]{0,300}create_all\(")
+_RUNS_SETUP: Final = re.compile(r"create_all|(?:init|create|setup)[-_ ]?(?:db|database|tables)|db[-_ ](?:init|create)")
+_MIGRATIONS: Final = ("migrations", "alembic")
+_ANY_TABLE: Final = "select 1 from sqlite_master"
+_PLAIN_PATH: Final = re.compile(r"\w[\w./-]{0,200}")
+
+
+def find_table_creation(program: Program, run: Evaluator, sqlite_files: Sequence[str]) -> Migration | None:
+    """Return a command that creates only missing tables, or None if the application's startup creates them.
+
+    ``sqlite_files`` must be empty if the application may use a database server.
+    """
+    if _RUNS_SETUP.search(program.commands) or any(_CREATES_TABLES.fullmatch(each.name) for each in run.calls):
+        return None
+    return _find_models(program, run) or _find_schema_file(program, sqlite_files)
+
+
+def _find_models(program: Program, run: Evaluator) -> Migration | None:
+    modules, entry = program.modules, program.entry
+    source = next((each.file for each in run.calls if each.name == "flask_sqlalchemy.SQLAlchemy"), "")
+    if not source or entry is None or entry.file not in run.loaded:
+        return None
+    texts = [modules.read(each) for each in run.loaded]
+    parents = (modules.root, posixpath.dirname(source))
+    has_migrations = any(modules.has_file(posixpath.join(x, y, "env.py")) for x in parents for y in _MIGRATIONS)
+    if has_migrations or any(map(_CREATES_ON_REQUEST.search, texts)) or not any(".Model" in each for each in texts):
+        return None
+    name = entry.name or ("app" if "app" in run.loaded[entry.file].names else "application")
+    module = entry.file.removeprefix(f"{modules.root}/").removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+    app = run.loaded[entry.file].names.get(name, NONE).data
+    is_factory = isinstance(app, Function) and bool(entry.name)
+    if not (is_factory or app == Unknown("flask.Flask()")) or not all(map(str.isidentifier, module.split("."))):
+        return None
+    if entry.is_script and "__main__" not in modules.read(entry.file):  # Importing it would start the server.
+        return None
+    argument = f'"{entry.argument}"' if entry.argument else ""
+    lines = (
+        f"from {module} import {name}",
+        *([f"app = {name}({argument})"] if is_factory else [f"app = {name}"] * (name != "app")),
+        "app.app_context().push()",
+        # Before Flask-SQLAlchemy 3, the extension is an object that has the database.
+        'db = app.extensions["sqlalchemy"]',
+        'getattr(db, "db", db).create_all()',
+    )
+    command = f"python -c {shlex.quote('; '.join(lines))}"
+    return Migration(f"cd {shlex.quote(modules.root)} && {command}" if modules.root else command, f"models in {source}")
+
+
+def _find_schema_file(program: Program, sqlite_files: Sequence[str]) -> Migration | None:
+    """Return a command that runs the schema's script only if the database is empty."""
+    found = (each.as_posix() for each in find_source_files(program.modules.directory, ".sql"))
+    schemas = [each for each in found if posixpath.basename(each) == "schema.sql"]
+    if len(schemas) != 1 or len(sqlite_files) != 1 or not all(map(_PLAIN_PATH.fullmatch, (*schemas, *sqlite_files))):
+        return None
+    if not any("schema.sql" in program.modules.read(each) for each in program.files):
+        return None
+    code = (
+        f'import sqlite3; db = sqlite3.connect("{sqlite_files[0]}"); '
+        f'db.execute("{_ANY_TABLE}").fetchone() or db.executescript(open("{schemas[0]}").read())'
+    )
+    parent = posixpath.dirname(sqlite_files[0])
+    return Migration(f"{f'mkdir -p {parent} && ' if parent else ''}python -c {shlex.quote(code)}", schemas[0])
