@@ -38,7 +38,7 @@ _URL_PLACEHOLDERS: Final = (
 _REQUIRED_BY_SETTINGS: Final = re.compile(r"(\w+_)?(KEY|SECRET|TOKEN|PASSWORD|DATABASE_URL|REDIS_URL)")
 _SWITCH: Final = re.compile(
     r"(DISABLE_(COLLECTSTATIC|NODE|GO)|ENABLE_WHITENOISE)=\w*|PYTHON_VERSION=[\d.]*|PYTHON_EXTRAS=[\w,.-]*"
-    r"|OVERRIDE_SETTINGS=[A-Z_, ]*"
+    r"|OVERRIDE_SETTINGS=[A-Z_, ]*|PYTHON_PACKAGES_DATE=(\d{4}-\d\d-\d\d)?"
 )
 _PLACEHOLDER_HOST: Final = f"{PLACEHOLDER}.invalid"
 """A name that never resolves (RFC 6761)."""

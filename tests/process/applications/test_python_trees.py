@@ -325,6 +325,14 @@ def test_uv_lock_uses_private_index_and_is_rejected_when_stale(
     run_uv_in(app, "lock")
     run_uv_in(app, "cache", "clean", "inhouse")
     assert run(build_tree(app), "inhouse") == "private"
+    newer = settings.replace('version = "1"', 'version = "2"')
+    lock = (app / "uv.lock").read_bytes()
+    write(app, {"pyproject.toml": newer + 'dependencies = ["inhouse"]\n'})
+    assert run(build_tree(app), "inhouse") == "private"
+    assert (app / "uv.lock").read_bytes() == lock
+    write(app, {"pyproject.toml": newer + "dependencies = []\n"})
+    with pytest.raises(InvalidArgument, match=r"uv\.lock: is out of date"):
+        prepare(app)
     for requirement in ("inhouse>=1.0", "inhouse==2.0"):
         write(app, {"pyproject.toml": settings + f'dependencies = ["{requirement}"]\n'})
         with pytest.raises(InvalidArgument, match=r"uv\.lock: is out of date.*run `uv lock`"):

@@ -54,6 +54,8 @@ def create_request(directory: Path, line: str, **env: str) -> BuildRequest:
         (["api/requirements.txt", "requirements.txt"], "cd api && gunicorn app:app", "requirements.txt"),
         (["api/requirements.txt", "requirements-prod.txt"], "cd api && npm start", ""),
         (["tools/requirements.txt"], "python3 app.py", ""),
+        (["requirements.in"], "gunicorn app:app", "requirements.in"),
+        (["requirements.in", "api/requirements.txt"], "cd api && gunicorn app:app", "api/requirements.txt"),
     ],
 )
 def test_dependency_file_is_found_in_other_layouts(tmp_path: Path, names: list[str], line: str, expected: str) -> None:
@@ -101,6 +103,8 @@ def test_poetry_extras_and_groups_are_read_from_lock(tmp_path: Path) -> None:
         ({"django": "5.2"}, set(), POSTGRES, ["psycopg2-binary>=2.9,<3"]),
         ({"sqlalchemy": "2.0"}, set(), {"URL": "postgresql+asyncpg://host"}, ["asyncpg"]),
         ({"django": "5.2", "psycopg2-binary": "2.9.9"}, set(), POSTGRES, []),
+        ({"sqlalchemy": "2.1.1", "psycopg2-binary": "2.9.9"}, set(), POSTGRES, ["psycopg[binary]"]),
+        ({"sqlalchemy": "2.0.30", "psycopg2-binary": "2.9.9"}, set(), POSTGRES, []),
         ({"psycopg": "3.2.1"}, set(), {}, ["psycopg-binary==3.2.1"]),
         ({"psycopg2": "2.9.5"}, {"psycopg2"}, {}, ["psycopg2-binary==2.9.5", "psycopg2-binary>=2.9,<3"]),
         ({"psycopg2": "2.8.6", "django": "2.2"}, {"psycopg2"}, {}, ["psycopg2-binary==2.8.6"]),

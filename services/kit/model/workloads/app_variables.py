@@ -32,6 +32,8 @@ PERSISTENT_PATHS: Final = "PERSISTENT_PATHS"
 """The variable with the paths that are kept on a volume, separated by commas."""
 PYTHON_VERSION: Final = "PYTHON_VERSION"
 """The variable that selects the Python version of a build."""
+PYTHON_PACKAGES_DATE: Final = "PYTHON_PACKAGES_DATE"
+"""The variable that makes a build ignore the releases of Python packages after a date."""
 _RECORD_NAME: Final = re.compile(r"(?P<app>.+)_swarmbus\.env\.(?P<revision>[1-9][0-9]{0,8})")
 
 

@@ -49,12 +49,15 @@ def list_driver_additions(versions: Mapping[str, str], lacking: set[str], env: M
     ):
         yield Addition((f"psycopg-binary=={versions['psycopg']}",), reason, "psycopg-c")
     url = next(filter(None, map(_POSTGRES_URL.match, env.values())), None)
+    is_psycopg_default = "sqlalchemy" in versions and not _is_older(versions, "sqlalchemy", "2.1.0a0")
     if url and POSTGRES_DRIVERS.isdisjoint(versions) and versions.keys() & {"django", "sqlalchemy", "peewee"}:
-        is_psycopg_default = "sqlalchemy" in versions and not _is_older(versions, "sqlalchemy", "2.1.0a0")
         line = _BY_DIALECT.get(url[1] or ("psycopg" if is_psycopg_default else ""), _PSYCOPG2)
         if _is_older(versions, "django", "3.1"):
             line = "psycopg2-binary<2.9"
         yield Addition((line,), "the application has a PostgreSQL database, but lists no driver")
+    # Django would switch to psycopg 3 if it were installed.
+    elif url and not url[1] and is_psycopg_default and versions.keys().isdisjoint({"psycopg", "django"}):
+        yield Addition((_BY_DIALECT["psycopg"],), "SQLAlchemy uses it by default since version 2.1")
 
 
 def _is_older(versions: Mapping[str, str], name: str, version: str) -> bool:

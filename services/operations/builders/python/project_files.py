@@ -57,7 +57,11 @@ def find_dependency_file(directory: Path, *, is_site: bool = False, commands: Se
         others = (project / name for name in _OTHER_REQUIREMENTS if (project / name).is_file())
         if found := _find_standard_file(project) or next(others, None):
             return found
-    return None
+    return next((file for each in projects if (file := directory / each / "requirements.in").is_file()), None)
+
+
+def is_lock_file(file: Path) -> bool:
+    return file.suffix == ".lock" or file.name == "pylock.toml"
 
 
 def list_entered_directories(commands: Sequence[str]) -> list[Path]:

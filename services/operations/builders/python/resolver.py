@@ -21,12 +21,14 @@ from swarmbus.kit.errors import InvalidArgument
 from swarmbus.operations.builders.build_cache import compute_cache_key, get_or_build_directory
 from swarmbus.operations.builders.python.distributions import Package, PackageFile, Target, list_locked_packages
 from swarmbus.operations.builders.python.extras import Extra
+from swarmbus.operations.builders.python.package_date import list_date_flags, read_package_date
 from swarmbus.operations.builders.python.pipenv import read_pipenv_requirements
 from swarmbus.operations.builders.python.poetry import read_poetry_lock, read_poetry_project
 from swarmbus.operations.builders.python.project_files import (
     PYPROJECT,
     get_table,
     has_static_metadata,
+    is_lock_file,
     read_pyproject_table,
     read_toml,
 )
@@ -49,6 +51,7 @@ LOCAL_PROJECTS_MAX: Final = 500
 _CACHE_ENTRIES_MAX: Final = 2000
 _REMOTE_URL: Final = re.compile(r"git\+|https?://")
 _PINNED_COMMIT: Final = re.compile(r"git\+.*@[0-9a-f]{40}\b")
+_OTHER_OWN_VERSION: Final = re.compile(r"has version `\S+`, but the lockfile records")
 _STALE_LOCK: Final = "needs to be updated"
 
 
@@ -71,6 +74,8 @@ class Resolver:
         self._workspace = workspace
         self.file = file
         self.extras = extras
+        self.date = None if file is None or is_lock_file(file) else read_package_date(workspace.request.env)
+        """The day after which releases are ignored, except for the packages that the build adds."""
         self._name = file.name if file else ""
         self._pylock: tuple[dict[str, Any], Path] | None = None
 
@@ -89,7 +94,10 @@ class Resolver:
                 raise _invalid_file_error(self._name, error) from None
         parts = [
             self.resolve_list(
-                replace(each, is_complete=each.is_complete or is_shallow, excluded=list(excluded)), target, python
+                replace(each, is_complete=each.is_complete or is_shallow, excluded=list(excluded)),
+                target,
+                python,
+                list_date_flags(self.date),
             )
             for each in self.read_lists(target)
         ]
@@ -101,7 +109,7 @@ class Resolver:
         try:
             if file is None or file.name in {"uv.lock", "pylock.toml"}:
                 return []
-            if file.suffix == ".txt":
+            if file.suffix in {".txt", ".in"}:
                 return [read_requirements_file(file, directory)]
             if file.name == "poetry.lock":
                 return read_poetry_lock(self._poetry_lock, directory, target, self.extras)
@@ -121,23 +129,25 @@ class Resolver:
         options = dict.fromkeys(option for each in self.read_lists(target) for option in each.options)
         return [each for each in options if not each.startswith(("--require-hashes", "--no-binary", "--only-binary"))]
 
-    def resolve_list(self, wanted: RequirementList, target: Target, python: Path) -> Resolution:
+    def resolve_list(
+        self, wanted: RequirementList, target: Target, python: Path, limits: Sequence[str] = ()
+    ) -> Resolution:
         mutable = [line for line in wanted.lines if _REMOTE_URL.search(line) and not _PINNED_COMMIT.search(line)]
         projects = list(self._find_local_projects(wanted))
         sources = [each for project in projects for each in _list_source_tables(project)]
         if mutable or any("git" in each or "url" in each for each in sources):
             names = (each.name for each in map(parse_requirement, mutable) if each is not None)
-            return self._compile(wanted, target, python, [f"--refresh-package={name}" for name in names])
+            return self._compile(wanted, target, python, [*limits, *(f"--refresh-package={name}" for name in names)])
         inputs = [*wanted.local_files, *(file for each in projects for file in _list_metadata_files(each))]
         key = compute_cache_key(
-            repr(wanted) + "".join(self._list_extra_flags(wanted)),
+            repr(wanted) + "".join((*self._list_extra_flags(wanted), *limits)),
             repr(target),
             self._settings_hash,
             [(each, hash_path(each)) for each in inputs],
         )
 
         def store(entry: Path) -> None:
-            resolution = self._compile(wanted, target, python, [])
+            resolution = self._compile(wanted, target, python, list(limits))
             if resolution.unusable:
                 raise _IncompleteResolution(resolution)
             (entry / "packages.json").write_bytes(msgspec.json.encode(resolution.packages))
@@ -237,8 +247,11 @@ class Resolver:
     def _poetry_lock(self) -> dict[str, Any]:
         return read_toml(self._workspace.project / "poetry.lock")
 
-    def _read_pylock(self, python: Path) -> tuple[dict[str, Any], Path]:
-        """Return the lock file in the standard format, and the directory at which its relative paths start."""
+    def _read_pylock(self, python: Path, *, updates_copy: bool = False) -> tuple[dict[str, Any], Path]:
+        """Return the lock file in the standard format, and the directory at which its relative paths start.
+
+        ``updates_copy`` accepts a lock file in which only the versions of the project's own packages are outdated.
+        """
         assert self.file is not None, "only a lock file is exported"
         if self.file.name == "pylock.toml":
             return read_toml(self.file), self.file.parent
@@ -246,7 +259,7 @@ class Resolver:
         sources = [get_table(each, "source") for each in read_toml(self.file).get("package", ())]
         paths = (each.get("editable") or each.get("directory") or each.get("virtual") for each in sources)
         local = [(root / path).resolve() for path in paths if path and (root / path).is_dir()]
-        if not all(map(has_static_metadata, local)):
+        if updates_copy or not all(map(has_static_metadata, local)):
             for each in (root, *local):
                 workspace.copy_project(each)
             project = workspace.copy_project(project)
@@ -256,16 +269,41 @@ class Resolver:
         no_dev = [] if any(each.is_group and each.name == "dev" for each in self.extras) else ["--no-dev"]
         try:
             workspace.run_uv(
-                *("export", "--quiet", "--locked", *no_dev, "--no-header", "--output-file", str(output)),
+                *(
+                    "export",
+                    "--quiet",
+                    *["--locked"] * (not updates_copy),
+                    *no_dev,
+                    "--no-header",
+                    "--output-file",
+                    str(output),
+                ),
                 *("--python", str(python), *(each.uv_flag for each in self.extras)),
                 cwd=project,
             )
         except UvFailed as error:
+            if not updates_copy and _OTHER_OWN_VERSION.search(error.stderr):
+                return self._read_pylock(python, updates_copy=True)
             if _STALE_LOCK in error.stderr or "No solution found" in error.stderr:
-                reason = f"is out of date: it does not match {PYPROJECT} and uv's settings"
-                raise InvalidArgument.at("uv.lock", reason, hint="run `uv lock`") from None
+                raise _stale_lock_error() from None
             raise
+        if updates_copy and _list_releases(workspace.copy_project(root) / "uv.lock") != _list_releases(self.file):
+            raise _stale_lock_error()
         return read_toml(output), output.parent
+
+
+def _list_releases(lock: Path) -> set[str]:
+    """Return the names, versions, and sources of a uv.lock's packages, except for local projects."""
+    return {
+        repr((each["name"], each.get("version"), source))
+        for each in read_toml(lock).get("package", ())
+        if (source := get_table(each, "source")).keys().isdisjoint({"editable", "directory", "virtual"})
+    }
+
+
+def _stale_lock_error() -> InvalidArgument:
+    reason = f"is out of date: it does not match {PYPROJECT} and uv's settings"
+    return InvalidArgument.at("uv.lock", reason, hint="run `uv lock`")
 
 
 def _check_hashes(

@@ -14,6 +14,7 @@ from typing import Final
 
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.status.health_summary import format_count
+from swarmbus.kit.model.workloads.app_variables import PYTHON_PACKAGES_DATE
 from swarmbus.operations.builders.python.distributions import Target, get_host_architecture
 from swarmbus.operations.builders.python.django import list_django_commands, warn_about_static_files
 from swarmbus.operations.builders.python.drivers import list_driver_needs
@@ -45,6 +46,7 @@ from swarmbus.spec.apps.static_site import detect_mkdocs_site
 _LISTED_MAX: Final = 5
 _LOCK_COMMANDS: Final = {
     "Pipfile": "pipenv lock",
+    "requirements.in": "uv pip compile requirements.in -o requirements.txt",
     "requirements.txt": "mv requirements.txt requirements.in && uv pip compile requirements.in -o requirements.txt",
 }
 _SERVERS: Final = {
@@ -167,7 +169,12 @@ def _warn_about_unpinned_packages(resolver: Resolver, target: Target) -> Iterato
     if resolver.file is None:
         return
     name, risk = resolver.file.name, "a later deployment may get different versions"
-    if name == PYPROJECT:
+    if resolver.date is not None:
+        yield (
+            f"the packages are from {resolver.date}, so they lack later security fixes\n"
+            f"  hint: once the application supports newer ones, run `swarmctl env unset APP {PYTHON_PACKAGES_DATE}`"
+        )
+    elif name == PYPROJECT:
         yield f"{name} has no lock file that swarmctl reads: {risk}\n  hint: run `uv lock` or `poetry lock`"
     elif loose := [package for each in resolver.read_lists(target) for package in each.list_unpinned_packages()]:
         listed = ", ".join(loose[:_LISTED_MAX]) + (", …" if len(loose) > _LISTED_MAX else "")

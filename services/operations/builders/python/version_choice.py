@@ -14,6 +14,7 @@ from packaging.version import InvalidVersion, Version
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.operations.builders.python.distributions import Package, Target, select_wheel
 from swarmbus.operations.builders.python.interpreters import Interpreter, ensure_interpreter, find_interpreter
+from swarmbus.operations.builders.python.package_date import compute_newest_minor
 from swarmbus.operations.builders.python.pipenv import read_pipenv_python_version
 from swarmbus.operations.builders.python.poetry import parse_constraint
 from swarmbus.operations.builders.python.project_files import (
@@ -202,6 +203,9 @@ def _choose_supported_version(
     if not candidates:
         reason = f"allows no version from Python 3.{OLDEST_MINOR} on"
         raise InvalidArgument.at(PYPROJECT, reason, allowed.text, "widen the range, or deploy it as a container")
+    if resolver.date is not None:
+        newest = compute_newest_minor(resolver.date)
+        candidates.sort(key=lambda each: max(each.version[1], min(newest, DEFAULT_MINOR)))
     # Use any allowed interpreter that is already installed. It can resolve packages for the other Python versions too,
     # which avoids downloading them.
     first = next((found for each in candidates if (found := find_interpreter(each.request)) is not None), None)
@@ -214,6 +218,8 @@ def _choose_supported_version(
     reason = f"the newest that {limited_by} supports" if limited_by else "the default"
     if not limited_by and best.version[1] != DEFAULT_MINOR:
         reason = f"the project requires {allowed.text}"
+    if not limited_by and resolver.date is not None:
+        reason = f"the closest to {resolver.date}"
     try:
         interpreter = ensure_interpreter(best.request)
     except UvFailed:
