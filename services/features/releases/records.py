@@ -110,6 +110,8 @@ class HintScope(Value, frozen=True, kw_only=True):
     """The ``Fixable`` problems that get no hint, because the command's output ends with the setup that fixes them."""
     has_default_name: bool = False
     """Whether ``swarmctl deploy`` finds the application's name without ``--name``."""
+    has_package_hint: bool = False
+    """Whether the command itself suggests older Python packages, which includes an older Python."""
 
     def format_deploy_command(self, app: str) -> str:
         return "swarmctl deploy" if self.has_default_name else f"swarmctl deploy --name {app}"

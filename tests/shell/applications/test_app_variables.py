@@ -245,7 +245,9 @@ def test_config_set_suggests_env_set(capsys: pytest.CaptureFixture[str]) -> None
     assert "swarmctl env set APP" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("entries", [("PYTHON_VERSION=3.12",), ("OVERRIDE_SETTINGS=DEBUG", "KEY=1")])
+@pytest.mark.parametrize(
+    "entries", [("PYTHON_VERSION=3.12",), ("PYTHON_PACKAGES_DATE=2024-01-31",), ("OVERRIDE_SETTINGS=DEBUG", "KEY=1")]
+)
 def test_variables_that_need_build_wait_for_next_deployment(server: ControlServer, entries: tuple[str, ...]) -> None:
     stack = STACK.replace('image: "web:1"', "x-driver: process, command: serve")
     deploy(stack)

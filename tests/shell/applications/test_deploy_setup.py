@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -16,8 +17,10 @@ from swarmbus.features.releases.cli import deploy as deploy_command
 from swarmbus.features.releases.core.setup.model import SetupItem, SetupPlan
 from swarmbus.features.releases.workflows.apps import environment
 from swarmbus.features.releases.workflows.stack import app_setup
+from swarmbus.features.releases.workflows.stack.deployment import Deployment
 from swarmbus.features.releases.workflows.stack.unsaved_databases import UnsavedDatabase
 from swarmbus.features.releases.workflows.stack.variables_record import fetch_variables
+from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages import control
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.spec.apps.needs.model import AppNeeds, DatabaseKind, DatabaseNeed, VariableNeed, VariableRole
@@ -192,3 +195,24 @@ def test_env_set_warns_first_and_waits_for_pending_volume(
         assert main(["env", "set", "--detach", "shop", assignment]) == 0
     assert "DATA LOSS" not in capsys.readouterr().err
     assert (effective_env(server)["A"], read_stored()["A"]) == ("1", "2")
+
+
+@pytest.mark.usefixtures("server")
+def test_failure_of_old_application_ends_with_date_of_its_packages(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
+    (tmp_path / "stack.yaml").unlink()
+    (tmp_path / "Procfile").write_text("web: gunicorn app:app\n")
+    (tmp_path / "requirements.txt").write_text("flask\n")
+    monkeypatch.setenv("GIT_COMMITTER_DATE", "2021-03-04T23:00:00-05:00")
+    for args in ("init", "add Procfile", "-c user.name=a -c user.email=a@example.org commit -m a"):
+        subprocess.run(("git", *args.split()), check=True, capture_output=True)
+    monkeypatch.setattr(app_setup, "detect_needs", lambda *_: AppNeeds())
+    monkeypatch.setattr(Deployment, "run", Mock(side_effect=FailedPrecondition("ImportError: url_quote")))
+    assert deploy() != 0
+    command = "swarmctl env set shop PYTHON_PACKAGES_DATE=2021-03-05 && swarmctl deploy --name shop\n"
+    assert capsys.readouterr().err.endswith(command)
+    assert main(["env", "set", "shop", "PYTHON_PACKAGES_DATE=2021-03-05"]) == 0
+    capsys.readouterr()
+    assert deploy() != 0
+    assert "PYTHON_PACKAGES_DATE" not in capsys.readouterr().err

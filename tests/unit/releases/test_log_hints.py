@@ -149,3 +149,13 @@ def test_crash_on_recent_python_suggests_older_one(output: str, version: str) ->
     expected = [f"swarmctl env set shop PYTHON_VERSION={version} && swarmctl deploy"] if version else []
     assert [each.split("`")[1] for each in hints] == expected
     assert list_hints(with_app_variables(BARE, {"PYTHON_VERSION": "3.14"}), output) == []
+
+
+def test_missing_settings_module_gets_hint() -> None:
+    (hint,) = list_hints(BARE, "ImproperlyConfigured: Requested setting DEBUG, but settings are not configured.")
+    assert "`swarmctl env set shop DJANGO_SETTINGS_MODULE=VALUE`" in hint
+
+
+def test_older_python_is_not_suggested_with_older_packages() -> None:
+    assert list_log_hints(BARE, ["No module named 'imp'"])
+    assert not list_log_hints(BARE, ["No module named 'imp'"], HintScope(has_package_hint=True))

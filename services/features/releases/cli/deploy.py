@@ -147,8 +147,10 @@ async def _deploy_application(context: Context, flags: argparse.Namespace) -> Co
     try:
         plan = await deploy_app(deployment, Path(), offer, files)
         code = await report_outcome(deployment, plan.stack, context.output.print_line)
+        hint = offer.format_package_hint(deployment.failures.values())
     except SwarmError as error:
-        if isinstance(error, Unavailable) or not offer.format_reminder(has_failed=True):
+        hint = offer.format_package_hint([error])
+        if isinstance(error, Unavailable) or not (hint or offer.format_reminder(has_failed=True)):
             raise
         print_error_with_hints(context.output, error)
         code = exit_code_for_error(error)
@@ -156,6 +158,8 @@ async def _deploy_application(context: Context, flags: argparse.Namespace) -> Co
     await report_settings(deployment, deployment.stack)
     if reminder := offer.format_reminder(has_failed=code != CommandExitCode.OK):
         context.output.print_to_stderr(f"\n{reminder}")
+    if hint:
+        context.output.print_to_stderr(f"\n{hint}")
     return code
 
 
@@ -169,7 +173,12 @@ def _create_offer(context: Context, flags: argparse.Namespace) -> SetupOffer:
         return context.confirm(question, "--setup", "is required")
 
     can_ask = flags.setup is None and _is_interactive(context)
-    return SetupOffer(is_accepted=flags.setup == "true", ask=ask if can_ask else None, command=shlex.join(words))
+    return SetupOffer(
+        is_accepted=flags.setup == "true",
+        ask=ask if can_ask else None,
+        command=shlex.join(words),
+        suggests_packages=True,
+    )
 
 
 def _is_interactive(context: Context) -> bool:

@@ -64,7 +64,7 @@ def list_log_hints(spec: ServiceSpec, lines: Sequence[str], scope: HintScope = H
     """Return the hints for errors that an application doesn't have on its developer's computer."""
     text = "\n".join(line[:_LINE_LENGTH_MAX] for line in lines[-SEARCHED_LINES:])
     hints = _Hints(spec, text, scope)
-    return list(dict.fromkeys(hints.list_all())) or list(hints.list_python_hints())
+    return list(dict.fromkeys(hints.list_all())) or ([] if scope.has_package_hint else list(hints.list_python_hints()))
 
 
 class _Hints:
@@ -85,6 +85,11 @@ class _Hints:
             yield (
                 ".env is never uploaded; start the application without that file, and set its variables with "
                 f"`swarmctl env set {self._app} --env-file .env`"
+            )
+        if "but settings are not configured" in self._text and not self._env.get("DJANGO_SETTINGS_MODULE"):
+            yield (
+                f"Django has no settings module; run `{self._deploy} --setup`, or name the module with "
+                f"`swarmctl env set {self._app} DJANGO_SETTINGS_MODULE=VALUE`"
             )
         missing = [name for name in log_errors.find_missing_variables(self._text) if not self._env.get(name)]
         yield from self._list_variable_hints(missing)

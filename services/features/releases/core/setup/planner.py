@@ -32,7 +32,7 @@ VARIABLES_MAX: Final = 100
 """The number of needed variables that are considered."""
 _OPTIONAL_MAX: Final = 8
 _ASSIGNED_BY_CLUSTER: Final = frozenset({"PORT"})
-_HOSTS_WITH_PORT: Final = frozenset({"SERVER_NAME"})
+_HOSTS_WITH_PORT: Final = frozenset({"SERVER_NAME", "MAIN_SITE_HOSTS"})
 """The variables that are compared with the whole Host header, as Flask does."""
 _OVERRIDDEN: Final = {"DEBUG": Fixable.DEBUG, "SECRET_KEY": Fixable.KEY, "ALLOWED_HOSTS": Fixable.HOST}
 _GENERATORS: Final = {"": "openssl rand -hex 32", FERNET: "openssl rand -base64 32 | tr +/ -_"}

@@ -34,7 +34,13 @@ from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Dependency, ServiceSpec
 from swarmbus.kit.model.states import DependencyCondition
 from swarmbus.kit.model.syntax.image_names import split_image
-from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, PYTHON_VERSION, RELEASE_COMMAND, is_app_process
+from swarmbus.kit.model.workloads.app_variables import (
+    PERSISTENT_PATHS,
+    PYTHON_PACKAGES_DATE,
+    PYTHON_VERSION,
+    RELEASE_COMMAND,
+    is_app_process,
+)
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
@@ -121,7 +127,8 @@ def _needs_build(changes: Changes, processes: Sequence[Service]) -> bool:
     """Return whether a restart would only repeat the failure that the changes fix, and so undo them."""
     if changes.get(OVERRIDE_VARIABLE):
         return True
-    return changes.keys() == {PYTHON_VERSION} and all(each.spec.task.driver == "process" for each in processes)
+    is_for_build = bool(changes) and changes.keys() <= {PYTHON_VERSION, PYTHON_PACKAGES_DATE}
+    return is_for_build and all(each.spec.task.driver == "process" for each in processes)
 
 
 async def release_changes(

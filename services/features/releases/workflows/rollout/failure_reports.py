@@ -32,7 +32,9 @@ LINES: Final = 12
 """The number of log lines shown for a failed task. This is enough for an error report in most programming languages."""
 JOB_LINES: Final = 50
 """The number of log lines shown for a failed job, whose earlier output shows how far a migration got."""
-_INTERNAL_FRAME: Final = re.compile(r"\s+at (?:.* \()?node:.*[\d)]$")
+_INTERNAL_FRAME: Final = re.compile(r"\s+at (?:.* \()?node:.*[\d)]$| {4,}[~^]+$")
+"""Matches a stack frame inside Node.js, or the markers below a line of a Python traceback."""
+_PACKAGE_DIRECTORY: Final = re.compile(r'(?<=^  File ")/\S*/(?=site-packages/)')
 
 
 async def describe_failure(
@@ -179,7 +181,7 @@ def _append_host(hosts: str, host: str) -> str:
 
 
 async def _fetch_log_lines(context: Context, task_id: str) -> list[str]:
-    """Return a task's last lines, without Node.js's internal stack frames, which would displace the error message."""
+    """Return a task's last lines, without the parts of stack traces that would displace the error message."""
     lines = await context.client.last_log_lines(task_id, SEARCHED_LINES)
     return [line for line in lines if not _INTERNAL_FRAME.match(line)]
 
@@ -189,7 +191,7 @@ def _add_log_lines(
 ) -> None:
     """Add the last ``count`` lines, and the hints for all of them."""
     for line in lines[-count:]:
-        error.add_note(f"    {line}")
+        error.add_note(f"    {_PACKAGE_DIRECTORY.sub('.../', line)}")
     if is_app_process(service.spec):
         for hint in list_log_hints(service.spec, lines, scope):
             error.add_note(f"  hint: {hint}")

@@ -12,7 +12,9 @@ from __future__ import annotations
 import asyncio
 import base64
 import secrets
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from datetime import UTC, date, datetime
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,6 +22,7 @@ from msgspec.structs import replace
 
 from swarmbus.features.releases.core.setup.chosen_port import PUBLISHED_PORT
 from swarmbus.features.releases.core.setup.model import AppState, SetupItem, SetupPlan
+from swarmbus.features.releases.core.setup.old_packages import AGE_MIN, format_date_hint, may_be_package_change
 from swarmbus.features.releases.core.setup.planner import FERNET, list_offered, plan_setup
 from swarmbus.features.releases.core.setup.text import format_items, format_reminder
 from swarmbus.features.releases.records import VariableChanges
@@ -27,6 +30,7 @@ from swarmbus.features.releases.workflows.apps.environment import check_variable
 from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.stack import variables_record
 from swarmbus.features.releases.workflows.stack.admission import admit_plan
+from swarmbus.features.releases.workflows.stack.app_source import find_commit_date
 from swarmbus.features.releases.workflows.stack.confinement import check_nodes_can_confine, confine_native_processes
 from swarmbus.features.releases.workflows.stack.declared_variables import SECRET_BYTES
 from swarmbus.features.releases.workflows.stack.deployment import SourceDeploySettings
@@ -37,11 +41,12 @@ from swarmbus.features.releases.workflows.stack.providers import StackState, fet
 from swarmbus.features.releases.workflows.stack.setup_state import collect_environment, fetch_app_state
 from swarmbus.features.releases.workflows.stack.ttl import record_expiry, with_expiry
 from swarmbus.features.releases.workflows.stack.unsaved_databases import search_services
-from swarmbus.kit.errors import Conflict, PermissionDenied, SwarmError, Unavailable
+from swarmbus.kit.errors import Conflict, InvalidArgument, PermissionDenied, SwarmError, Unavailable
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.stacks import matches_any_stack
-from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, is_app_process
+from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, PYTHON_PACKAGES_DATE, is_app_process
 from swarmbus.operations.admin_only import fetch_admin_only, select_most_trusted
+from swarmbus.operations.builders.python.project_files import find_dependency_file, is_lock_file
 from swarmbus.operations.context import Context
 from swarmbus.spec.apps.needs.detection import detect_needs
 from swarmbus.spec.apps.needs.model import Site
@@ -63,7 +68,8 @@ class SetupOffer:
     """The offer of one deployment.
 
     ``is_accepted`` is the user's answer in advance. ``ask`` returns the answer to a question, if a user is present.
-    ``command`` repeats the deployment, and accepts the offer.
+    ``command`` repeats the deployment, and accepts the offer. ``suggests_packages`` is set if the caller prints
+    ``format_package_hint``.
     """
 
     def __init__(
@@ -72,22 +78,38 @@ class SetupOffer:
         is_accepted: bool = False,
         ask: Callable[[str], bool] | None = None,
         command: str = "swarmctl deploy --setup",
+        suggests_packages: bool = False,
     ) -> None:
+        self._suggests_packages = suggests_packages
         self._is_accepted = is_accepted
         self._ask = ask
         self._command = command
         self._app = ""
         self._missing: Sequence[SetupItem] = ()
         self._can_keep_files = False
+        self._package_date: date | None = None
 
     @property
     def offered(self) -> tuple[str, ...]:
         """The problems that the reminder's command fixes. There are none once the user has accepted the offer."""
         return list_offered(self._missing, can_keep_files=self._can_keep_files)
 
+    @property
+    def has_package_hint(self) -> bool:
+        return self._package_date is not None
+
     def format_reminder(self, *, has_failed: bool) -> str:
         """Return the text that ends the deployment's output, which is empty unless the application lacks something."""
         return "\n".join(format_reminder(self._app, self._missing, self._command, has_failed=has_failed))
+
+    def format_package_hint(self, errors: Iterable[SwarmError]) -> str:
+        """Return the command that selects older Python packages, or an empty string if it wouldn't fix the errors."""
+        texts = ("\n".join((str(each), *getattr(each, "__notes__", ()))) for each in errors)
+        if self._package_date and any(may_be_package_change(x, lacks_setup=bool(self._missing)) for x in texts):
+            is_offered = any(each.is_automatic for each in self._missing)
+            command = self._command if is_offered else self._command.replace(" --setup", "", 1)
+            return format_date_hint(self._app, self._package_date, command)
+        return ""
 
     async def run(
         self, context: Context, directory: Path, app: LoadedApp, options: DeployOptions, *, is_dry_run: bool = False
@@ -96,6 +118,8 @@ class SetupOffer:
         note, self._app = context.output.print_to_stderr, app.file.name
         try:
             plan, stack, port = await _plan(context, directory, app, options)
+            if self._suggests_packages and PYTHON_PACKAGES_DATE not in stack.variables.values:
+                self._package_date = await asyncio.to_thread(_find_package_date, app, context.clock.wall())
         except Exception as error:  # A bug in the detection must not fail a working deployment.
             if self._is_accepted or isinstance(error, Unavailable):
                 raise
@@ -182,6 +206,17 @@ async def _plan(
         needs = needs._replace(databases=tuple(map(provider.restrict_need, needs.databases)))
         manifest = manifest._replace(databases=tuple(map(provider.restrict_need, manifest.databases)))
     return plan_setup(needs, manifest, state), stack, state.chosen_port
+
+
+def _find_package_date(app: LoadedApp, now: float) -> date | None:
+    """Return the day of the last commit, if it is old and no lock file fixes the application's Python packages."""
+    for folder in {each.folder for each in app.file.builds.values() if each.folder}:
+        with suppress(InvalidArgument):  # The build reports an invalid file.
+            file = find_dependency_file(folder.resolve(), commands=list(app.programs.values()))
+            day = find_commit_date(folder) if file and not is_lock_file(file) else None
+            if day and day + AGE_MIN <= datetime.fromtimestamp(now, UTC).date():
+                return day
+    return None
 
 
 def _find_source(directory: Path, file: StackFile) -> Path:

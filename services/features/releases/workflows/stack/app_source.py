@@ -12,6 +12,7 @@ from __future__ import annotations
 import os
 import re
 import subprocess
+from datetime import UTC, date, datetime
 from pathlib import Path
 from time import localtime, strftime
 from typing import Final, NamedTuple
@@ -109,6 +110,12 @@ def compute_version_name(directory: Path, clock: Clock) -> str:
     if not commit:
         return now
     return f"{commit}-{now}" if _run_git(directory, "status", "--porcelain", "--", ".") else commit
+
+
+def find_commit_date(directory: Path) -> date | None:
+    """Return the day of the last commit that changed a directory, in UTC, or None if Git doesn't track it."""
+    seconds = _run_git(directory, "log", "-1", "--no-show-signature", "--format=%ct", "--", ".")
+    return datetime.fromtimestamp(int(seconds), UTC).date() if re.fullmatch(r"\d{1,10}", seconds) else None
 
 
 def _split_origin_label(label: str) -> tuple[str, str]:

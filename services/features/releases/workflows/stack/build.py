@@ -7,6 +7,7 @@ runs that image, which must be built and pushed separately.
 from __future__ import annotations
 
 import asyncio
+import re
 import shlex
 from collections.abc import AsyncIterator, Callable, Collection, Container, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager
@@ -233,7 +234,7 @@ async def _package_directory(
     app = owners[0].annotations.labels.get(STACK_LABEL, "")
 
     def name_app(message: str) -> str:
-        return message.replace("swarmctl env set APP ", f"swarmctl env set {shlex.quote(app)} ")
+        return re.sub(r"(swarmctl env (?:un)?set) APP ", lambda found: f"{found[1]} {shlex.quote(app)} ", message)
 
     def report(message: str) -> None:
         loop.call_soon_threadsafe(context.output.print_to_stderr, name_app(message))

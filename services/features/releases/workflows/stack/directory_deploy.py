@@ -109,7 +109,8 @@ async def load_app_directory(
     is_default = not files and (
         not options.name or options.name == await asyncio.to_thread(_guess_app_name, directory, ())
     )
-    return app.file, app.settings._replace(hint_scope=HintScope(offered=offer.offered, has_default_name=is_default))
+    scope = HintScope(offered=offer.offered, has_default_name=is_default, has_package_hint=offer.has_package_hint)
+    return app.file, app.settings._replace(hint_scope=scope)
 
 
 async def _load_app(
