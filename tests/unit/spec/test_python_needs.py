@@ -422,3 +422,9 @@ def test_settings_module_is_chosen_if_project_names_none(tmp_path: Path, names: 
 def test_token_algorithm_has_value_only_with_shared_secret(tmp_path: Path, key: str, expected: dict[str, str]) -> None:
     files = {"app.py": f"import os\nos.environ['{key}']\nos.environ['ALGORITHM']", "requirements.txt": "PyJWT"}
     assert get_required(detect(tmp_path, files, "uvicorn app:app"), VariableRole.PRODUCTION) == expected
+
+
+@pytest.mark.parametrize(("day", "expected"), [("2021-01-01", "a.db"), ("2023-01-01", "instance/a.db")])
+def test_sqlite_path_depends_on_date_of_packages(tmp_path: Path, day: str, expected: str) -> None:
+    files = {"app.py": FLASK_MODELS + "app.config['SQLALCHEMY_DATABASE_URI'] = 'sqlite:///a.db'"}
+    assert detect(tmp_path, files, "gunicorn app:app", {"PYTHON_PACKAGES_DATE": day}).sqlite_files == (expected,)

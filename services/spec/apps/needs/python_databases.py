@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
+from swarmbus.kit.model.workloads.app_variables import PYTHON_PACKAGES_DATE
 from swarmbus.spec.apps.needs.data_risks import is_remote_address
 from swarmbus.spec.apps.needs.model import DatabaseKind, DatabaseNeed
 from swarmbus.spec.apps.needs.python_evaluator import Evaluator
@@ -58,6 +59,8 @@ _CONNECT_CALL: Final = re.compile(
 )
 _REDIS_CALL: Final = re.compile(r"(?:aio)?redis\.(?:.*\.)?(?:\w*Redis|from_url|ConnectionPool)")
 _SQLITE_CALL: Final = re.compile(r"(?:aio)?sqlite3?\.connect|peewee\.SqliteDatabase")
+_FLASK_SQLALCHEMY_3_DATE: Final = "2022-10-04"
+"""The day of the release that moved relative SQLite paths to the instance directory."""
 _SQLITE_URL: Final = re.compile(r"sqlite(?:\+\w+)?:///?([^?]+)")
 
 
@@ -296,7 +299,9 @@ def list_sqlite_files(program: Program, run: Evaluator) -> tuple[str, ...]:
         for each in (databases.values() if isinstance(databases, dict) else ())
         if re.search(r"sqlite|spatialite", each.get("ENGINE").text)
     ]
-    is_old = re.search(r"(?i)flask.sqlalchemy *[=~]= *[012]\.", program.modules.read("requirements.txt"))
+    is_old = re.search(r"(?i)flask.sqlalchemy *[=~]= *[012]\.", program.modules.read("requirements.txt")) or (
+        "" < (run.environment.lookup(PYTHON_PACKAGES_DATE) or "") < _FLASK_SQLALCHEMY_3_DATE
+    )
     flask_root = ROOT / posixpath.dirname(next((x.file for x in run.calls if x.name == "flask.Flask"), ""))
     for _, fields in _list_addresses(run):
         url = fields.get("URL", NONE)

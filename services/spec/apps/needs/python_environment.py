@@ -74,7 +74,7 @@ class Environment:
     """The environment of one evaluation. ``lookup`` returns a variable's value, or None if it is unset."""
 
     def __init__(self, lookup: Callable[[str], str | None]) -> None:
-        self._lookup = lookup
+        self.lookup = lookup
         self.assigned: dict[str, Value] = {}
         """The variables that the program sets itself."""
         self.reads: dict[str, Read] = {}
@@ -92,7 +92,7 @@ class Environment:
             record.default = default
         if name in self.assigned:
             return self.assigned[name].with_reads(reads)
-        if (text := self._lookup(name)) is not None:
+        if (text := self.lookup(name)) is not None:
             if default is None and not self.is_in_try:
                 self.require(reads)
             return wrap(text, reads)
@@ -105,7 +105,7 @@ class Environment:
         """Record that the program raises an exception because these variables are unset. Raises CaughtError."""
         if self.is_in_try:
             raise CaughtError(reads)
-        self.require(each for each in reads if self._lookup(each) is None)
+        self.require(each for each in reads if self.lookup(each) is None)
 
     def require(self, names: Iterable[str]) -> None:
         for record in (self.reads[each] for each in names):
