@@ -12,6 +12,8 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
+from swarmbus.spec.apps.go import GO_MOD
+from swarmbus.spec.apps.python import DEPENDENCY_FILES
 from swarmbus.spec.apps.source_tree import StartCommand, find_source_files, read_json_object, read_optional_text
 from swarmbus.spec.apps.static_site import format_serve_command
 
@@ -59,6 +61,14 @@ _SERVER_PACKAGES: Final = ("express", "fastify", "koa", "hono", "elysia", "next"
 _BOT_PACKAGES: Final = ("discord.js", "eris", "telegraf", "grammy", "node-telegram-bot-api", "tmi.js")
 _PROGRAMS: Final = frozenset({"node", "npm", "npx", "yarn", "pnpm", "bun", "bunx"})
 _ENTRY_FILES: Final = ("server.js", "index.js", "app.js", "main.js", "server.mjs", "index.mjs")
+_NESTED_ENTRY_FILES: Final = (
+    "bin/www",
+    *(f"{top}/{name}.js" for top in ("src", "server") for name in ("server", "index", "app", "main")),
+)
+_WATCHED_FILE: Final = re.compile(
+    r"(nodemon|node --watch|tsx watch|ts-node-dev)(?: --(?:respawn|transpile-only))* (\w[\w./-]*|\./[\w./-]+)"
+)
+_MIGRATION_STEP: Final = re.compile(r"\bmigrat(?:e|ions?)\b(?!:generate)|\b(?:db|drizzle-kit)[ :]push\b")
 
 
 class NodePackage(NamedTuple):
@@ -169,6 +179,8 @@ def _detect_server(directory: Path, package: NodePackage) -> list[StartCommand]:
         and any((directory / each).exists() for each in LOCK_FILES)
     ):
         return [StartCommand("Next.js", f"HOSTNAME=0.0.0.0 node {NEXT_SERVER}")]
+    if start.startswith("nodemon ") and not package.depends_on("nodemon") and (line := _omit_watcher(package, start)):
+        return [StartCommand("Node.js", line)]
     if start and not _runs_development_server(directory, package, start):
         return [StartCommand("Node.js", "npm start")]
     if watched := re.fullmatch(
@@ -187,7 +199,36 @@ def _detect_server(directory: Path, package: NodePackage) -> list[StartCommand]:
     ]
     if posixpath.normpath(package.main) in entries:
         entries = entries[:1]
-    return [StartCommand("Node.js", f"node {shlex.quote(name)}") for name in entries]
+    lines = [f"node {shlex.quote(name)}" for name in entries] or _guess_server_lines(directory, package)
+    return [StartCommand("Node.js", line) for line in lines]
+
+
+def _guess_server_lines(directory: Path, package: NodePackage) -> list[str]:
+    """Return the commands for a server that only its development script or a file in a subdirectory shows."""
+    is_alone = not any((directory / name).exists() for name in (*DEPENDENCY_FILES, GO_MOD))
+    if not package.is_server or not is_alone or detect_built_site(directory, package):
+        return []
+    if line := _omit_watcher(package, package.scripts.get("dev", "")):
+        return [line]
+    return [f"node {name}" for name in _NESTED_ENTRY_FILES if ".listen(" in read_optional_text(directory / name)]
+
+
+def _omit_watcher(package: NodePackage, script: str) -> str:
+    """Return the command that runs the file of a script such as ``nodemon app.js``, or an empty string."""
+    if (found := _WATCHED_FILE.fullmatch(script.strip())) is None:
+        return ""
+    if not found[2].endswith(".ts"):
+        return f"node {found[2]}"
+    return next((f"{each} {found[2]}" for each in ("tsx", "ts-node") if package.depends_on(each)), "")
+
+
+def split_build_script(package: NodePackage) -> tuple[list[str], list[str]]:
+    """Return the steps of the build script that migrate a database, and its other steps."""
+    steps = [each.strip() for each in package.scripts.get(package.build_script, "").split("&&")]
+    if any(re.search(r"""[;|&()"'`]|^cd """, each) for each in steps):
+        return [], steps
+    migrations = [each for each in steps if _MIGRATION_STEP.search(each) and not re.match("cp|mkdir|rm|copy|tsc", each)]
+    return migrations, [each for each in steps if each not in migrations]
 
 
 def _build_sveltekit_command(directory: Path, package: NodePackage, adapter: str) -> StartCommand:

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Final
 
 from swarmbus.spec.apps.command_tokens import list_command_tokens
-from swarmbus.spec.apps.dockerfile import DOCKERFILE
 from swarmbus.spec.apps.python import find_unstarted_bot, read_dependency_names
 from swarmbus.spec.apps.source_tree import read_optional_text
 
@@ -16,7 +15,7 @@ _TASK_QUEUES: Final = frozenset({"celery", "rq", "django-rq", "dramatiq", "huey"
 
 
 def warn_about_missing_services(directory: Path, processes: Mapping[str, str]) -> Iterator[str]:
-    """Yield warnings about a worker or a volume that an application without a stack file seems to need."""
+    """Yield warnings about a worker that an application without a stack file seems to need."""
     if set(processes) - {"release"} == {"web"}:
         hint = "\n  hint: to run one, create a Procfile with the web line and `worker: {}`"
         if processes["web"] and (
@@ -25,12 +24,6 @@ def warn_about_missing_services(directory: Path, processes: Mapping[str, str]) -
             yield "the application has a bot, but only its web process is deployed" + hint.format(bot)
         elif queues := sorted(read_dependency_names(directory) & _TASK_QUEUES):
             yield f"the application uses {queues[0]}, but no worker is deployed" + hint.format("COMMAND")
-    volumes = re.findall(r"(?im)^\s*VOLUME\s+(.*)", read_optional_text(directory / DOCKERFILE))
-    if paths := re.findall(r"""[/$][^\s"',\]]*""", " ".join(volumes)):
-        yield (
-            f"the {DOCKERFILE} declares a volume for {', '.join(paths)}, but that data is lost whenever a task is replaced"
-            "\n  hint: run `swarmctl deploy --print > stack.yaml`, and add a volume as its comments show"
-        )
 
 
 def warn_about_debug_mode(directory: Path, tokens: Collection[str]) -> Iterator[str]:

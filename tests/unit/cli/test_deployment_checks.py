@@ -37,9 +37,6 @@ def test_undeployed_worker_and_volume_cause_warnings(tmp_path: Path) -> None:
     write_files(tmp_path, {"requirements.txt": "celery[redis]"})
     assert "uses celery, but no worker" in next(warn_about_missing_services(tmp_path, {"web": "a", "release": "b"}))
     assert not list(warn_about_missing_services(tmp_path, {"web": "a", "jobs": "b"}))
-    write_files(tmp_path, {"Dockerfile": 'FROM a\nVOLUME ["/app/data"]'})
-    _, volume = warn_about_missing_services(tmp_path, {"web": "a"})
-    assert "a volume for /app/data," in volume
 
 
 @pytest.mark.parametrize(

@@ -34,6 +34,10 @@ PYTHON_VERSION: Final = "PYTHON_VERSION"
 """The variable that selects the Python version of a build."""
 PYTHON_PACKAGES_DATE: Final = "PYTHON_PACKAGES_DATE"
 """The variable that makes a build ignore the releases of Python packages after a date."""
+NODE_VERSION: Final = "NODE_VERSION"
+"""The variable that selects the Node.js version of a build."""
+FIXED_PORT: Final = "FIXED_PORT"
+"""The variable with the port in a Node.js server's code, which the build replaces with that of ``PORT``."""
 _RECORD_NAME: Final = re.compile(r"(?P<app>.+)_swarmbus\.env\.(?P<revision>[1-9][0-9]{0,8})")
 
 

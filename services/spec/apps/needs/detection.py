@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from swarmbus.spec.apps.needs.data_paths import list_image_volumes
 from swarmbus.spec.apps.needs.example_variables import list_example_variables
 from swarmbus.spec.apps.needs.go import detect_go_needs
 from swarmbus.spec.apps.needs.model import UNKNOWN_SITE, AppNeeds, DatabaseNeed, Site, VariableNeed
@@ -31,7 +32,13 @@ def detect_needs(
     databases = tuple(_complete_variables(each, examples) for each in found.databases)
     known = {each.name for each in found.variables}.union(*(each.variables for each in databases))
     variables = (*found.variables, *(each for each in examples if each.name not in known))
-    return found._replace(databases=databases, variables=variables)
+    volumes, warnings = list_image_volumes(directory, is_image=site.is_image)
+    return found._replace(
+        databases=databases,
+        variables=variables,
+        data_paths=(*(() if site.is_image else found.data_paths), *volumes),
+        warnings=(*found.warnings, *(() if "PERSISTENT_PATHS" in env else warnings)),
+    )
 
 
 def _complete_variables(database: DatabaseNeed, examples: Sequence[VariableNeed]) -> DatabaseNeed:

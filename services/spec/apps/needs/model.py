@@ -68,6 +68,18 @@ class Migration(NamedTuple):
     command: str
     """A shell command that runs in the application's directory, without input, and is safe to repeat."""
     source: str
+    warning: str = ""
+    """The risk of a command that a setup must not choose for the user."""
+
+
+class DataPath(NamedTuple):
+    """A place where an application stores data."""
+
+    path: str
+    """An entry for ``PERSISTENT_PATHS``."""
+    source: str
+    variables: Mapping[str, str] = MappingProxyType({})
+    """The variables that move the data there. Empty if the application already uses that place."""
 
 
 class Site(NamedTuple):
@@ -94,3 +106,4 @@ class AppNeeds(NamedTuple):
     """Problems that only an edit can fix."""
     remote_kinds: tuple[DatabaseKind, ...] = ()
     """The kinds of databases that the code finds on another computer if it gets no address."""
+    data_paths: tuple[DataPath, ...] = ()

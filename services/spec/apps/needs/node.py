@@ -10,9 +10,11 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.model.workloads.app_variables import FIXED_PORT
 from swarmbus.spec.apps.command_tokens import list_command_tokens
 from swarmbus.spec.apps.go import GO_MOD
 from swarmbus.spec.apps.needs.compose_hints import list_compose_databases
+from swarmbus.spec.apps.needs.data_paths import list_absolute_databases, list_node_stores
 from swarmbus.spec.apps.needs.data_risks import list_remote_kinds
 from swarmbus.spec.apps.needs.example_variables import list_example_variables
 from swarmbus.spec.apps.needs.javascript_variables import find_variable_reads, remove_unused_text
@@ -47,6 +49,10 @@ _RELEVANT_TERMS: Final = (
     "igrat",
     "dialect",
     "secret",
+    ".listen(",
+    "multer",
+    "lowdb",
+    "nedb",
 )
 _DRIVERS: Final = {
     DatabaseKind.POSTGRES: (
@@ -114,6 +120,7 @@ def detect_node_needs(directory: Path, processes: Mapping[str, str], env: Mappin
     return needs._replace(
         migration=needs.migration and needs.migration._replace(command=member[0] + needs.migration.command),
         sqlite_files=tuple(posixpath.join(member[1], each) for each in needs.sqlite_files),
+        data_paths=(),
     )
 
 
@@ -145,12 +152,29 @@ def _detect_package_needs(directory: Path, processes: Mapping[str, str], env: Ma
     has_server = any(each.kind is not DatabaseKind.REDIS for each in databases)
     files, path_variables = _find_sqlite(package, schema, sources, reads, env, has_server=has_server)
     variables = (*list_required_variables(reads, databases), *_list_library_variables(package, reads), *path_variables)
+    variables += tuple(_find_fixed_port(sources) if "web" in processes else ())
+    stores, warnings = list_node_stores(directory, sources)
+    moved = [] if has_server or files else list(list_absolute_databases(reads, env))
     migration = None
-    if "release" not in processes and (has_server or files):
+    if "release" not in processes and (has_server or files or moved):
         migration = find_node_migration(directory, package, processes.values(), sources, schema.path)
     unique = tuple({each.name: each for each in variables}.values())
     remote = list_remote_kinds(databases, {name: read.default for name, read in reads.items()})
-    return AppNeeds(databases, unique, migration, files, _warn_about_session_secret(sources), remote)
+    warnings += _warn_about_session_secret(sources)
+    return AppNeeds(databases, unique, migration, files, tuple(warnings), remote, (*moved, *stores))
+
+
+def _find_fixed_port(sources: Mapping[str, str]) -> Iterator[VariableNeed]:
+    """Yield the variable for a server whose only port is a number in its code."""
+    ports = {}
+    for path, text in sources.items():
+        if re.search(r"""\benv\.PORT\b|["']PORT["']|\bPORT\b[^;\n]{0,200}\benv\b""", text):
+            return
+        for argument in re.findall(r"\.listen\(\s*(?:\{\s*(?:port: *)?)?(\w+)", text)[:_SCHEMA_FILES_MAX]:
+            constant = re.search(rf"(?m)\b(?:const|let|var) {argument}(?:: number)? *= *(\d+) *(?:;|\r?$)", text)
+            ports[constant[1] if constant else argument] = path
+    if len(ports) == 1 and re.fullmatch(r"[1-9][0-9]{1,4}", port := min(ports)):
+        yield VariableNeed(FIXED_PORT, VariableRole.PRODUCTION, ports[port], port)
 
 
 def _warn_about_session_secret(sources: Mapping[str, str]) -> tuple[str, ...]:

@@ -1,4 +1,4 @@
-"""Chooses the command that applies a Node.js application's migrations. A destructive command is never chosen."""
+"""Chooses the command that applies a Node.js application's migrations. A risky command has a warning."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from swarmbus.spec.apps.command_tokens import list_command_lines
 from swarmbus.spec.apps.needs.data_risks import DESTRUCTIVE_TERMS
 from swarmbus.spec.apps.needs.model import Migration
 from swarmbus.spec.apps.needs.source_text import read_source_text
-from swarmbus.spec.apps.node import PACKAGE_JSON, NodePackage
+from swarmbus.spec.apps.node import PACKAGE_JSON, NodePackage, split_build_script
 
 _SCRIPTS_MAX: Final = 50
 _PRISMA_WITHOUT_GENERATION: Final = 7
@@ -52,7 +52,7 @@ def find_node_migration(
 ) -> Migration | None:
     """Return the migration, unless one of the application's commands or its server code already runs it."""
     started = "\n".join(list_command_lines(directory, commands, [package.scripts]))
-    if re.search(r"(?i)migrat|\bdb push\b", started) or any(
+    if re.search(r"(?i)migrat|\b(?:db|drizzle-kit) push\b", started) or any(
         "migrat" not in path.lower() and _STARTUP_MIGRATION.search(text) for path, text in sources.items()
     ):
         return None
@@ -66,6 +66,18 @@ def find_node_migration(
         found = next((each for each in paths if (directory / each).exists()), "")
         if found and package.depends_on(tool) and _has_migrations(directory, command):
             return Migration(command, found)
+    return _find_unchecked_migration(directory, package)
+
+
+def _find_unchecked_migration(directory: Path, package: NodePackage) -> Migration | None:
+    """Return a command that creates the tables, but that only the user may choose."""
+    if steps := split_build_script(package)[0]:
+        warning = "check that this command deletes no data, because each deployment runs it"
+        return Migration(" && ".join(steps), f"the {package.build_script} script in {PACKAGE_JSON}", warning)
+    config = next((f"drizzle.config.{x}" for x in ("ts", "js") if (directory / f"drizzle.config.{x}").exists()), "")
+    if config and package.depends_on("drizzle-kit"):
+        warning = "`drizzle-kit push` can drop the tables and columns that the schema lacks"
+        return Migration("drizzle-kit push", config, warning)
     return None
 
 

@@ -38,6 +38,13 @@ def normalize_sqlite_paths(paths: Iterable[str]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(each for each in valid if not re.search(r"(?i)(?<![a-z])test|backup", each)))[:FILES_MAX]
 
 
+def find_path_argument(path: str, text: str, start: int) -> str:
+    """Return the path that the expression at a position of a source file yields, or an empty string if it is unknown."""
+    expression = read_expression(text, start)
+    is_compiled = path.endswith(".ts") and "__dirname" in text
+    return "" if is_compiled else _evaluate_path(expression, path, text, _CONSTANT_DEPTH_MAX) or ""
+
+
 def _find_paths(path: str, text: str) -> Iterator[str]:
     for found in islice(_FILE_LITERAL.finditer(text), FILES_MAX):
         start = max(text.rfind("\n", 0, found.start()) + 1, found.start() - 200)

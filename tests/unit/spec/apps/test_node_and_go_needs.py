@@ -11,8 +11,9 @@ import pytest
 
 from swarmbus.spec.apps.needs.detection import detect_needs
 from swarmbus.spec.apps.needs.go import detect_go_needs
-from swarmbus.spec.apps.needs.model import AppNeeds, DatabaseKind, VariableRole
+from swarmbus.spec.apps.needs.model import AppNeeds, DatabaseKind, Site, VariableRole
 from swarmbus.spec.apps.needs.node import detect_node_needs
+from swarmbus.spec.apps.node import detect_node_commands, read_node_package
 from tests.support.inputs.source_apps import write_files
 
 URL = {"DATABASE_URL": "{url}"}
@@ -172,7 +173,7 @@ def test_migration_is_never_a_development_or_destructive_command(
     tmp_path: Path, files: dict[str, str], command: str | None
 ) -> None:
     migration = detect(tmp_path, POOL | files).migration
-    assert (migration and migration.command) == command
+    assert (migration.command if migration and not migration.warning else None) == command
 
 
 @pytest.mark.parametrize(
@@ -290,3 +291,81 @@ def test_remote_default_is_reported(
 def test_fixed_session_secret_is_reported_without_its_value(tmp_path: Path, value: str, count: int) -> None:
     found = detect(tmp_path, package() | {"app.js": f"app.use(session({{resave: false, secret: {value}}}))"})
     assert ["keyboard" in each for each in found.warnings] == [False] * count
+
+
+@pytest.mark.parametrize(
+    ("lines", "native", "image"),
+    [
+        ("WORKDIR /opt\nWORKDIR app\nVOLUME /opt/app/data", {"data": {}}, ["/opt/app/data"]),
+        (
+            'ENV D=/data\nENV DB sqlite:///$D/a.db\nVOLUME ["$D", "/tmp"]',
+            {"/data": {"D": "/data", "DB": "sqlite:////data/a.db"}},
+            ["/data"],
+        ),
+        ("WORKDIR /app\nVOLUME /app /app/src /app/node_modules /etc/app", {}, []),
+        ("VOLUME /data\nFROM b", {}, []),
+    ],
+)
+def test_dockerfile_volumes_without_code_are_kept(tmp_path: Path, lines: str, native: object, image: object) -> None:
+    write_files(tmp_path, {"Dockerfile": f"FROM a\n{lines}", "src/a.js": ""})
+    assert {each.path: each.variables for each in detect_needs(tmp_path, {}, {}).data_paths} == native
+    assert [each.path for each in detect_needs(tmp_path, {}, {}, Site(is_image=True)).data_paths] == image
+
+
+@pytest.mark.parametrize(
+    ("code", "expected"),
+    [
+        ("multer({ dest: 'uploads/' })", {"uploads": {}}),
+        (
+            "multer.diskStorage({destination: (r, f, cb) => { cb(null, path.join(__dirname, 'public/img')) }})",
+            {"public/img": {}},
+        ),
+        ("multer({ dest: '/tmp/x' }); multer({ dest: folder })", {}),
+        ("require('lowdb'); new FileSync('.data/db.json')", {".data": {}}),
+        ("require('lowdb'); new FileSync('db.json')", {}),
+        ("require('nedb'); new Datastore({ filename: 'data/users' })", {"data": {}}),
+        ("open(process.env.DB_FILE || '/etc/app/todo.db')", {"todo.db": {"DB_FILE": "./todo.db"}}),
+    ],
+)
+def test_data_paths_in_code_are_found(tmp_path: Path, code: str, expected: object) -> None:
+    needs = detect(tmp_path, package() | {"app.js": code})
+    assert {each.path: each.variables for each in needs.data_paths} == expected
+
+
+@pytest.mark.parametrize(
+    ("code", "port"),
+    [
+        ("app.listen(3000, () => {})", "3000"),
+        ("const port = 8080\napp.listen({ port })", "8080"),
+        ("const port = process.env.PORT || 3000\napp.listen(port)", None),
+        ("a.listen(3000); b.listen(3001)", None),
+    ],
+)
+def test_only_clear_fixed_port_is_offered(tmp_path: Path, code: str, port: str | None) -> None:
+    assert {x.name: x.value for x in detect(tmp_path, package() | {"app.js": code}).variables}.get("FIXED_PORT") == port
+
+
+@pytest.mark.parametrize(
+    ("files", "line"),
+    [
+        (package("express") | {"src/index.js": "app.listen(1)"}, "node src/index.js"),
+        (package("express", {"start": "nodemon app.js"}), "node app.js"),
+        (package("express nodemon", {"start": "nodemon app.js"}), "npm start"),
+        (package("express tsx", {"dev": "tsx watch src/main.ts"}), "tsx src/main.ts"),
+    ],
+)
+def test_server_without_usable_start_script_is_found(tmp_path: Path, files: Mapping[str, str], line: str) -> None:
+    found = detect_node_commands(write_files(tmp_path, files), read_node_package(tmp_path))
+    assert [each.line for each in found] == [line]
+
+
+@pytest.mark.parametrize(
+    ("files", "command"),
+    [
+        (package("pg drizzle-kit") | {"drizzle.config.ts": ""}, "drizzle-kit push"),
+        (package("pg", {"build": "tsx db/migrate && next build"}), "tsx db/migrate"),
+    ],
+)
+def test_unchecked_migration_has_warning(tmp_path: Path, files: Mapping[str, str], command: str) -> None:
+    migration = detect(tmp_path, {**files, **POOL}).migration
+    assert (migration.command, bool(migration.warning)) == (command, True)
