@@ -82,10 +82,6 @@ class BuildRequest(Struct, frozen=True, kw_only=True):
     canceled: Event = field(default_factory=Event)
     """Set when the deployment is interrupted, which stops the running build command."""
 
-    def get_requested_version(self, variable: str) -> str:
-        """Return the version in a variable such as ``NODE_VERSION``, which only applications from Render use."""
-        return self.env.get(variable, "").strip() if self.is_set("RENDER") else ""
-
     def is_set(self, variable: str) -> bool:
         """Return whether a variable of the application, such as ``DISABLE_NODE``, is turned on."""
         return self.env.get(variable, "").lower() not in {"", "0", "false"}

@@ -7,6 +7,7 @@ import json
 import os
 import platform
 import shutil
+import socket
 import subprocess
 import tarfile
 from pathlib import Path
@@ -18,13 +19,14 @@ from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.operations.builders.binaries import check_native_modules, select_binaries
 from swarmbus.operations.builders.node import language
 from swarmbus.operations.builders.node.distributions import NodeInstallation
+from swarmbus.operations.builders.node.fixed_port import with_port_redirection
 from swarmbus.operations.builders.node.language import prepare_node
 from swarmbus.operations.builders.node.native_modules import list_native_module_remedies
-from swarmbus.operations.builders.node.package_managers import choose_package_manager
+from swarmbus.operations.builders.node.package_managers import choose_package_manager, list_resolution_remedies
 from swarmbus.operations.builders.node.version_ranges import parse_version, satisfies_range
 from swarmbus.operations.builders.packaging import build_app_files
 from swarmbus.operations.builders.source_files import walk_files
-from swarmbus.operations.builders.toolchain import BuildRequest
+from swarmbus.operations.builders.toolchain import PLACEHOLDER, BuildRequest, Toolchain
 from swarmbus.spec.apps.node import read_node_package
 from tests.support.inputs.source_apps import create_build_request, write_files
 
@@ -323,14 +325,15 @@ def test_missing_env_file_of_a_script_is_created_empty(tmp_path: Path, start: st
         ("gyp ERR! stack Error: not found: make", "build-essential"),
         ("make: g++: No such file or directory", "build-essential"),
         ("ModuleNotFoundError: No module named 'distutils'", "setuptools"),
-        ("error: 'CopyablePersistentTraits' is not a member of 'v8'", "engines.node"),
+        ("error: 'CopyablePersistentTraits' is not a member of 'v8'", "NODE_VERSION=20`"),
     ],
 )
 def test_native_module_that_fails_to_compile_gets_a_remedy(error: str, remedy: str) -> None:
-    (found,) = list_native_module_remedies(f"{error}\nnpm error gyp ERR! cwd node_modules/better-sqlite3\n")
+    (found,) = list_native_module_remedies(f"{error}\nnpm error gyp ERR! cwd node_modules/better-sqlite3\n", 22)
     assert found.startswith("better-sqlite3 ")
     assert remedy in found
-    assert list_native_module_remedies("npm error code EUSAGE") == []
+    assert list_native_module_remedies("npm error code EUSAGE", 22) == []
+    assert "NODE_VERSION=20`" in list_native_module_remedies("gyp ERR! configure error", 14)[0]
 
 
 @pytest.mark.usefixtures("mirror")
@@ -440,3 +443,52 @@ def test_pnpm_does_not_reinstall_packages_in_task(tmp_path: Path) -> None:
         tmp_path, (), read_node_package(write_files(tmp_path, package(packageManager="pnpm@11")))
     )
     assert found.env["pnpm_config_verify_deps_before_run"] == "false"
+
+
+@pytest.mark.usefixtures("mirror")
+def test_variable_replaces_unusable_nodejs_version(tmp_path: Path) -> None:
+    request = create_build_request(tmp_path, package(engines={"node": "7.x"}), "npm start")
+    with pytest.raises(InvalidArgument) as raised:
+        prepare_node(request)
+    assert "swarmctl env set APP NODE_VERSION=22`" in raised.value.__notes__[0]
+    assert "22.2.0" in prepare_node(replace(request, env={"NODE_VERSION": "22"})).summary
+
+
+@pytest.mark.usefixtures("mirror")
+def test_variable_installs_from_outdated_lock_file(tmp_path: Path) -> None:
+    (remedy,) = list_resolution_remedies("npm error ... package-lock.json or npm-shrinkwrap.json are in sync.")
+    assert "DISABLE_FROZEN_LOCKFILE=1" in remedy
+    assert "LEGACY_PEER_DEPS=true" in list_resolution_remedies("npm error code ERESOLVE")[0]
+    files = package() | {"package-lock.json": "{}"}
+    found = prepare_node(create_build_request(tmp_path, files, "npm start", DISABLE_FROZEN_LOCKFILE="1"))
+    assert found.install_commands[0].line == "npm install --production=false"
+
+
+@pytest.mark.parametrize(
+    ("host", "release", "expected"),
+    [
+        (f"{PLACEHOLDER}.invalid", "prisma migrate deploy", "prisma generate && next build"),
+        (f"{PLACEHOLDER}.invalid", "true", "npm run build"),
+        ("db.example.com", "prisma migrate deploy", "npm run build"),
+    ],
+)
+@pytest.mark.usefixtures("mirror")
+def test_build_omits_only_unreachable_migration_that_a_process_runs(
+    tmp_path: Path, host: str, release: str, expected: str
+) -> None:
+    files = package(scripts={"build": "prisma generate && prisma migrate deploy && next build"})
+    request = create_build_request(tmp_path, files, "npm start", release, DATABASE_URL=f"postgres://{host}/app")
+    assert [each.line for each in prepare_node(request).build_commands] == [expected]
+
+
+@pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js")
+@pytest.mark.parametrize("arguments", ["3000, '127.0.0.1'", "{port: '3000', host: '127.0.0.1'}"])
+def test_server_with_fixed_port_listens_on_assigned_port(tmp_path: Path, arguments: str) -> None:
+    request = create_build_request(tmp_path, package(), "npm start", FIXED_PORT="3000")
+    toolchain = with_port_redirection(request, Toolchain(summary=""))
+    subprocess.run(("sh", "-c", toolchain.finish_commands[-1].line), cwd=request.directory, check=True)
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = str(free.getsockname()[1])
+    code = f"const s = require('http').createServer().listen({arguments}, () => s.close(console.log('' + s.address().port)))"
+    env = {**os.environ, **toolchain.task_env, "PORT": port}
+    assert subprocess.check_output(("node", "-e", code), cwd=request.directory, env=env, text=True).strip() == port

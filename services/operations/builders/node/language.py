@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Unavailable
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
+from swarmbus.kit.model.workloads.app_variables import NODE_VERSION
 from swarmbus.operations.builders.build_cache import compute_cache_key, get_or_build_directory
 from swarmbus.operations.builders.build_step import TIMEOUT_S, select_host_variables
 from swarmbus.operations.builders.cancelable_process import run_cancelable
@@ -31,11 +32,25 @@ from swarmbus.operations.builders.node.distributions import (
     link_executables,
     read_npm_version,
 )
-from swarmbus.operations.builders.node.native_modules import list_native_module_remedies
-from swarmbus.operations.builders.node.package_managers import PackageInstaller, choose_package_manager
+from swarmbus.operations.builders.node.fixed_port import with_port_redirection
+from swarmbus.operations.builders.node.native_modules import format_version_remedy, list_native_module_remedies
+from swarmbus.operations.builders.node.package_managers import (
+    UNFROZEN_VARIABLE,
+    PackageInstaller,
+    choose_package_manager,
+    list_resolution_remedies,
+    without_frozen_lock,
+)
 from swarmbus.operations.builders.node.version_ranges import Version, format_version, satisfies_range
 from swarmbus.operations.builders.sensitive_files import REGISTRY_FILES
-from swarmbus.operations.builders.toolchain import CREDENTIAL_NAME, BuildCommand, BuildRequest, CachedOutput, Toolchain
+from swarmbus.operations.builders.toolchain import (
+    CREDENTIAL_NAME,
+    PLACEHOLDER,
+    BuildCommand,
+    BuildRequest,
+    CachedOutput,
+    Toolchain,
+)
 from swarmbus.spec.apps.command_tokens import list_command_lines, list_command_tokens
 from swarmbus.spec.apps.go import GO_MOD
 from swarmbus.spec.apps.node import (
@@ -46,6 +61,7 @@ from swarmbus.spec.apps.node import (
     NodePackage,
     mentions_node,
     read_node_package,
+    split_build_script,
     suggest_node_adapter,
 )
 from swarmbus.spec.apps.node_workspaces import read_workspace_members, sort_with_dependencies
@@ -83,6 +99,7 @@ _LOCAL_PACKAGE: Final = re.compile(r'"file:|@(?:file:|link:|\.\.?/)')
 _LOCKED_ENGINE: Final = re.compile(r"""\bengines"?: \{[^}]*?\bnode"?: ["']?([^"',}]+)""")
 """Matches the Node.js versions that a package supports, in a lock file of npm or pnpm."""
 _NUMBER_MAX: Final = 99
+_SUGGESTED_MAJOR: Final = 22
 _STANDALONE_TOKENS: Final = frozenset({"node", "npm", "run", "start", "exec", "HOST", "HOSTNAME", "0.0.0.0"})  # noqa: S104
 _COPY_NEXT_ASSETS: Final = (
     "if [ -d .next/standalone/.next ]; then [ ! -d .next/static ] || cp -R .next/static .next/standalone/.next/; "
@@ -198,6 +215,9 @@ def _prepare_package(request: BuildRequest) -> Toolchain | None:
         return None
     warnings: list[str] = []
     manager = choose_package_manager(request.directory, request.files, package)
+    if manager.lock and request.is_set(UNFROZEN_VARIABLE):
+        manager = without_frozen_lock(manager)
+        warnings.append(f"{UNFROZEN_VARIABLE} is set, so the packages may differ from {manager.lock}")
     node = _choose_node(request, package, warnings)
     executables = link_executables(request, node)
     host_env = _select_registry_variables(request, node)
@@ -206,7 +226,7 @@ def _prepare_package(request: BuildRequest) -> Toolchain | None:
     # Uploaded dependencies are used as they are, because they may have been patched or built for the nodes.
     is_prebuilt = keeps_modules and any(name.startswith("node_modules/") for name in request.files)
     install, build, finish = (
-        ((), (), ()) if is_prebuilt else _list_commands(request, project, manager, prunes=keeps_modules)
+        ((), (), ()) if is_prebuilt else _list_commands(request, project, manager, node.version, prunes=keeps_modules)
     )
     warnings += [_PREBUILT_WARNING] if is_prebuilt else _collect_lock_warnings(request, package, manager)
     source = f" with packages from {manager.lock}" if install and manager.lock else ""
@@ -223,7 +243,7 @@ def _prepare_package(request: BuildRequest) -> Toolchain | None:
     settings = [
         each for each in settings if not CREDENTIAL_NAME.search(each)
     ]  # A new token installs the same packages.
-    return Toolchain(
+    toolchain = Toolchain(
         summary=f"{'' if runtimes else 'built by '}Node.js {format_version(node.version)}{source}",
         warnings=tuple(warnings),
         runtimes={name: [path, *install_tools(name)] for name, path in runtimes.items()},
@@ -238,12 +258,13 @@ def _prepare_package(request: BuildRequest) -> Toolchain | None:
         discarded=tuple(posixpath.join(path, name) for path in ("", *project.members) for name in unused),
         cache_key=compute_cache_key(node.version, read_npm_version(node), settings),
     )
+    return with_port_redirection(request, toolchain) if runs_node else toolchain
 
 
 def _read_required_version(request: BuildRequest, package: NodePackage) -> tuple[str, str]:
     """Return the required Node.js version and the place that sets it. Both are empty if any version is acceptable."""
-    if wanted := request.get_requested_version("NODE_VERSION"):
-        return wanted, "NODE_VERSION"
+    if wanted := request.env.get(NODE_VERSION, "").strip():
+        return wanted, NODE_VERSION
     if wanted := package.engines.get("node", "").strip():
         return wanted, f"{PACKAGE_JSON} (engines.node)"
     for name in (".nvmrc", ".node-version"):
@@ -288,17 +309,22 @@ def _choose_node(request: BuildRequest, package: NodePackage, warnings: list[str
     if local is not None and not wanted:
         wanted, source = _find_unmet_minimum(request, local.version)
     is_acceptable = partial(_is_acceptable_release, wanted)
+
+    def reject(reason: str) -> InvalidArgument:
+        error = InvalidArgument.at(source or PACKAGE_JSON, reason, wanted)
+        major = local.version[0] if local else _SUGGESTED_MAJOR
+        error.add_note(f"to use another version, {format_version_remedy(major)}")
+        return error
+
     try:
         is_acceptable((0, 0, 0), "")
     except ValueError:
-        raise InvalidArgument.at(
-            source, "is not a valid Node.js version", wanted, "use a version such as 22.x"
-        ) from None
+        raise reject("is not a valid Node.js version") from None
     if local is not None and is_acceptable(local.version, local.lts_name):
         return local
     try:
         if (version := choose_release(request, is_acceptable)) is None:
-            raise InvalidArgument.at(source or PACKAGE_JSON, "matches no Node.js release", wanted)
+            raise reject("matches no Node.js release")
         return download_node(request, version)
     except Unavailable as error:
         remedy = (
@@ -407,7 +433,7 @@ def _install_tool(request: BuildRequest, name: str, wanted: str, executables: Pa
 
 
 def _list_commands(
-    request: BuildRequest, project: _Project, manager: PackageInstaller, *, prunes: bool
+    request: BuildRequest, project: _Project, manager: PackageInstaller, version: Version, *, prunes: bool
 ) -> tuple[tuple[BuildCommand, ...], ...]:
     """Return the install, build, and finish commands, with Heroku's hooks in the places where Heroku runs them."""
     package = project.package
@@ -417,6 +443,9 @@ def _list_commands(
         skip = f"run `swarmctl env set APP {DISABLE_VARIABLE}=1`"
         hint = f"fix the {name} script in {file}; if the application needs no Node.js, {skip}"
         command = BuildCommand(f"{manager.name} run {shlex.quote(name)}", hint, directory=path)
+        if name == project.packages[path].build_script and (line := _omit_migration(request, project.packages[path])):
+            shortened = BuildCommand(line, hint, label=f"the {name} script without its migration", directory=path)
+            return (*run_script(f"pre{name}", path), shortened, *run_script(f"post{name}", path))
         return (command,) if name in project.packages[path].scripts else ()
 
     hint = (
@@ -447,13 +476,21 @@ def _list_commands(
                 manager.install,
                 hint,
                 cached=_describe_install(request, project, manager),
-                diagnose=list_native_module_remedies,
+                diagnose=lambda text: list_native_module_remedies(text, version[0]) or list_resolution_remedies(text),
             ),
             *_create_missing_env_files(request, project),
         ),
         members if members and runs_in_member else run_script(package.build_script) or members,
         (*finish, *run_script("heroku-cleanup")),
     )
+
+
+def _omit_migration(request: BuildRequest, package: NodePackage) -> str:
+    """Return the build script without its migration, if that can't reach its database and a process migrates instead."""
+    migrations, others = split_build_script(package)
+    is_unreachable = any(f"{PLACEHOLDER}.invalid" in each for each in request.env.values())
+    is_replaced = any(re.search(r"migrat|\bpush\b|:deploy\b", each) for each in request.start_commands)
+    return " && ".join(others or ["true"]) if migrations and is_unreachable and is_replaced else ""
 
 
 def _create_missing_env_files(request: BuildRequest, project: _Project) -> Iterator[BuildCommand]:
@@ -509,6 +546,8 @@ def _can_prune(project: _Project, directory: Path) -> bool:
     production = {name for each in project.packages.values() for name in each.dependencies}
     if programs & _MIGRATION_TOOLS:
         named |= set(_CONFIG_LOADERS)
+    if programs & {"nodemon", "ts-node", "ts-node-dev"} and any(each.endswith(".ts") for each in project.tokens):
+        named |= {"ts-node", "typescript", "@types/node"}
     for path, package in project.packages.items():
         if not named.isdisjoint(package.dev_dependencies.keys() - production):
             return False

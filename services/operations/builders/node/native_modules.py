@@ -5,9 +5,12 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from swarmbus.spec.apps.node import PACKAGE_JSON
+from swarmbus.kit.model.workloads.app_variables import NODE_VERSION
 
 _PACKAGE: Final = re.compile(r"gyp ERR! cwd \S*node_modules/((?:@[\w.-]+/)?[\w.-]+)")
+_MODERN_GYP_MAJOR: Final = 16
+"""The first version of Node.js whose node-gyp runs on Python 3.11 and later."""
+_SAFE_MAJOR: Final = 20
 _REMEDIES: Final = (
     (
         r"No module named 'distutils'",
@@ -27,18 +30,19 @@ _REMEDIES: Final = (
         r"\.h: No such file or directory|\.h' file not found",
         "install the development package that has the missing header on this computer",
     ),
-    (
-        r"",
-        "its version may not support this Node.js version; upgrade the package, or set engines.node in "
-        f"{PACKAGE_JSON} to the version that you develop with",
-    ),
 )
 
 
-def list_native_module_remedies(output: str) -> list[str]:
+def format_version_remedy(major: int) -> str:
+    return f"run `swarmctl env set APP {NODE_VERSION}={major}`, and deploy again"
+
+
+def list_native_module_remedies(output: str, node_major: int) -> list[str]:
     """Return the remedy for a failed installation, if its output shows that a native module didn't compile."""
     if "gyp ERR!" not in output:
         return []
     name = found[1] if (found := _PACKAGE.search(output)) else "a native module"
-    remedy = next(remedy for pattern, remedy in _REMEDIES if re.search(pattern, output))
+    major = _SAFE_MAJOR if node_major < _MODERN_GYP_MAJOR else (node_major - 1) // 2 * 2  # Even versions are LTS.
+    other = f"it may not compile with Node.js {node_major}; upgrade the package, or {format_version_remedy(major)}"
+    remedy = next((remedy for pattern, remedy in _REMEDIES if re.search(pattern, output)), other)
     return [f"{name} has no prebuilt binary that could be downloaded, and failed to compile: {remedy}"]

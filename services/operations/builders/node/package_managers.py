@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.spec.apps.node import (
@@ -17,6 +18,18 @@ from swarmbus.spec.apps.node import (
 )
 from swarmbus.spec.apps.node_workspaces import PNPM_WORKSPACE
 
+UNFROZEN_VARIABLE: Final = "DISABLE_FROZEN_LOCKFILE"
+_UNFROZEN: Final = {
+    "npm": ("npm ci", "npm install"),
+    "yarn": (" --frozen-lockfile| --immutable", ""),
+    "pnpm": ("--frozen-lockfile", "--no-frozen-lockfile"),
+    "bun": (" --frozen-lockfile", ""),
+}
+"""For each package manager: the part of its command that forbids changes to the lock file, and its replacement."""
+_OUTDATED_LOCK: Final = re.compile(
+    r"are in sync|can only install (?:packages )?with an existing|lockfile needs to be updated|YN0028|lockfile is frozen"
+    r"|ERR_PNPM_(?:OUTDATED_LOCKFILE|LOCKFILE_\w+|FROZEN_LOCKFILE\w+|NO_LOCKFILE)"
+)
 _HEADER_BYTES: Final = 4096
 _PNPM_VERSIONS: Final = {"5.3": "6", "5.4": "7", "6.0": "8", "6.1": "8"}
 """The major version of pnpm that writes each of the older lock file formats."""
@@ -64,6 +77,23 @@ def choose_package_manager(directory: Path, files: Container[str], package: Node
     install = f"npm {'ci' if lock else 'install'} --production=false"
     prune = "npm prune --production"
     return PackageInstaller(name=name, package=name, version=version, lock=lock, install=install, prune=prune)
+
+
+def without_frozen_lock(manager: PackageInstaller) -> PackageInstaller:
+    """Return a package manager that updates the build's copy of an outdated lock file."""
+    env = {"YARN_ENABLE_IMMUTABLE_INSTALLS": "false"} if manager.name == "yarn" else {}
+    return replace(manager, install=re.sub(*_UNFROZEN[manager.name], manager.install), env={**manager.env, **env})
+
+
+def list_resolution_remedies(output: str) -> list[str]:
+    """Return the remedy for a failed installation, if the package manager rejected the versions of the packages."""
+    if re.search(r"(?m)^npm (?:error|ERR!) code ERESOLVE", output):
+        command = "swarmctl env set APP NPM_CONFIG_LEGACY_PEER_DEPS=true"
+        return [f"to ignore conflicts between peer dependencies, as npm 6 did, run `{command}`, and deploy again"]
+    if _OUTDATED_LOCK.search(output):
+        command = f"swarmctl env set APP {UNFROZEN_VARIABLE}=1"
+        return [f"to install versions that the lock file doesn't have, run `{command}`, and deploy again"]
+    return []
 
 
 def _describe_yarn(pinned: str, version: str, lock: str, header: str) -> PackageInstaller:
