@@ -8,7 +8,7 @@ from swarmbus.features.databases.core.attaching import Catalog, set_attachments
 from swarmbus.features.databases.core.definitions import build_instance
 from swarmbus.features.databases.records import Database, Engine
 from swarmbus.features.releases.core.attachments import Attachment
-from swarmbus.features.releases.core.rollout.log_hints import list_log_hints
+from swarmbus.features.releases.core.rollout.log_hints import list_fixed_port_hints, list_log_hints
 from swarmbus.features.releases.records import Fixable, HintScope
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import with_app_variables
@@ -159,3 +159,16 @@ def test_missing_settings_module_gets_hint() -> None:
 def test_older_python_is_not_suggested_with_older_packages() -> None:
     assert list_log_hints(BARE, ["No module named 'imp'"])
     assert not list_log_hints(BARE, ["No module named 'imp'"], HintScope(has_package_hint=True))
+
+
+def test_unknown_mongodb_cluster_leads_to_recipe() -> None:
+    (hint,) = list_log_hints(BARE, ["Error: querySrv ENOTFOUND _mongodb._tcp.cluster0.example.net"])
+    assert MONGODB in hint
+
+
+@pytest.mark.parametrize(("command", "count"), [("npm start", 1), ("./server", 0)])
+def test_fixed_port_of_nodejs_server_leads_to_variable(command: str, count: int) -> None:
+    text = f"services: {{web: {{x-driver: process, command: {command}}}}}"
+    (spec,) = parse_stack_files([("stack.yaml", text)], "shop", {}).services
+    hints = "".join(list_fixed_port_hints(spec, "refused; the task listens on port 3000 instead"))
+    assert hints.count("swarmctl env set shop FIXED_PORT=3000 && swarmctl deploy") == count

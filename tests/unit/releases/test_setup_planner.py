@@ -14,7 +14,15 @@ from swarmbus.features.releases.core.setup.planner import list_offered, plan_set
 from swarmbus.features.releases.core.setup.text import format_reminder
 from swarmbus.kit.model.workloads.app_variables import PROGRAM
 from swarmbus.spec.apps.manifests.model import AppManifest, DeclaredVariable
-from swarmbus.spec.apps.needs.model import AppNeeds, DatabaseKind, DatabaseNeed, Migration, VariableNeed, VariableRole
+from swarmbus.spec.apps.needs.model import (
+    AppNeeds,
+    DatabaseKind,
+    DatabaseNeed,
+    DataPath,
+    Migration,
+    VariableNeed,
+    VariableRole,
+)
 
 POSTGRES = DatabaseNeed(DatabaseKind.POSTGRES, "psycopg in requirements.txt", {"DATABASE_URL": "{url}"})
 SPLIT = POSTGRES._replace(variables={"DB_HOST": "{host}", "DB_PASSWORD": "{password}", "DB": "postgres"})
@@ -177,7 +185,12 @@ def test_setup_states_what_new_key_of_running_application_invalidates() -> None:
 def test_setup_never_creates_unmanaged_database() -> None:
     (mysql,) = plan(AppNeeds(databases=(POSTGRES._replace(kind=DatabaseKind.MYSQL),))).items
     (postgres,) = plan(AppNeeds(databases=(POSTGRES,)), can_create_databases=False).items
-    assert (mysql.remedy, mysql.is_automatic) == ("swarmctl db recipe mysql shop", False)
+    assert not mysql.is_automatic
+    assert mysql.remedy.splitlines()[1:] == [
+        "swarmctl db recipe mysql shop | swarmctl stack deploy -c - shop-mysql",
+        'swarmctl env set shop DATABASE_URL=mysql://app:"$password"@127.0.0.1:3306/app',
+    ]
+    assert format_reminder("shop", [mysql], "swarmctl deploy --setup", has_failed=True)[-1] == "    swarmctl deploy"
     assert (postgres.remedy, postgres.is_automatic) == ("swarmctl env set shop DATABASE_URL=VALUE", False)
 
 
@@ -266,3 +279,31 @@ def test_setup_offers_to_keep_files_only_if_no_other_command_precedes_it() -> No
     assert "sqlite" not in list_offered(items, can_keep_files=True)
     assert "sqlite" in list_offered([each for each in items if each.is_automatic], can_keep_files=True)
     assert list_offered((), can_keep_files=True) == ()
+
+
+def test_data_directories_share_one_variable_with_sqlite_files() -> None:
+    needs = AppNeeds(sqlite_files=("a.db", "data/b.db"), data_paths=(DataPath("data", "VOLUME"),))
+    assert [each.values for each in plan(needs).items] == [{"PERSISTENT_PATHS": "a.db,data"}]
+    assert not plan(needs, persistent_paths=("a.db", "data")).items
+
+
+def test_setup_moves_data_only_before_application_has_any() -> None:
+    needs = AppNeeds(data_paths=(DataPath("/data", "VOLUME", {"DB": "/data/a.db"}),))
+    assert plan(needs).items[0].values == {"PERSISTENT_PATHS": "/data", "DB": "/data/a.db"}
+    (item,) = plan(needs, has_worked=True).items
+    assert item.warning
+    assert not item.is_automatic
+    assert not plan(needs, has_unsaved_data=True).items
+    assert not plan(needs, environment={"DB": "other"}).items
+
+
+def test_risky_migration_is_left_to_user() -> None:
+    (item,) = plan(AppNeeds(migration=Migration("drizzle-kit push", "drizzle.config.ts", "can drop tables"))).items
+    assert (item.is_automatic, item.warning) == (False, "can drop tables")
+    assert format_reminder("shop", [item], "swarmctl deploy --setup", has_failed=False)[-1] == "    swarmctl deploy"
+
+
+def test_working_application_keeps_its_fixed_port() -> None:
+    needs = AppNeeds(variables=(VariableNeed("FIXED_PORT", VariableRole.PRODUCTION, "app.js", "3000"),))
+    assert plan(needs).items
+    assert not plan(needs, has_worked=True).items

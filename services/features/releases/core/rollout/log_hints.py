@@ -14,7 +14,7 @@ from swarmbus.features.releases.core.setup.model import FIXABLE_DATABASES
 from swarmbus.features.releases.records import Fixable, HintScope
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.kit.model.workloads.app_variables import PYTHON_VERSION, RELEASE_COMMAND, VARIABLES_LABEL
+from swarmbus.kit.model.workloads.app_variables import FIXED_PORT, PYTHON_VERSION, RELEASE_COMMAND, VARIABLES_LABEL
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.spec.apps.needs.model import DatabaseKind
 from swarmbus.spec.apps.needs.variable_names import find_database_field, is_generated_secret, map_database_variables
@@ -65,6 +65,16 @@ def list_log_hints(spec: ServiceSpec, lines: Sequence[str], scope: HintScope = H
     text = "\n".join(line[:_LINE_LENGTH_MAX] for line in lines[-SEARCHED_LINES:])
     hints = _Hints(spec, text, scope)
     return list(dict.fromkeys(hints.list_all())) or ([] if scope.has_package_hint else list(hints.list_python_hints()))
+
+
+def list_fixed_port_hints(spec: ServiceSpec, status: str) -> Iterator[str]:
+    """Yield the command for a native Node.js server whose failed health check names the port that it listens on."""
+    command = " ".join((*spec.task.container.command, *spec.task.container.args))
+    runs_node = spec.task.driver == "process" and re.search(r"\b(?:node|npm|npx|yarn|pnpm|tsx)\b", command)
+    if runs_node and (found := re.search(r"the task listens on port (\d+) instead", status)):
+        app = spec.annotations.labels.get(STACK_LABEL, spec.annotations.name)
+        fix = f"swarmctl env set {app} {FIXED_PORT}={found[1]} && swarmctl deploy --name {app}"
+        yield f"to keep the code as it is, run `{fix}`"
 
 
 class _Hints:
@@ -123,6 +133,11 @@ class _Hints:
             yield f"the application needs {', '.join(others)}; run `swarmctl env set {self._app} {' '.join(values)}`"
 
     def _list_connection_hints(self) -> Iterator[str]:
+        if re.search(r"querySrv E[A-Z]+ _mongodb\._tcp\.|DNS query name does not exist: _mongodb\._tcp\.", self._text):
+            yield (
+                "the host in the mongodb+srv:// address wasn't found, and may be a default in the code; set your "
+                f"server's address with `swarmctl env set`, or, {self._suggest_server(DatabaseKind.MONGODB, {})}"
+            )
         down = set()
         for kind, link in self._attached.items():
             port = re.search(r"@127\.0\.0\.1:(\d+)", self._env.get(f"{link.prefix}_URL", ""))

@@ -13,7 +13,7 @@ import shlex
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from swarmbus.features.releases.core.recipes import RECIPE_KINDS, format_recipe_command
+from swarmbus.features.releases.core.recipes import RECIPE_KINDS, format_recipe_command, format_recipe_steps
 from swarmbus.features.releases.core.setup.model import (
     AppState,
     DatabaseSetup,
@@ -102,6 +102,9 @@ def plan_databases(
                 notes.append(f"{state.name} {usage}; to start over with {item.subject}{command}")
         elif need.is_optional and not any(name in required for name in list_address_variables(need)):
             notes.append(f"optional: {item.subject} ({need.source}){command}")
+        elif need.kind in RECIPE_KINDS and item.remedy == format_recipe_command(need.kind, state.name):
+            items.append(_spell_out_recipe(item, need, needs, state))
+            variables.update(need.variables)
         elif state.has_worked and item.database and _has_remote_default(need, needs, state):
             items.append(_leave_to_user(item, need, state))
             variables.update(need.variables)
@@ -111,6 +114,18 @@ def plan_databases(
             uses_server |= is_storage and item.is_automatic
     storage = [need for need, _ in merged if need.kind is not DatabaseKind.REDIS]
     return DatabasePlan(items, notes, variables, uses_server, _has_own_data(needs, storage, items, state))
+
+
+def _spell_out_recipe(item: SetupItem, need: DatabaseNeed, needs: AppNeeds, state: AppState) -> SetupItem:
+    if state.has_worked and _has_remote_default(need, needs, state):
+        return _leave_to_user(item, need, state)
+    if state.is_preview:  # The server would outlive the preview.
+        return item
+    templates = {x: text for x, text in need.variables.items() if x not in state.environment or x in state.defaults}
+    if not list_address_variables(need):
+        templates[_USUAL_ADDRESSES[need.kind][0]] = "{url}"
+    warning = f"the nodes need the server's package, and it has no backups yet; `{item.remedy}` explains both"
+    return item._replace(remedy=format_recipe_steps(need.kind, state.name, templates), warning=warning)
 
 
 def _has_remote_default(need: DatabaseNeed, needs: AppNeeds, state: AppState) -> bool:

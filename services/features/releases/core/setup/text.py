@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from swarmbus.features.releases.core.setup.model import SetupItem
+from swarmbus.kit.model.workloads.app_variables import RELEASE_COMMAND
 
 _TEXT_LENGTH_MAX: Final = 200
 
@@ -34,7 +35,10 @@ def format_reminder(app: str, items: Sequence[SetupItem], command: str, *, has_f
     lines += (f"    {line}" for each in listed for line in each.remedy.splitlines())
     # These commands update a running application themselves.
     is_released = all(each.remedy.startswith(("swarmctl env set", "swarmctl db attach")) for each in manual)
-    return lines if is_released and not has_failed and len(manual) == len(items) else [*lines, f"    {command}"]
+    is_released &= not any(f" {RELEASE_COMMAND}=" in each.remedy for each in manual)
+    if len(manual) < len(items):
+        return [*lines, f"    {command}"]
+    return lines if is_released and not has_failed else [*lines, f"    {command.replace(' --setup', '')}"]
 
 
 def _shorten(text: str) -> str:

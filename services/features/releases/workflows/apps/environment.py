@@ -35,6 +35,8 @@ from swarmbus.kit.model.specs import Dependency, ServiceSpec
 from swarmbus.kit.model.states import DependencyCondition
 from swarmbus.kit.model.syntax.image_names import split_image
 from swarmbus.kit.model.workloads.app_variables import (
+    FIXED_PORT,
+    NODE_VERSION,
     PERSISTENT_PATHS,
     PYTHON_PACKAGES_DATE,
     PYTHON_VERSION,
@@ -127,7 +129,7 @@ def _needs_build(changes: Changes, processes: Sequence[Service]) -> bool:
     """Return whether a restart would only repeat the failure that the changes fix, and so undo them."""
     if changes.get(OVERRIDE_VARIABLE):
         return True
-    is_for_build = bool(changes) and changes.keys() <= {PYTHON_VERSION, PYTHON_PACKAGES_DATE}
+    is_for_build = bool(changes) and changes.keys() <= {PYTHON_VERSION, PYTHON_PACKAGES_DATE, NODE_VERSION, FIXED_PORT}
     return is_for_build and all(each.spec.task.driver == "process" for each in processes)
 
 

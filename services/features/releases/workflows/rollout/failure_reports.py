@@ -10,7 +10,7 @@ from typing import Final
 from swarmbus.features.releases.core.rollout.display import PORT_HINT
 from swarmbus.features.releases.core.rollout.events import SettingsTarget
 from swarmbus.features.releases.core.rollout.failures import PortFailure, StartupFailed, TaskFailure
-from swarmbus.features.releases.core.rollout.log_hints import SEARCHED_LINES, list_log_hints
+from swarmbus.features.releases.core.rollout.log_hints import SEARCHED_LINES, list_fixed_port_hints, list_log_hints
 from swarmbus.features.releases.core.rollout.responses import Reach, find_allowed_hosts
 from swarmbus.features.releases.records import Fixable, HintScope, ReleasePlan
 from swarmbus.features.releases.workflows.rollout.settings_check import fetch_host_advice
@@ -96,6 +96,7 @@ def _list_task_hints(service: Service, task: Task | None) -> Iterator[str]:
     code, check = get_status_reason(task.status).code, service.spec.task.container.health_check
     if code is ReasonCode.NEVER_HEALTHY and check is not None and check.test[:1] == ("TCP",):
         yield f"{PORT_HINT}; if it needs longer to start, raise the health check's start_period"
+        yield from list_fixed_port_hints(service.spec, f"{task.status.message} {task.status.error}")
     if task.status.state is TaskState.COMPLETE:
         if is_server(service.spec):
             yield "a server must stay in the foreground"
