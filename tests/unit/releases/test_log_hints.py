@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 
 from swarmbus.features.databases.core.attaching import Catalog, set_attachments
 from swarmbus.features.databases.core.definitions import build_instance
 from swarmbus.features.databases.records import Database, Engine
 from swarmbus.features.releases.core.attachments import Attachment
-from swarmbus.features.releases.core.rollout.log_hints import list_fixed_port_hints, list_log_hints
+from swarmbus.features.releases.core.rollout.log_hints import (
+    LINE_LENGTH_MAX,
+    SEARCHED_LINES,
+    list_fixed_port_hints,
+    list_log_hints,
+)
 from swarmbus.features.releases.records import Fixable, HintScope
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import with_app_variables
@@ -120,6 +127,27 @@ def test_hint_names_stored_variable_that_hides_attachment() -> None:
 )
 def test_other_output_has_no_hint(output: str) -> None:
     assert not list_hints(ATTACHED, output)
+
+
+@pytest.mark.parametrize(
+    "part",
+    [
+        "lookup db\r",
+        "connection to server ",
+        "sqlalchemy/dialects/postgresql/psycopg2.py",
+        "asyncpg/connect_utils",
+        "function digest(",
+        "SASL: ",
+        "A",
+        " ",
+        ".env ",
+    ],
+)
+def test_repetitive_output_takes_linear_time(part: str) -> None:
+    """The first input takes minutes if each of its lines causes a search of the whole output."""
+    start = time.process_time()
+    list_log_hints(ATTACHED, [part * LINE_LENGTH_MAX] * SEARCHED_LINES)
+    assert time.process_time() - start < 10
 
 
 def test_database_that_setup_offers_gets_no_hint() -> None:

@@ -1,6 +1,7 @@
 """Recognizes the errors of database drivers and of configuration libraries in an application's output.
 
-The output is untrusted, so every name that is extracted from it has a limited length and no shell syntax.
+The output is untrusted, so every name that is extracted from it has a limited length and no shell syntax. The leader
+runs these patterns, so a repetition that can start at many places in a line has an upper limit.
 """
 
 from __future__ import annotations
@@ -15,9 +16,13 @@ from swarmbus.spec.apps.needs.variable_names import is_variable_name
 MISSING_VARIABLES_MAX: Final = 20
 
 _REMOVED_FROM_PYTHON: Final = {
-    r"No module named '(?:imp|distutils|asyncore|asynchat|smtpd)'|has no attribute '(?:ImpImporter|SafeConfigParser)'": "3.11",
-    r"No module named '(?:cgi|cgitb|crypt|imghdr|sndhdr|audioop|pipes|telnetlib|uu|xdrlib|lib2to3)'": "3.12",
-    r"module '(?:pkgutil|ast)' has no attribute|cannot import name '\w+' from '(?:pkgutil|ast)'": "3.12",
+    re.compile(
+        r"No module named '(?:imp|distutils|asyncore|asynchat|smtpd)'|has no attribute '(?:ImpImporter|SafeConfigParser)'"
+    ): "3.11",
+    re.compile(
+        r"No module named '(?:cgi|cgitb|crypt|imghdr|sndhdr|audioop|pipes|telnetlib|uu|xdrlib|lib2to3)'"
+    ): "3.12",
+    re.compile(r"module '(?:pkgutil|ast)' has no attribute|cannot import name '\w+' from '(?:pkgutil|ast)'"): "3.12",
 }
 """The errors about removed parts of the standard library, each with a version that has them."""
 _NEW_PYTHON_PACKAGE: Final = re.compile(r"/python3\.(?:1[3-9]|[2-9]\d)/site-packages/")
@@ -28,9 +33,10 @@ _PORTS: Final = {
     DatabaseKind.MYSQL: "3306",
     DatabaseKind.MONGODB: "27017",
 }
+_PORT_PATTERNS: Final = {kind: re.compile(rf"(?:[:.`]|port |', ){port}(?![\d.]\d|\d)") for kind, port in _PORTS.items()}
 _CONNECTION_FAILURE: Final = re.compile(
     r"(?i)ECONNREFUSED|ENOTFOUND|EAI_AGAIN|connection refused|connect call failed|can't (?:reach|connect)"
-    r"|could not connect|connection (?:to server .*)?failed|error -?\d+ connecting|cannot assign requested address"
+    r"|could not connect|connection (?:to server .{0,400})?failed|error -?\d+ connecting|cannot assign requested address"
     r"|no such host|name or service not known|failure in name resolution|no such file or directory"
 )
 _UNKNOWN_HOST: Final = re.compile(
@@ -39,54 +45,64 @@ _UNKNOWN_HOST: Final = re.compile(
 )
 """Matches only a name without dots, as a Compose service has."""
 _HOST_KINDS: Final = {
-    r"redis|valkey|cache": DatabaseKind.REDIS,
-    r"mysql|maria": DatabaseKind.MYSQL,
-    r"mongo": DatabaseKind.MONGODB,
-    r"postgres|pgsql|database|(?:^|[_-])(?:db|pg)(?:$|[_-])": DatabaseKind.POSTGRES,
+    re.compile(r"redis|valkey|cache"): DatabaseKind.REDIS,
+    re.compile(r"mysql|maria"): DatabaseKind.MYSQL,
+    re.compile(r"mongo"): DatabaseKind.MONGODB,
+    re.compile(r"postgres|pgsql|database|(?:^|[_-])(?:db|pg)(?:$|[_-])"): DatabaseKind.POSTGRES,
 }
 _DRIVERS: Final = {
-    DatabaseKind.MYSQL: r"(?i)mysql|mariadb",
-    DatabaseKind.MONGODB: r"(?i)mongo",
-    DatabaseKind.POSTGRES: r"psycopg|asyncpg|node_modules/pg",
+    DatabaseKind.MYSQL: re.compile(r"(?i)mysql|mariadb"),
+    DatabaseKind.MONGODB: re.compile(r"(?i)mongo"),
+    DatabaseKind.POSTGRES: re.compile(r"psycopg|asyncpg|node_modules/pg"),
 }
 _NO_ADDRESS: Final = {
     DatabaseKind.POSTGRES: (
-        r"settings\.DATABASES is improperly configured|SASL: .*client password must be a string"
-        r"|Either 'SQLALCHEMY_DATABASE_URI' or|Expected string or URL object, got None"
-        r"|Could not parse (?:SQLAlchemy|rfc1738) URL from (?:string ''|given URL string)"
-        r"|no PostgreSQL user name specified|Knex: Timeout acquiring a connection|SequelizeConnectionRefusedError"
-        r"|AggregateError[\s\S]{0,600}node_modules/pg(?:-pool)?/|asyncpg/connect_utils[\s\S]{0,3000}socket\.gaierror"
+        re.compile(
+            r"settings\.DATABASES is improperly configured|SASL: .{0,100}client password must be a string"
+            r"|Either 'SQLALCHEMY_DATABASE_URI' or|Expected string or URL object, got None"
+            r"|Could not parse (?:SQLAlchemy|rfc1738) URL from (?:string ''|given URL string)"
+            r"|no PostgreSQL user name specified|Knex: Timeout acquiring a connection|SequelizeConnectionRefusedError"
+            r"|AggregateError[\s\S]{0,600}node_modules/pg(?:-pool)?/"
+            r"|asyncpg/connect_utils(?:(?!asyncpg/connect_utils)[\s\S]){0,3000}socket\.gaierror"
+        )
     ),
-    DatabaseKind.REDIS: r"\[ioredis\] Unhandled error event: AggregateError|MaxRetriesPerRequestError",
-    DatabaseKind.MYSQL: r"Can't connect to (?:local )?(?:MySQL )?server (?:on|through socket)",
-    DatabaseKind.MONGODB: r"The `uri` parameter to `openUri\(\)` must be a string|Mongo\w*ServerSelectionError",
+    DatabaseKind.REDIS: re.compile(r"\[ioredis\] Unhandled error event: AggregateError|MaxRetriesPerRequestError"),
+    DatabaseKind.MYSQL: re.compile(r"Can't connect to (?:local )?(?:MySQL )?server (?:on|through socket)"),
+    DatabaseKind.MONGODB: re.compile(
+        r"The `uri` parameter to `openUri\(\)` must be a string|Mongo\w*ServerSelectionError"
+    ),
 }
 """The errors that don't include the port."""
 _NAME: Final = r"([A-Z][A-Z0-9_]{1,63})"
 _MISSING_VARIABLE: Final = (
-    rf"""(?m)^.{{0,80}}KeyError: ['"]{_NAME}['"]""",
-    rf"UndefinedValueError: {_NAME} not found",
-    rf"Set the {_NAME} environment variable",
-    rf"""(?i:environment variable not found|missing (?:required )?env(?:ironment)? var(?:iable)?):? ["'`]?{_NAME}\b""",
-    rf"""(?i:environment variable) ["'`]?{_NAME}["'`]? (?:is )?(?:not set|not defined|missing|required)""",
-    rf"""\b{_NAME}["'`]? (?:env(?:ironment)? var(?:iable)? )?(?:is not set|is required|must be set|is missing)""",
-    rf"The {_NAME} setting must not be empty",
-    rf'Configuration key "{_NAME}" does not exist',
-    rf"Cannot resolve environment variable: {_NAME}",
-    rf"env must have required property '{_NAME}'",
-    rf"""{_NAME}"?: \[\s*['"](?:Required|Invalid input: expected \w+, received undefined)""",
-    rf"""(?:received"?: ['"]undefined['"],|"invalid_type",)\s*"?path"?: \[\s*['"]{_NAME}['"]""",
+    re.compile(rf"""(?m)^.{{0,80}}KeyError: ['"]{_NAME}['"]"""),
+    re.compile(rf"UndefinedValueError: {_NAME} not found"),
+    re.compile(rf"Set the {_NAME} environment variable"),
+    re.compile(
+        rf"""(?i:environment variable not found|missing (?:required )?env(?:ironment)? var(?:iable)?):? ["'`]?{_NAME}\b"""
+    ),
+    re.compile(rf"""(?i:environment variable) ["'`]?{_NAME}["'`]? (?:is )?(?:not set|not defined|missing|required)"""),
+    re.compile(
+        rf"""\b{_NAME}["'`]? (?:env(?:ironment)? var(?:iable)? )?(?:is not set|is required|must be set|is missing)"""
+    ),
+    re.compile(rf"The {_NAME} setting must not be empty"),
+    re.compile(rf'Configuration key "{_NAME}" does not exist'),
+    re.compile(rf"Cannot resolve environment variable: {_NAME}"),
+    re.compile(rf"env must have required property '{_NAME}'"),
+    re.compile(rf"""\b{_NAME}"?: \[\s*['"](?:Required|Invalid input: expected \w+, received undefined)"""),
+    re.compile(rf"""(?:received"?: ['"]undefined['"],|"invalid_type",)\s*"?path"?: \[\s*['"]{_NAME}['"]"""),
 )
 _PYDANTIC_FIELD: Final = re.compile(r"(?m)^([A-Za-z]\w{1,63})\n +[Ff]ield required")
 _ENVALID_SECTION: Final = re.compile(r"Missing environment variables:\n((?: +\w+: .*\n?)+)")
+_ENVALID_NAME: Final = re.compile(rf"(?m)^ +{_NAME}:")
 _MIGRATIONS: Final = {
-    r"django[./]db": "python manage.py migrate --noinput",
-    r"(?i)prisma": "npx prisma migrate deploy",
-    r"flask_sqlalchemy|flask[./]app": "flask db upgrade",
-    r"sqlalchemy": "alembic upgrade head",
-    r"(?i)sequelize": "npx sequelize-cli db:migrate",
-    r"(?i)drizzle": "npx drizzle-kit migrate",
-    r"(?i)knex": "npx knex migrate:latest",
+    re.compile(r"django[./]db"): "python manage.py migrate --noinput",
+    re.compile(r"(?i)prisma"): "npx prisma migrate deploy",
+    re.compile(r"flask_sqlalchemy|flask[./]app"): "flask db upgrade",
+    re.compile(r"sqlalchemy"): "alembic upgrade head",
+    re.compile(r"(?i)sequelize"): "npx sequelize-cli db:migrate",
+    re.compile(r"(?i)drizzle"): "npx drizzle-kit migrate",
+    re.compile(r"(?i)knex"): "npx knex migrate:latest",
 }
 _MISSING_DRIVER: Final = re.compile(
     r"""(?:No module named|Cannot find (?:module|package)|Error loading|Please install) ['"]?"""
@@ -101,10 +117,11 @@ _EXTENSION_OBJECTS: Final = {
     r'type "(?:public\.)?hstore"': "hstore",
     r'type "(?:public\.)?ltree"': "ltree",
     r"function (?:public\.)?uuid_generate_v\w+\(\)": "uuid-ossp",
-    r'operator class "gi(?:n|st)_trgm_ops"|function similarity\(.*\)': "pg_trgm",
-    r"function (?:gen_salt|gen_random_bytes|digest)\(.*\)": "pgcrypto",
-    r"function unaccent\(.*\)": "unaccent",
+    r'operator class "gi(?:n|st)_trgm_ops"|function similarity\([^()]*\)': "pg_trgm",
+    r"function (?:gen_salt|gen_random_bytes|digest)\([^()]*\)": "pgcrypto",
+    r"function unaccent\([^()]*\)": "unaccent",
 }
+_MISSING_OBJECTS: Final = {re.compile(f"(?:{each}) does not exist"): name for each, name in _EXTENSION_OBJECTS.items()}
 
 
 class Unreachable(NamedTuple):
@@ -117,13 +134,14 @@ class Unreachable(NamedTuple):
 
 def find_unreachable_servers(text: str) -> list[Unreachable]:
     found: dict[DatabaseKind, Unreachable] = {}
+    driver = next((kind for kind, pattern in _DRIVERS.items() if pattern.search(text)), DatabaseKind.POSTGRES)
     for line in text.splitlines():
         match = _UNKNOWN_HOST.search(line)
         host = match[1] if match and match[1] != "localhost" else ""
         kind = _find_kind_by_port(line) if _CONNECTION_FAILURE.search(line) else None
-        if kind := kind or _find_kind_by_host(host, text):
+        if kind := kind or _find_kind_by_host(host, driver):
             found.setdefault(kind, Unreachable(kind, host))
-    kinds = [kind for kind, pattern in _NO_ADDRESS.items() if re.search(pattern, text)]
+    kinds = [kind for kind, pattern in _NO_ADDRESS.items() if pattern.search(text)]
     # Django, SQLAlchemy, Knex, and Sequelize report the same error for any kind of server.
     if found.keys() - {DatabaseKind.REDIS} or DatabaseKind.MYSQL in kinds:
         kinds = [each for each in kinds if each is not DatabaseKind.POSTGRES]
@@ -131,28 +149,24 @@ def find_unreachable_servers(text: str) -> list[Unreachable]:
 
 
 def _find_kind_by_port(line: str) -> DatabaseKind | None:
-    return next(
-        (kind for kind, port in _PORTS.items() if re.search(rf"(?:[:.`]|port |', ){port}(?![\d.]\d|\d)", line)), None
-    )
+    return next((kind for kind, pattern in _PORT_PATTERNS.items() if pattern.search(line)), None)
 
 
-def _find_kind_by_host(host: str, text: str) -> DatabaseKind | None:
-    kind = next((kind for pattern, kind in _HOST_KINDS.items() if re.search(pattern, host.lower())), None)
-    if kind is DatabaseKind.POSTGRES:
-        return next((each for each, pattern in _DRIVERS.items() if re.search(pattern, text)), kind)
-    return kind
+def _find_kind_by_host(host: str, driver: DatabaseKind) -> DatabaseKind | None:
+    kind = next((kind for pattern, kind in _HOST_KINDS.items() if pattern.search(host.lower())), None)
+    return driver if kind is DatabaseKind.POSTGRES else kind
 
 
 def has_connection_failure(text: str, port: str) -> bool:
-    return any(_CONNECTION_FAILURE.search(line) and re.search(rf"\b{port}\b", line) for line in text.splitlines())
+    return any(port in re.findall(r"\w+", line) and _CONNECTION_FAILURE.search(line) for line in text.splitlines())
 
 
 def find_missing_variables(text: str) -> list[str]:
-    names = [name for pattern in _MISSING_VARIABLE for name in re.findall(pattern, text)]
+    names = [name for pattern in _MISSING_VARIABLE for name in pattern.findall(text)]
     if re.search(r"validation errors? for \w*(?:Settings|Config)", text):
         names += map(str.upper, _PYDANTIC_FIELD.findall(text))
     for section in _ENVALID_SECTION.findall(text):
-        names += re.findall(rf"(?m)^ +{_NAME}:", section)
+        names += _ENVALID_NAME.findall(section)
     return [*filter(is_variable_name, dict.fromkeys(names))][:MISSING_VARIABLES_MAX]
 
 
@@ -167,7 +181,7 @@ def has_missing_table(text: str) -> bool:
 
 def guess_migration(text: str) -> str:
     """Return the usual migration command of the library that reported an error, or an empty string."""
-    return next((command for pattern, command in _MIGRATIONS.items() if re.search(pattern, text)), "")
+    return next((command for pattern, command in _MIGRATIONS.items() if pattern.search(text)), "")
 
 
 def find_missing_driver(text: str) -> str:
@@ -187,14 +201,12 @@ def find_unavailable_extension(text: str) -> str:
 def find_missing_extensions(text: str) -> Iterator[str]:
     text = text.replace('\\"', '"')
     yield from _DENIED_EXTENSION.findall(text)
-    yield from (
-        name for pattern, name in _EXTENSION_OBJECTS.items() if re.search(f"(?:{pattern}) does not exist", text)
-    )
+    yield from (name for pattern, name in _MISSING_OBJECTS.items() if pattern.search(text))
 
 
 def find_older_python(text: str) -> str:
     """Return a Python version that may not have an error of a recent one, or an empty string."""
-    if version := next((each for pattern, each in _REMOVED_FROM_PYTHON.items() if re.search(pattern, text)), ""):
+    if version := next((each for pattern, each in _REMOVED_FROM_PYTHON.items() if pattern.search(text)), ""):
         return version
     traceback = text.rpartition("Traceback (most recent call last)")[2]
     last_frame = traceback.rpartition('  File "')[2]

@@ -21,7 +21,7 @@ from swarmbus.spec.apps.needs.variable_names import find_database_field, is_gene
 
 SEARCHED_LINES: Final = 200
 """The number of log lines to search. A traceback, or a server's shutdown messages, can follow the decisive line."""
-_LINE_LENGTH_MAX: Final = 1000
+LINE_LENGTH_MAX: Final = 1000
 _TITLES: Final = {
     DatabaseKind.POSTGRES: "PostgreSQL",
     DatabaseKind.REDIS: "Redis",
@@ -36,23 +36,23 @@ _MISSING_ENV_FILE: Final = re.compile(
     r"(?im)^(?=.*(?<!\w)\.env(?![\w.-])).*(?:not found|no such file|not exist|failed to find|error loading)"
 )
 _URL_REMEDIES: Final = {
-    r"asyncio extension requires an async driver": (
+    re.compile(r"asyncio extension requires an async driver"): (
         "SQLAlchemy needs an asynchronous driver in the URL",
         "postgresql+asyncpg://{user}:{password}@{host}:{port}/{name}",
     ),
-    r"sqlalchemy/dialects/postgresql/psycopg2\.py[\s\S]*No module named 'psycopg2'": (
+    re.compile(r"(?s)\A(?>.*?sqlalchemy/dialects/postgresql/psycopg2\.py).*No module named 'psycopg2'"): (
         "if the application has psycopg 3, SQLAlchemy needs that driver in the URL",
         "postgresql+psycopg://{user}:{password}@{host}:{port}/{name}",
     ),
-    r"sqlalchemy/dialects/postgresql/psycopg\.py[\s\S]*No module named 'psycopg'": (
+    re.compile(r"(?s)\A(?>.*?sqlalchemy/dialects/postgresql/psycopg\.py).*No module named 'psycopg'"): (
         "if the application has psycopg2, SQLAlchemy needs that driver in the URL",
         "postgresql+psycopg2://{user}:{password}@{host}:{port}/{name}",
     ),
-    r"DEPTH_ZERO_SELF_SIGNED_CERT|(?:Error|error): self.signed certificate(?! in)": (
+    re.compile(r"DEPTH_ZERO_SELF_SIGNED_CERT|(?:Error|error): self.signed certificate(?! in)"): (
         "if the error is about the database, whose certificate is self-signed, turn off its verification",
         "{url}?sslmode=no-verify",
     ),
-    r"server does not support SSL|SSL is not enabled on the server": (
+    re.compile(r"server does not support SSL|SSL is not enabled on the server"): (
         "if the database is from an earlier release, it doesn't accept TLS, so turn that off in the URL",
         "{url}?sslmode=disable",
     ),
@@ -62,7 +62,7 @@ _URL_REMEDIES: Final = {
 
 def list_log_hints(spec: ServiceSpec, lines: Sequence[str], scope: HintScope = HintScope()) -> list[str]:
     """Return the hints for errors that an application doesn't have on its developer's computer."""
-    text = "\n".join(line[:_LINE_LENGTH_MAX] for line in lines[-SEARCHED_LINES:])
+    text = "\n".join(line[:LINE_LENGTH_MAX] for line in lines[-SEARCHED_LINES:])
     hints = _Hints(spec, text, scope)
     return list(dict.fromkeys(hints.list_all())) or ([] if scope.has_package_hint else list(hints.list_python_hints()))
 
@@ -184,7 +184,7 @@ class _Hints:
         if link := self._attached.get(DatabaseKind.POSTGRES):
             names = (f"{link.prefix}_URL", *(name for name, text in link.templates.items() if text == "{url}"))
             for pattern, (reason, template) in _URL_REMEDIES.items():
-                if re.search(pattern, self._text):
+                if pattern.search(self._text):
                     yield f"{reason}: run `{self._format_attach(link, dict.fromkeys(names, template))}`"
         if package := log_errors.find_missing_driver(self._text):
             yield f"a database driver is missing; add {package} to the production dependencies, and deploy again"

@@ -10,7 +10,12 @@ from typing import Final
 from swarmbus.features.releases.core.rollout.display import PORT_HINT
 from swarmbus.features.releases.core.rollout.events import SettingsTarget
 from swarmbus.features.releases.core.rollout.failures import PortFailure, StartupFailed, TaskFailure
-from swarmbus.features.releases.core.rollout.log_hints import SEARCHED_LINES, list_fixed_port_hints, list_log_hints
+from swarmbus.features.releases.core.rollout.log_hints import (
+    LINE_LENGTH_MAX,
+    SEARCHED_LINES,
+    list_fixed_port_hints,
+    list_log_hints,
+)
 from swarmbus.features.releases.core.rollout.responses import Reach, find_allowed_hosts
 from swarmbus.features.releases.records import Fixable, HintScope, ReleasePlan
 from swarmbus.features.releases.workflows.rollout.settings_check import fetch_host_advice
@@ -184,7 +189,7 @@ def _append_host(hosts: str, host: str) -> str:
 async def _fetch_log_lines(context: Context, task_id: str) -> list[str]:
     """Return a task's last lines, without the parts of stack traces that would displace the error message."""
     lines = await context.client.last_log_lines(task_id, SEARCHED_LINES)
-    return [line for line in lines if not _INTERNAL_FRAME.match(line)]
+    return [line for line in lines if len(line) > LINE_LENGTH_MAX or not _INTERNAL_FRAME.match(line)]
 
 
 def _add_log_lines(
