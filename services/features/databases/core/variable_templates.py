@@ -18,12 +18,12 @@ PASSWORD_MARK: Final = "\0"
 """Stands for the password in the fields of ``expand_template``. No template can contain it."""
 
 _NAME_ENDINGS: Final = {
-    "url": r"URL|URI|DSN|CONNECTION_?STRING",
-    "host": r"HOST|HOST_?NAME|SERVER",
-    "port": r"PORT",
-    "user": r"USER|USER_?NAME",
-    "password": r"PASSWORD|PASSWD|PASS|PWD",
-    "name": r"NAME|_DATABASE|_DB",
+    "url": ("URL", "URI", "DSN", "CONNECTIONSTRING", "CONNECTION_STRING"),
+    "host": ("HOST", "HOSTNAME", "HOST_NAME", "SERVER"),
+    "port": ("PORT",),
+    "user": ("USER", "USERNAME", "USER_NAME"),
+    "password": ("PASSWORD", "PASSWD", "PASS", "PWD"),
+    "name": ("NAME", "_DATABASE", "_DB"),
 }
 _NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_.:-]{0,63}")
 _FIELD: Final = re.compile(r"\{(\w+)\}")
@@ -40,7 +40,7 @@ def parse_templates(arguments: Iterable[str]) -> dict[str, str]:
 
 def _infer_template(name: str) -> str:
     for field, endings in _NAME_ENDINGS.items():
-        if re.search(rf"(?:{endings})$", name.upper()):
+        if name.upper().endswith(endings):
             return f"{{{field}}}"
     hint = f"write NAME=TEMPLATE with fixed text or any of {_FIELD_LIST}"
     raise InvalidArgument.at("--env", "needs a value, because its name matches no field", repr(name[:80]), hint)
