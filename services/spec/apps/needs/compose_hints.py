@@ -12,10 +12,10 @@ from swarmbus.spec.apps.needs.source_text import is_inside, read_source_text
 _FILES_MAX: Final = 16
 _IMAGE: Final = re.compile(r"""(?m)^[ \t]+image:[ \t]*["']?([\w./-]{1,200})(?::(?:pg)?(\d{1,2})\b)?""")
 _KINDS: Final = (
-    (DatabaseKind.POSTGRES, r"postgres(?:ql)?|postgis|pgvector"),
-    (DatabaseKind.REDIS, r"redis|valkey"),
-    (DatabaseKind.MYSQL, r"mysql|mariadb"),
-    (DatabaseKind.MONGODB, r"mongo(?:db)?"),
+    (DatabaseKind.POSTGRES, re.compile(r"postgres(?:ql)?|postgis|pgvector")),
+    (DatabaseKind.REDIS, re.compile(r"redis|valkey")),
+    (DatabaseKind.MYSQL, re.compile(r"mysql|mariadb")),
+    (DatabaseKind.MONGODB, re.compile(r"mongo(?:db)?")),
 )
 _EXTENSIONS: Final = {"postgis": ("postgis",), "pgvector": ("vector",)}
 
@@ -28,7 +28,7 @@ def list_compose_databases(directory: Path) -> dict[DatabaseKind, DatabaseNeed]:
     for path in sorted(files, key=lambda each: (len(str(each)), each))[:_FILES_MAX]:
         for image, version in _IMAGE.findall(read_source_text(path)):
             name = image.rpartition("/")[2]
-            for kind in (kind for kind, pattern in _KINDS if re.fullmatch(pattern, name)):
+            for kind in (kind for kind, pattern in _KINDS if pattern.fullmatch(name)):
                 major = int(version or 0) if kind is DatabaseKind.POSTGRES else 0
                 need = DatabaseNeed(kind, path.name, major_version=major, extensions=_EXTENSIONS.get(name, ()))
                 found.setdefault(kind, need)

@@ -62,6 +62,8 @@ _SQLITE_CALL: Final = re.compile(r"(?:aio)?sqlite3?\.connect|peewee\.SqliteDatab
 _FLASK_SQLALCHEMY_3_DATE: Final = "2022-10-04"
 """The day of the release that moved relative SQLite paths to the instance directory."""
 _SQLITE_URL: Final = re.compile(r"sqlite(?:\+\w+)?:///?([^?]+)")
+_ENGINES: Final = {kind: re.compile(rf"([\w.]+)\.(?:{each}(?:_psycopg2)?|postgis)") for kind, each in _SCHEMES.items()}
+_CHOICES: Final = {kind: re.compile(rf"(?i)[\w.]{{0,100}}(?:{kind.value}|pg|psql|prod)\w*") for kind in DatabaseKind}
 
 
 def find_main_database(program: Program, env: Mapping[str, str], run: Evaluator) -> DatabaseNeed | None:
@@ -132,7 +134,7 @@ def _has_engine(database: Value, kind: DatabaseKind) -> bool:
     engine = database.get("ENGINE")
     if not engine.is_known:
         return engine.reads <= database.get("HOST").reads
-    found = re.fullmatch(rf"([\w.]+)\.(?:{_SCHEMES[kind]}(?:_psycopg2)?|postgis)", engine.text)
+    found = _ENGINES[kind].fullmatch(engine.text)
     return found is not None and found[1].count("django.db") < 2
 
 
@@ -143,7 +145,7 @@ def _list_selectors(run: Evaluator, env: Mapping[str, str], kind: DatabaseKind) 
     for name, read in run.environment.reads.items():
         if name in env or name == SETTINGS_VARIABLE or find_database_field(name):
             continue
-        choices = [each for each in read.literals if re.fullmatch(rf"(?i)[\w.]*(?:{kind.value}|pg|psql|prod)\w*", each)]
+        choices = [each for each in read.literals if _CHOICES[kind].fullmatch(each)]
         if name in engine.reads or (name in run.settings["DATABASES"].reads and not read.is_switch):
             choices += [scheme, f"django.db.backends.{scheme}", _fill("{url}", kind)]
         if read.is_switch and (_SELECTOR_NAME.search(name) or re.search(r"DYNO|HEROKU|RENDER$|PROD|DOCKER", name)):

@@ -27,7 +27,11 @@ _PLATFORM_NAME: Final = re.compile(r"PROD|DEV|DEBUG|LOCAL|DEPLOY|DYNO|HEROKU|REN
 _DEVELOPMENT: Final = re.compile(r"(?i)(?:^|[._])(?:dev|local|debug|default)")
 _PRODUCTION: Final = re.compile(r"(?i)(?:^|[._])prod")
 _SETTINGS_MODULES: Final = (r"settings[._]prod(?:uction)?", r"settings\.(?:base|common|defaults?)", "settings")
-_TOKEN_SETTINGS: Final = {"ALGORITHM": "HS256", r"ACCESS_TOKEN_EXPIR\w+_MINUTES": "30"}
+_TOKEN_SETTINGS: Final = {
+    re.compile(r"(?:JWT_)?ALGORITHM"): "HS256",
+    re.compile(r"(?:JWT_)?ACCESS_TOKEN_EXPIR\w+_MINUTES"): "30",
+}
+_SETTINGS_PATTERNS: Final = tuple(re.compile(rf"(?:\w+\.)*{each}") for each in _SETTINGS_MODULES)
 _PLAIN_VALUE: Final = re.compile(r"[\w.:-]{1,100}")
 _OFF: Final = ("False", "false", "0", "")
 _ON: Final = ("True", "true", "1")
@@ -76,8 +80,8 @@ def _guess_settings_module(program: Program) -> str:
     """Return the likeliest settings module of a project that names none, or an empty string."""
     root = f"{program.modules.root}/"
     modules = [each.removeprefix(root).removesuffix(".py").replace("/", ".") for each in program.files]
-    for pattern in _SETTINGS_MODULES:
-        if found := next((each for each in modules if re.fullmatch(rf"(?:\w+\.)*{pattern}", each)), ""):
+    for pattern in _SETTINGS_PATTERNS:
+        if found := next((each for each in modules if pattern.fullmatch(each)), ""):
             return found
     packages = (each.removesuffix(".__init__") for each in modules if each.endswith("settings.__init__"))
     return next(packages, "")
@@ -182,7 +186,7 @@ def _find_token_setting(program: Program, run: Evaluator, name: str) -> str:
     names = " ".join(run.environment.reads)
     if program.packages.keys().isdisjoint({"pyjwt", "python-jose"}) or "SECRET" not in names or "PRIVATE" in names:
         return ""
-    return next((value for pattern, value in _TOKEN_SETTINGS.items() if re.fullmatch(f"(?:JWT_)?{pattern}", name)), "")
+    return next((value for pattern, value in _TOKEN_SETTINGS.items() if pattern.fullmatch(name)), "")
 
 
 def _describe_address(need: VariableNeed, read: Read) -> VariableNeed:

@@ -54,6 +54,11 @@ _DATABASE_FIELDS: Final = (
     ("{password}", r"PASS(?:WORD|WD)?|PWD"),
     ("{name}", r"NAME|DB(?:_?NAME)?|DATABASE(?:_NAME)?"),
 )
+_DATABASE_VARIABLES: Final = tuple(
+    (kind, template, re.compile(rf"((?:[A-Z0-9]+_+){{0,3}}?){prefix}_*(?:(?:DB|DATABASE)_)?(?:{field})"))
+    for kind, prefix in _DATABASE_PREFIXES
+    for template, field in _DATABASE_FIELDS
+)
 _OTHER_DATABASE: Final = re.compile(
     r"(?:^|_)(?:TEST|TESTING|DEV|DEVELOPMENT|LOCAL|CI|E2E|STAGING|SHADOW|REPLICA|READ|OLD|LEGACY|ROOT|PUBLIC|VITE"
     r"|TURSO|LIBSQL|SQLITE|FIREBASE|NOTION|INFLUX|CLICKHOUSE|DYNAMO|COUCH|MAXMIND|GEOIP|GEO|MOVIE|VECTOR|MS)_"
@@ -104,13 +109,12 @@ def find_database_field(name: str) -> DatabaseField | None:
         return DatabaseField(DatabaseKind.REDIS, "{url}")
     if name in {"DIRECT_URL", "DSN", "CONNECTION_STRING", "DB_SOURCE"}:
         return DatabaseField(None, "{url}")
-    for kind, prefix in _DATABASE_PREFIXES:
-        for template, field in _DATABASE_FIELDS:
-            found = re.fullmatch(rf"((?:[A-Z0-9]+_+){{0,3}}?){prefix}_*(?:(?:DB|DATABASE)_)?(?:{field})", name)
-            if found and not _OTHER_DATABASE.search(found[1]):
-                # REDIS_DB is a number, and Redis needs no user name.
-                is_unused = kind is DatabaseKind.REDIS and template in {"{name}", "{user}"}
-                return None if is_unused else DatabaseField(kind, template)
+    for kind, template, pattern in _DATABASE_VARIABLES:
+        found = pattern.fullmatch(name)
+        if found and not _OTHER_DATABASE.search(found[1]):
+            # REDIS_DB is a number, and Redis needs no user name.
+            is_unused = kind is DatabaseKind.REDIS and template in {"{name}", "{user}"}
+            return None if is_unused else DatabaseField(kind, template)
     return None
 
 
