@@ -37,7 +37,8 @@ _URL_PLACEHOLDERS: Final = (
 """Placeholders for the variables that frameworks parse when they load their settings, by the end of the name."""
 _REQUIRED_BY_SETTINGS: Final = re.compile(r"(\w+_)?(KEY|SECRET|TOKEN|PASSWORD|DATABASE_URL|REDIS_URL)")
 _SWITCH: Final = re.compile(
-    r"(DISABLE_FROZEN_LOCKFILE|NPM_CONFIG_LEGACY_PEER_DEPS)=\w*|NODE_VERSION=[\d.x]*|FIXED_PORT=\d*|"
+    r"(DISABLE_FROZEN_LOCKFILE|NPM_CONFIG_LEGACY_PEER_DEPS|LISTEN_ON_ALL_ADDRESSES)=\w*|"
+    r"NODE_VERSION=[\d.x]*|FIXED_PORT=\d*|"
     r"(DISABLE_(COLLECTSTATIC|NODE|GO)|ENABLE_WHITENOISE)=\w*|PYTHON_VERSION=[\d.]*|PYTHON_EXTRAS=[\w,.-]*"
     r"|OVERRIDE_SETTINGS=[A-Z_, ]*|PYTHON_PACKAGES_DATE=(\d{4}-\d\d-\d\d)?"
 )

@@ -482,13 +482,18 @@ def test_build_omits_only_unreachable_migration_that_a_process_runs(
 
 
 @pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js")
-@pytest.mark.parametrize("arguments", ["3000, '127.0.0.1'", "{port: '3000', host: '127.0.0.1'}"])
+@pytest.mark.parametrize(
+    "arguments", ["3000, '127.0.0.1'", "process.env.PORT, 'localhost'", "{port: '3000', host: '127.0.0.1'}"]
+)
 def test_server_with_fixed_port_listens_on_assigned_port(tmp_path: Path, arguments: str) -> None:
     request = create_build_request(tmp_path, package(), "npm start", FIXED_PORT="3000")
     toolchain = with_port_redirection(request, Toolchain(summary=""))
     subprocess.run(("sh", "-c", toolchain.finish_commands[-1].line), cwd=request.directory, check=True)
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = str(free.getsockname()[1])
-    code = f"const s = require('http').createServer().listen({arguments}, () => s.close(console.log('' + s.address().port)))"
+    code = f"const s = require('http').createServer().listen({arguments}, () => s.close(console.log(s.address().address + s.address().port)))"
     env = {**os.environ, **toolchain.task_env, "PORT": port}
-    assert subprocess.check_output(("node", "-e", code), cwd=request.directory, env=env, text=True).strip() == port
+    assert (
+        subprocess.check_output(("node", "-e", code), cwd=request.directory, env=env, text=True).strip()
+        == f"0.0.0.0{port}"
+    )

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from swarmbus.kit.errors import InvalidArgument
-from swarmbus.kit.model.workloads.app_variables import FIXED_PORT
+from swarmbus.kit.model.workloads.app_variables import FIXED_PORT, LISTEN_ON_ALL
 from swarmbus.spec.apps.command_tokens import list_command_tokens
 from swarmbus.spec.apps.go import GO_MOD
 from swarmbus.spec.apps.needs.compose_hints import list_compose_databases
@@ -152,7 +152,7 @@ def _detect_package_needs(directory: Path, processes: Mapping[str, str], env: Ma
     has_server = any(each.kind is not DatabaseKind.REDIS for each in databases)
     files, path_variables = _find_sqlite(package, schema, sources, reads, env, has_server=has_server)
     variables = (*list_required_variables(reads, databases), *_list_library_variables(package, reads), *path_variables)
-    variables += tuple(_find_fixed_port(sources) if "web" in processes else ())
+    variables += (tuple(_find_fixed_port(sources)) or _find_loopback_address(sources)) if "web" in processes else ()
     stores, warnings = list_node_stores(directory, sources)
     moved = [] if has_server or files else list(list_absolute_databases(reads, env))
     migration = None
@@ -162,6 +162,16 @@ def _detect_package_needs(directory: Path, processes: Mapping[str, str], env: Ma
     remote = list_remote_kinds(databases, {name: read.default for name, read in reads.items()})
     warnings += _warn_about_session_secret(sources)
     return AppNeeds(databases, unique, migration, files, tuple(warnings), remote, (*moved, *stores))
+
+
+def _find_loopback_address(sources: Mapping[str, str]) -> tuple[VariableNeed, ...]:
+    """Return the variable for a server that listens only on a loopback address, which is Fastify's default."""
+    literal = r"""\.listen\([^;()]{1,100}?(?:, *|\bhost: *)["'](?:localhost|127\.0\.0\.1)["']"""
+    default = r"\.listen\(\s*\{(?![^}]{0,300}(?:host|\.\.\.))"
+    paths = [
+        x for x, text in sources.items() if re.search(f"{literal}|{default}" if "astify" in text else literal, text)
+    ]
+    return tuple(VariableNeed(LISTEN_ON_ALL, VariableRole.PRODUCTION, path, "1") for path in paths[:1])
 
 
 def _find_fixed_port(sources: Mapping[str, str]) -> Iterator[VariableNeed]:

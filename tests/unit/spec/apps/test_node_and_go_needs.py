@@ -369,3 +369,17 @@ def test_server_without_usable_start_script_is_found(tmp_path: Path, files: Mapp
 def test_unchecked_migration_has_warning(tmp_path: Path, files: Mapping[str, str], command: str) -> None:
     migration = detect(tmp_path, {**files, **POOL}).migration
     assert (migration.command, bool(migration.warning)) == (command, True)
+
+
+@pytest.mark.parametrize(
+    ("code", "is_offered"),
+    [
+        ("app.listen(process.env.PORT, 'localhost')", True),
+        ("fastify.listen({ port: process.env.PORT })", True),
+        ("fastify.listen({ port: process.env.PORT, host: '0.0.0.0' })", False),
+        ("app.listen(process.env.PORT, () => log('localhost'))", False),
+    ],
+)
+def test_server_on_loopback_address_needs_variable(tmp_path: Path, code: str, is_offered: bool) -> None:
+    names = [each.name for each in detect(tmp_path, package() | {"app.js": code}).variables]
+    assert ("LISTEN_ON_ALL_ADDRESSES" in names) == is_offered

@@ -14,7 +14,13 @@ from swarmbus.features.releases.core.setup.model import FIXABLE_DATABASES
 from swarmbus.features.releases.records import Fixable, HintScope
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.kit.model.workloads.app_variables import FIXED_PORT, PYTHON_VERSION, RELEASE_COMMAND, VARIABLES_LABEL
+from swarmbus.kit.model.workloads.app_variables import (
+    FIXED_PORT,
+    LISTEN_ON_ALL,
+    PYTHON_VERSION,
+    RELEASE_COMMAND,
+    VARIABLES_LABEL,
+)
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.spec.apps.needs.model import DatabaseKind
 from swarmbus.spec.apps.needs.variable_names import find_database_field, is_generated_secret, map_database_variables
@@ -68,13 +74,18 @@ def list_log_hints(spec: ServiceSpec, lines: Sequence[str], scope: HintScope = H
 
 
 def list_fixed_port_hints(spec: ServiceSpec, status: str) -> Iterator[str]:
-    """Yield the command for a native Node.js server whose failed health check names the port that it listens on."""
+    """Yield the command for a native Node.js server that never accepted a connection."""
     command = " ".join((*spec.task.container.command, *spec.task.container.args))
     runs_node = spec.task.driver == "process" and re.search(r"\b(?:node|npm|npx|yarn|pnpm|tsx)\b", command)
-    if runs_node and (found := re.search(r"the task listens on port (\d+) instead", status)):
-        app = spec.annotations.labels.get(STACK_LABEL, spec.annotations.name)
-        fix = f"swarmctl env set {app} {FIXED_PORT}={found[1]} && swarmctl deploy --name {app}"
-        yield f"to keep the code as it is, run `{fix}`"
+    if not runs_node:
+        return
+    app = spec.annotations.labels.get(STACK_LABEL, spec.annotations.name)
+    if found := re.search(r"the task listens on port (\d+) instead", status):
+        reason, name, value = "to keep the code as it is", FIXED_PORT, found[1]
+    else:
+        reason, name, value = "if it listens only on localhost", LISTEN_ON_ALL, "1"
+    if f"{name}={value}" not in spec.task.container.env:
+        yield f"{reason}, run `swarmctl env set {app} {name}={value} && swarmctl deploy --name {app}`"
 
 
 class _Hints:

@@ -20,7 +20,7 @@ from swarmbus.features.releases.core.setup.model import (
     format_env_command,
 )
 from swarmbus.features.releases.records import Fixable
-from swarmbus.kit.model.workloads.app_variables import FIXED_PORT, PERSISTENT_PATHS, RELEASE_COMMAND
+from swarmbus.kit.model.workloads.app_variables import FIXED_PORT, LISTEN_ON_ALL, PERSISTENT_PATHS, RELEASE_COMMAND
 from swarmbus.kit.model.workloads.persistent_paths import PATH_PATTERN, format_entry, is_covered
 from swarmbus.spec.apps.manifests.model import AppManifest
 from swarmbus.spec.apps.needs.model import AppNeeds, DataPath, Migration, VariableNeed, VariableRole
@@ -45,7 +45,7 @@ def plan_setup(needs: AppNeeds, manifest: AppManifest, state: AppState) -> Setup
     databases = plan_databases(needs, manifest.databases, required, state)
     variables = [each for each in variables if each.name not in databases.variables]
     if state.has_worked or state.has_stack_file or not state.is_native:  # Its port may be reachable as it is.
-        variables = [each for each in variables if each.name != FIXED_PORT]
+        variables = [each for each in variables if each.name not in {FIXED_PORT, LISTEN_ON_ALL}]
     declared = set() if state.has_worked else {each.name for each in manifest.needs}
     wanted = [x for x in variables if x.is_required or (x.name in declared and x.role is not VariableRole.OTHER)]
     has_old_data = not state.has_worked and (state.has_volumes or any(each.is_own for each in state.databases))

@@ -36,6 +36,7 @@ from swarmbus.kit.model.states import DependencyCondition
 from swarmbus.kit.model.syntax.image_names import split_image
 from swarmbus.kit.model.workloads.app_variables import (
     FIXED_PORT,
+    LISTEN_ON_ALL,
     NODE_VERSION,
     PERSISTENT_PATHS,
     PYTHON_PACKAGES_DATE,
@@ -129,7 +130,13 @@ def _needs_build(changes: Changes, processes: Sequence[Service]) -> bool:
     """Return whether a restart would only repeat the failure that the changes fix, and so undo them."""
     if changes.get(OVERRIDE_VARIABLE):
         return True
-    is_for_build = bool(changes) and changes.keys() <= {PYTHON_VERSION, PYTHON_PACKAGES_DATE, NODE_VERSION, FIXED_PORT}
+    is_for_build = bool(changes) and changes.keys() <= {
+        PYTHON_VERSION,
+        PYTHON_PACKAGES_DATE,
+        NODE_VERSION,
+        FIXED_PORT,
+        LISTEN_ON_ALL,
+    }
     return is_for_build and all(each.spec.task.driver == "process" for each in processes)
 
 
