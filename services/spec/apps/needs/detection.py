@@ -7,6 +7,7 @@ from pathlib import Path
 
 from swarmbus.spec.apps.needs.data_paths import list_image_volumes
 from swarmbus.spec.apps.needs.example_variables import list_example_variables
+from swarmbus.spec.apps.needs.fixed_addresses import warn_about_fixed_addresses
 from swarmbus.spec.apps.needs.go import detect_go_needs
 from swarmbus.spec.apps.needs.model import UNKNOWN_SITE, AppNeeds, DatabaseNeed, Site, VariableNeed
 from swarmbus.spec.apps.needs.node import detect_node_needs
@@ -33,11 +34,12 @@ def detect_needs(
     known = {each.name for each in found.variables}.union(*(each.variables for each in databases))
     variables = (*found.variables, *(each for each in examples if each.name not in known))
     volumes, warnings = list_image_volumes(directory, is_image=site.is_image)
+    fixed = warn_about_fixed_addresses(directory, found.databases)
     return found._replace(
         databases=databases,
         variables=variables,
         data_paths=(*(() if site.is_image else found.data_paths), *volumes),
-        warnings=(*found.warnings, *(() if "PERSISTENT_PATHS" in env else warnings)),
+        warnings=(*found.warnings, *fixed, *(() if "PERSISTENT_PATHS" in env else warnings)),
     )
 
 

@@ -93,7 +93,7 @@ def _find_variable_reads(path: str, text: str) -> Iterator[VariableRead]:
         usage = Usage.REQUIRED if is_required else Usage.OPTIONAL if default else Usage.UNCHECKED
         yield VariableRead(name, path, usage, default[1] if default else "")
     # A program with its own table of options has the names only as keys or constants.
-    for name in re.findall(rf'"{_NAME}"', text)[:READS_MAX]:
+    for name in dict.fromkeys(re.findall(rf'"{_NAME}"', text)[:READS_MAX]):
         if "_" in name and (find_database_field(name) or "MIGRAT" in name):
             yield VariableRead(name, path)
         elif find_host_template(name) and (default := re.search(rf'"{name}"[^}}]{{0,200}}?"(http://localhost)', text)):

@@ -25,6 +25,7 @@ _CALL: Final = re.compile(
 _DESTRUCTURING: Final = re.compile(
     r"""\{([^{}]{1,2000})\}\s*(?:=\s*(?:process\.)?env\b(?![.\[(])|from\s*["']\$env/static/private)"""
 )
+_DESTRUCTURED_NAME: Final = re.compile(rf"(?:^|,)\s*{_NAME}(?:: *\w+)? *(= *(?:{_LITERAL})?)?")
 _SCHEMA_ENTRY: Final = re.compile(
     rf"\b{_NAME}['\"]?:\s*(?=(?:z|v|[jJ]oi|[yY]up|Env\.schema|envalid|Type)\s*\.|(?:str|num|bool|port|url|host|email|json)\()"
 )
@@ -83,11 +84,11 @@ def find_variable_reads(path: str, text: str) -> Iterator[VariableRead]:
         ):
             read = read._replace(usage=Usage.REQUIRED)
         yield read
-    for found in islice(_DESTRUCTURING.finditer(text), READS_MAX):
-        for name, equals, default in re.findall(rf"(?:^|,)\s*{_NAME}(?:: *\w+)? *(= *(?:{_LITERAL})?)?", found[1]):
-            # SvelteKit's build fails if a variable that is imported statically is missing.
-            usage = Usage.REQUIRED if "$env" in found[0] else Usage.OPTIONAL if equals else _find_usage(name, text)
-            yield VariableRead(name, path, usage, default)
+    entries = ((x[0], *entry) for x in _DESTRUCTURING.finditer(text) for entry in _DESTRUCTURED_NAME.findall(x[1]))
+    for statement, name, equals, default in islice(entries, READS_MAX):
+        # SvelteKit's build fails if a variable that is imported statically is missing.
+        usage = Usage.REQUIRED if "$env" in statement else Usage.OPTIONAL if equals else _find_usage(name, text)
+        yield VariableRead(name, path, usage, default)
     for key, name in _NAMED_SETTING.findall(text):
         yield VariableRead(name, path, template="{url}" if key == "use_env_variable" else "")
     yield from _find_schema_entries(path, text)

@@ -383,3 +383,18 @@ def test_unchecked_migration_has_warning(tmp_path: Path, files: Mapping[str, str
 def test_server_on_loopback_address_needs_variable(tmp_path: Path, code: str, is_offered: bool) -> None:
     names = [each.name for each in detect(tmp_path, package() | {"app.js": code}).variables]
     assert ("LISTEN_ON_ALL_ADDRESSES" in names) == is_offered
+
+
+@pytest.mark.parametrize(
+    ("code", "is_fixed"),
+    [
+        ('createClient({ url: "redis://127.0.0.1:6379" })', True),
+        ('createClient({ url: process.env.REDIS_URL || "redis://127.0.0.1:6379" })', False),
+        ('// createClient({ url: "redis://localhost" })', False),
+        ('createClient({ url: "redis://localhost.example.org" })', False),
+    ],
+)
+def test_fixed_local_address_is_reported_with_its_line(tmp_path: Path, code: str, is_fixed: bool) -> None:
+    directory = write_files(tmp_path, {**package("redis"), "server.js": f"start();\n{code}"})
+    warnings = detect_needs(directory, {"web": "npm start"}, {}).warnings
+    assert [x.startswith("server.js:2 ") and "process.env.REDIS_URL" in x for x in warnings] == [True] * is_fixed
