@@ -112,6 +112,8 @@ class HintScope(Value, frozen=True, kw_only=True):
     """Whether ``swarmctl deploy`` finds the application's name without ``--name``."""
     has_package_hint: bool = False
     """Whether the command itself suggests older Python packages, which includes an older Python."""
+    has_planned_setup: bool = False
+    """Whether the command has checked what a setup would do, so that it suggests one itself if that helps."""
 
     def format_deploy_command(self, app: str) -> str:
         return "swarmctl deploy" if self.has_default_name else f"swarmctl deploy --name {app}"

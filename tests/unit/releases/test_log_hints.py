@@ -150,6 +150,17 @@ def test_repetitive_output_takes_linear_time(part: str) -> None:
     assert time.process_time() - start < 10
 
 
+@pytest.mark.parametrize("output", [REFUSED, "Requested setting DEBUG, but settings are not configured."])
+def test_setup_is_not_suggested_after_it_was_planned(output: str) -> None:
+    assert "--setup" in list_log_hints(BARE, [output])[0]
+    assert "--setup" not in list_log_hints(BARE, [output], HintScope(has_planned_setup=True))[0]
+
+
+def test_ignored_attachment_leads_to_its_variable() -> None:
+    (hint,) = list_hints(ATTACHED, REFUSED)
+    assert "replace that with the variable DATABASE_URL" in hint
+
+
 def test_database_that_setup_offers_gets_no_hint() -> None:
     assert list_log_hints(BARE, [REFUSED], HintScope(offered=(Fixable.POSTGRES,))) == []
     assert POSTGRES in list_log_hints(BARE, [REFUSED], HintScope(offered=(Fixable.REDIS,)))[0]

@@ -36,9 +36,24 @@ from swarmbus.kit.model.status.progress import Progress
 from swarmbus.spec.stack.file import StackFile
 
 
-class _TerminalDeployObserver(DeploymentObserver):
-    def __init__(self, output: CommandOutput, *, quiet: bool, is_app: bool) -> None:
+class FailurePrinter(DeploymentObserver):
+    """Prints each failure when it occurs, and no progress."""
+
+    def __init__(self, output: CommandOutput) -> None:
         self._output = output
+
+    def on_service_failed(self, name: str, error: SwarmError) -> None:
+        if isinstance(error, StartupFailed):
+            self._output.print_error(str(error))
+            if notes := getattr(error, "__notes__", ()):
+                self._output.print_to_stderr("\n".join(notes))
+        else:
+            waiting.report_failure(self._output, name, error)
+
+
+class _TerminalDeployObserver(FailurePrinter):
+    def __init__(self, output: CommandOutput, *, quiet: bool, is_app: bool) -> None:
+        super().__init__(output)
         self._quiet = quiet
         self._is_app = is_app
         self.build_log = output.err
@@ -52,14 +67,6 @@ class _TerminalDeployObserver(DeploymentObserver):
         if self._is_app and isinstance(display, TerminalDisplay):
             self._output.print_to_stderr(f"{name}:")
         return display.show
-
-    def on_service_failed(self, name: str, error: SwarmError) -> None:
-        if isinstance(error, StartupFailed):
-            self._output.print_error(str(error))
-            if notes := getattr(error, "__notes__", ()):
-                self._output.print_to_stderr("\n".join(notes))
-        else:
-            waiting.report_failure(self._output, name, error)
 
 
 def create_deployment(

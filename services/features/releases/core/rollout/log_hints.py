@@ -96,6 +96,7 @@ class _Hints:
         self._env = dict(each.partition("=")[::2] for each in spec.task.container.env)
         self._deploy = scope.format_deploy_command(self._app)
         self._offered = scope.offered
+        self._setup = "" if scope.has_planned_setup else f"`{self._deploy} --setup`"
         self._attached: dict[DatabaseKind, Attachment] = {}
         for each in sorted(list_attachments(spec), key=lambda each: each.prefix not in {"DATABASE", "REDIS"}):
             is_redis = each.prefix == "REDIS" or self._env.get(f"{each.prefix}_URL", "").startswith("redis")
@@ -109,7 +110,7 @@ class _Hints:
             )
         if "but settings are not configured" in self._text and not self._env.get("DJANGO_SETTINGS_MODULE"):
             yield (
-                f"Django has no settings module; run `{self._deploy} --setup`, or name the module with "
+                f"Django has no settings module; {self._setup and f'run {self._setup}, or '}name the module with "
                 f"`swarmctl env set {self._app} DJANGO_SETTINGS_MODULE=VALUE`"
             )
         missing = [name for name in log_errors.find_missing_variables(self._text) if not self._env.get(name)]
@@ -163,20 +164,23 @@ class _Hints:
         kind, link = server.kind, self._attached.get(server.kind)
         if link is not None and link.name == server.host:
             return f"database {link.name} doesn't accept connections; run `swarmctl why {link.name}`"
-        setup = f"`{self._deploy} --setup`"
+        setup = self._setup
         if link is None:
             problem = (
                 f"the host {server.host} doesn't exist" if server.host else f"no {_TITLES[kind]} database is attached"
             )
-            alternative = "" if kind in RECIPE_KINDS else f", or {setup} to also set the variables that the code reads"
-            return f"{problem}; {self._suggest_server(kind, {})}{alternative}"
+            alternative = f", or {setup} to also set the variables that the code reads"
+            return f"{problem}; {self._suggest_server(kind, {})}{alternative if setup and kind not in RECIPE_KINDS else ''}"
         problem = f"the application doesn't use the address of database {link.name}"
         stored = map_database_variables(kind, self._spec.annotations.labels.get(VARIABLES_LABEL, "").split())
         if stored:
             unset = f"swarmctl env unset {self._app} {' '.join(stored)}"
             return f"{problem}, because `env set` takes precedence; {self._suggest_server(kind, stored)}, and then `{unset}`"
         templates = map_database_variables(kind, _EXAMPLE_NAMES[kind])
-        return f"{problem}; run {setup}, or name the variables that it reads, as in `{self._format_attach(link, templates)}`"
+        return (
+            f"{problem}; if the code has a fixed address, replace that with the variable {link.prefix}_URL, and deploy "
+            f"again; if it reads other variables, name them, as in `{self._format_attach(link, templates)}`"
+        )
 
     def _suggest_server(self, kind: DatabaseKind, templates: Mapping[str, str]) -> str:
         if kind in RECIPE_KINDS:

@@ -22,6 +22,7 @@ from swarmbus.features.releases.workflows.rollout.settings_check import fetch_ho
 from swarmbus.features.releases.workflows.stack.versions import format_short_image
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.model.objects import Service, Task
+from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import RestartCondition, TaskState, UpdateState
 from swarmbus.kit.model.status.exit_causes import suggest_missing_program_fix
@@ -47,11 +48,11 @@ async def describe_failure(
 ) -> StartupFailed:
     if isinstance(failure, PortFailure):
         return await _describe_port_failure(context, service, failure, plan)
-    return await _describe_task_failure(context, service, failure, plan.hint_scope)
+    return await _describe_task_failure(context, service, failure, plan)
 
 
 async def _describe_task_failure(
-    context: Context, service: Service, failure: TaskFailure, scope: HintScope
+    context: Context, service: Service, failure: TaskFailure, plan: ReleasePlan
 ) -> StartupFailed:
     """Return an error with the cause, the task's last output, and the version that runs now."""
     name, progress, status = service.name, failure.progress, service.update_status
@@ -76,7 +77,9 @@ async def _describe_task_failure(
     error = StartupFailed(
         f"{name}: {outcome}: {reason}" + (f" ({failure.crashes} attempts)" if failure.crashes > 1 else "")
     )
-    _add_log_lines(error, service, lines, scope, JOB_LINES if progress.job else LINES)
+    _add_log_lines(
+        error, _get_released_spec(service, plan), lines, plan.hint_scope, JOB_LINES if progress.job else LINES
+    )
     for hint in _list_task_hints(service, task):
         error.add_note(f"  hint: {hint}")
     if is_rolled_back and progress.desired:
@@ -85,6 +88,11 @@ async def _describe_task_failure(
     elif progress.stage is not Stage.FAILED and _is_restarted(service, task):
         error.add_note(f"the cluster keeps retrying; run `swarmctl why {name}` for the current status")
     return error
+
+
+def _get_released_spec(service: Service, plan: ReleasePlan) -> ServiceSpec:
+    """Return the spec that failed. The service has its previous one again once the cluster rolls it back."""
+    return plan.specs.get(service.name, service.spec)
 
 
 def _is_restarted(service: Service, task: Task | None) -> bool:
@@ -117,7 +125,7 @@ async def describe_exit(context: Context, service: Service, task: Task) -> Start
     """Return the error for a task that has exited, although its service is meant to keep running."""
     lines = await _fetch_log_lines(context, task.id)
     error = StartupFailed(f"{service.name}: failed: {await _describe_task_exit(context, service.name, task, lines)}")
-    _add_log_lines(error, service, lines, HintScope())
+    _add_log_lines(error, service.spec, lines, HintScope())
     error.add_note(f"  hint: run `swarmctl logs {task.id}` for the full output")
     return error
 
@@ -137,7 +145,8 @@ async def _describe_port_failure(
     error = StartupFailed(
         f"{service.name}: failed: {result}" + (f", for {failure.waited_s:.0f} s" if failure.waited_s >= 1 else "")
     )
-    _add_log_lines(error, service, await _fetch_log_lines(context, failure.task_id), plan.hint_scope)
+    lines = await _fetch_log_lines(context, failure.task_id)
+    _add_log_lines(error, _get_released_spec(service, plan), lines, plan.hint_scope)
     if result.reach is Reach.REFUSED and service.spec.task.driver == "process":
         error.add_note(f"  hint: {PORT_HINT}")
     elif result.reach is Reach.REFUSED:
@@ -193,13 +202,13 @@ async def _fetch_log_lines(context: Context, task_id: str) -> list[str]:
 
 
 def _add_log_lines(
-    error: StartupFailed, service: Service, lines: Sequence[str], scope: HintScope, count: int = LINES
+    error: StartupFailed, spec: ServiceSpec, lines: Sequence[str], scope: HintScope, count: int = LINES
 ) -> None:
     """Add the last ``count`` lines, and the hints for all of them."""
     for line in lines[-count:]:
         error.add_note(f"    {_PACKAGE_DIRECTORY.sub('.../', line)}")
-    if is_app_process(service.spec):
-        for hint in list_log_hints(service.spec, lines, scope):
+    if is_app_process(spec):
+        for hint in list_log_hints(spec, lines, scope):
             error.add_note(f"  hint: {hint}")
 
 

@@ -109,7 +109,12 @@ async def load_app_directory(
     is_default = not files and (
         not options.name or options.name == await asyncio.to_thread(_guess_app_name, directory, ())
     )
-    scope = HintScope(offered=offer.offered, has_default_name=is_default, has_package_hint=offer.has_package_hint)
+    scope = HintScope(
+        offered=offer.offered,
+        has_default_name=is_default,
+        has_package_hint=offer.has_package_hint,
+        has_planned_setup=True,
+    )
     return app.file, app.settings._replace(hint_scope=scope)
 
 
