@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.features.databases.core.variable_templates import parse_templates
@@ -64,15 +65,24 @@ async def choose_stack(context: Context, flags: argparse.Namespace) -> str | Non
     return target.stack if chosen is None and flags.name.startswith(f"{target.stack}_") else chosen
 
 
-async def attach_new_database(context: Context, name: str, app: str, env: Sequence[str]) -> None:
+async def attach_new_database(context: Context, name: str, app: str, env: Sequence[str]) -> CommandExitCode:
     from swarmbus.features.databases.workflows.attachments import attach_database  # noqa: PLC0415 - see the module's docstring
+    from swarmbus.features.releases.cli.deploy_command import FailurePrinter  # noqa: PLC0415 - see the module's docstring
+    from swarmbus.features.releases.records import ReleaseState  # noqa: PLC0415 - see the module's docstring
+    from swarmbus.features.releases.workflows.stack.deployment import Deployment  # noqa: PLC0415 - see the module's docstring
+    from swarmbus.features.releases.workflows.stack.options import DeployOptions  # noqa: PLC0415 - see the module's docstring
 
+    flags = "".join(f" --env {shlex.quote(each)}" for each in env)
+    hint = f"database {name} was created; to attach it, run `swarmctl db attach {name} {app}{flags}`"
+    deployment = Deployment(context, DeployOptions(), FailurePrinter(context.output))
     try:
-        await attach_database(context, name, app, variables=parse_templates(env))
+        await attach_database(context, name, app, variables=parse_templates(env), deployment=deployment)
     except SwarmError as error:
-        flags = "".join(f" --env {shlex.quote(each)}" for each in env)
-        error.add_note(f"database {name} was created; to attach it, run `swarmctl db attach {name} {app}{flags}`")
+        error.add_note(hint)
         raise
+    if deployment.status.state is ReleaseState.ROLLED_BACK:  # After any other failure, the attachment is stored.
+        context.output.print_to_stderr(hint)
+    return next(map(exit_code_for_error, deployment.failures.values()), CommandExitCode.OK)
 
 
 async def _attach(context: Context, flags: argparse.Namespace) -> CommandExitCode:

@@ -11,6 +11,7 @@ from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.formatting.terminal import relay_session
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command, TrailingArgumentsMode
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import (
     SETTING,
     CommandParser,
@@ -141,7 +142,7 @@ def _add_create_arguments(parser: CommandParser) -> None:
     parser.declare_conflict("--attach", "--detach")
 
 
-async def _create_database(context: Context, flags: argparse.Namespace) -> None:
+async def _create_database(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     settings, timeout_s = await _read_settings(context, flags), _read_timeout(flags)
     stack = flags.stack if flags.attach is None else await attach.choose_stack(context, flags)
     context.output.on_interrupt = f"to finish creating {flags.name}, run the same command again"
@@ -154,9 +155,11 @@ async def _create_database(context: Context, flags: argparse.Namespace) -> None:
     if not flags.detach:
         for line in output.describe_new_database(await management.fetch_status(context, database.name)):
             context.output.print_to_stderr(line)
+    code = CommandExitCode.OK
     if flags.attach is not None:
-        await attach.attach_new_database(context, database.name, flags.attach, flags.env)
+        code = await attach.attach_new_database(context, database.name, flags.attach, flags.env)
     context.output.on_interrupt = ""
+    return code
 
 
 def _add_update_arguments(parser: CommandParser) -> None:
