@@ -39,6 +39,7 @@ _IS_UNUSABLE = re.compile(
     r"\b(?:APP|VALUE|MODULE|NAME=|FILE)|[= '](?:\w+_)?COMMAND\b(?!=)|…|--(?:check-path none|print|roll|repl)"
 )
 _ADDRESS = re.compile(r"available at (http://[\d.:]+\d)")
+_OTHER_PAGES = ("/admin/", "/docs")
 _DEBUG_PAGE = re.compile(r"<code>DEBUG = True</code>|Werkzeug Debugger")
 
 
@@ -100,6 +101,8 @@ class Trial:
         for page in (*pages, *responses):
             print(page.status, page.url, file=self.log, flush=True)
         self.notes.append(f"/ returns {pages[0].status}")
+        if pages[0].status == 404:  # Some projects have only an administration site or an API.
+            self.notes += [f"{path} returns 200" for path in _OTHER_PAGES if visitor.open(path).status == 200]
         if errors := sum(each.status >= 500 for each in (*pages, *responses)):
             self.notes.append(f"{errors} SERVER ERRORS")
         if any(_DEBUG_PAGE.search(each.text) for each in (*pages, *responses, missing)):
