@@ -13,8 +13,9 @@ DEFAULT_PORT: Final = 8080
 """The value of ``PORT`` for an image that exposes no port."""
 _PORT_MAX: Final = 65535
 _ARGUMENTS_LENGTH_MAX: Final = 20_000
-_INSTRUCTION: Final = re.compile(r"(?im)^[ \t]*(FROM|ARG|ENV|EXPOSE|WORKDIR|VOLUME)[ \t]+(.*)")
+_INSTRUCTION: Final = re.compile(r"(?im)^[ \t]*(FROM|ARG|ENV|EXPOSE|WORKDIR|VOLUME|COPY|ADD)[ \t]+(.*)")
 _ASSIGNMENT: Final = re.compile(r"""(\w+)=["']?([^\s"']*)""")
+_PATH: Final = re.compile(r"""[^\s"',\[\]]+""")
 _VARIABLE: Final = re.compile(r"\$\{?(\w+)(?::?-([^}]*))?\}?")
 
 
@@ -24,6 +25,8 @@ class ImageLayout(NamedTuple):
     workdir: str = "/"
     volumes: tuple[str, ...] = ()
     env: Mapping[str, str] = MappingProxyType({})
+    destinations: tuple[str, ...] = ()
+    """The absolute paths that ``COPY`` and ``ADD`` write to."""
 
 
 def find_exposed_port(text: str) -> int | None:
@@ -51,8 +54,11 @@ def read_image_layout(text: str) -> ImageLayout:
         elif keyword == "WORKDIR" and fields:
             stage = stage._replace(workdir=posixpath.normpath(posixpath.join(stage.workdir, fields[0])))
         elif keyword == "VOLUME":
-            paths = (each for each in re.findall(r"""[^\s"',\[\]]+""", " ".join(fields)) if each.startswith("/"))
+            paths = (each for each in _PATH.findall(" ".join(fields)) if each.startswith("/"))
             stage = stage._replace(volumes=(*stage.volumes, *map(posixpath.normpath, paths)))
+        elif keyword in {"COPY", "ADD"} and (words := _PATH.findall(" ".join(fields))):
+            path = posixpath.normpath(posixpath.join(stage.workdir, words[-1]))
+            stage = stage._replace(destinations=(*stage.destinations, path))
         elif keyword == "ENV":
             stage = stage._replace(env={**stage.env, **assigned})
         stages[name] = stage

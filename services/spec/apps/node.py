@@ -68,7 +68,18 @@ _NESTED_ENTRY_FILES: Final = (
 _WATCHED_FILE: Final = re.compile(
     r"(nodemon|node --watch|tsx watch|ts-node-dev)(?: --(?:respawn|transpile-only))* (\w[\w./-]*|\./[\w./-]+)"
 )
-_MIGRATION_STEP: Final = re.compile(r"\bmigrat(?:e|ions?)\b(?!:generate)|\b(?:db|drizzle-kit)[ :]push\b")
+_MIGRATION_COMMAND: Final = re.compile(
+    r"(?:\w+=\S* )*(?:(?:npx|bunx|yarn|pnpm(?: exec)?) )?"
+    r"(?:prisma (?:migrate deploy|db push)|drizzle-kit (?:migrate|push)|knex migrate:(?:latest|up)|payload migrate"
+    r"|sequelize(?:-cli)? db:migrate|typeorm[\w-]* migration:run|mikro-orm migration:up|kysely migrate latest"
+    r"|(?:node-pg-migrate|db-migrate|migrate-mongo|dbmate) up)(?: .*)?"
+)
+_SCRIPT_CALL: Final = re.compile(r"(?:npm run|(?:yarn|pnpm|bun)(?: run)?) ([\w:.-]+)")
+_OWN_MIGRATION: Final = re.compile(
+    r"(?:npx )?(?:node|tsx|ts-node|npm run|(?:yarn|pnpm|bun)(?: run)?) (?:--?\S+ )*(?:[\w./-]*/)?"
+    r"(?:(?:(?:db|prisma|run)[:_-])?migrat(?:e|ions?)(?::(?:up|run|latest|deploy|prod))?|db:push)(?:\.[cm]?[jt]s)?"
+)
+"""Matches a step that runs a script whose name suggests a migration."""
 
 
 class NodePackage(NamedTuple):
@@ -222,12 +233,22 @@ def _omit_watcher(package: NodePackage, script: str) -> str:
     return next((f"{each} {found[2]}" for each in ("tsx", "ts-node") if package.depends_on(each)), "")
 
 
-def split_build_script(package: NodePackage) -> tuple[list[str], list[str]]:
-    """Return the steps of the build script that migrate a database, and its other steps."""
+def split_build_script(package: NodePackage, commands: Iterable[str] | None = None) -> tuple[list[str], list[str]]:
+    """Return the steps of the build script that migrate a database, and its other steps.
+
+    With ``commands``, a step that only its name shows to be a migration counts only if one of them has the same step.
+    """
     steps = [each.strip() for each in package.scripts.get(package.build_script, "").split("&&")]
     if any(re.search(r"""[;|&()"'`]|^cd """, each) for each in steps):
         return [], steps
-    migrations = [each for each in steps if _MIGRATION_STEP.search(each) and not re.match("cp|mkdir|rm|copy|tsc", each)]
+    repeated = steps if commands is None else [x.strip() for line in commands for x in re.split("&&|\n", line)]
+
+    def is_migration(step: str) -> bool:
+        line = package.scripts.get(call[1], step) if (call := _SCRIPT_CALL.fullmatch(step)) else step
+        is_known = _MIGRATION_COMMAND.fullmatch(line) and not re.search("[;|&]", line)
+        return bool(is_known or (step in repeated and _OWN_MIGRATION.fullmatch(step)))
+
+    migrations = list(filter(is_migration, steps))
     return migrations, [each for each in steps if each not in migrations]
 
 

@@ -358,7 +358,7 @@ def test_chosen_overrides_decide_which_variables_are_needed(tmp_path: Path, list
 )
 def test_literal_flask_key_causes_warning(tmp_path: Path, line: str, count: int) -> None:
     files = {"app.py": f"import os, flask\napp = flask.Flask(__name__)\n{line}", "requirements.txt": "flask"}
-    assert len(detect(tmp_path, files, "gunicorn app:app").warnings) == count
+    assert len(detect(tmp_path, files, "gunicorn app:app").vulnerabilities) == count
 
 
 FLASK_MODELS = """\
@@ -402,13 +402,16 @@ def test_schema_file_runs_only_in_empty_database(tmp_path: Path) -> None:
     }
     migration = detect(tmp_path, files, "gunicorn app:app").migration
     assert migration is not None
+    command = migration.command.replace("python", shlex.quote(sys.executable), 1)
+    (tmp_path / "schema.sql").write_text("create table partial(x); invalid;")
+    assert all(subprocess.run(("sh", "-c", command), cwd=tmp_path, check=False).returncode for _ in range(2))
+    (tmp_path / "schema.sql").write_text(files["schema.sql"])
     contents = set()
     for _ in range(2):
-        command = migration.command.replace("python", shlex.quote(sys.executable), 1)
         subprocess.run(("sh", "-c", command), cwd=tmp_path, check=True)
         contents.add((tmp_path / "instance/a.db").read_bytes())
     assert len(contents) == 1
-    assert b"CREATE TABLE" in contents.pop()
+    assert b"CREATE TABLE t(" in contents.pop()
 
 
 @pytest.mark.parametrize(("names", "expected"), [("base dev production", "production"), ("base ci dev", "base")])

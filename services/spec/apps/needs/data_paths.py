@@ -25,7 +25,10 @@ _BUILT: Final = re.compile(
 _SYSTEM: Final = re.compile(
     r"/(?:s?bin|dev|etc|lib\d*|proc|sys|usr(?:/local)?/(?:s?bin|lib))(?:/.*)?|/(?:usr(?:/local)?|var)"
 )
-_CODE_SUFFIXES: Final = (".js", ".mjs", ".cjs", ".ts", ".tsx", ".py", ".go", ".html", ".css", ".sql", ".prisma")
+_CODE_SUFFIXES: Final = (
+    *(".js", ".mjs", ".cjs", ".jsx", ".ts", ".tsx", ".py", ".go", ".php", ".rb", ".jar", ".war"),
+    *(".html", ".css", ".sql", ".prisma"),
+)
 _UPLOADS: Final = re.compile(r"\bmulter\(\s*\{\s*dest:|\bdestination:(?:[^;]{0,200}?\b(?:cb|callback)\(\s*null,)?")
 _STORE: Final = re.compile(
     r"\b(?:FileA?[sS]ync|JSONFile\w*)(?:<\w+>)?\(|\bDatastore(?:\.create)?\((?:\s*\{\s*filename:)?"
@@ -42,7 +45,11 @@ def list_image_volumes(directory: Path, *, is_image: bool) -> tuple[list[DataPat
         is_inside = not relative.startswith("..") and (layout.workdir != "/" or os.path.isdir(directory / relative))
         if not _PLAIN_PATH.fullmatch(volume) or _DISPOSABLE.search(volume) or _BUILT.search(volume):
             continue
-        has_code = f"{layout.workdir}/".startswith(f"{volume}/") or (is_inside and _has_code(directory / relative))
+        roots = {layout.workdir, *layout.destinations}
+        copied = {posixpath.relpath(volume, each) for each in roots if volume.startswith(f"{each}/")}
+        has_code = any(f"{each}/".startswith(f"{volume}/") for each in roots) or any(
+            _has_code(directory / each) for each in ({*copied, relative} if is_inside else copied)
+        )
         if has_code or _SYSTEM.fullmatch(volume):
             warnings.append(
                 f"the {DOCKERFILE} declares a volume for {volume}, which has code or system files, so it isn't kept; "

@@ -62,6 +62,10 @@ class VariableNeed(NamedTuple):
 
     An optional ``PRODUCTION`` variable, such as ``SECURE_SSL_REDIRECT=False``, lets the application work without TLS.
     """
+    warning: str = ""
+    """For ``PRODUCTION``, a consequence that the user must know."""
+    is_automatic: bool = True
+    """For ``PRODUCTION``, whether a setup may set it for the user."""
 
 
 class Migration(NamedTuple):
@@ -107,3 +111,5 @@ class AppNeeds(NamedTuple):
     remote_kinds: tuple[DatabaseKind, ...] = ()
     """The kinds of databases that the code finds on another computer if it gets no address."""
     data_paths: tuple[DataPath, ...] = ()
+    vulnerabilities: tuple[str, ...] = ()
+    """Security problems that only an edit can fix."""

@@ -98,6 +98,19 @@ _LOADED_EXAMPLE: Final = re.compile(r"""(?:loadEnvFile\(|\bpath: *)["'](?:\./)?\
 """Matches code that takes its defaults from the example file."""
 _PRISMA_SCHEMAS: Final = ("prisma/*.prisma", "prisma/schema/*.prisma", "*.prisma", "src/*/*.prisma", "db/*.prisma")
 _SCHEMA_FILES_MAX: Final = 50
+_ARGUMENT_WORDS_MAX: Final = 6
+_LOOPBACK: Final = re.compile(r"""(?<!\|\| )(?<!\?\? )["'](?:localhost|127\.0\.0\.1|::1)["']""")
+_PORT_READ: Final = re.compile(r"""\benv\.PORT\b|["']PORT["']|\bPORT\b[^;\n]{0,200}\benv\b""")
+_OTHER_SERVER: Final = re.compile(r"(?i)\b(?:start\w{0,20}|run|bind|serve|server)\([^;()]{0,200}(?<![a-z])port\b")
+"""Matches a call other than ``listen`` that starts a server."""
+
+
+class _Listener(NamedTuple):
+    path: str
+    port: str
+    """A number, or the first word of the expression."""
+    names_loopback: bool
+    has_local_default: bool
 
 
 class _PrismaSchema(NamedTuple):
@@ -152,7 +165,7 @@ def _detect_package_needs(directory: Path, processes: Mapping[str, str], env: Ma
     has_server = any(each.kind is not DatabaseKind.REDIS for each in databases)
     files, path_variables = _find_sqlite(package, schema, sources, reads, env, has_server=has_server)
     variables = (*list_required_variables(reads, databases), *_list_library_variables(package, reads), *path_variables)
-    variables += (tuple(_find_fixed_port(sources)) or _find_loopback_address(sources)) if "web" in processes else ()
+    variables += tuple(_list_listener_variables(sources)) if "web" in processes else ()
     stores, warnings = list_node_stores(directory, sources)
     moved = [] if has_server or files else list(list_absolute_databases(reads, env))
     migration = None
@@ -160,31 +173,41 @@ def _detect_package_needs(directory: Path, processes: Mapping[str, str], env: Ma
         migration = find_node_migration(directory, package, processes.values(), sources, schema.path)
     unique = tuple({each.name: each for each in variables}.values())
     remote = list_remote_kinds(databases, {name: read.default for name, read in reads.items()})
-    warnings += _warn_about_session_secret(sources)
-    return AppNeeds(databases, unique, migration, files, tuple(warnings), remote, (*moved, *stores))
+    secrets = _warn_about_session_secret(sources)
+    return AppNeeds(databases, unique, migration, files, tuple(warnings), remote, (*moved, *stores), secrets)
 
 
-def _find_loopback_address(sources: Mapping[str, str]) -> tuple[VariableNeed, ...]:
-    """Return the variable for a server that listens only on a loopback address, which is Fastify's default."""
-    literal = r"""\.listen\([^;()]{1,100}?(?:, *|\bhost: *)["'](?:localhost|127\.0\.0\.1)["']"""
-    default = r"\.listen\(\s*\{(?![^}]{0,300}(?:host|\.\.\.))"
-    paths = [
-        x for x, text in sources.items() if re.search(f"{literal}|{default}" if "astify" in text else literal, text)
-    ]
-    return tuple(VariableNeed(LISTEN_ON_ALL, VariableRole.PRODUCTION, path, "1") for path in paths[:1])
+def _list_listener_variables(sources: Mapping[str, str]) -> Iterator[VariableNeed]:
+    """Yield the variables for a server with a fixed port or a loopback address, which is Fastify's default.
+
+    A server that names a loopback address may be private, so a setup exposes it only if it must be the site.
+    """
+    listeners = [each for path, text in sources.items() for each in _list_listeners(path, text)]
+    is_alone = len({x.port for x in listeners}) == 1 and not any(map(_OTHER_SERVER.search, sources.values()))
+    is_site = is_alone and not any(map(_PORT_READ.search, sources.values()))
+    if is_site and re.fullmatch(r"[1-9][0-9]{1,4}", listeners[0].port):
+        yield VariableNeed(FIXED_PORT, VariableRole.PRODUCTION, listeners[0].path, listeners[0].port)
+    local = [x for x in listeners if (x.names_loopback or x.has_local_default) and (is_site or not x.port.isdigit())]
+    if local:
+        is_named = any(each.names_loopback for each in local)
+        warning = f"{LISTEN_ON_ALL} lets other computers reach the server that {local[0].path} limits to localhost"
+        need = VariableNeed(LISTEN_ON_ALL, VariableRole.PRODUCTION, local[0].path, "1")
+        yield need._replace(warning=warning, is_automatic=is_site) if is_named else need
 
 
-def _find_fixed_port(sources: Mapping[str, str]) -> Iterator[VariableNeed]:
-    """Yield the variable for a server whose only port is a number in its code."""
-    ports = {}
-    for path, text in sources.items():
-        if re.search(r"""\benv\.PORT\b|["']PORT["']|\bPORT\b[^;\n]{0,200}\benv\b""", text):
-            return
-        for argument in re.findall(r"\.listen\(\s*(?:\{\s*(?:port: *)?)?(\w+)", text)[:_SCHEMA_FILES_MAX]:
-            constant = re.search(rf"(?m)\b(?:const|let|var) {argument}(?:: number)? *= *(\d+) *(?:;|\r?$)", text)
-            ports[constant[1] if constant else argument] = path
-    if len(ports) == 1 and re.fullmatch(r"[1-9][0-9]{1,4}", port := min(ports)):
-        yield VariableNeed(FIXED_PORT, VariableRole.PRODUCTION, ports[port], port)
+def _list_listeners(path: str, text: str) -> Iterator[_Listener]:
+    def resolve(name: str) -> str:
+        pattern = rf"""(?m)\b(?:const|let|var) {name}(?:: \w+)? *= *(\d+|["'][\w.:]+["']) *(?:;|\r?$)"""
+        return found[1] if (found := re.search(pattern, text)) else name
+
+    calls = re.findall(r"\.listen\(\s*(\{?(?:[^;(){}]|\([^;()]{0,100}\)){1,300})", text)
+    for call in calls[:_SCHEMA_FILES_MAX] if path.isprintable() else ():
+        arguments = call.partition("=>")[0]
+        port = re.search(r"\bport: *(\w+)", arguments) or re.search(r"(\w+)", arguments)
+        values = " ".join((arguments, *map(resolve, re.findall(r"\w+", arguments)[:_ARGUMENT_WORDS_MAX])))
+        has_default = "astify" in text and not re.search(r"host|\.\.\.|^[^{]*, *[\"']", arguments)
+        has_default &= bool(re.match(r"\{|\d", arguments))
+        yield _Listener(path, resolve(port[1]) if port else "", bool(_LOOPBACK.search(values)), has_default)
 
 
 def _warn_about_session_secret(sources: Mapping[str, str]) -> tuple[str, ...]:

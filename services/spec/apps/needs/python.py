@@ -70,7 +70,7 @@ def detect_python_needs(
         variables=tuple(variables.values()),
         migration=_find_migration(program, program.evaluate(env), () if main else sqlite_files),
         sqlite_files=sqlite_files,
-        warnings=tuple(warn_about_flask_key(program, env, variables.values())),
+        vulnerabilities=tuple(warn_about_flask_key(program, env, variables.values())),
         remote_kinds=tuple(dict.fromkeys(remote)),
     )
 

@@ -56,7 +56,7 @@ def warn_about_flask_key(program: Program, env: Mapping[str, str], own: Collecti
     if (key.text or isinstance(key.data, bytes)) and not key.reads:
         yield (
             "Flask's secret key is in the source code, so its readers can forge sessions\n"
-            '  hint: replace it with os.environ["SECRET_KEY"], and run `swarmctl deploy --setup`'
+            '  hint: edit the code to read os.environ["SECRET_KEY"]; the next deployment then offers to generate a key'
         )
 
 

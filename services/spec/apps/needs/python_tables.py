@@ -74,9 +74,11 @@ def _find_schema_file(program: Program, sqlite_files: Sequence[str]) -> Migratio
         return None
     if not any("schema.sql" in program.modules.read(each) for each in program.files):
         return None
+    # The script runs in memory, so that a failure leaves the database empty for the next attempt.
     code = (
-        f'import sqlite3; db = sqlite3.connect("{sqlite_files[0]}"); '
-        f'db.execute("{_ANY_TABLE}").fetchone() or db.executescript(open("{schemas[0]}").read())'
+        f'import sqlite3, sys; db = sqlite3.connect("{sqlite_files[0]}"); '
+        f'db.execute("{_ANY_TABLE}").fetchone() and sys.exit(); new = sqlite3.connect(":memory:"); '
+        f'new.executescript(open("{schemas[0]}").read()); new.commit(); new.backup(db)'
     )
     parent = posixpath.dirname(sqlite_files[0])
     return Migration(f"{f'mkdir -p {parent} && ' if parent else ''}python -c {shlex.quote(code)}", schemas[0])

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from swarmbus.kit.model.workloads.app_variables import LISTEN_ON_ALL
 from swarmbus.spec.apps.needs.detection import detect_needs
 from swarmbus.spec.apps.needs.go import detect_go_needs
 from swarmbus.spec.apps.needs.model import AppNeeds, DatabaseKind, Site, VariableRole
@@ -290,7 +291,7 @@ def test_remote_default_is_reported(
 @pytest.mark.parametrize(("value", "count"), [("'keyboard cat'", 1), ("process.env.SECRET", 0)])
 def test_fixed_session_secret_is_reported_without_its_value(tmp_path: Path, value: str, count: int) -> None:
     found = detect(tmp_path, package() | {"app.js": f"app.use(session({{resave: false, secret: {value}}}))"})
-    assert ["keyboard" in each for each in found.warnings] == [False] * count
+    assert ["keyboard" in each for each in found.vulnerabilities] == [False] * count
 
 
 @pytest.mark.parametrize(
@@ -304,6 +305,9 @@ def test_fixed_session_secret_is_reported_without_its_value(tmp_path: Path, valu
         ),
         ("WORKDIR /app\nVOLUME /app /app/src /app/node_modules /etc/app", {}, []),
         ("VOLUME /data\nFROM b", {}, []),
+        ("COPY . /var/www/html\nVOLUME /var/www /var/www/html /var/www/html/src", {}, []),
+        ('WORKDIR /srv\nADD --chown=a ["a.jar","lib/a.jar"]\nVOLUME /srv/lib', {}, []),
+        ("COPY . /srv\nVOLUME /srv/data", {"/srv/data": {}}, ["/srv/data"]),
     ],
 )
 def test_dockerfile_volumes_without_code_are_kept(tmp_path: Path, lines: str, native: object, image: object) -> None:
@@ -339,6 +343,7 @@ def test_data_paths_in_code_are_found(tmp_path: Path, code: str, expected: objec
         ("const port = 8080\napp.listen({ port })", "8080"),
         ("const port = process.env.PORT || 3000\napp.listen(port)", None),
         ("a.listen(3000); b.listen(3001)", None),
+        ('admin.listen(9000,"127.0.0.1"); server.start(config.port)', None),
     ],
 )
 def test_only_clear_fixed_port_is_offered(tmp_path: Path, code: str, port: str | None) -> None:
@@ -398,3 +403,18 @@ def test_fixed_local_address_is_reported_with_its_line(tmp_path: Path, code: str
     directory = write_files(tmp_path, {**package("redis"), "server.js": f"start();\n{code}"})
     warnings = detect_needs(directory, {"web": "npm start"}, {}).warnings
     assert [x.startswith("server.js:2 ") and "process.env.REDIS_URL" in x for x in warnings] == [True] * is_fixed
+
+
+@pytest.mark.parametrize(
+    ("code", "expected"),
+    [
+        ("const host = '127.0.0.1';\napp.listen(3000, host, () => {})", [("FIXED_PORT", True), (LISTEN_ON_ALL, True)]),
+        ("app.listen(process.env.PORT, 'localhost')", [(LISTEN_ON_ALL, False)]),
+        ("admin.listen(9000, '127.0.0.1'); server.start(config.port)", []),
+        ("admin.listen(9000, '127.0.0.1'); app.listen(process.env.PORT)", []),
+    ],
+)
+def test_setup_exposes_loopback_server_only_if_it_is_the_site(tmp_path: Path, code: str, expected: object) -> None:
+    variables = detect(tmp_path, package() | {"app.js": code}).variables
+    assert [(each.name, each.is_automatic) for each in variables] == expected
+    assert all("other computers" in each.warning for each in variables if each.name == LISTEN_ON_ALL)
