@@ -37,11 +37,13 @@ _URL_PLACEHOLDERS: Final = (
 """Placeholders for the variables that frameworks parse when they load their settings, by the end of the name."""
 _REQUIRED_BY_SETTINGS: Final = re.compile(r"(\w+_)?(KEY|SECRET|TOKEN|PASSWORD|DATABASE_URL|REDIS_URL)")
 _SWITCH: Final = re.compile(
-    r"(DISABLE_FROZEN_LOCKFILE|NPM_CONFIG_LEGACY_PEER_DEPS|LISTEN_ON_ALL_ADDRESSES)=\w*|"
+    r"(NPM_CONFIG_LEGACY_PEER_DEPS|LISTEN_ON_ALL_ADDRESSES)=\w*|"
     r"NODE_VERSION=[\d.x]*|FIXED_PORT=\d*|"
     r"(DISABLE_(COLLECTSTATIC|NODE|GO)|ENABLE_WHITENOISE)=\w*|PYTHON_VERSION=[\d.]*|PYTHON_EXTRAS=[\w,.-]*"
-    r"|OVERRIDE_SETTINGS=[A-Z_, ]*|PYTHON_PACKAGES_DATE=(\d{4}-\d\d-\d\d)?"
+    r"|OVERRIDE_SETTINGS=[A-Z_, ]*"
 )
+_PACKAGE_SWITCH: Final = re.compile(r"DISABLE_FROZEN_LOCKFILE=\w*|PYTHON_PACKAGES_DATE=(\d{4}-\d\d-\d\d)?")
+"""Matches a switch that selects other releases of packages, whose install scripts run on the deploying host."""
 _PLACEHOLDER_HOST: Final = f"{PLACEHOLDER}.invalid"
 """A name that never resolves (RFC 6761)."""
 _DATABASE_URL: Final = re.compile(r"((?:postgres|redis|valkey)[\w+]*)://.*?(:\d+)?(/\w*)?(?:\?.*)?")
@@ -129,14 +131,20 @@ def select_build_variables(
     return {name: _replace_templates(name, value) for name, value in found.items()} | dict(args)
 
 
-def mask_variables(variables: Mapping[str, str], untrusted: Container[str]) -> dict[str, str]:
+def mask_variables(
+    variables: Mapping[str, str], untrusted: Container[str], *, is_operator: bool = False
+) -> dict[str, str]:
     """Remove untrusted values, because a variable such as BASH_ENV can run code on the deploying host.
 
     Variables that settings commonly require remain defined, with the same placeholder as a secret. A switch that only
-    selects among the project's own options, or skips a part of the build, keeps its value.
+    selects among the project's own options, or skips a part of the build, keeps its value. One that selects
+    other packages keeps it only if an operator deploys.
     """
+    allowed = (_SWITCH, _PACKAGE_SWITCH) if is_operator else (_SWITCH,)
     masked = {
-        name for name, value in variables.items() if name in untrusted and not _SWITCH.fullmatch(f"{name}={value}")
+        name
+        for name, value in variables.items()
+        if name in untrusted and not any(each.fullmatch(f"{name}={value}") for each in allowed)
     }
     return {
         name: _replace_templates(name, "{{secret}}") if name in masked else value

@@ -485,15 +485,44 @@ def test_build_omits_only_unreachable_migration_that_a_process_runs(
 @pytest.mark.parametrize(
     "arguments", ["3000, '127.0.0.1'", "process.env.PORT, 'localhost'", "{port: '3000', host: '127.0.0.1'}"]
 )
-def test_server_with_fixed_port_listens_on_assigned_port(tmp_path: Path, arguments: str) -> None:
-    request = create_build_request(tmp_path, package(), "npm start", FIXED_PORT="3000")
+@pytest.mark.parametrize("widens", ["1", ""])
+def test_server_with_fixed_port_listens_on_assigned_port(tmp_path: Path, arguments: str, widens: str) -> None:
+    request = create_build_request(tmp_path, package(), "npm start", FIXED_PORT="3000", LISTEN_ON_ALL_ADDRESSES=widens)
     toolchain = with_port_redirection(request, Toolchain(summary=""))
     subprocess.run(("sh", "-c", toolchain.finish_commands[-1].line), cwd=request.directory, check=True)
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = str(free.getsockname()[1])
     code = f"const s = require('http').createServer().listen({arguments}, () => s.close(console.log(s.address().address + s.address().port)))"
     env = {**os.environ, **toolchain.task_env, "PORT": port}
-    assert (
-        subprocess.check_output(("node", "-e", code), cwd=request.directory, env=env, text=True).strip()
-        == f"0.0.0.0{port}"
-    )
+    printed = subprocess.check_output(("node", "-e", code), cwd=request.directory, env=env, text=True).strip()
+    assert printed in ({f"0.0.0.0{port}"} if widens else {f"127.0.0.1{port}", f"::1{port}"})
+
+
+@pytest.mark.parametrize(
+    ("step", "release", "is_omitted"),
+    [
+        ("tsup src/index.ts src/migrate.ts", "node dist/migrate.js", False),
+        ("shx cp -r src/migrations dist", "knex migrate:latest", False),
+        ("node scripts/migrations.js", "knex migrate:latest", False),
+        ("npm run build:migrations", "knex migrate:latest", False),
+        ("npm run tables", "knex migrate:latest", True),
+        ("tsx db/migrate", "tsx db/migrate", True),
+    ],
+)
+@pytest.mark.usefixtures("mirror")
+def test_build_retains_steps_that_only_mention_migrations(
+    tmp_path: Path, step: str, release: str, is_omitted: bool
+) -> None:
+    files = package(scripts={"build": f"tsc && {step}", "tables": "knex migrate:latest"})
+    url = f"postgres://{PLACEHOLDER}.invalid/app"
+    found = prepare_node(create_build_request(tmp_path, files, "npm start", release, DATABASE_URL=url))
+    assert [each.line for each in found.build_commands] == ["tsc" if is_omitted else "npm run build"]
+
+
+@pytest.mark.parametrize("version", ["not a version", "7.x"])
+@pytest.mark.usefixtures("mirror")
+def test_unusable_version_variable_is_ignored_with_warning(tmp_path: Path, version: str) -> None:
+    request = create_build_request(tmp_path, package(engines={"node": "22"}), "npm start", NODE_VERSION=version)
+    found = prepare_node(request)
+    assert "22.2.0" in found.summary
+    assert found.warnings[0].startswith("NODE_VERSION is ignored")

@@ -252,6 +252,12 @@ def test_untrusted_switch_keeps_its_value_only_when_it_is_alphanumeric() -> None
     assert not mask_variables({"DISABLE_NODE": "$(command)"}, switches)
 
 
+def test_operator_selects_other_packages_only_for_build_of_operator() -> None:
+    switches = {"DISABLE_FROZEN_LOCKFILE": "1", "PYTHON_PACKAGES_DATE": "2020-01-31"}
+    assert not mask_variables(switches, switches)
+    assert mask_variables(switches, switches, is_operator=True) == mask_variables(switches, ()) == switches
+
+
 def test_cache_evicts_old_and_surplus_entries_unless_in_use(tmp_path: Path) -> None:
     clock = SystemClock()
     for name, age_s in {"recent": 60, "surplus": IN_USE_S + 60, "old": UNUSED_S + 60}.items():

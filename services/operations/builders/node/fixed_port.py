@@ -1,4 +1,4 @@
-"""Makes a Node.js server with a fixed port or a loopback address in its code listen on ``PORT``, on all addresses.
+"""Makes a Node.js server listen on ``PORT`` instead of a fixed port, or on all addresses instead of a loopback one.
 
 Native tasks share their node's ports, so a fixed one would rule out a second replica and a start-first update.
 """
@@ -20,7 +20,7 @@ _SCRIPT: Final = """\
 const server = require("net").Server.prototype, listen = server.listen, port = Number(process.env.PORT);
 server.listen = function (...args) {
   const first = args[0], isOwn = value => port && ["NUMBER", String(port)].includes(String(value));
-  const widen = host => ["localhost", "127.0.0.1", "::1"].includes(host) ? "0.0.0.0" : host;
+  const widen = host => HOSTS.includes(host) ? "0.0.0.0" : host;
   if (first && isOwn(first.port)) args[0] = Object.assign({}, first, {port, host: widen(first.host)});
   else if (typeof first !== "object" && isOwn(first)) args = [port, ...args.slice(1).map(widen)];
   return listen.apply(this, args);
@@ -34,7 +34,8 @@ def with_port_redirection(request: BuildRequest, toolchain: Toolchain) -> Toolch
     port = port if re.fullmatch(r"[1-9][0-9]{0,4}", port) else ""
     if not (port or request.is_set(LISTEN_ON_ALL)) or "node_modules" in toolchain.discarded:
         return toolchain
-    script = shlex.quote(_SCRIPT.replace("NUMBER", port or "none"))
+    hosts = '["localhost", "127.0.0.1", "::1"]' if request.is_set(LISTEN_ON_ALL) else "[]"
+    script = shlex.quote(_SCRIPT.replace("NUMBER", port or "none").replace("HOSTS", hosts))
     line = f"mkdir -p node_modules && printf %s {script} > node_modules/{_MODULE}.js"
     warnings = toolchain.warnings
     if "NODE_OPTIONS" in request.env:

@@ -263,8 +263,6 @@ def _prepare_package(request: BuildRequest) -> Toolchain | None:
 
 def _read_required_version(request: BuildRequest, package: NodePackage) -> tuple[str, str]:
     """Return the required Node.js version and the place that sets it. Both are empty if any version is acceptable."""
-    if wanted := request.env.get(NODE_VERSION, "").strip():
-        return wanted, NODE_VERSION
     if wanted := package.engines.get("node", "").strip():
         return wanted, f"{PACKAGE_JSON} (engines.node)"
     for name in (".nvmrc", ".node-version"):
@@ -305,6 +303,14 @@ def _choose_node(request: BuildRequest, package: NodePackage, warnings: list[str
     """Return the Node.js to build with: this host's if it is acceptable, and otherwise an official release."""
     local = find_local_node(request.directory)
     local = local if local is not None and local.npm_directory is not None else None
+    if text := request.env.get(NODE_VERSION, "").strip():
+        # An unusable value isn't an error, because the variable may have been set for another purpose.
+        try:
+            return _install_named_version(request, text, local)
+        except ValueError:
+            warnings.append(f"{NODE_VERSION} is ignored, because {text[:40]!r} matches no Node.js release")
+        except (Unavailable, FailedPrecondition) as error:
+            warnings.append(f"{NODE_VERSION} is ignored, because {text[:40]!r} cannot be installed: {error}")
     wanted, source = _read_required_version(request, package)
     if local is not None and not wanted:
         wanted, source = _find_unmet_minimum(request, local.version)
@@ -338,6 +344,16 @@ def _choose_node(request: BuildRequest, package: NodePackage, warnings: list[str
             f"{source} requires Node.js {wanted}, but {format_version(local.version)} is used instead: {error}; {remedy}"
         )
         return local
+
+
+def _install_named_version(request: BuildRequest, wanted: str, local: NodeInstallation | None) -> NodeInstallation:
+    """Return a Node.js of this version. Raises ValueError if there is no such release."""
+    is_acceptable = partial(_is_acceptable_release, wanted)
+    if local is not None and is_acceptable(local.version, local.lts_name):
+        return local
+    if (version := choose_release(request, is_acceptable)) is None:
+        raise ValueError(wanted)
+    return download_node(request, version)
 
 
 def _bundle_runtimes(request: BuildRequest, node: NodeInstallation, warnings: list[str]) -> dict[str, Path]:
@@ -487,7 +503,7 @@ def _list_commands(
 
 def _omit_migration(request: BuildRequest, package: NodePackage) -> str:
     """Return the build script without its migration, if that can't reach its database and a process migrates instead."""
-    migrations, others = split_build_script(package)
+    migrations, others = split_build_script(package, request.start_commands)
     is_unreachable = any(f"{PLACEHOLDER}.invalid" in each for each in request.env.values())
     is_replaced = any(re.search(r"migrat|\bpush\b|:deploy\b", each) for each in request.start_commands)
     return " && ".join(others or ["true"]) if migrations and is_unreachable and is_replaced else ""

@@ -239,13 +239,13 @@ async def _package_directory(
     def report(message: str) -> None:
         loop.call_soon_threadsafe(context.output.print_to_stderr, name_app(message))
 
-    if unapproved := variables.unapproved & variables.environment.keys():
-        names = ", ".join(sorted(unapproved)[: source_files.REPORTED_MAX])
+    is_operator = await context.is_operator()
+    allowed = packaging.mask_variables(variables.environment, variables.unapproved, is_operator=is_operator)
+    if withheld := [name for name, value in variables.environment.items() if allowed.get(name) != value]:
+        names = ", ".join(sorted(withheld)[: source_files.REPORTED_MAX])
         report(f"note: build commands don't receive the values of variables that were not set by an admin: {names}")
     attached = {name for spec in owners for each in list_attachments(spec) for name in each.variables}
-    env = packaging.select_build_variables(
-        owners, packaging.mask_variables(variables.environment, unapproved), dict(build.args), attached
-    )
+    env = packaging.select_build_variables(owners, allowed, dict(build.args), attached)
     canceled = Event()
     try:
         program, toolchains = await asyncio.to_thread(
