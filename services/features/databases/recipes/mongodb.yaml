@@ -6,9 +6,10 @@
 # Start the server, and give the application its address. If the code reads another variable, set that one.
 #
 #     password=$(openssl rand -hex 16)
-#     printf %s "$password" | swarmctl secret create APP-mongodb-password -
-#     swarmctl db recipe mongodb APP | swarmctl stack deploy -c - APP-mongodb
-#     swarmctl env set APP "MONGODB_URI=mongodb://app:$password@127.0.0.1:27017/app"
+#     printf %s "$password" | swarmctl secret create APP-mongodb-password - && {
+#       swarmctl db recipe mongodb APP | swarmctl stack deploy -c - APP-mongodb
+#       swarmctl env set APP "MONGODB_URI=mongodb://app:$password@127.0.0.1:27017/app"
+#     }
 #
 # The server has no backups until you add them. It stops during each one:
 #

@@ -7,9 +7,10 @@
 # Start it, and give the application its address. If the code reads other variables, set those to the URL's parts.
 #
 #     password=$(openssl rand -hex 16)
-#     printf %s "$password" | swarmctl secret create APP-mysql-password -
-#     swarmctl db recipe mysql APP | swarmctl stack deploy -c - APP-mysql
-#     swarmctl env set APP "DATABASE_URL=mysql://app:$password@127.0.0.1:3306/app"
+#     printf %s "$password" | swarmctl secret create APP-mysql-password - && {
+#       swarmctl db recipe mysql APP | swarmctl stack deploy -c - APP-mysql
+#       swarmctl env set APP "DATABASE_URL=mysql://app:$password@127.0.0.1:3306/app"
+#     }
 #
 # The server has no backups until you add them. It stops during each one:
 #

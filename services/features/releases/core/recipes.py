@@ -19,7 +19,11 @@ def format_recipe_command(kind: DatabaseKind, app: str) -> str:
 
 
 def format_recipe_steps(kind: DatabaseKind, app: str, templates: Mapping[str, str]) -> str:
-    """Return the commands that start a recipe's server, and set these variables. Each one can be retried by itself."""
+    """Return the command that starts a recipe's server, and sets these variables.
+
+    The variables are set only if the secret is new, because an existing one has another password. They are set even if
+    the server fails to start, because nothing else has the password.
+    """
     fields = {"host": "127.0.0.1", "port": _PORTS[kind], "name": "app", "user": "app"}
 
     def format_value(template: str) -> str:
@@ -27,10 +31,9 @@ def format_recipe_steps(kind: DatabaseKind, app: str, templates: Mapping[str, st
         text = re.sub(r"\{(host|port|name|user)\}", lambda found: fields[found[1]], text)
         return '"$password"'.join(each and shlex.quote(each) for each in text.split("{password}"))
 
-    return "\n".join(
-        (
-            f'password=$(openssl rand -hex 16) && printf %s "$password" | swarmctl secret create {app}-{kind}-password -',
-            f"{format_recipe_command(kind, app)} | swarmctl stack deploy -c - {app}-{kind}",
-            " ".join((f"swarmctl env set {app}", *(f"{name}={format_value(x)}" for name, x in templates.items()))),
-        )
+    values = " ".join(f"{name}={format_value(each)}" for name, each in templates.items())
+    return (
+        f'password=$(openssl rand -hex 16) && printf %s "$password" | swarmctl secret create {app}-{kind}-password - && '
+        f"{{ {format_recipe_command(kind, app)} | swarmctl stack deploy -c - {app}-{kind}; "
+        f"swarmctl env set {app} {values}; }}"
     )
