@@ -7,7 +7,7 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -188,13 +188,17 @@ def test_env_set_warns_first_and_waits_for_pending_volume(
 
     assert deploy() == 0
     monkeypatch.setattr(environment, "search_services", search)
+    monkeypatch.setattr(environment, "list_running_tasks", AsyncMock(return_value=[Mock()]))
     capsys.readouterr()
     assert main(["env", "set", "--detach", "shop", "A=1"]) == 0
-    assert capsys.readouterr().err.startswith("warning: DATA LOSS")
-    for assignment in ("PERSISTENT_PATHS=/app/data", "A=2"):
+    assert "warning: DATA LOSS" in capsys.readouterr().err
+    for assignment in ("PERSISTENT_PATHS=/app/uploads", "A=2"):
         assert main(["env", "set", "--detach", "shop", assignment]) == 0
     assert "DATA LOSS" not in capsys.readouterr().err
     assert (effective_env(server)["A"], read_stored()["A"]) == ("1", "2")
+    assert deploy() == 0
+    assert main(["env", "set", "--detach", "shop", "A=3"]) == 0
+    assert effective_env(server)["A"] == "3"
 
 
 @pytest.mark.usefixtures("server")
@@ -216,3 +220,12 @@ def test_failure_of_old_application_ends_with_date_of_its_packages(
     capsys.readouterr()
     assert deploy() != 0
     assert "PYTHON_PACKAGES_DATE" not in capsys.readouterr().err
+
+
+@pytest.mark.usefixtures("server")
+def test_deploy_repeats_vulnerability_at_its_end(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
+    monkeypatch.setattr(app_setup, "detect_needs", lambda *_: AppNeeds(vulnerabilities=("the key is public",)))
+    assert deploy("--setup") == 0
+    printed = capsys.readouterr().err
+    assert printed.endswith("warning: the key is public\n")
+    assert printed.count("the key is public") == 2

@@ -186,10 +186,10 @@ def test_setup_never_creates_unmanaged_database() -> None:
     (mysql,) = plan(AppNeeds(databases=(POSTGRES._replace(kind=DatabaseKind.MYSQL),))).items
     (postgres,) = plan(AppNeeds(databases=(POSTGRES,)), can_create_databases=False).items
     assert not mysql.is_automatic
-    assert mysql.remedy.splitlines()[1:] == [
-        "swarmctl db recipe mysql shop | swarmctl stack deploy -c - shop-mysql",
-        'swarmctl env set shop DATABASE_URL=mysql://app:"$password"@127.0.0.1:3306/app',
-    ]
+    assert mysql.remedy.endswith(
+        "secret create shop-mysql-password - && { swarmctl db recipe mysql shop | swarmctl stack deploy -c - shop-mysql; "
+        'swarmctl env set shop DATABASE_URL=mysql://app:"$password"@127.0.0.1:3306/app; }'
+    )
     assert format_reminder("shop", [mysql], "swarmctl deploy --setup", has_failed=True)[-1] == "    swarmctl deploy"
     assert (postgres.remedy, postgres.is_automatic) == ("swarmctl env set shop DATABASE_URL=VALUE", False)
 
@@ -307,3 +307,9 @@ def test_working_application_keeps_its_fixed_port() -> None:
     needs = AppNeeds(variables=(VariableNeed("FIXED_PORT", VariableRole.PRODUCTION, "app.js", "3000"),))
     assert plan(needs).items
     assert not plan(needs, has_worked=True).items
+
+
+def test_setup_leaves_risky_variable_to_user() -> None:
+    need = VariableNeed("OPEN", VariableRole.PRODUCTION, "app.js", "1", warning="it is public", is_automatic=False)
+    (item,) = plan(AppNeeds(variables=(need,))).items
+    assert (item.remedy, item.warning, item.is_automatic) == ("swarmctl env set shop OPEN=1", "it is public", False)

@@ -83,7 +83,7 @@ def list_fixed_port_hints(spec: ServiceSpec, status: str) -> Iterator[str]:
     if found := re.search(r"the task listens on port (\d+) instead", status):
         reason, name, value = "to keep the code as it is", FIXED_PORT, found[1]
     else:
-        reason, name, value = "if it listens only on localhost", LISTEN_ON_ALL, "1"
+        reason, name, value = "if it listens only on localhost, and other computers may use it", LISTEN_ON_ALL, "1"
     if f"{name}={value}" not in spec.task.container.env:
         yield f"{reason}, run `swarmctl env set {app} {name}={value} && swarmctl deploy --name {app}`"
 

@@ -70,7 +70,8 @@ def plan_setup(needs: AppNeeds, manifest: AppManifest, state: AppState) -> Setup
         notes.append(f"warning: {_describe_lost_key(', '.join(generated))}")
     return SetupPlan(
         tuple(sorted(items, key=lambda each: not each.is_urgent)),
-        (*notes, *(f"warning: {each}" for each in needs.warnings)),
+        (*notes, *(f"warning: {each}" for each in (*needs.warnings, *needs.vulnerabilities))),
+        tuple(f"warning: {each}" for each in needs.vulnerabilities),
     )
 
 
@@ -138,7 +139,8 @@ def _plan_variable(need: VariableNeed, state: AppState, *, is_declared: bool, ha
     if need.role is VariableRole.PRODUCTION:
         values = {name: need.value}
         reason = f"{need.source} needs it in production"
-        return SetupItem(name, reason, format_env_command(state.name, values), values, is_declared=is_declared)
+        item = SetupItem(name, reason, format_env_command(state.name, values), warning=need.warning)
+        return item._replace(values=values, is_declared=is_declared) if need.is_automatic else item
     if need.role is not VariableRole.HOST or not state.host:
         return None
     template = need.value or "{host}"

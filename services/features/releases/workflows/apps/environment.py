@@ -24,7 +24,7 @@ from swarmbus.features.releases.workflows.stack import variables_record
 from swarmbus.features.releases.workflows.stack.deployment import Deployment
 from swarmbus.features.releases.workflows.stack.persistent_paths import parse_persistent_paths
 from swarmbus.features.releases.workflows.stack.unsaved_databases import (
-    UnsavedDatabase,
+    list_running_tasks,
     search_services,
     warn_before_restart,
 )
@@ -45,6 +45,7 @@ from swarmbus.kit.model.workloads.app_variables import (
     is_app_process,
 )
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
+from swarmbus.kit.model.workloads.persistent_paths import get_entry_path, is_covered, list_persistent_paths
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
 from swarmbus.spec.apps.python import OVERRIDE_VARIABLE
@@ -86,11 +87,6 @@ async def change_variables(deployment: Deployment, app: str, changes: Changes) -
             variables_record.add_variables(process.spec, new, admin_only)  # Reject the change before it is stored.
         return new
 
-    restarts = not needs_build and (not changes or not changes.keys() <= {PERSISTENT_PATHS, RELEASE_COMMAND})
-    unsaved = [x for x in await search_services(context, processes if restarts else ()) if x.task is not None]
-    is_deferred = bool(unsaved) and (PERSISTENT_PATHS in changes or await _awaits_volume(context, app, unsaved))
-    if not is_deferred:
-        warn_before_restart(context, unsaved)
     old, _ = await variables_record.update_variables(context.client, app, change, is_admin=is_admin)
     _report_changes(context, app, old, changes)
     if not processes:
@@ -108,22 +104,28 @@ async def change_variables(deployment: Deployment, app: str, changes: Changes) -
         note(f"{PERSISTENT_PATHS} takes effect at the next `swarmctl deploy`")
         if changes.keys() <= {PERSISTENT_PATHS, RELEASE_COMMAND}:
             return False
-    if is_deferred:
-        note("the variables take effect at the next `swarmctl deploy`, because a restart now would delete SQLite data")
-        return False
 
     async def plan_specs(variables: variables_record.AppVariables) -> list[tuple[Service, ServiceSpec]]:
         return [(x, variables_record.add_variables(x.spec, variables)) for x in await list_app_processes(context, app)]
 
     source = f"env {'unset' if None in changes.values() else 'set'} {' '.join(changes)}"
-    return await release_changes(deployment, app, source, old, changes, plan_specs, has_warned=True)
+    return await release_changes(deployment, app, source, old, changes, plan_specs)
 
 
-async def _awaits_volume(context: Context, app: str, unsaved: Sequence[UnsavedDatabase]) -> bool:
-    """Return whether the next deployment would copy one of these databases to a volume."""
+async def _list_pending_paths(context: Context, app: str, processes: Sequence[Service]) -> list[str]:
+    """Return the stored persistent paths that running tasks don't have on a volume yet."""
     stored = (await variables_record.fetch_variables(context.client, app)).values.get(PERSISTENT_PATHS, "")
-    entries = [*filter(None, map(str.strip, stored.split(",")))]
-    return any(each.is_inside(entries) for each in unsaved)
+    try:
+        entries = parse_persistent_paths(stored.split(","))
+    except InvalidArgument:  # An earlier release stored the value, and no deployment can apply it.
+        return []
+    pending: set[str] = set()
+    for process in processes:
+        kept = (*list_persistent_paths(process.spec), *(each.target for each in process.spec.task.container.mounts))
+        lacking = [each for each in entries if not is_covered(each, kept)]
+        if lacking and await list_running_tasks(context, process):
+            pending.update(map(get_entry_path, lacking))
+    return sorted(pending)
 
 
 def _needs_build(changes: Changes, processes: Sequence[Service]) -> bool:
@@ -147,13 +149,10 @@ async def release_changes(
     old: variables_record.AppVariables,
     changes: Changes,
     plan_specs: SpecPlanner,
-    *,
-    has_warned: bool = False,
 ) -> bool:
-    """Apply stored changes to a deployed application, as a release. Return False if the application doesn't run.
+    """Apply stored changes to a deployed application, as a release. Return False if they wait for a deployment.
 
     ``old`` has the variables before the changes, and ``source`` names the command in the release history.
-    ``has_warned`` is set if the caller has reported the SQLite data that a restart deletes.
     """
     context, note = deployment.context, deployment.context.output.print_to_stderr
     is_admin = await context.get_role() is UserRole.ADMIN
@@ -165,9 +164,14 @@ async def release_changes(
             )
             return False
         note(f"warning: the last deployment failed before it created {', '.join(missing)}; run `swarmctl deploy` again")
-    if not has_warned:
-        found = await search_services(context, await list_app_processes(context, app))
-        warn_before_restart(context, [each for each in found if each.task is not None])
+    processes = await list_app_processes(context, app)
+    if pending := await _list_pending_paths(context, app, processes):
+        note(
+            "the change takes effect at the next `swarmctl deploy`, because a restart now would delete the data in "
+            f"{', '.join(pending)}"
+        )
+        return False
+    warn_before_restart(context, [each for each in await search_services(context, processes) if each.task is not None])
     unapproved = tuple(name for name in changes if name in old.unapproved or not is_admin)
     previous = records.VariableChanges(values={name: old.values.get(name) for name in changes}, unapproved=unapproved)
     release = records.ReleasePlan(stack=app, source=source, is_app=True, previous_variables=previous)

@@ -86,6 +86,7 @@ class SetupOffer:
         self._command = command
         self._app = ""
         self._missing: Sequence[SetupItem] = ()
+        self._closing_notes: Sequence[str] = ()
         self._can_keep_files = False
         self._package_date: date | None = None
 
@@ -99,8 +100,9 @@ class SetupOffer:
         return self._package_date is not None
 
     def format_reminder(self, *, has_failed: bool) -> str:
-        """Return the text that ends the deployment's output, which is empty unless the application lacks something."""
-        return "\n".join(format_reminder(self._app, self._missing, self._command, has_failed=has_failed))
+        """Return the text that ends the deployment's output, which is empty if the application is complete and safe."""
+        lines = format_reminder(self._app, self._missing, self._command, has_failed=has_failed)
+        return "\n".join((*self._closing_notes, *lines))
 
     def format_package_hint(self, errors: Iterable[SwarmError]) -> str:
         """Return the command that selects older Python packages, or an empty string if it wouldn't fix the errors."""
@@ -126,6 +128,7 @@ class SetupOffer:
             note(f"warning: cannot check what {self._app} needs: {error}")
             return False
         self._print_plan(note, plan)
+        self._closing_notes = plan.closing_notes
         self._can_keep_files = bool(app.programs) and stack.variables.environment.get(PERSISTENT_PATHS) != ""
         offered = [each for each in plan.items if each.is_automatic]
         is_accepted = self._is_accepted
