@@ -2,9 +2,17 @@
 
 from __future__ import annotations
 
+from typing import Final
+
+from msgspec.structs import asdict
+
 from swarmbus.client.connection import ControlConnection
 from swarmbus.features.releases import messages as releases
 from swarmbus.features.releases.records import Release, ReleasePlan
+from swarmbus.kit.errors import InvalidArgument
+
+_OPTIONAL_FIELDS: Final = ("is_path_chosen", "is_detached", "backups", "pruned", "public_hosts", "hint_scope")
+"""The fields of a plan that a 0.3.0 leader rejects as unknown. The release works without them, as it did then."""
 
 
 class Releases:
@@ -27,6 +35,16 @@ class Releases:
 
     async def start(self, plan: ReleasePlan) -> Release:
         """Start a release on the leader. ``deploy_stack`` builds the plan and calls this."""
+        try:
+            return await self._start(plan)
+        except InvalidArgument as error:
+            paths = {f"StartReleaseRequest.plan.{name}" for name in _OPTIONAL_FIELDS}
+            if not any(each.path in paths and each.reason == "is unknown here" for each in error.problems):
+                raise
+        known = {name: value for name, value in asdict(plan).items() if name not in _OPTIONAL_FIELDS}
+        return await self._start(ReleasePlan(**known))
+
+    async def _start(self, plan: ReleasePlan) -> Release:
         return (await self._connection.create(releases.START_RELEASE, releases.StartReleaseRequest(plan=plan))).release
 
     async def report_rejection(self, stack: str, *, is_handled: bool = False) -> None:

@@ -1,0 +1,52 @@
+"""Starts releases on a leader that knows only the plan fields of version 0.3.0."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+
+from swarmbus.features.releases.client import Releases
+from swarmbus.features.releases.records import HintScope, ReleasePlan
+from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.wire.codec import decode_strict, encode
+from tests.support.running import run_async
+
+FIELDS_OF_0_3_0 = (
+    *("stack", "source", "file", "restores", "is_rollback", "steps", "removals", "rotated", "rollback_targets"),
+    *("built", "is_app", "rolls_back", "previous_variables", "timeout_s", "idle_s", "watch_s", "check_path", "quiet"),
+)
+OlderPlan = msgspec.defstruct("OlderPlan", [(name, object, None) for name in FIELDS_OF_0_3_0])
+OlderRequest = msgspec.defstruct("StartReleaseRequest", [("plan", OlderPlan)])
+NEWER_VALUES = {
+    "is_path_chosen": True,
+    "is_detached": True,
+    "backups": b"settings",
+    "pruned": (("secret", "key"),),
+    "public_hosts": {"node": "example.org"},
+    "hint_scope": HintScope(has_default_name=True),
+}
+
+
+async def create_on_older_leader(_, request):
+    return SimpleNamespace(release=decode_strict(OlderRequest, encode(request)).plan)
+
+
+@pytest.mark.parametrize("field", [each for each in ReleasePlan.__struct_fields__ if each not in FIELDS_OF_0_3_0])
+def test_release_starts_on_older_leader_when_plan_has_newer_field(field: str) -> None:
+    plan = ReleasePlan(stack="shop", check_path="/health", **{field: NEWER_VALUES[field]})
+    started = run_async(Releases(SimpleNamespace(create=create_on_older_leader)).start(plan))
+    assert (started.stack, started.check_path) == ("shop", "/health")
+
+
+def test_invalid_plan_is_not_sent_again() -> None:
+    requests = []
+
+    async def reject(_, request):
+        requests.append(request)
+        raise InvalidArgument.at("StartReleaseRequest.plan.backups", "is too large")
+
+    with pytest.raises(InvalidArgument, match="is too large"):
+        run_async(Releases(SimpleNamespace(create=reject)).start(ReleasePlan(stack="shop", backups=b"settings")))
+    assert len(requests) == 1
