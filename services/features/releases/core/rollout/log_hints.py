@@ -216,6 +216,10 @@ class _Hints:
             )
         if "no such table: " in self._text:
             if Fixable.SQLITE in self._offered:
+                yield (
+                    "the SQLite database has no tables; if the setup has no migration, create them in a Procfile line "
+                    "such as `web: SETUP_COMMAND && START_COMMAND`"
+                )
                 return
             yield f"the SQLite database has no tables; `{self._deploy} --setup` adds a volume and a detected migration"
             yield (
