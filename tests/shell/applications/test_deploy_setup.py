@@ -16,7 +16,7 @@ from swarmbus.cli.swarmctl import main
 from swarmbus.features.releases.cli import deploy as deploy_command
 from swarmbus.features.releases.core.setup.model import SetupItem, SetupPlan
 from swarmbus.features.releases.workflows.apps import environment
-from swarmbus.features.releases.workflows.stack import app_setup
+from swarmbus.features.releases.workflows.stack import app_setup, unsaved_databases
 from swarmbus.features.releases.workflows.stack.deployment import Deployment
 from swarmbus.features.releases.workflows.stack.unsaved_databases import UnsavedDatabase
 from swarmbus.features.releases.workflows.stack.variables_record import fetch_variables
@@ -199,6 +199,21 @@ def test_env_set_warns_first_and_waits_for_pending_volume(
     assert deploy() == 0
     assert main(["env", "set", "--detach", "shop", "A=3"]) == 0
     assert effective_env(server)["A"] == "3"
+
+
+def test_changed_variable_warns_when_application_falls_back_to_sqlite(
+    server: ControlServer, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
+    async def search(_: object, services: Any) -> list[UnsavedDatabase]:
+        return [UnsavedDatabase(each, "/app/a.db", Mock()) for each in services]
+
+    assert deploy() == 0
+    monkeypatch.setattr(environment, "_update_processes", AsyncMock())
+    monkeypatch.setattr(environment, "search_services", AsyncMock(return_value=[]))
+    monkeypatch.setattr(unsaved_databases, "search_services", search)
+    capsys.readouterr()
+    assert main(["env", "set", "shop", "DATABASE_URL="]) == 0
+    assert "wrote the SQLite database /app/a.db outside a volume" in capsys.readouterr().err
 
 
 @pytest.mark.usefixtures("server")

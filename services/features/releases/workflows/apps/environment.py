@@ -26,6 +26,7 @@ from swarmbus.features.releases.workflows.stack.persistent_paths import parse_pe
 from swarmbus.features.releases.workflows.stack.unsaved_databases import (
     list_running_tasks,
     search_services,
+    warn_after_deployment,
     warn_before_restart,
 )
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound, SwarmError, Unimplemented
@@ -171,11 +172,15 @@ async def release_changes(
             f"{', '.join(pending)}"
         )
         return False
-    warn_before_restart(context, [each for each in await search_services(context, processes) if each.task is not None])
+    unsaved = [each for each in await search_services(context, processes) if each.task is not None]
+    warn_before_restart(context, unsaved)
     unapproved = tuple(name for name in changes if name in old.unapproved or not is_admin)
     previous = records.VariableChanges(values={name: old.values.get(name) for name in changes}, unapproved=unapproved)
     release = records.ReleasePlan(stack=app, source=source, is_app=True, previous_variables=previous)
     await _update_processes(deployment, release, changes, plan_specs)
+    # Without its database's address, an application may fall back to SQLite.
+    if not unsaved and deployment.options.wait:
+        await warn_after_deployment(context, app)
     if deployment.failures and deployment.number:
         current = records.find_current_release(await context.client.releases.list(app))
         if current is not None and current.state is records.ReleaseState.SUPERSEDED:
