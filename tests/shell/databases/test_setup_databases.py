@@ -46,6 +46,24 @@ def test_admin_reuses_retained_database_only_if_admin_created_it(by_admin: bool)
     assert (found.is_own, found.is_trusted) == (True, by_admin)
 
 
+@pytest.mark.parametrize(
+    ("field", "is_temporary", "is_replaced"),
+    [("inherited", False, True), ("inherited", True, True), ("variables", False, True), ("variables", True, False)],
+)
+def test_setup_knows_which_database_preview_replaces(field: str, is_temporary: bool, is_replaced: bool) -> None:
+    instance = definitions.build_instance("blog_db", CONFINED.engine, 18, "0a0a", is_preview=is_temporary)
+    database = replace(CONFINED, name="blog_db", stack="blog", instance=instance, is_preview=is_temporary)
+    cluster = Cluster()
+    cluster.add_objects(database, by_admin=True)
+    secret_ids = {name: SecretId(name) for name in specs.list_secret_files(database)}
+    references = specs.References(image="", secret_ids=secret_ids, network_id=NetworkId("blog_db-network"))
+    cluster.add_service(specs.build_server_spec(database, references, None))
+    requests, preview = AppVariables(values={"@database/blog_db/DATABASE/": ""}), STACK._replace(is_preview=True)
+    preview = preview._replace(inherited=requests) if field == "inherited" else preview._replace(variables=requests)
+    (found,) = cluster.run(lambda context: app_setup.list_databases(context, FILE, preview))
+    assert (found.prefix, found.is_own, found.is_for_preview) == ("DATABASE", False, is_replaced)
+
+
 def test_setup_names_unavailable_version_and_extension() -> None:
     need = NEED._replace(variables={"A": "{unknown}"}, major_version=9, extensions=("plsh",))
     assert app_setup.restrict_need(need) == DatabaseNeed(

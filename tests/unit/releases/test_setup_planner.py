@@ -252,6 +252,7 @@ def test_setup_never_switches_working_application_from_remote_default(is_remote:
         (AppNeeds(), {}, False),
         (AppNeeds(), {"databases": (ATTACHED,)}, False),
         (ONLY_DATABASE, {"databases": (ATTACHED._replace(is_own=False),)}, False),
+        (ONLY_DATABASE, {"databases": (ATTACHED._replace(is_own=False, is_for_preview=True),)}, True),
         (ONLY_DATABASE, {"environment": {"DATABASE_URL": "postgres://db.example.com/shop"}}, False),
     ],
 )

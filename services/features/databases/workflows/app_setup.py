@@ -62,6 +62,10 @@ async def list_databases(context: Context, file: StackFile, stack: StackState) -
         )
         for name, each in existing.items()
     }
+    if stack.is_preview:  # A preview shares only a temporary database that was attached to the preview itself.
+        requested = {each.name for each in select_requests(stack.variables)}
+        for name, each in existing.items():
+            known[name] = known[name]._replace(is_for_preview=not (name in requested and attaching.is_temporary(each)))
     links = [*map(attaching.to_link, (*select_requests(stack.inherited), *select_requests(stack.variables)))]
     processes = (each for each in stack.specs.values() if is_app_process(each))
     # The deployment removes a declared attachment that is no longer in the file, but its data must not be hidden.
@@ -71,7 +75,7 @@ async def list_databases(context: Context, file: StackFile, stack: StackState) -
     attached = [(each.name, each.prefix, tuple(each.templates)) for each in links]
     for entry in (each for each in file.provided if each.noun == NOUN and each.is_selected):
         name = f"{file.name}_{entry.settings.name.removeprefix(f'{file.name}_') or entry.name}"
-        known.setdefault(name, KnownDatabase(name, _KINDS[entry.settings.engine]))
+        known.setdefault(name, KnownDatabase(name, _KINDS[entry.settings.engine], is_for_preview=stack.is_preview))
         attached.append((name, entry.settings.prefix or declared.get(name) or URL_PREFIXES[entry.settings.engine], ()))
     for name, prefix, templates in attached:
         guess = DatabaseKind.REDIS if prefix == URL_PREFIXES[Engine.VALKEY] else DatabaseKind.POSTGRES

@@ -148,7 +148,7 @@ def _has_own_data(
 ) -> bool:
     planned = [each.database for each in items if each.database and each.database.need.kind is not DatabaseKind.REDIS]
     attached = [each for each in state.databases if each.prefix and each.kind is not DatabaseKind.REDIS]
-    if not all(each.is_own for each in attached):
+    if not all(each.is_own or each.is_for_preview for each in attached):
         return False
     addresses = {name for each in storage for name in list_address_variables(each)}
     supplied = {name for each in attached for name in each.variables}

@@ -26,6 +26,8 @@ class KnownDatabase(NamedTuple):
     """Whether it belongs to the application's stack."""
     is_trusted: bool = False
     """Whether it can be attached without the user naming it. An operator may have prepared one for an admin."""
+    is_for_preview: bool = False
+    """Whether the deployment of a preview creates it, or attaches a database of the preview in its place."""
 
 
 class AppState(NamedTuple):
