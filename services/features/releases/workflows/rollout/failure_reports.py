@@ -7,6 +7,8 @@ import shlex
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from swarmbus.features.releases.core.rollout.display import PORT_HINT
 from swarmbus.features.releases.core.rollout.events import SettingsTarget
 from swarmbus.features.releases.core.rollout.failures import PortFailure, StartupFailed, TaskFailure
@@ -19,8 +21,11 @@ from swarmbus.features.releases.core.rollout.log_hints import (
 from swarmbus.features.releases.core.rollout.responses import Reach, find_allowed_hosts
 from swarmbus.features.releases.records import Fixable, HintScope, ReleasePlan
 from swarmbus.features.releases.workflows.rollout.settings_check import fetch_host_advice
+from swarmbus.features.releases.workflows.rollout.steps import has_rollback_state, has_step_result
 from swarmbus.features.releases.workflows.stack.versions import format_short_image
 from swarmbus.kit.errors import NotFound
+from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
@@ -60,10 +65,11 @@ async def _describe_task_failure(
         status is not None and status.state is UpdateState.ROLLBACK_COMPLETED and progress.stage is Stage.FAILED
     )
     update = UpdateReason() if status is None else get_update_reason(status)
-    lines = await _fetch_log_lines(context, failure.task_id)
+    task_id = await _find_released_task(context, service, failure.task_id, plan)
+    lines = await _fetch_log_lines(context, task_id)
     outcome, task = "rolled back" if is_rolled_back else "failed", None
     try:
-        task = (await context.client.tasks.get(failure.task_id)).task
+        task = (await context.client.tasks.get(task_id)).task
     except NotFound:  # The task was removed in the meantime.
         reason = progress.message or "its tasks keep exiting"
     else:
@@ -88,6 +94,27 @@ async def _describe_task_failure(
     elif progress.stage is not Stage.FAILED and _is_restarted(service, task):
         error.add_note(f"the cluster keeps retrying; run `swarmctl why {name}` for the current status")
     return error
+
+
+async def _find_released_task(context: Context, service: Service, task_id: TaskId, plan: ReleasePlan) -> TaskId:
+    """Return a failed task of the release's own spec, or else ``task_id``.
+
+    If the cluster rolls a service back to a version that also fails, its diagnosis names a task of that version.
+    """
+    step = next((each for each in plan.all_steps if each.name == service.name), None)
+    if step is None or not has_rollback_state(service) or has_step_result(plan, step, service.spec):
+        return task_id
+    found = await context.client.tasks.list_with_specs(Filters(service_ids=(service.id,)))
+    versions = {
+        each.version
+        for each in found.specs
+        if has_step_result(plan, step, replace(service.spec, annotations=each.annotations, task=each.task))
+    }
+    own = [each for each in found.tasks if each.spec_version in versions]
+    failed = [each for each in own if each.status.state in {TaskState.FAILED, TaskState.REJECTED}]
+    if not failed or any(each.id == task_id for each in own):
+        return task_id
+    return max(failed, key=lambda each: each.meta.created_at).id
 
 
 def _get_released_spec(service: Service, plan: ReleasePlan) -> ServiceSpec:

@@ -1,0 +1,40 @@
+"""Tests which task the report of a failed release shows."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from msgspec.structs import replace
+
+from swarmbus.dispatcher.core.specs import build_spec_version
+from swarmbus.features.releases.core.rollout.failures import TaskFailure
+from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseStep
+from swarmbus.features.releases.workflows.rollout.failure_reports import describe_failure
+from swarmbus.kit.messages.control import TaskList, TaskReply
+from swarmbus.kit.model.ids import ServiceId, TaskId
+from swarmbus.kit.model.objects import Service, Task, TaskStatus, UpdateStatus
+from swarmbus.kit.model.states import TaskState, UpdateState
+from swarmbus.kit.model.status.progress import Stage
+from tests.unit.releases.test_log_hints import ATTACHED, BARE
+
+
+@pytest.mark.parametrize(("state", "shown"), [(TaskState.FAILED, "new"), (TaskState.SHUTDOWN, "old")])
+def test_report_shows_released_task_after_rollback_to_broken_version(state: TaskState, shown: str) -> None:
+    service = Service(id=ServiceId("s"), spec=BARE, update_status=UpdateStatus(state=UpdateState.ROLLBACK_PAUSED))
+    released = replace(service, spec=ATTACHED, spec_version=2)
+    tasks = {
+        name: Task(id=TaskId(name), service_id=service.id, spec_version=version, status=TaskStatus(state=ended))
+        for name, version, ended in (("old", 1, TaskState.FAILED), ("new", 2, state))
+    }
+    listed = TaskList(tasks=tuple(tasks.values()), specs=(build_spec_version(service), build_spec_version(released)))
+    context = Mock(fetch_node_names=AsyncMock(return_value={}))
+    context.client.tasks.list_with_specs = AsyncMock(return_value=listed)
+    context.client.tasks.get = AsyncMock(side_effect=lambda name: TaskReply(task=tasks[name]))
+    context.client.last_log_lines = AsyncMock(side_effect=lambda name, _: [f"output of {name}"])
+    step = ReleaseStep(verb=PlanAction.UPDATE, name=service.name, spec=ATTACHED, old=BARE)
+    failure = TaskFailure(TaskId("old"), Mock(job=False, stage=Stage.FAILED))
+    error = asyncio.run(describe_failure(context, service, failure, ReleasePlan(stack="shop", steps=(step,))))
+    assert error.__notes__[0] == f"    output of {shown}"
+    assert f"swarmctl logs {shown}" in error.__notes__[-1]
