@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.operations.builders.architectures import TargetArchitectures
 from swarmbus.operations.builders.python.distributions import Target
@@ -159,3 +159,9 @@ def test_unserved_static_files_cause_warning_until_variable_is_set(tmp_path: Pat
     for env, expected in (({}, ["1"]), ({"ENABLE_WHITENOISE": "0"}, [])):
         needs = detect_needs(tmp_path, {"web": "gunicorn shop.wsgi"}, env)
         assert [each.value for each in needs.variables if each.name == "ENABLE_WHITENOISE"] == expected
+
+
+def test_quoted_requirement_is_reported_with_its_file_and_line(tmp_path: Path) -> None:
+    write_files(tmp_path, {"requirements.txt": '# Packages\npytz\n"Django>=4.2"'})
+    with pytest.raises(InvalidArgument, match=r"requirements\.txt:3"):
+        read_requirements_file(tmp_path / "requirements.txt", tmp_path)

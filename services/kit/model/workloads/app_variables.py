@@ -37,9 +37,9 @@ PYTHON_PACKAGES_DATE: Final = "PYTHON_PACKAGES_DATE"
 NODE_VERSION: Final = "NODE_VERSION"
 """The variable that selects the Node.js version of a build."""
 FIXED_PORT: Final = "FIXED_PORT"
-"""The variable with the port in a Node.js server's code, which the build replaces with that of ``PORT``."""
+"""The variable with the port in a Node.js or Python server's code, which the build replaces with that of ``PORT``."""
 LISTEN_ON_ALL: Final = "LISTEN_ON_ALL_ADDRESSES"
-"""The variable that makes a Node.js server listen on all addresses, although its code names a loopback address."""
+"""The variable that makes a Node.js or Python server listen on all addresses, although its code names a loopback address."""
 _RECORD_NAME: Final = re.compile(r"(?P<app>.+)_swarmbus\.env\.(?P<revision>[1-9][0-9]{0,8})")
 
 

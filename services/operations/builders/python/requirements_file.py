@@ -114,6 +114,8 @@ def read_requirements_file(file: Path, directory: Path) -> RequirementList:
                 found.lines.append(line)
             elif name not in {"", "--editable"}:
                 _add_option(found, name, value, (current.parent, directory))
+            elif not name and value.startswith(("'", '"')):
+                raise InvalidArgument.at(where, "starts with a quotation mark", hint="remove the quotation marks")
             elif is_constraint:
                 found.constraints.append(_HASH.sub("", line).strip())
             elif conda := _CONDA_BUILD.fullmatch(value):

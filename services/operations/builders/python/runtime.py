@@ -25,6 +25,7 @@ from swarmbus.operations.builders.build_cache import compute_cache_key, get_or_b
 from swarmbus.operations.builders.python.distributions import Package, Target, get_host_architecture, select_wheel
 from swarmbus.operations.builders.python.django_hook import build_django_hook
 from swarmbus.operations.builders.python.drivers import Addition, list_driver_additions
+from swarmbus.operations.builders.python.fixed_port import build_port_hook
 from swarmbus.operations.builders.python.interpreters import Interpreter, ensure_interpreter_directory
 from swarmbus.operations.builders.python.project_files import list_entered_directories, read_pyproject_table
 from swarmbus.operations.builders.python.requirements_file import RequirementList, parse_requirement
@@ -133,7 +134,7 @@ class RuntimeBuilder:
         needs_setuptools = _imports_setuptools_module(modules, plan.target)
         # The requirement lines are sorted, because their order doesn't affect the result.
         inputs = (plan.interpreter_dir, sorted(plan.wheels), plan.wheel_hashes, built, has_src, needs_setuptools)
-        hooks = [hook] if (hook := build_django_hook(request.is_set)) else []
+        hooks = [hook] if (hook := build_django_hook(request.is_set) + build_port_hook(request)) else []
         key = compute_cache_key(_LAYOUT, inputs, self._is_setuptools_pinned(plan.target), *hooks)
 
         def fill(tree: Path) -> None:
