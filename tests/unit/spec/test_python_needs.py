@@ -245,7 +245,7 @@ settings = Settings()
 engine = create_async_engine({url})
 """
     files = {"main.py": main, "requirements.txt": "sqlalchemy\nasyncpg\n", "alembic.ini": "[alembic]"}
-    needs = detect(tmp_path, files, "uvicorn main:app")
+    needs = detect(tmp_path, files, "uvicorn main:app --port $PORT")
     assert needs.databases[0].variables == expected
     assert [each.name for each in needs.variables] == ["APP_API_KEY"]
     assert needs.migration is not None
@@ -258,7 +258,7 @@ def test_alembic_is_not_run_against_a_fixed_server(tmp_path: Path) -> None:
         "alembic.ini": "script_location = alembic\nsqlalchemy.url = postgresql://localhost/shop\n",
         "alembic/env.py": "from sqlalchemy import engine_from_config",
     }
-    assert detect(tmp_path, files, "uvicorn main:app").migration is None
+    assert detect(tmp_path, files, "uvicorn main:app --port $PORT").migration is None
 
 
 def test_sqlite_file_is_found_in_a_request_handler(tmp_path: Path) -> None:
@@ -424,10 +424,55 @@ def test_settings_module_is_chosen_if_project_names_none(tmp_path: Path, names: 
 @pytest.mark.parametrize(("key", "expected"), [("SECRET_KEY", {"ALGORITHM": "HS256"}), ("PRIVATE_KEY", {})])
 def test_token_algorithm_has_value_only_with_shared_secret(tmp_path: Path, key: str, expected: dict[str, str]) -> None:
     files = {"app.py": f"import os\nos.environ['{key}']\nos.environ['ALGORITHM']", "requirements.txt": "PyJWT"}
-    assert get_required(detect(tmp_path, files, "uvicorn app:app"), VariableRole.PRODUCTION) == expected
+    assert get_required(detect(tmp_path, files, "uvicorn app:app --port $PORT"), VariableRole.PRODUCTION) == expected
 
 
 @pytest.mark.parametrize(("day", "expected"), [("2021-01-01", "a.db"), ("2023-01-01", "instance/a.db")])
 def test_sqlite_path_depends_on_date_of_packages(tmp_path: Path, day: str, expected: str) -> None:
     files = {"app.py": FLASK_MODELS + "app.config['SQLALCHEMY_DATABASE_URI'] = 'sqlite:///a.db'"}
     assert detect(tmp_path, files, "gunicorn app:app", {"PYTHON_PACKAGES_DATE": day}).sqlite_files == (expected,)
+
+
+@pytest.mark.parametrize(
+    ("web", "arguments", "expected"),
+    [
+        ("gunicorn -c server.py app:app", "", ["8080"]),
+        ("gunicorn -c server.py --bind :8000 app:app", "", ["8000"]),
+        ("gunicorn -c server.py --bind :$PORT app:app", "", []),
+        ("gunicorn app:app", "", []),
+        ("uvicorn app:app", "", ["8000", "1"]),
+        ("python app.py", "host='0.0.0.0', port=5001", ["5001"]),
+        ("python app.py", "", ["5000", "1"]),
+        ("python app.py", "debug=True", []),
+        ("python app.py", "port=int(os.getenv('PORT', 5000))", []),
+    ],
+)
+def test_only_clear_fixed_port_is_offered(tmp_path: Path, web: str, arguments: str, expected: list[str]) -> None:
+    code = f"import os, flask\napp = flask.Flask(__name__)\nif __name__ == '__main__':\n    app.run({arguments})"
+    needs = detect(tmp_path, {"app.py": code, "server.py": 'bind = "0.0.0.0:8080"', "requirements.txt": "flask"}, web)
+    assert list(get_required(needs, VariableRole.PRODUCTION).values()) == expected
+
+
+def test_database_without_variables_is_listed(tmp_path: Path) -> None:
+    files = {"app.py": "import psycopg2\npsycopg2.connect(host='localhost')", "requirements.txt": "psycopg2"}
+    (database,) = detect(tmp_path, files, "gunicorn app:app").databases
+    assert not database.is_optional
+    assert "no variable" in database.source
+
+
+def test_flask_package_with_azure_settings_gets_database_and_migration(tmp_path: Path) -> None:
+    files = {
+        "app.py": "import os, flask\napp = flask.Flask(__name__)\n"
+        "app.config.from_object('shop.azure' if 'WEBSITE_HOSTNAME' in os.environ else 'shop.plain')",
+        "shop/azure.py": "from azure.identity import DefaultAzureCredential\nDefaultAzureCredential()\nDEBUG = False",
+        "shop/plain.py": "import os\nDEBUG = True\nhost = os.environ['DBHOST']\n"
+        "SQLALCHEMY_DATABASE_URI = f'postgresql://shop@{host}/shop'",
+        "shop/migrations/env.py": "from flask import current_app",
+        ".env.sample": "DBPASS=x\nDB_HOST=x",
+        "requirements.txt": "flask-migrate\npsycopg2",
+    }
+    needs = detect(tmp_path, files, "gunicorn app:app")
+    assert needs.databases[0].variables == {"DBHOST": "{host}:{port}", "DBPASS": "{password}"}
+    assert not get_required(needs, VariableRole.HOST)
+    assert needs.migration
+    assert needs.migration.command.endswith("db upgrade --directory shop/migrations")

@@ -7,12 +7,13 @@ from pathlib import Path
 
 from swarmbus.spec.apps.needs.data_paths import list_image_volumes
 from swarmbus.spec.apps.needs.example_variables import list_example_variables
-from swarmbus.spec.apps.needs.fixed_addresses import warn_about_fixed_addresses
+from swarmbus.spec.apps.needs.fixed_addresses import warn_about_fixed_addresses, warn_about_fixed_port
 from swarmbus.spec.apps.needs.go import detect_go_needs
 from swarmbus.spec.apps.needs.model import UNKNOWN_SITE, AppNeeds, DatabaseNeed, Site, VariableNeed
 from swarmbus.spec.apps.needs.node import detect_node_needs
 from swarmbus.spec.apps.needs.python import detect_python_needs
 from swarmbus.spec.apps.needs.variable_names import map_database_variables
+from swarmbus.spec.apps.needs.variable_reads import has_address
 
 
 def detect_needs(
@@ -34,7 +35,8 @@ def detect_needs(
     known = {each.name for each in found.variables}.union(*(each.variables for each in databases))
     variables = (*found.variables, *(each for each in examples if each.name not in known))
     volumes, warnings = list_image_volumes(directory, is_image=site.is_image)
-    fixed = warn_about_fixed_addresses(directory, found.databases)
+    fixed = list(warn_about_fixed_addresses(directory, found.databases))
+    fixed += () if site.is_image else warn_about_fixed_port(directory, databases)
     return found._replace(
         databases=databases,
         variables=variables,
@@ -44,6 +46,12 @@ def detect_needs(
 
 
 def _complete_variables(database: DatabaseNeed, examples: Sequence[VariableNeed]) -> DatabaseNeed:
-    if database.variables:
+    listed = map_database_variables(database.kind, (each.name for each in examples))
+    mapped = "".join(database.variables.values())
+    if has_address(database):
+        parts = () if "{url}" in mapped else ("{user}", "{password}", "{name}", "{port}")
+        listed = {name: each for name, each in listed.items() if each in parts and each not in mapped}
+    database = database._replace(variables={**listed, **database.variables})
+    if has_address(database) or database.is_optional:
         return database
-    return database._replace(variables=map_database_variables(database.kind, (each.name for each in examples)))
+    return database._replace(source=f"{database.source}; no variable for its address was found in the code")

@@ -16,6 +16,7 @@ _ADDRESSES: Final = (
     (DatabaseKind.POSTGRES, "DATABASE_URL", re.compile(rf"""["'`]postgres(?:ql)?(?:\+\w+)?{_LOCAL_HOST}""")),
     (DatabaseKind.REDIS, "REDIS_URL", re.compile(rf"""["'`]redis{_LOCAL_HOST}""")),
 )
+_FIXED_PORT: Final = re.compile(r"postgres\S{0,200}@\$?\{[\w.]{1,100}\}:5432/")
 _CONTEXT_CHARACTERS: Final = 200
 _ALTERNATIVE: Final = re.compile(r"(?i)env|default|\|\||\?|\bor\b|\belse\b|\bdev|\btest|\bflag\.")
 """Matches the text before an address that may be only a default, or only for development."""
@@ -33,6 +34,20 @@ def warn_about_fixed_addresses(directory: Path, databases: Sequence[DatabaseNeed
                     f"{path}:{line} has a fixed database address on localhost, so that code can't use an attached "
                     f"database; replace the address with {_format_read(path, variable)}, and deploy again"
                 )
+
+
+def warn_about_fixed_port(directory: Path, databases: Sequence[DatabaseNeed]) -> Iterator[str]:
+    """Yield a warning if code builds PostgreSQL's URL from variables, but with the default port."""
+    templates = "".join(x for each in databases if each.kind is DatabaseKind.POSTGRES for x in each.variables.values())
+    if "{host}" not in templates or "{url}" in templates:
+        return
+    for path, text in read_server_files(directory, _SUFFIXES):
+        if _FIXED_PORT.search(text) and not _DEVELOPMENT_PATH.search(path):
+            yield (
+                f"{path} has the fixed database port 5432, but an attached database usually has another one; replace "
+                f"the address with {_format_read(path, 'DATABASE_URL')}, and deploy again"
+            )
+            return
 
 
 def _find_fixed_line(text: str, pattern: re.Pattern[str]) -> int:

@@ -53,6 +53,11 @@ _RELEVANT_TERMS: Final = (
     "multer",
     "lowdb",
     "nedb",
+    "'pg'",
+    '"pg"',
+    "mysql",
+    "mongo",
+    "redis",
 )
 _DRIVERS: Final = {
     DatabaseKind.POSTGRES: (
@@ -237,6 +242,8 @@ def _read_prisma_schema(directory: Path) -> _PrismaSchema:
 
 def _list_drivers(package: NodePackage, schema: _PrismaSchema, code: str) -> list[Driver]:
     drivers = []
+    imported = set(re.findall(r"""(?:require\(|from) ?["']((?:@[\w-]+/)?[\w-]+)["'/]""", code))
+    has_sqlite = "sqlite" in code or schema.provider == "sqlite" or any(map(package.depends_on, _SQLITE_DRIVERS))
     for kind, packages in _DRIVERS.items():
         if re.fullmatch(_DIALECTS[kind], schema.provider):
             drivers.append(Driver(kind, f"{schema.provider} in {schema.path}", schema.provider, is_configured=True))
@@ -247,6 +254,7 @@ def _list_drivers(package: NodePackage, schema: _PrismaSchema, code: str) -> lis
         if installed and (not schema.provider or kind is DatabaseKind.REDIS):
             dialect = rf"""(?:dialect["']?:|client:|type:|require\(|from) ?["'](?:{_DIALECTS[kind]})["'/]"""
             is_configured = bool(re.search(dialect, code))
+            is_imported = not imported.isdisjoint(installed)
             # An ORM passes its own defaults to the driver, and code that uses SQLite may never load the driver.
             is_direct = not any(map(package.depends_on, ("sequelize", "typeorm", "@mikro-orm/core", *_SQLITE_DRIVERS)))
             drivers.append(
@@ -260,6 +268,7 @@ def _list_drivers(package: NodePackage, schema: _PrismaSchema, code: str) -> lis
                     # In node-postgres, the URL's parameter overrides the code's option.
                     verifies_tls=installed[0] in {"pg", "pg-promise"} and bool(re.search(r"\bssl[\"']?:", code)),
                     is_configured=is_configured,
+                    is_certain=is_imported and not has_sqlite,
                 )
             )
     return drivers

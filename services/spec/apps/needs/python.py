@@ -16,10 +16,12 @@ from swarmbus.spec.apps.needs.python_databases import (
     find_main_database,
     find_mongodb,
     find_redis,
+    find_unmapped_database,
     has_remote_database,
     list_sqlite_files,
 )
 from swarmbus.spec.apps.needs.python_evaluator import Evaluator
+from swarmbus.spec.apps.needs.python_listeners import list_listener_variables
 from swarmbus.spec.apps.needs.python_overrides import find_fixed_database, list_override_variables, warn_about_flask_key
 from swarmbus.spec.apps.needs.python_program import Program, find_program
 from swarmbus.spec.apps.needs.python_tables import find_table_creation
@@ -47,6 +49,8 @@ def detect_python_needs(
     main = find_main_database(program, env, run)
     fixed = find_fixed_database(program, env, run, site) if is_built and main is None else None
     main = main or fixed
+    if main is None or not main.variables:
+        main = find_unmapped_database(program, run) or main
     if main is not None and main.variables:
         env = {**build_trial_variables(main), **env}
         run = program.evaluate(env, is_deep=True)
@@ -61,6 +65,8 @@ def detect_python_needs(
     if is_built and WHITENOISE_VARIABLE not in env and lacks_static_file_server(directory, program.files):
         source = "django.contrib.staticfiles"
         variables[WHITENOISE_VARIABLE] = VariableNeed(WHITENOISE_VARIABLE, VariableRole.PRODUCTION, source, "1")
+    if not site.is_image:
+        variables |= {each.name: each for each in list_listener_variables(program, processes.get("web", ""), env)}
     remote = list_remote_kinds(databases, {name: x.default.text for name, x in unattached.environment.reads.items()})
     if has_remote_database(unattached):
         remote += (main.kind if main else DatabaseKind.POSTGRES,)
@@ -84,18 +90,29 @@ def _find_migration(program: Program, run: Evaluator, sqlite_files: Sequence[str
             return None
         return _build_migration(modules.root, "python manage.py migrate --noinput", program.manage_script)
     for root in dict.fromkeys((modules.root, "")):
-        script = posixpath.join(root, "migrations/env.py")
+        script, option = _find_flask_migrations(program, root)
         if "flask-migrate" in program.packages and modules.has_file(script) and (entry := program.entry):
             module = entry.file.removeprefix(f"{root}/").removesuffix(".py").removesuffix("/__init__").replace("/", ".")
             name = f"{entry.name}({entry.argument!r})" if entry.argument else entry.name
             # Unlike the option --app, the variable also works before Flask 2.2.
             target = shlex.quote(f"{module}:{name}" if name else module)
-            return _build_migration(root, f"FLASK_APP={target} python -m flask db upgrade", script)
+            return _build_migration(root, f"FLASK_APP={target} python -m flask db upgrade{option}", script)
         if _is_alembic_usable(program, root, config := posixpath.join(root, "alembic.ini")):
             return _build_migration(root, "python -m alembic upgrade head", config)
         if "[tool.aerich]" in modules.read(config := posixpath.join(root, "pyproject.toml")):
             return _build_migration(root, "aerich upgrade", config)
     return find_table_creation(program, run, sqlite_files)
+
+
+def _find_flask_migrations(program: Program, root: str) -> tuple[str, str]:
+    """Return Flask-Migrate's script, and the option for its directory if that is inside the application's package."""
+    usual = posixpath.join(root, "migrations/env.py")
+    scripts = {posixpath.join(posixpath.dirname(each), "migrations/env.py") for each in program.files}
+    nested = [each for each in scripts if each.startswith(posixpath.join(root, "")) and program.modules.has_file(each)]
+    is_ambiguous = len(nested) != 1 or not nested[0].isprintable()
+    if program.modules.has_file(usual) or is_ambiguous or "current_app" not in program.modules.read(nested[0]):
+        return usual, ""
+    return nested[0], f" --directory {shlex.quote(posixpath.dirname(nested[0].removeprefix(f'{root}/')))}"
 
 
 def _is_alembic_usable(program: Program, root: str, config: str) -> bool:

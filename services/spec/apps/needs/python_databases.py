@@ -57,6 +57,10 @@ _CONNECT_CALL: Final = re.compile(
     r"|databases\.Database|playhouse\.db_url\.connect|peewee\.(?:Postgresql|MySQL)Database|cs50\.SQL"
     r"|tortoise\..*(?:register_tortoise|RegisterTortoise|init)"
 )
+_CLIENTS: Final = {
+    DatabaseKind.POSTGRES: re.compile(r"^(?:psycopg|asyncpg|pg8000|peewee\.Postgresql)| postgres\S*://"),
+    DatabaseKind.MYSQL: re.compile(r"(?i)^(?:py|aio|peewee\.)?mysql| mysql\S*://"),
+}
 _REDIS_CALL: Final = re.compile(r"(?:aio)?redis\.(?:.*\.)?(?:\w*Redis|from_url|ConnectionPool)")
 _SQLITE_CALL: Final = re.compile(r"(?:aio)?sqlite3?\.connect|peewee\.SqliteDatabase")
 _FLASK_SQLALCHEMY_3_DATE: Final = "2022-10-04"
@@ -76,6 +80,17 @@ def find_main_database(program: Program, env: Mapping[str, str], run: Evaluator)
                 is_doubtful = kind is DatabaseKind.MYSQL or source.endswith(OPTIONAL_SOURCE)
                 is_alternative = is_doubtful and bool(list_sqlite_files(program, run))
                 return DatabaseNeed(kind, source, variables, is_optional=is_alternative or not variables)
+    return None
+
+
+def find_unmapped_database(program: Program, run: Evaluator) -> DatabaseNeed | None:
+    """Return the SQL database that the code certainly connects to, even if no variable selects it."""
+    if program.manage_script or list_sqlite_files(program, run):
+        return None
+    clients = [f"{name} {fields.get('URL', NONE).text}" for name, fields in _list_addresses(run)]
+    for kind, pattern in _CLIENTS.items():
+        if (source := _find_driver(program, kind)) and any(map(pattern.search, clients)):
+            return DatabaseNeed(kind, source)
     return None
 
 
@@ -215,6 +230,9 @@ def _map_client_variables(program: Program, env: Mapping[str, str], kind: Databa
         elif url.text.startswith("sqlite"):
             return None
     variables = _add_conditions(program, env, run, kind, variables)
+    if url and f"@{_TRIAL_FIELDS['host']}/" in url.text and "{port}" not in variables.values():
+        # The URL has no port, but a native process doesn't reach its database on the default one.
+        variables |= {name: "{host}:{port}" for name in url.reads if variables.get(name) == "{host}"}
     # An application that inserts the driver's name itself gets the plain URL.
     if url and "+" in url.text.partition("://")[0]:
         return variables

@@ -141,11 +141,17 @@ def _find_switch(program: Program, env: Mapping[str, str], run: Evaluator, setti
                 return None
             trial = program.evaluate({**env, name: text})
             result = trial.settings.get(setting, NONE)
-            if trial.settings and result.is_known and not result.data:
+            # Such settings sign in with an identity that only Azure's computers have.
+            needs_azure = _uses_azure_identity(trial) and not _uses_azure_identity(run) and not program.manage_script
+            if trial.settings and result.is_known and not result.data and not needs_azure:
                 if "HOSTNAME" in name:
                     return VariableNeed(name, VariableRole.HOST, reads[name].file, "{host}")
                 return VariableNeed(name, VariableRole.PRODUCTION, reads[name].file, text)
     return None
+
+
+def _uses_azure_identity(run: Evaluator) -> bool:
+    return any(each.name.startswith("azure.identity.") for each in run.calls)
 
 
 def _list_switch_values(name: str, read: Read) -> list[str]:

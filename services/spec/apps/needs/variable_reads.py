@@ -70,6 +70,8 @@ class Driver(NamedTuple):
     """Whether the driver is node-postgres with TLS options, which may reject a database's self-signed certificate."""
     is_configured: bool = False
     """Whether the code names this kind of database, as opposed to only installing its driver."""
+    is_certain: bool = False
+    """Whether the server imports the driver and has no alternative, so that it needs the database in any case."""
 
 
 def merge_reads(reads: Iterable[VariableRead]) -> dict[str, VariableRead]:
@@ -113,7 +115,7 @@ def choose_databases(
     composed: Mapping[DatabaseKind, DatabaseNeed],
     env: Mapping[str, str],
 ) -> tuple[DatabaseNeed, ...]:
-    """Return the main database and Redis, if variables can point the application to them."""
+    """Return the main database and Redis, if they are certain, or if variables can point the application to them."""
     selectors = [name for name, read in reads.items() if _SELECTOR.fullmatch(name) and not _find_template(read)]
     selected = {env[name].lower() for name in selectors if name in env}
     needs: list[DatabaseNeed] = []
@@ -135,7 +137,13 @@ def choose_databases(
             composed.get(driver.kind, DatabaseNeed(driver.kind, ""))._replace(source=driver.source, variables=variables)
         )
     needs += [_describe_redis(each, reads) for each in drivers if each.kind is DatabaseKind.REDIS][:1]
-    return tuple(each for each in needs if any(e.startswith(("{url}", "{host}")) for e in each.variables.values()))
+    certain = {each.kind for each in drivers if each.is_certain}
+    return tuple(each for each in needs if each.kind in certain or has_address(each))
+
+
+def has_address(need: DatabaseNeed) -> bool:
+    """Return whether one of a database's variables selects the server."""
+    return any("{url}" in each or "{host}" in each for each in need.variables.values())
 
 
 def _find_template(read: VariableRead) -> str:

@@ -418,3 +418,17 @@ def test_setup_exposes_loopback_server_only_if_it_is_the_site(tmp_path: Path, co
     variables = detect(tmp_path, package() | {"app.js": code}).variables
     assert [(each.name, each.is_automatic) for each in variables] == expected
     assert all("other computers" in each.warning for each in variables if each.name == LISTEN_ON_ALL)
+
+
+@pytest.mark.parametrize(("other", "count"), [("", 1), ("sqlite3", 0)])
+def test_imported_driver_is_listed_without_variables(tmp_path: Path, other: str, count: int) -> None:
+    files = package(f"pg {other}") | {"db.js": "new (require('pg').Pool)('postgres://localhost/shop')"}
+    databases = detect_needs(write_files(tmp_path, files), {"web": "npm start"}, {}).databases
+    assert ["no variable" in each.source for each in databases] == [True] * count
+
+
+def test_service_host_is_mapped_and_fixed_database_port_is_reported(tmp_path: Path) -> None:
+    code = "const host = process.env.POSTGRESQL_SERVICE_HOST; connect(`postgresql://shop@${host}:5432/shop`)"
+    needs = detect_needs(write_files(tmp_path, package("pg") | {"db.js": code}), {"web": "npm start"}, {})
+    assert needs.databases[0].variables == {"POSTGRESQL_SERVICE_HOST": "{host}"}
+    assert "db.js has the fixed database port 5432" in needs.warnings[0]
