@@ -205,8 +205,8 @@ def test_unknown_mongodb_cluster_leads_to_recipe() -> None:
     assert MONGODB in hint
 
 
-@pytest.mark.parametrize(("command", "count"), [("npm start", 1), ("./server", 0)])
-def test_fixed_port_of_nodejs_server_leads_to_variable(command: str, count: int) -> None:
+@pytest.mark.parametrize(("command", "count"), [("npm start", 1), ("gunicorn app", 1), ("./server", 0)])
+def test_fixed_port_of_server_leads_to_variable(command: str, count: int) -> None:
     text = f"services: {{web: {{x-driver: process, command: {command}}}}}"
     (spec,) = parse_stack_files([("stack.yaml", text)], "shop", {}).services
     hints = "".join(list_fixed_port_hints(spec, "refused; the task listens on port 3000 instead"))

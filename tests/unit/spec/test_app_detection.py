@@ -283,7 +283,17 @@ def test_site_is_not_deployed_when_its_assets_are_on_another_host(tmp_path: Path
 def test_python_framework_without_dependency_file_is_rejected(tmp_path: Path, other: str, hint: str) -> None:
     with pytest.raises(InvalidArgument, match="no file that lists the Python dependencies") as caught:
         detect_app_definition(write_files(tmp_path, {"api/app.py": FLASK, other: ""}), NO_DOCKER)
-    assert caught.value.problems[0].hint.endswith(hint)
+    assert hint in caught.value.problems[0].hint
+
+
+def test_missing_dependency_file_leads_to_command_with_only_known_packages(tmp_path: Path) -> None:
+    files = {"app.py": f"import os, models, rare\nfrom flask_sqlalchemy import SQLAlchemy\n{FLASK}", "models.py": ""}
+    with pytest.raises(InvalidArgument) as caught:
+        detect_app_definition(write_files(tmp_path, files), NO_DOCKER)
+    assert caught.value.problems[0].hint.split("\n    ")[1:] == [
+        f"printf '%s\\n' flask flask-sqlalchemy > {tmp_path}/requirements.txt",
+        "then add the packages that provide rare",
+    ]
 
 
 @pytest.mark.parametrize("other", ["README.md", "Dockerfile"])

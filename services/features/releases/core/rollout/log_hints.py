@@ -64,6 +64,7 @@ _URL_REMEDIES: Final = {
     ),
 }
 """The errors that another form of a PostgreSQL URL fixes, each with its explanation and that form."""
+_PYTHON_SERVER: Final = re.compile(r"\b(?:python3?|gunicorn|uvicorn|hypercorn|waitress-serve|flask|fastapi)\b")
 
 
 def list_log_hints(spec: ServiceSpec, lines: Sequence[str], scope: HintScope = HintScope()) -> list[str]:
@@ -74,14 +75,17 @@ def list_log_hints(spec: ServiceSpec, lines: Sequence[str], scope: HintScope = H
 
 
 def list_fixed_port_hints(spec: ServiceSpec, status: str) -> Iterator[str]:
-    """Yield the command for a native Node.js server that never accepted a connection."""
+    """Yield the command for a native Node.js or Python server that never accepted a connection."""
     command = " ".join((*spec.task.container.command, *spec.task.container.args))
     runs_node = spec.task.driver == "process" and re.search(r"\b(?:node|npm|npx|yarn|pnpm|tsx)\b", command)
-    if not runs_node:
+    runs_python = spec.task.driver == "process" and _PYTHON_SERVER.search(command)
+    if not (runs_node or runs_python):
         return
     app = spec.annotations.labels.get(STACK_LABEL, spec.annotations.name)
     if found := re.search(r"the task listens on port (\d+) instead", status):
         reason, name, value = "to keep the code as it is", FIXED_PORT, found[1]
+    elif not runs_node and not any(each.startswith(f"{FIXED_PORT}=") for each in spec.task.container.env):
+        return
     else:
         reason, name, value = "if it listens only on localhost, and other computers may use it", LISTEN_ON_ALL, "1"
     if f"{name}={value}" not in spec.task.container.env:

@@ -93,7 +93,7 @@ def _list_fixes(need: VariableNeed) -> tuple[Fixable, ...]:
     if need.name == OVERRIDE_VARIABLE:
         return tuple(problem for name, problem in _OVERRIDDEN.items() if name in need.value.split(","))
     if need.role is VariableRole.PRODUCTION:
-        return () if need.name == WHITENOISE_VARIABLE else (Fixable.DEBUG,)
+        return () if need.name in {WHITENOISE_VARIABLE, FIXED_PORT, LISTEN_ON_ALL} else (Fixable.DEBUG,)
     if need.role is VariableRole.SECRET:
         return (Fixable.KEY,) if "SECRET" in need.name else ()
     return (Fixable.HOST,)

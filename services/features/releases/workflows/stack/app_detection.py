@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
@@ -20,6 +21,7 @@ from swarmbus.spec.apps.go import GO_MOD
 from swarmbus.spec.apps.node import PACKAGE_JSON
 from swarmbus.spec.apps.other_languages import OtherLanguage, find_other_language
 from swarmbus.spec.apps.python import DEPENDENCY_FILES, find_supplied_servers
+from swarmbus.spec.apps.python_imports import list_imported_packages
 from swarmbus.spec.apps.source_tree import StartCommand, find_source_files
 from swarmbus.spec.apps.static_site import MKDOCS, SERVE
 from swarmbus.spec.stack.procfile import PROCFILE, WEB, read_build_command, read_procfile_processes
@@ -155,6 +157,12 @@ def _build_other_language_error(
 def _build_missing_requirements_error(directory: Path, framework: str) -> InvalidArgument:
     nested = [each for each in find_source_files(directory, ".txt") if each.name.startswith("requirements")]
     content = f"the line `-r {nested[0]}`" if nested else f"one line for each package, such as `{framework.lower()}`"
+    packages, unknown = ([], []) if nested else list_imported_packages(directory)
+    if packages:
+        is_here = directory.resolve() == Path.cwd()
+        file = "requirements.txt" if is_here else shlex.quote(str(directory / "requirements.txt"))
+        content += f"; to list those that the code imports, run:\n    printf '%s\\n' {' '.join(packages)} > {file}"
+        content += f"\n    then add the packages that provide {', '.join(unknown)[:200]}" if unknown else ""
     return InvalidArgument.at(
         str(directory.absolute()),
         f"detected {framework}, but this directory has no file that lists the Python dependencies",
