@@ -476,3 +476,9 @@ def test_flask_package_with_azure_settings_gets_database_and_migration(tmp_path:
     assert not get_required(needs, VariableRole.HOST)
     assert needs.migration
     assert needs.migration.command.endswith("db upgrade --directory shop/migrations")
+
+
+def test_sqlite_file_is_found_in_helper_that_reads_unfinished_settings(tmp_path: Path) -> None:
+    files = build_django("from .database import DATABASES", packages="")
+    files["shop/database.py"] = "from django.conf import settings\n" + SQLITE.replace("BASE_DIR", "settings.BASE_DIR")
+    assert detect(tmp_path, files, "gunicorn shop.wsgi").sqlite_files == ("db.sqlite3",)

@@ -417,6 +417,9 @@ class Evaluator:
         if not isinstance(data, Scope):
             return read_attribute(owner, name) or Value(reads=owner.reads)
         if (found := data.names.get(name)) is None:
+            if data.names is self.settings and name == "BASE_DIR":  # Django's settings are still being loaded.
+                modules = (each for file, each in self.loaded.items() if "settings" in file)
+                return next((each.names[name] for each in modules if name in each.names), UNKNOWN)
             if "Flask" in data.external_bases:
                 return self._get_external_attribute(Value(Unknown("flask.Flask()")), name)
             module = self.import_module(f"{data.name}.{name}", data.file) if data.is_module else None
