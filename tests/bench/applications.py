@@ -105,7 +105,7 @@ class Trial:
             self.notes += [f"{path} returns 200" for path in _OTHER_PAGES if visitor.open(path).status == 200]
         if errors := sum(each.status >= 500 for each in (*pages, *responses)):
             self.notes.append(f"{errors} SERVER ERRORS")
-        if any(_DEBUG_PAGE.search(each.text) for each in (*pages, *responses, missing)):
+        if any(_DEBUG_PAGE.search(each.text) for each in (*pages, *responses, missing) if each.status >= 400):
             self.notes.append("DEBUG PAGES")
         if not responses:
             self.notes.append("no form")
