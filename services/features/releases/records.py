@@ -104,7 +104,7 @@ class Fixable(StrEnum):
 
 
 class HintScope(Value, frozen=True, kw_only=True):
-    """What the hints of a release leave out, because of the command that started it."""
+    """The hints that a release leaves out, because of the command that started it."""
 
     offered: tuple[str, ...] = ()
     """The ``Fixable`` problems that get no hint, because the command's output ends with the setup that fixes them."""

@@ -164,10 +164,10 @@ async def _deploy_application(context: Context, flags: argparse.Namespace) -> Co
 
 
 def _create_offer(context: Context, flags: argparse.Namespace) -> SetupOffer:
-    words = ["swarmctl", "deploy", "--setup", *(f"--compose-file={each}" for each in flags.compose_file)]
+    arguments = ["swarmctl", "deploy", "--setup", *(f"--compose-file={each}" for each in flags.compose_file)]
     for name in _REPEATED_FLAGS:
         if value := getattr(flags, name.replace("-", "_")):
-            words += [f"--{name}"] if value is True else [f"--{name}", value]
+            arguments += [f"--{name}"] if value is True else [f"--{name}", value]
 
     def ask(question: str) -> bool:
         return context.confirm(question, "--setup", "is required")
@@ -176,7 +176,7 @@ def _create_offer(context: Context, flags: argparse.Namespace) -> SetupOffer:
     return SetupOffer(
         is_accepted=flags.setup == "true",
         ask=ask if can_ask else None,
-        command=shlex.join(words),
+        command=shlex.join(arguments),
         suggests_packages=True,
     )
 

@@ -19,7 +19,7 @@ from swarmbus.spec.apps.needs.variable_reads import has_address
 def detect_needs(
     directory: Path, processes: Mapping[str, str], env: Mapping[str, str], site: Site = UNKNOWN_SITE
 ) -> AppNeeds:
-    """Return what an application needs, whether or not ``env`` already provides it. Its code is parsed, never run.
+    """Return an application's needs, whether or not ``env`` already meets them. Its code is parsed, never run.
 
     ``processes`` has the command of each process. ``env`` selects among alternatives, such as settings modules, so a
     ``PRODUCTION`` variable is omitted if ``env`` has already made that choice.

@@ -87,7 +87,7 @@ class DataPath(NamedTuple):
 
 
 class Site(NamedTuple):
-    """What is known about a deployment besides its source and its variables."""
+    """The facts about a deployment besides its source and its variables."""
 
     is_image: bool = False
     """Whether Docker builds it, so that the build can't add anything."""

@@ -31,7 +31,7 @@ class KnownDatabase(NamedTuple):
 
 
 class AppState(NamedTuple):
-    """What an application has, in its files and in the cluster."""
+    """The state of an application, in its files and in the cluster."""
 
     name: str
     environment: Mapping[str, str] = MappingProxyType({})

@@ -1,4 +1,4 @@
-"""Compares an application's needs with what it has, and returns the missing items with their commands.
+"""Compares an application's needs with its state, and returns the missing items with their commands.
 
 Invariant: an item never replaces the value of a variable that is set, even to an empty string.
 """
@@ -39,7 +39,7 @@ _GENERATORS: Final = {"": "openssl rand -hex 32", FERNET: "openssl rand -base64 
 
 
 def plan_setup(needs: AppNeeds, manifest: AppManifest, state: AppState) -> SetupPlan:
-    """Return what an application lacks. The plan of a complete application is empty."""
+    """Return an application's missing items. The plan of a complete application is empty."""
     variables = _select_unset(needs.variables, manifest.needs, state)
     required = {each.name for each in variables if each.is_required}
     databases = plan_databases(needs, manifest.databases, required, state)

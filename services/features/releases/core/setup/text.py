@@ -1,4 +1,4 @@
-"""Formats the list of what an application lacks."""
+"""Formats the list of an application's missing items."""
 
 from __future__ import annotations
 
