@@ -83,16 +83,28 @@ def add_hosts(settings):
 def replace_database(settings):
     from urllib.parse import parse_qsl, unquote, urlsplit
     url, database = urlsplit(os.environ.get("DATABASE_URL", "")), settings.DATABASES.get("default", dict())
+    if url.scheme.startswith("postgres") and database.get("ENGINE") == "django.db.backends.mysql":
+        database.update(ENGINE="django.db.backends.postgresql", OPTIONS=())
     if url.scheme.startswith("postgres") and "postg" in database.get("ENGINE", ""):
         parts = dict(NAME=url.path[1:], USER=url.username, PASSWORD=url.password, HOST=url.hostname, PORT=url.port)
         database.update((name, unquote(str(value or ""))) for name, value in parts.items())
         database["OPTIONS"] = dict(database.get("OPTIONS", ()), **dict(parse_qsl(url.query)))
+def allow_http(settings):
+    settings.SECURE_SSL_REDIRECT = settings.SESSION_COOKIE_SECURE = settings.CSRF_COOKIE_SECURE = False
+def fill_empty_key(settings_module):
+    from importlib import import_module
+    project = import_module(settings_module)
+    if vars(project).get("SECRET_KEY") == "":  # Before Django 3.2, such settings can't be loaded.
+        project.SECRET_KEY = os.environ.get(KEY, "")
 def patch_settings(module):
     overrides = dict(DEBUG=turn_off_debug, SECRET_KEY=replace_key, ALLOWED_HOSTS=add_hosts, DATABASES=replace_database)
+    overrides.update(SECURE_SSL_REDIRECT=allow_http)
     load = module.Settings.__init__
-    def load_and_override(self, *args, **options):
-        load(self, *args, **options)
+    def load_and_override(self, settings_module):
         names = read_list(SWITCH)
+        if "SECRET_KEY" in names:
+            fill_empty_key(settings_module)
+        load(self, settings_module)
         if set(names) - set(overrides):
             sys.exit(SWITCH + " can list only " + ", ".join(overrides))
         for name, override in overrides.items():
