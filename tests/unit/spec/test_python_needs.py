@@ -333,7 +333,10 @@ FIXED_SERVER = "DATABASES = {'default': {'ENGINE': 'django.db.backends.postgresq
         (FIXED_SERVER, Site(), "DATABASES"),
         (FIXED_SERVER, Site(has_worked=True), ""),
         (FIXED_SERVER.replace("'db'", "'db.example.com'"), Site(), ""),
-        (FIXED_SERVER.replace("postgresql", "mysql"), Site(), ""),
+        (FIXED_SERVER.replace("postgresql", "mysql"), Site(), "DATABASES"),
+        (FIXED_SERVER.replace("postgresql", "mysql"), Site(has_worked=True), ""),
+        (FIXED_SERVER.replace("postgresql", "mysql") + "def f(): connection.cursor()", Site(), ""),
+        ("SECRET_KEY = ''", Site(), "SECRET_KEY"),
     ],
 )
 def test_only_unfit_literals_are_overridden(tmp_path: Path, settings: str, site: Site, expected: str) -> None:
@@ -344,6 +347,32 @@ def test_only_unfit_literals_are_overridden(tmp_path: Path, settings: str, site:
     assert ("DJANGO_SECRET_KEY" in found) == ("SECRET_KEY" in expected)
     assert ("DJANGO_ALLOWED_HOSTS" in found) == ("ALLOWED_HOSTS" in expected)
     assert any(each.variables for each in needs.databases) == ("DATABASES" in expected)
+
+
+@pytest.mark.parametrize(
+    ("fields", "env", "is_overridden"),
+    [
+        ("os.getenv('DB_HOST'), 'PORT': ''", {}, False),
+        ("os.getenv('DB_HOST'), 'PORT': int(os.getenv('DB_PORT', 1))", {}, False),
+        ("os.getenv('DB_HOST'), 'PORT': 5432", {}, True),
+        ("os.getenv('DB_HOST'), 'PORT': 5432", {"DB_HOST": "db.example.com"}, False),
+        ("os.environ['DB_HOST'] + '.example.com'", {}, True),
+    ],
+)
+def test_partly_fixed_database_is_overridden_even_without_driver(
+    tmp_path: Path, fields: str, env: dict[str, str], is_overridden: bool
+) -> None:
+    needs = detect(tmp_path, build_django(FIXED_SERVER.replace("'db'", fields), packages=""), "gunicorn shop.wsgi", env)
+    assert needs.databases[0].variables["DB_HOST"] == "{host}"
+    assert ("DATABASE_URL" in needs.databases[0].variables) == is_overridden
+    assert (get_required(needs, VariableRole.PRODUCTION).get("OVERRIDE_SETTINGS") == "DATABASES") == is_overridden
+
+
+@pytest.mark.parametrize("migrations", [{}, {"notes/migrations/0001_initial.py": ""}])
+def test_only_models_without_migrations_are_synchronized(tmp_path: Path, migrations: dict[str, str]) -> None:
+    files = build_django(SQLITE + "INSTALLED_APPS = ['notes.apps.NotesConfig']")
+    files |= {"notes/models.py": "class Note(models.Model): pass", **migrations}
+    assert ("run_syncdb" in detect(tmp_path, files, "gunicorn shop.wsgi").migration.command) == (not migrations)
 
 
 @pytest.mark.parametrize(("listed", "expected"), [("", []), ("SECRET_KEY", ["DJANGO_SECRET_KEY"])])

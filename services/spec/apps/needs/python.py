@@ -22,9 +22,14 @@ from swarmbus.spec.apps.needs.python_databases import (
 )
 from swarmbus.spec.apps.needs.python_evaluator import Evaluator
 from swarmbus.spec.apps.needs.python_listeners import list_listener_variables
-from swarmbus.spec.apps.needs.python_overrides import find_fixed_database, list_override_variables, warn_about_flask_key
+from swarmbus.spec.apps.needs.python_overrides import (
+    find_fixed_database,
+    has_fixed_part,
+    list_override_variables,
+    warn_about_flask_key,
+)
 from swarmbus.spec.apps.needs.python_program import Program, find_program
-from swarmbus.spec.apps.needs.python_tables import find_table_creation
+from swarmbus.spec.apps.needs.python_tables import find_table_creation, format_django_table_creation
 from swarmbus.spec.apps.needs.python_values import NONE
 from swarmbus.spec.apps.needs.python_variables import find_production_variables, list_variables
 from swarmbus.spec.apps.python import WHITENOISE_VARIABLE, lacks_static_file_server
@@ -48,7 +53,9 @@ def detect_python_needs(
     is_built = program.manage_script and processes.get("web") and not site.is_image
     main = find_main_database(program, env, run)
     fixed = find_fixed_database(program, env, run, site) if is_built and main is None else None
-    main = main or fixed
+    if is_built and main and has_fixed_part(program, env, main, site):
+        fixed = main._replace(variables={**main.variables, "DATABASE_URL": "{url}"})
+    main = fixed or main
     if main is None or not main.variables:
         main = find_unmapped_database(program, run) or main
     if main is not None and main.variables:
@@ -83,6 +90,8 @@ def detect_python_needs(
 
 def _find_migration(program: Program, run: Evaluator, sqlite_files: Sequence[str]) -> Migration | None:
     modules = program.modules
+    if program.manage_script and (command := format_django_table_creation(program, run)):
+        return _build_migration(modules.root, command, "models without migration files")
     if _MIGRATES.search(program.commands) or any(_MIGRATION_CALL.fullmatch(each.name) for each in run.calls):
         return None
     if program.manage_script:

@@ -72,8 +72,11 @@ _CHOICES: Final = {kind: re.compile(rf"(?i)[\w.]{{0,100}}(?:{kind.value}|pg|psql
 
 def find_main_database(program: Program, env: Mapping[str, str], run: Evaluator) -> DatabaseNeed | None:
     """Return the SQL database that variables can point the application to, preferring PostgreSQL."""
+    engine = run.settings.get("DATABASES", NONE).get("default").get("ENGINE")
     for kind in _SCHEMES:
-        if source := _find_driver(program, kind):
+        # A build adds the PostgreSQL driver that a Django project doesn't list.
+        is_named = kind is DatabaseKind.POSTGRES and _ENGINES[kind].fullmatch(engine.text)
+        if source := _find_driver(program, kind) or (f"the engine {engine.text}" if is_named else ""):
             search = _map_django_variables if program.manage_script else _map_client_variables
             if (variables := search(program, env, kind)) is not None:
                 # SQLite is better than a kind that can't be created, or than a driver that may not be installed.
@@ -105,6 +108,14 @@ def has_remote_database(run: Evaluator) -> bool:
 def build_trial_variables(need: DatabaseNeed) -> dict[str, str]:
     """Return values like those that the application gets once the database is attached."""
     return {name: _fill(template, need.kind) for name, template in need.variables.items()}
+
+
+def receives_address(database: Value) -> bool:
+    """Return whether Django's settings have the trial's address. The driver takes a missing part from ``PG*``."""
+    parts = ((database.get(key), template.format_map(_TRIAL_FIELDS)) for key, template in _DJANGO_FIELDS.items())
+    return all(
+        not value.is_known or not value.data or (value.reads and str(value.data) == wanted) for value, wanted in parts
+    )
 
 
 def _fill(template: str, kind: DatabaseKind) -> str:

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Final
 
 from swarmbus.spec.apps.needs.model import DatabaseKind, DatabaseNeed, Site, VariableNeed, VariableRole
+from swarmbus.spec.apps.needs.python_databases import build_trial_variables, receives_address
 from swarmbus.spec.apps.needs.python_evaluator import Evaluator
 from swarmbus.spec.apps.needs.python_program import Program
 from swarmbus.spec.apps.needs.python_values import NONE, Value, collect_reads, walk_values
@@ -16,20 +17,44 @@ from swarmbus.spec.apps.python import HOSTS_VARIABLE, KEY_VARIABLE, OVERRIDE_VAR
 _TRIAL_HOST: Final = "trial.example.net"
 _DEVELOPMENT_HOST: Final = re.compile(r"[\w-]*|127\.0\.0\.1|0\.0\.0\.0|::1|host\.docker\.internal")
 """Matches the developer's own host, and the name of a Compose service."""
+_NEEDS_MYSQL: Final = re.compile(r"\.(?:raw|cursor|extra)\(|RunSQL|RawSQL|django_mysql|managed\W+False")
+"""Matches SQL that may work only in MySQL, and models for tables that already exist there."""
 
 
 def find_fixed_database(program: Program, env: Mapping[str, str], run: Evaluator, site: Site) -> DatabaseNeed | None:
     """Return the need for PostgreSQL if the settings have the address of a development server."""
     database = run.settings.get("DATABASES", NONE).get("default")
     engine, host = database.get("ENGINE"), database.get("HOST")
-    # If the application has worked, the server at that address has its data.
-    if "DATABASES" not in _list_overridden(env) if OVERRIDE_VARIABLE in env else site.has_worked:
+    if not _may_replace_database(env, site):
         return None
-    if "postg" not in engine.text or not host.is_known or host.reads or not _DEVELOPMENT_HOST.fullmatch(host.text):
+    if not host.is_known or host.reads or not _DEVELOPMENT_HOST.fullmatch(host.text):
+        return None
+    source = f"DATABASES in {_find_settings_file(program, run)}"
+    if engine.text == "django.db.backends.mysql" and _is_portable(program, run):
+        source += "; it replaces MySQL, and starts empty"
+    elif "postg" not in engine.text:
         return None
     variables = map_database_variables(DatabaseKind.POSTGRES, sorted(collect_reads([database])))
-    source = f"DATABASES in {_find_settings_file(program, run)}"
     return DatabaseNeed(DatabaseKind.POSTGRES, source, {**variables, "DATABASE_URL": "{url}"})
+
+
+def has_fixed_part(program: Program, env: Mapping[str, str], need: DatabaseNeed, site: Site) -> bool:
+    """Return whether the variables of a PostgreSQL database control only a part of its address in the settings."""
+    if need.kind is not DatabaseKind.POSTGRES or need.variables.keys() & env or not _may_replace_database(env, site):
+        return False
+    database = program.evaluate({**env, **build_trial_variables(need)}).settings.get("DATABASES", NONE).get("default")
+    is_split = "{host}" in need.variables.values() and "{url}" not in need.variables.values()
+    return is_split and "postg" in database.get("ENGINE").text and not receives_address(database)
+
+
+def _may_replace_database(env: Mapping[str, str], site: Site) -> bool:
+    # If the application has worked, the server in its settings has its data.
+    return "DATABASES" in _list_overridden(env) if OVERRIDE_VARIABLE in env else not site.has_worked
+
+
+def _is_portable(program: Program, run: Evaluator) -> bool:
+    has_one = len(run.settings["DATABASES"].data) == 1
+    return has_one and not any(_NEEDS_MYSQL.search(program.modules.read(each)) for each in program.files)
 
 
 def list_override_variables(
@@ -81,12 +106,13 @@ def _list_unfit_settings(run: Evaluator, host: str) -> Iterator[str]:
     debug, key = run.settings.get("DEBUG", NONE), run.settings.get("SECRET_KEY", NONE)
     if debug.is_known and debug.data and not debug.reads:
         yield "DEBUG"
+    is_literal = isinstance(key.data, str) and not key.reads
     if any(re.fullmatch(r"django_(?:on_)?heroku\.settings", each.name) for each in run.calls):
         # The package accepts every host. It also reads SECRET_KEY, which may be set already.
-        if key.text and not key.reads and run.environment.read(Value("SECRET_KEY"), NONE).data is None:
+        if is_literal and run.environment.read(Value("SECRET_KEY"), NONE).data is None:
             yield "SECRET_KEY"
         return
-    if key.text and not key.reads:
+    if is_literal:
         yield "SECRET_KEY"
     hosts = run.settings.get("ALLOWED_HOSTS", Value([]) if "INSTALLED_APPS" in run.settings else NONE)
     if isinstance(hosts.data, list) and not any(_may_accept(each, host) for each in walk_values([hosts])):

@@ -8,13 +8,13 @@ from __future__ import annotations
 import posixpath
 import re
 import shlex
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from swarmbus.spec.apps.needs.model import Migration
 from swarmbus.spec.apps.needs.python_evaluator import Evaluator
 from swarmbus.spec.apps.needs.python_program import Program
-from swarmbus.spec.apps.needs.python_values import NONE, Function, Unknown
+from swarmbus.spec.apps.needs.python_values import NONE, Function, Unknown, walk_values
 from swarmbus.spec.apps.source_tree import find_source_files
 
 _CREATES_TABLES: Final = re.compile(r".*\.(?:create_all|executescript)")
@@ -23,6 +23,9 @@ _RUNS_SETUP: Final = re.compile(r"create_all|(?:init|create|setup)[-_ ]?(?:db|da
 _MIGRATIONS: Final = ("migrations", "alembic")
 _ANY_TABLE: Final = "select 1 from sqlite_master"
 _PLAIN_PATH: Final = re.compile(r"\w[\w./-]{0,200}")
+_DJANGO_MODEL: Final = re.compile(r"(?m)^class \w+\([\w., ]{0,200}\b(?:Model|Abstract(?:Base)?User)\b")
+_DJANGO_LABEL: Final = re.compile(r"""(?m)^ +label *= *["'](\w+)""")
+_DJANGO_APPS_MAX: Final = 20
 
 
 def find_table_creation(program: Program, run: Evaluator, sqlite_files: Sequence[str]) -> Migration | None:
@@ -33,6 +36,37 @@ def find_table_creation(program: Program, run: Evaluator, sqlite_files: Sequence
     if _RUNS_SETUP.search(program.commands) or any(_CREATES_TABLES.fullmatch(each.name) for each in run.calls):
         return None
     return _find_models(program, run) or _find_schema_file(program, sqlite_files)
+
+
+def format_django_table_creation(program: Program, run: Evaluator) -> str:
+    """Return a command that also creates the missing tables of the models without migrations, if there are any."""
+    if re.search(r"makemigrations|syncdb", program.commands) or "MIGRATION_MODULES" in run.settings:
+        return ""
+    if not (labels := list(dict.fromkeys(_list_unmigrated_apps(program, run)))[:_DJANGO_APPS_MAX]):
+        return ""
+    # The tables that these models refer to must exist first, but Django's other tables refer to the user's.
+    first = ', "auth"' if run.settings.get("AUTH_USER_MODEL", NONE).text.partition(".")[0] in labels else ""
+    lines = (
+        "from django.conf import settings",
+        "from django.core.management import call_command as run",
+        # Otherwise, --run-syncdb skips an app that has an empty package of migrations.
+        f'settings.MIGRATION_MODULES = dict.fromkeys("{" ".join(labels)}".split())',
+        f'run("migrate"{first}, interactive=False)',
+        'run("migrate", interactive=False, run_syncdb=True)',
+    )
+    return f"python manage.py shell -c {shlex.quote('; '.join(lines))}"
+
+
+def _list_unmigrated_apps(program: Program, run: Evaluator) -> Iterator[str]:
+    modules = program.modules
+    for entry in walk_values([run.settings.get("INSTALLED_APPS", NONE)]):
+        name = entry.text.partition(".apps.")[0] if entry.text.rpartition(".")[2][:1].isupper() else entry.text
+        if not (file := modules.find(f"{name}.models")) or not _DJANGO_MODEL.search(modules.read(file)):
+            continue
+        directory = posixpath.dirname(file.removesuffix("/__init__.py"))
+        if not any((modules.directory / directory / "migrations").glob("[!_]*.py")):
+            label = _DJANGO_LABEL.search(modules.read(posixpath.join(directory, "apps.py")))
+            yield label[1] if label else name.rpartition(".")[2]
 
 
 def _find_models(program: Program, run: Evaluator) -> Migration | None:
