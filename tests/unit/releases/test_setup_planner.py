@@ -230,6 +230,18 @@ def test_chosen_port_applies_only_to_dynamic_ports(port: str, text: str, expecte
     assert with_chosen_port([spec], {PUBLISHED_PORT: text})[0].endpoint.ports[0].published_port == expected
 
 
+def test_only_keys_of_other_services_get_placeholders() -> None:
+    own = ("API_KEY", "ADMIN_EMAIL_PASSWORD", "AWS_ENCRYPTION_KEY", "EMAIL_BACKEND")
+    names = (*own, "STRIPE_WEBHOOK_SECRET", "EMAIL_PORT")
+    unknown, foreign = plan(AppNeeds(variables=tuple(VariableNeed(x, VariableRole.OTHER, "a.py") for x in names))).items
+    assert unknown.subject == ", ".join(own)
+    assert (
+        foreign.remedy == 'swarmctl env set shop STRIPE_WEBHOOK_SECRET="unset-$(openssl rand -hex 16)" EMAIL_PORT=587'
+    )
+    assert "won't work" in foreign.warning
+    assert not foreign.is_automatic
+
+
 def test_reminder_ends_with_commands_in_order() -> None:
     lines = format_reminder("shop", plan(DJANGO).items, "swarmctl deploy --setup", has_failed=True)
     assert lines[-2:] == ["    swarmctl env set shop API_TOKEN=VALUE", "    swarmctl deploy --setup"]

@@ -19,6 +19,7 @@ from swarmbus.features.releases.core.setup.model import (
     SetupPlan,
     format_env_command,
 )
+from swarmbus.features.releases.core.setup.placeholders import find_placeholder
 from swarmbus.features.releases.records import Fixable
 from swarmbus.kit.model.workloads.app_variables import FIXED_PORT, LISTEN_ON_ALL, PERSISTENT_PATHS, RELEASE_COMMAND
 from swarmbus.kit.model.workloads.persistent_paths import PATH_PATTERN, format_entry, is_covered
@@ -162,10 +163,23 @@ def _describe_lost_key(names: str) -> str:
 
 
 def _plan_unknown(needs: Sequence[VariableNeed], state: AppState) -> Iterator[SetupItem]:
-    if needs:
-        names, sources = [each.name for each in needs], [*dict.fromkeys(each.source for each in needs)]
-        reason = f"required by {', '.join(sources[:2])}{' and other files' if sources[2:] else ''}"
-        yield SetupItem(", ".join(names), reason, format_env_command(state.name, dict.fromkeys(names, "VALUE")))
+    """Yield the variables that only the user knows. Those of other services get a command that does without them."""
+    if own := [each for each in needs if not find_placeholder(each.name)]:
+        command = format_env_command(state.name, {each.name: "VALUE" for each in own})
+        yield SetupItem(*_describe_unknown(own), command)
+    if foreign := [each for each in needs if each not in own]:
+        assignments = " ".join(f"{each.name}={find_placeholder(each.name)}" for each in foreign)
+        warning = (
+            "the command sets placeholders, so the features that use those services won't work until you set the real "
+            "values"
+        )
+        yield SetupItem(*_describe_unknown(foreign), f"swarmctl env set {state.name} {assignments}", warning=warning)
+
+
+def _describe_unknown(needs: Sequence[VariableNeed]) -> tuple[str, str]:
+    sources = [*dict.fromkeys(each.source for each in needs)]
+    reason = f"required by {', '.join(sources[:2])}{' and other files' if sources[2:] else ''}"
+    return ", ".join(each.name for each in needs), reason
 
 
 def _plan_migration(migration: Migration | None, state: AppState, *, has_own_data: bool) -> Iterator[SetupItem]:
