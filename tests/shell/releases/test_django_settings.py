@@ -24,6 +24,7 @@ from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.workloads.app_variables import PROGRAM
 from swarmbus.kit.model.workloads.persistent_paths import Links, prefix_links
 from swarmbus.operations.builders.python.django_hook import build_django_hook
+from swarmbus.spec.apps.needs.detection import detect_needs
 from tests.support.inputs.source_apps import write_files
 
 WHEELS = Path(sys.prefix) / "django-wheels"
@@ -182,7 +183,11 @@ def test_django_check_sees_overridden_settings(check: Check) -> None:
         ({"DATABASE_URL": "postgres://u:p%40@h:1/n"}, "db['HOST'], db['PASSWORD'], db['NAME']", "h p@ n"),
         ({"OVERRIDE_SETTINGS": ""}, "s.DEBUG, s.SECRET_KEY", "True hunter2"),
         ({"DJANGO_SECRET_KEY": ""}, "s.DEBUG", "DJANGO_SECRET_KEY is not set"),
-        ({"OVERRIDE_SETTINGS": "DEBUGG"}, "s.DEBUG", "can list only DEBUG, SECRET_KEY, ALLOWED_HOSTS, DATABASES"),
+        (
+            {"OVERRIDE_SETTINGS": "DEBUGG"},
+            "s.DEBUG",
+            "can list only DEBUG, SECRET_KEY, ALLOWED_HOSTS, DATABASES, SECURE_SSL_REDIRECT",
+        ),
     ],
 )
 def test_hook_overrides_listed_settings(
@@ -203,6 +208,67 @@ def test_hook_overrides_listed_settings(
     result = subprocess.run(argv, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
     assert (result.stdout + result.stderr).strip().endswith(expected)
     assert bool(result.returncode) == bool(result.stderr)
+
+
+def run_python(directory: Path, packages: Path, line: str, **variables: str) -> str:
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    env = {"PATH": path, "PYTHONPATH": f"{packages}:hook", "DJANGO_SETTINGS_MODULE": "shop", **variables}
+    result = subprocess.run(("sh", "-c", line), cwd=directory, env=env, capture_output=True, text=True, check=False)
+    assert not result.returncode, result.stderr
+    return result.stdout.strip()
+
+
+@pytest.mark.parametrize(
+    ("settings", "expression", "expected"),
+    [
+        ("SECRET_KEY = ''", "__import__('shop').SECRET_KEY, s.SECRET_KEY", "new new"),
+        (
+            "DATABASES = dict(default=dict(ENGINE='django.db.backends.mysql', OPTIONS=dict(charset='utf8')))",
+            "*map(s.DATABASES['default'].get, ('ENGINE', 'HOST', 'OPTIONS'))",
+            "django.db.backends.postgresql h {}",
+        ),
+    ],
+)
+def test_hook_replaces_empty_key_and_mysql(
+    tmp_path: Path, packages: Path, settings: str, expression: str, expected: str
+) -> None:
+    write_files(tmp_path, {**HOOK, "shop.py": settings})
+    script = shlex.quote(f"from django.conf import settings as s; s.DEBUG; print({expression})")
+    assert run_python(tmp_path, packages, f"python -c {script}", **OVERRIDES, DATABASE_URL="postgres://h/n") == expected
+
+
+def test_https_redirect_has_command_that_turns_it_off(check: Check) -> None:
+    prefix = "export PYTHONPATH=$PYTHONPATH:$PWD/hook PYTHONDONTWRITEBYTECODE=1;"
+    settings, names = f"{SAFE}SECURE_SSL_REDIRECT = True", "DEBUG,SECURE_SSL_REDIRECT"
+    (warning,) = check(settings, HOOK, prefix, driver="process", OVERRIDE_SETTINGS="DEBUG").warnings
+    assert "tls: auto" in warning
+    assert warning.endswith(f"swarmctl env set shop OVERRIDE_SETTINGS={names} && swarmctl deploy --name shop")
+    assert not check(settings, HOOK, prefix, driver="process", OVERRIDE_SETTINGS=names).warnings
+    assert "OVERRIDE_SETTINGS" not in check(settings).warnings[0]
+
+
+@pytest.mark.parametrize("package", [{}, {"notes/migrations/__init__.py": ""}])
+@pytest.mark.parametrize("user", ["auth.User", "notes.Member"])
+def test_models_without_migrations_get_tables(
+    tmp_path: Path, packages: Path, package: dict[str, str], user: str
+) -> None:
+    files = {
+        "manage.py": "import os, django.core.management as m\n"
+        "os.environ.setdefault('DJANGO_SETTINGS_MODULE', 'shop')\nm.execute_from_command_line()",
+        "shop.py": f"SECRET_KEY = 'x'\nAUTH_USER_MODEL = '{user}'\n"
+        "INSTALLED_APPS = ['django.contrib.auth', 'django.contrib.contenttypes', 'notes']\n"
+        "DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': 'db'}}",
+        "notes/__init__.py": "",
+        "notes/models.py": "from django.db import models\nfrom django.contrib.auth.models import AbstractUser\n"
+        f"class Note(models.Model):\n  owner = models.ForeignKey('{user}', models.CASCADE)\n"
+        + ("class Member(AbstractUser): pass" if "Member" in user else ""),
+    }
+    write_files(tmp_path, files | package)
+    command = detect_needs(tmp_path, {"web": "python manage.py runserver"}, {}).migration.command
+    add = "from notes.models import *; Note.objects.create(owner=Note.owner.field.related_model.objects.create())"
+    count = "from notes.models import *; print(Note.objects.count())"
+    line = f"{command} && python manage.py shell -c '{add}' && {command} && python manage.py shell -c '{count}'"
+    assert run_python(tmp_path, packages, line).endswith("\n1")
 
 
 def test_django_issue_hides_current_hosts_from_viewers(check: Check) -> None:

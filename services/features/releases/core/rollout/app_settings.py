@@ -29,6 +29,7 @@ _NEW_KEY: Final = '"$(openssl rand -hex 32)"'
 
 _Flag = Literal["debug", "weak_key", "rejects_host", "needs_https", "needs_build"]
 _OVERRIDABLE: Final[dict[_Flag, str]] = {"debug": "DEBUG", "weak_key": "SECRET_KEY", "rejects_host": "ALLOWED_HOSTS"}
+_REDIRECT: Final = "SECURE_SSL_REDIRECT"
 _Name = Annotated[str, Meta(pattern=r"\A[A-Za-z_][A-Za-z0-9_]{0,63}\Z")]
 _Change = Annotated[str, Meta(pattern=r"\A(?:key|url|commas|spaces|json|=[A-Za-z0-9_.]{0,100})\Z")]
 _Path = Annotated[str, Meta(pattern=r"\A[\w ./:@+-]{0,200}\Z")]
@@ -106,7 +107,7 @@ class SettingsAdvice:
             dangers=dangers,
             remedy="; ".join(self.list_steps(shows_values=False)) if dangers else "",
             hints=tuple(self.list_steps()) if dangers and not is_offered else (),
-            warnings=tuple(self._list_database_warnings()),
+            warnings=(*self._list_database_warnings(), *self._list_https_warnings()),
         )
 
     def list_steps(self, *, shows_values: bool = True) -> Iterator[str]:
@@ -141,9 +142,7 @@ class SettingsAdvice:
         """Return one command that replaces the other steps, if those include edits and a build can override settings."""
         settings, variables = self._settings, self._variables
         names = [name for flag, name in _OVERRIDABLE.items() if flag in settings.left]
-        listed = [
-            each for each in (*_OVERRIDABLE.values(), "DATABASES") if each in variables.get(OVERRIDE_VARIABLE, "")
-        ]
+        listed = self._list_overridden()
         if not self._app or self._spec.task.driver != "process" or not set(names) - set(listed):
             return ""
         changes = dict(settings.changes)
@@ -161,6 +160,30 @@ class SettingsAdvice:
             return ""
         text = " ".join(f"{name}={self._format_value(each, old.get(name, ''))}" for name, each in changes.items())
         return f"swarmctl env set {self._app} {text} && {self._deploy}"
+
+    def _list_overridden(self) -> list[str]:
+        known = (*_OVERRIDABLE.values(), "DATABASES", _REDIRECT)
+        return [each for each in known if each in self._variables.get(OVERRIDE_VARIABLE, "")]
+
+    def _list_https_warnings(self) -> Iterator[str]:
+        if "needs_https" not in self._settings.found or not self._app:
+            return
+        lines = [
+            f"{self._name} redirects every request to HTTPS ({_REDIRECT}), but none of its ports has a certificate",
+            "  hint: unless a proxy provides HTTPS, point a host name to the cluster, and then:",
+            "    1. once for the cluster, accept the terms of Let's Encrypt with `swarmctl cluster update "
+            "--acme-directory https://acme-v02.api.letsencrypt.org/directory`",
+            f"    2. if there is no stack file, create one with `{self._deploy} --print > stack.yaml`",
+            "    3. in it, give the port `published: 443` and `x-ingress: {host: NAME, tls: auto}`, and deploy again",
+        ]
+        # The command for another problem also sets the variable, and a setup no longer changes it afterward.
+        if self._spec.task.driver == "process" and self._settings.found.isdisjoint(_OVERRIDABLE):
+            names = ",".join(dict.fromkeys((*self._list_overridden(), _REDIRECT)))
+            lines += (
+                "  hint: to try it without HTTPS, so that anyone on the network can read passwords and cookies, run:",
+                f"    swarmctl env set {self._app} {OVERRIDE_VARIABLE}={names} && {self._deploy}",
+            )
+        yield "\n".join(lines)
 
     def _format_value(self, change: str, old: str) -> str:
         if change == "key":
