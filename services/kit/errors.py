@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from enum import IntEnum, StrEnum
-from typing import ClassVar, Self
+from typing import ClassVar, Final, Self
 
 import msgspec
 
@@ -102,6 +102,9 @@ class SwarmError(Exception):
         return self.message
 
 
+UNKNOWN_FIELD: Final = "is unknown here"
+
+
 class InvalidArgument(SwarmError):
     """The request is invalid. ``problems`` lists every error that was found."""
 
@@ -122,6 +125,10 @@ class InvalidArgument(SwarmError):
     def problems(self) -> tuple[Problem, ...]:
         """All errors found in the input."""
         return self.details.problems
+
+    def has_unknown_field(self, *paths: str) -> bool:
+        """Return whether the receiver rejected one of these fields as unknown, as an earlier release does."""
+        return any(each.path in paths and each.reason == UNKNOWN_FIELD for each in self.problems)
 
 
 def reject(problems: Iterable[Problem]) -> None:

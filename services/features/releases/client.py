@@ -38,8 +38,7 @@ class Releases:
         try:
             return await self._start(plan)
         except InvalidArgument as error:
-            paths = {f"StartReleaseRequest.plan.{name}" for name in _OPTIONAL_FIELDS}
-            if not any(each.path in paths and each.reason == "is unknown here" for each in error.problems):
+            if not error.has_unknown_field(*(f"StartReleaseRequest.plan.{name}" for name in _OPTIONAL_FIELDS)):
                 raise
         known = {name: value for name, value in asdict(plan).items() if name not in _OPTIONAL_FIELDS}
         return await self._start(ReleasePlan(**known))

@@ -22,7 +22,7 @@ import msgspec
 from msgspec.structs import astuple
 
 from swarmbus import VERSION
-from swarmbus.kit.errors import Details, InvalidArgument
+from swarmbus.kit.errors import UNKNOWN_FIELD, Details, InvalidArgument
 from swarmbus.kit.wire import frames
 
 BYTES_MAX = 4 << 20
@@ -71,7 +71,7 @@ def decode_strict(kind: type[StructT], data: bytes) -> StructT:
         raise _to_invalid_argument(kind.__name__, error) from None
     if path is not None:
         hint = f"the manager that handled the request runs the older swarmbus {VERSION}: upgrade the managers first"
-        raise InvalidArgument.at(path, "is unknown here", hint=hint)
+        raise InvalidArgument.at(path, UNKNOWN_FIELD, hint=hint)
     return value
 
 
