@@ -61,5 +61,9 @@ class RulesPart(FeaturePart, frozen=True, kw_only=True):
     """Returns the version to store for an object of a cluster backup: a service, or a type without a rule in the core."""
     is_only_own_change: Callable[[ServiceSpec, ServiceSpec], bool] = lambda old, new: False
     """Returns whether an update changes only the feature's own settings, so that it doesn't rerun a job."""
+    replaces_broken_version: Callable[[StoreView, Service], bool] = lambda view, service: False
+    """Returns whether a service's previous version never worked, so that a failing update continues."""
+    suggest_database: Callable[[StoreView, Service], str] = lambda view, service: ""
+    """Returns the advice that gives a service its database server back, if it writes to SQLite without one."""
     stack_history: StackHistory | None = None
     """The record of the deployments of stacks. At most one feature has it."""

@@ -114,6 +114,8 @@ class HintScope(Value, frozen=True, kw_only=True):
     """Whether the command itself suggests older Python packages, which includes an older Python."""
     has_planned_setup: bool = False
     """Whether the command has checked what a setup would do, so that it suggests one itself if that helps."""
+    keeps_replicas: bool = False
+    """Whether the next deployment keeps the replica counts, because the application has no stack file."""
 
     def format_deploy_command(self, app: str) -> str:
         return "swarmctl deploy" if self.has_default_name else f"swarmctl deploy --name {app}"
@@ -241,6 +243,8 @@ class ReleaseStatus(Value, frozen=True, kw_only=True):
     pruned: tuple[tuple[str, str], ...] | None = None
     """The objects of the plan's ``pruned`` that were removed, or None if the release didn't try."""
     settings: tuple[SettingsReport, ...] = ()
+    never_worked: tuple[str, ...] = ()
+    """The processes in ``was_down`` that failed in every earlier release, and so have no version to roll back to."""
 
 
 class Release(Value, frozen=True, kw_only=True):

@@ -9,8 +9,15 @@ from swarmbus.features.releases.core.control import stop_restored_release
 from swarmbus.features.releases.core.history import ReleaseHistory
 from swarmbus.features.releases.core.issues import find_release_issues, find_unsafe_settings_issue
 from swarmbus.features.releases.core.verify_settings import VERIFY_LABEL_PREFIX, is_only_verify_change
-from swarmbus.features.releases.records import RELEASE_STACK_LABEL, RELEASE_STATE_LABEL, decode_releases
-from swarmbus.kit.model.objects import Config, Secret
+from swarmbus.features.releases.records import (
+    RELEASE_STACK_LABEL,
+    RELEASE_STATE_LABEL,
+    ReleaseState,
+    decode_releases,
+    get_release_stack,
+    is_same_deployment,
+)
+from swarmbus.kit.model.objects import Config, Secret, Service, get_stack_name
 from swarmbus.kit.state.view import StoreView
 
 
@@ -28,6 +35,19 @@ def _is_version_retained(view: StoreView, version: Secret | Config) -> bool:
     return any(version.id in record.config_ids for record in decode_releases(candidates))
 
 
+def _replaces_broken_version(view: StoreView, service: Service) -> bool:
+    """Return whether a service has the spec of its stack's last release, which found no version that ever worked."""
+    stack = get_stack_name(service)
+    own = [each for each in view.resources.values() if stack and get_release_stack(each) == stack]
+    if not any(b"never_worked" in each.spec.payload for each in own):  # This avoids decoding the records.
+        return False
+    for record in decode_releases(own)[-1:]:
+        if service.name in record.status.never_worked and record.release.state is not ReleaseState.SUCCEEDED:
+            spec = record.unpack_plan().specs.get(service.name)
+            return spec is not None and is_same_deployment(spec, service.spec)
+    return False
+
+
 PART = RulesPart(
     reserved_labels={
         ATTACHMENTS_LABEL: ON_SERVICES,
@@ -41,5 +61,6 @@ PART = RulesPart(
     is_version_retained=_is_version_retained,
     restore_object=stop_restored_release,
     is_only_own_change=is_only_verify_change,
+    replaces_broken_version=_replaces_broken_version,
     stack_history=ReleaseHistory(),
 )

@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
+from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
-from swarmbus import DeployFailed
+from swarmbus import DeployFailed, deploy_directory
 from swarmbus.client.services import Services
 from swarmbus.features.releases.records import ReleaseState
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, SwarmError, Unavailable
+from swarmbus.kit.messages.session import StatusUpdate
+from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
-from tests.shell.releases.test_releases import QUICK, Blog, render, run
-from tests.support.waiting import eventually
+from swarmbus.kit.model.states import TaskState
+from tests.shell.releases.test_releases import LONG_S, QUICK, Blog, render, run
+from tests.support.waiting import eventually, scaled
 
 __all__ = ["run"]
 
@@ -178,5 +184,43 @@ def test_aborted_first_canary_restores_config(run: Any) -> None:
         assert await blog.wait_for_outcome() is ReleaseState.ROLLED_BACK
         container = blog.spec("web").task.container
         assert (container.image, blog.state.configs[container.configs[0].config_id].spec.data) == ("v1", b"v1")
+
+    run(test)
+
+
+@pytest.mark.parametrize("has_worked", [False, True])
+def test_application_is_rolled_back_only_to_version_that_worked(run: Any, tmp_path: Path, has_worked: bool) -> None:
+    update = {"order": "start-first", "failure_action": "rollback", "monitor": "1h"}
+    deploy = {**QUICK, "update_config": update, "restart_policy": {"delay": "10ms"}}
+    directory = tmp_path / "blog"
+    directory.mkdir()
+
+    async def test(blog: Blog) -> None:
+        broken = {"v2"} if has_worked else {"v1", "v2"}
+
+        def list_images(*states: TaskState) -> dict[TaskId, str]:
+            ids = {x.id for x in blog.state.services.values() if x.name == "blog_web"}
+            tasks = (
+                x for x in blog.state.tasks.values() if x.service_id in ids and x.desired_state <= TaskState.RUNNING
+            )
+            own = (x for x in tasks if not states or x.status.state in states)
+            return {x.id: blog.state.spec(x.service_id, x.spec_version).task.container.image for x in own}
+
+        for image in "v1", "v2":
+            (directory / "stack.yaml").write_text(render(web={"image": image, "deploy": deploy}))
+            stable_s = LONG_S if image in broken else 0.01
+            deploying = asyncio.create_task(
+                deploy_directory(blog.client, directory, resolve_image="never", stable_s=stable_s)
+            )
+            async with asyncio.timeout(scaled(30)):
+                while not deploying.done():
+                    for task_id in [x for x, each in list_images(TaskState.RUNNING).items() if each in broken]:
+                        status = replace(blog.state.tasks[task_id].status, state=TaskState.FAILED, exit_code=3)
+                        await blog.swarm.agents["worker"].report(StatusUpdate(task_id=task_id, status=status))
+                    await asyncio.wait([deploying], timeout=0.02)
+            assert isinstance(deploying.exception(), DeployFailed) == (image in broken)
+        expected = "v1" if has_worked else "v2"
+        assert blog.images() == {"web": expected}
+        assert set(list_images().values()) == {expected}
 
     run(test)

@@ -44,6 +44,7 @@ from swarmbus.dispatcher.core.planning.control_loop import (
     get_slot_key,
 )
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
+from swarmbus.dispatcher.core.rules_part import RulesPart
 from swarmbus.dispatcher.core.scheduler.node_index.volumes import iter_matching_mount_sources, normalize_mount_source
 from swarmbus.dispatcher.core.scheduler.replacement_dry_run import TaskReplacementDryRun
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
@@ -69,6 +70,7 @@ from swarmbus.dispatcher.core.tasks import (
     with_desired_state,
 )
 from swarmbus.dispatcher.core.volume_affinity import find_pinned_node, starts_first
+from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Node, Object, Service, Task, UpdateStatus
 from swarmbus.kit.model.retained_objects import is_retained
@@ -240,6 +242,7 @@ class RollingUpdateLoop:
             get_failure_action(service) is not FailureAction.CONTINUE
             and crashes.failed_task is not None
             and crashes.failure_ratio > get_active_update_config(service).max_failure_ratio
+            and not _lacks_rollback_target(view, service)
         ):
             return _plan_failure_action(view, service, progress, crashes.failed_task, now)
         if progress.has_remaining_work or crashes.wakes or now < _compute_completion_time(service, progress):
@@ -394,6 +397,15 @@ def get_failure_action(service: Service) -> FailureAction:
     if action is FailureAction.ROLLBACK and is_retained(service.spec.annotations):
         return FailureAction.PAUSE  # The previous spec may use earlier data.
     return action
+
+
+def _lacks_rollback_target(view: PlannerView, service: Service) -> bool:
+    """Return whether a rollback would restore a version that never worked. A pause would also keep restarting it."""
+    status = service.update_status
+    if status is None or status.state is not UpdateState.UPDATING or status.on_failure is not None:
+        return False
+    rolls_back = get_failure_action(service) is FailureAction.ROLLBACK
+    return rolls_back and any(part.replaces_broken_version(view, service) for part in load_parts(RulesPart))
 
 
 def _update_reason_step(service: Service, reason: UpdateReason) -> AtomicWriteStep:

@@ -62,6 +62,7 @@ def with_baseline(
         had_canary=tuple(name for name, each in snapshot.services.items() if get_canary_status(each) is not None),
         responded=tuple((name, port, reach) for (name, port), reach in sorted(live.items())),
         was_down=down,
+        never_worked=tuple(name for name in down if name in precedent.always_failed),
         ran_once=tuple(
             name
             for name, each in existing.items()

@@ -20,6 +20,8 @@ class Precedent(Struct, frozen=True):
     """The services that no longer ran the version of their last successful release when the plan was computed."""
     responded: tuple[tuple[str, int, int], ...] = ()
     """How the ports responded in the last version that worked, in the form of ``ReleaseStatus.responded``."""
+    always_failed: frozenset[str] = frozenset()
+    """The services of an application that failed in an earlier release, and that no other release got to work."""
 
 
 def find_precedent(plan: ReleasePlan, earlier: Sequence[ReleaseRecord]) -> Precedent:
@@ -36,4 +38,15 @@ def find_precedent(plan: ReleasePlan, earlier: Sequence[ReleaseRecord]) -> Prece
             if step.old is not None and not is_same_deployment(spec, step.old):
                 replaced.add(name)
     responded = next((each.status.responded for each in reversed(earlier) if each.status.responded), ())
-    return Precedent(frozenset(accepted), frozenset(replaced), responded)
+    return Precedent(frozenset(accepted), frozenset(replaced), responded, _find_always_failed(plan, earlier))
+
+
+def _find_always_failed(plan: ReleasePlan, earlier: Sequence[ReleaseRecord]) -> frozenset[str]:
+    failed, others = set[str](), set[str]()
+    for record in earlier if plan.is_app else ():
+        broken = {each.service for each in record.status.errors if each.has_output}
+        failed |= broken
+        # A failed release may have stopped before it reached a service. Any other one may have left it working.
+        reached = record.unpack_plan().steps[: record.status.applied] if broken else None
+        others |= (record.release.images.keys() if reached is None else {step.name for step in reached}) - broken
+    return frozenset(failed - others)

@@ -89,7 +89,8 @@ def select_undone(release: FailedRelease, facts: Inspected, out: list[Action]) -
         return None
     if not release.is_rejected and all(has_failed_before(plan, status, name, failures[name]) for name in broken):
         if not is_variables and any(may_roll_back(plan, step) for step in changed):
-            out.append(Note("the previous version also responded with an error, so it was not restored"))
+            problem = "never worked" if {*broken} <= {*status.never_worked} else "also responded with an error"
+            out.append(Note(f"the previous version {problem}, so it was not restored"))
         return None
     removed = [
         step for step in applied if plan.rolls_back and _can_recreate(plan, step) and step.name not in status.ran_once
@@ -115,6 +116,8 @@ def select_undone(release: FailedRelease, facts: Inspected, out: list[Action]) -
 
 def has_failed_before(plan: ReleasePlan, status: ReleaseStatus, name: str, failure: Failure) -> bool:
     """Return whether a service's previous version had a similar failure, so that a rollback wouldn't help."""
+    if name in status.never_worked:
+        return True
     result = failure.result if isinstance(failure, PortFailure) else None
     if name in status.had_rejected_host and plan.previous_variables is None:
         return result is not None and bool(result.rejected_host)
