@@ -13,6 +13,7 @@ from swarmbus.dispatcher.core.permissions.reserved_labels import (
     LabelPermissions,
 )
 from swarmbus.dispatcher.core.rules_part import FeatureLoop, RulesPart
+from swarmbus.features.databases.core.detached import suggest_detached_database
 from swarmbus.features.databases.core.first_start import FirstStartLoop, restore_without_origin
 from swarmbus.features.databases.core.issues import find_database_issues, find_outage_issues, find_volume_owner
 from swarmbus.features.databases.core.member_issues import describe_database
@@ -46,5 +47,6 @@ PART: Final = RulesPart(
     find_service_issues=find_database_issues,
     find_outage_issues=find_outage_issues,
     describe_service=describe_database,
+    suggest_database=suggest_detached_database,
     restore_object=restore_without_origin,
 )

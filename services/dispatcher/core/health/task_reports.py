@@ -14,6 +14,8 @@ from collections.abc import Iterator
 from swarmbus.dispatcher.core.health.context import IssueContext, build_service_issue
 from swarmbus.dispatcher.core.health.remedies import format_logs_command
 from swarmbus.dispatcher.core.metrics.task_reports import FAILING, STALE, ReceivedResult, has_status_command
+from swarmbus.dispatcher.core.rules_part import RulesPart
+from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import WARN
@@ -55,6 +57,8 @@ def find_unsaved_database_issues(context: IssueContext, service: Service) -> Ite
         text = f"service {service.name} wrote the SQLite database {', '.join(paths)} outside a volume, where it is lost"
         since = min(task.meta.created_at for task, _ in results)
         remedy = format_database_remedy(service.spec, paths)
+        for advice in filter(None, (part.suggest_database(context.view, service) for part in load_parts(RulesPart))):
+            remedy = f"{advice}; to use SQLite instead, {remedy}"
         yield build_service_issue("service", service, WARN, text, "unsaved-database", since=since, remedy=remedy)
 
 

@@ -1,0 +1,31 @@
+"""Finds the database that an application has lost, after which it may fall back to SQLite."""
+
+from __future__ import annotations
+
+import shlex
+
+from swarmbus.features.databases.core.attaching import list_attached_databases
+from swarmbus.features.databases.core.declarations import URL_PREFIXES
+from swarmbus.features.databases.core.definitions import read_database
+from swarmbus.features.databases.records import Engine
+from swarmbus.kit.model.objects import Service, get_stack_name
+from swarmbus.kit.state.view import StoreView
+
+
+def suggest_detached_database(view: StoreView, service: Service) -> str:
+    """Return the advice to attach a service's former PostgreSQL database, or else its stack's, or an empty string."""
+    stack = get_stack_name(service)
+    databases = filter(None, map(read_database, view.services.values()))
+    owners = {each.name: each.stack for each in databases if each.engine is Engine.POSTGRES}
+    if not stack or any(each.name in owners for each in list_attached_databases(service.spec)):
+        return ""
+    former = next((each for each in list_attached_databases(service.previous_spec) if each.name in owners), None)
+    name = former.name if former else min((name for name, owner in owners.items() if owner == stack), default="")
+    if not name:
+        return ""
+    command = ["swarmctl", "db", "attach", name, stack]
+    if former and former.prefix != URL_PREFIXES[Engine.POSTGRES]:
+        command += ["--as", former.prefix]
+    # Viewers can read an issue, and a template can have literal text, so it isn't shown.
+    extra = " with its earlier --env flags" if former and former.templates else ""
+    return f"database {name} is not attached; run `{shlex.join(command)}`{extra}"
