@@ -244,3 +244,12 @@ def test_deploy_repeats_vulnerability_at_its_end(monkeypatch: pytest.MonkeyPatch
     printed = capsys.readouterr().err
     assert printed.endswith("warning: the key is public\n")
     assert printed.count("the key is public") == 2
+
+
+def test_dry_run_has_steps_of_setup(server: ControlServer, monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
+    monkeypatch.setattr(app_setup, "detect_needs", lambda *_: AppNeeds(variables=VARIABLES, databases=(POSTGRES,)))
+    assert main(["deploy", "--name", "shop", "--dry-run", "--setup"]) == 0
+    printed = capsys.readouterr().out
+    for step in "database shop_db", "attachment shop_db", "variable KEY":
+        assert f"+ create {step}" in printed
+    assert not server.state.configs

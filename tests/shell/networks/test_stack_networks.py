@@ -109,6 +109,19 @@ def test_plan_warns_that_native_processes_without_network_cannot_resolve_service
     )
 
 
+def test_plan_has_no_warning_about_names_for_processes_of_one_program(
+    served: ControlServer, tmp_path: Path, capsys: Text
+) -> None:
+    file, process = (
+        tmp_path / "stack.yaml",
+        "{x-driver: process, command: run, deploy: {labels: {swarmbus.program: a}}}",
+    )
+    file.write_text(f"services: {{web: {process}, worker: {process}}}\n")
+    enable_overlays(served)
+    assert main(["stack", "plan", "-c", str(file), "s"]) == 0
+    assert "resolve service names" not in capsys.readouterr().out
+
+
 def test_plan_warns_about_services_with_same_dns_name(served: ControlServer, tmp_path: Path, capsys: Text) -> None:
     enable_overlays(served)
     assert main(["network", "create", "-d", "overlay", "wide"]) == 0

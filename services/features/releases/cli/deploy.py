@@ -139,7 +139,7 @@ async def _deploy_application(context: Context, flags: argparse.Namespace) -> Co
     offer = _create_offer(context, flags)
     if flags.dry_run:
         file, _ = await load_app_directory(context, Path(), options, offer, files, is_dry_run=True)
-        return await show_plan(context, flags, file, options)
+        return await show_plan(context, flags, file, options, offer.planned_steps)
     deployment = create_deployment(context, flags, options, is_app=True)
     if flags.rollback or flags.to:
         plan = await roll_back(deployment, Path(), flags.to or "")

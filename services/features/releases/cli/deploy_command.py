@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
@@ -34,6 +34,7 @@ from swarmbus.kit.errors import (
 )
 from swarmbus.kit.model.status.progress import Progress
 from swarmbus.spec.stack.file import StackFile
+from swarmbus.spec.stack.secret_changes import ObjectDeployStep
 
 
 class FailurePrinter(DeploymentObserver):
@@ -113,9 +114,13 @@ async def report_settings(deployment: Deployment, stack: str) -> None:
 
 
 async def show_plan(
-    context: Context, flags: argparse.Namespace, file: StackFile, options: DeployOptions
+    context: Context,
+    flags: argparse.Namespace,
+    file: StackFile,
+    options: DeployOptions,
+    setup: Sequence[ObjectDeployStep] = (),
 ) -> CommandExitCode:
-    """Print the plan in the requested format."""
+    """Print the plan in the requested format. ``setup`` has the steps that precede the deployment."""
     from swarmbus.features.releases.cli.dry_run import DryRun, check_dashboard_plan_size, load_visible_objects  # noqa: PLC0415 - slow to import, because it loads the dispatcher's logic
     from swarmbus.features.releases.cli.markdown import format_plan_as_markdown  # noqa: PLC0415 - needed only to print a deployment plan
 
@@ -128,7 +133,7 @@ async def show_plan(
         if IN_NAME_OF.get():
             check_dashboard_plan_size(file)
         plan = DryRun(await load_visible_objects(context.client, plan), context.clock.wall()).of(file, plan)
-    plan = await with_failed_jobs(context, plan)
+    plan = replace(await with_failed_jobs(context, plan), provided=(*setup, *plan.provided))
     if flags.format == "markdown" and not flags.json:
         context.output.print_lines(format_plan_as_markdown(plan))
     else:

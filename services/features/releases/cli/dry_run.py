@@ -46,6 +46,7 @@ from swarmbus.kit.messages.networks import CreateNetworkRequest, RemoveNetworkRe
 from swarmbus.kit.model.ids import NetworkId, ServiceId, TaskId
 from swarmbus.kit.model.networking.network_drivers import choose_stack_network_driver, is_bridge
 from swarmbus.kit.model.objects import Object, Secret, Service, Task
+from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.specs import (
     Annotations,
     ConfigSpec,
@@ -57,6 +58,7 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import TaskState, UpdateState
+from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.networks import NOUN as NETWORK
@@ -308,14 +310,16 @@ class DryRun:
 
     def _missing_network_warnings(self, stack: str) -> Iterator[str]:
         """Yield a warning for native processes that could resolve the stack's services by name but aren't on a network."""
-        services = tuple(self._get_stack_services(stack))
+        # An attachment provides a database's address, and the processes of one program don't call each other by name.
+        services = [each for each in self._get_stack_services(stack) if not is_retained(each.spec.annotations)]
+        programs = {each.spec.task.container.image if is_app_process(each.spec) else each.id for each in services}
         specs = [each.spec for each in services if each.spec.task.driver == "process"]
         names = [each.annotations.name for each in specs if not each.task.networks]
         has_hosts = any(each.task.container.hosts for each in specs)
         if (
             names
             and not has_hosts
-            and len(services) > 1
+            and len(programs) > 1
             and choose_stack_network_driver(tuple(self._swarm.state.nodes.values()))
         ):
             yield (

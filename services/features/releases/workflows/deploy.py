@@ -208,6 +208,7 @@ async def deploy_directory(
     if dry_run:
         file, _ = await load_app_directory(deployment.context, path, options, offer, is_dry_run=True)
         _, plan = await plan_stack(deployment.context, file, options)
+        plan = replace(plan, provided=(*offer.planned_steps, *plan.provided))
         return await _build_deploy_result(deployment, await with_failed_jobs(deployment.context, plan))
     try:
         result = await _build_deploy_result(deployment, await deploy_app(deployment, path, offer))

@@ -53,6 +53,7 @@ from swarmbus.spec.apps.needs.model import Site
 from swarmbus.spec.apps.python import OVERRIDE_VARIABLE
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.procfile import extract_shell_line
+from swarmbus.spec.stack.secret_changes import ObjectDeployStep
 
 
 class LoadedApp(NamedTuple):
@@ -89,6 +90,8 @@ class SetupOffer:
         self._closing_notes: Sequence[str] = ()
         self._can_keep_files = False
         self._package_date: date | None = None
+        self.planned_steps: tuple[ObjectDeployStep, ...] = ()
+        """After a dry run, the changes that the setup would make before the deployment."""
 
     @property
     def offered(self) -> tuple[str, ...]:
@@ -98,6 +101,9 @@ class SetupOffer:
     @property
     def has_package_hint(self) -> bool:
         return self._package_date is not None
+
+    def add_closing_notes(self, lines: Iterable[str]) -> None:
+        self._closing_notes = (*self._closing_notes, *lines)
 
     def format_reminder(self, *, has_failed: bool) -> str:
         """Return the text that ends the deployment's output, which is empty if the application is complete and safe."""
@@ -141,7 +147,9 @@ class SetupOffer:
                 is_accepted = self._ask(f"{first}set up {scope} now? [y/N] ")
         chosen = [each for each in offered if is_accepted or each.is_declared]
         self._missing = () if is_accepted else plan.items  # If an accepted setup fails, its error has the remedy.
-        if chosen and not is_dry_run:
+        if chosen and is_dry_run:
+            self.planned_steps = await _list_steps(context, app.file, stack, chosen)
+        elif chosen:
             try:
                 await _apply(context, app.file, stack, options, chosen, port)
             except SwarmError as error:
@@ -209,6 +217,25 @@ async def _plan(
         needs = needs._replace(databases=tuple(map(provider.restrict_need, needs.databases)))
         manifest = manifest._replace(databases=tuple(map(provider.restrict_need, manifest.databases)))
     return plan_setup(needs, manifest, state), stack, state.chosen_port
+
+
+async def _list_steps(
+    context: Context, file: StackFile, stack: StackState, items: Sequence[SetupItem]
+) -> tuple[ObjectDeployStep, ...]:
+    """Return the changes of a setup in the form of a plan. They have no value of a variable."""
+    provider, steps = load_setup_provider(), []
+    known = {each.name for each in await provider.list_databases(context, file, stack)} if provider else set()
+    for database in (each.database for each in items if each.database):
+        if database.name not in known:
+            steps.append(ObjectDeployStep(verb="create", noun="database", name=database.name))
+        verb, why = "update" if database.prefix else "create", f"the processes of {file.name} get its address"
+        steps.append(ObjectDeployStep(verb=verb, noun="attachment", name=database.name, why=why))
+    for item in items:
+        for name in (*item.secrets, *item.values):
+            verb = "update" if name in stack.variables.values else "create"
+            why = "" if name == item.subject else item.subject
+            steps.append(ObjectDeployStep(verb=verb, noun="variable", name=name, why=why))
+    return tuple(steps)
 
 
 def _find_package_date(app: LoadedApp, now: float) -> date | None:
