@@ -7,7 +7,7 @@ runs these patterns, so a repetition that can start at many places in a line has
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from swarmbus.spec.apps.needs.model import DatabaseKind
@@ -104,6 +104,19 @@ _MIGRATIONS: Final = {
     re.compile(r"(?i)drizzle"): "npx drizzle-kit migrate",
     re.compile(r"(?i)knex"): "npx knex migrate:latest",
 }
+_FAILED_MIGRATION: Final = re.compile(
+    r"""File "[^"]{0,400}/(?:management/commands/migrate|alembic/command|flask_migrate/__init__)\.py", line"""
+    r"|^Error: P30\d\d$|^migration failed with error: |^FAILED: (?:Can't locate revision|Multiple head|Target database)"
+    r"|^CommandError: Conflicting migrations|^ERROR \[flask_migrate\] Error: "
+)
+_ERROR_LINE: Final = re.compile(
+    r"Traceback \(most recent call last\)|[\w.]{0,100}(?:Error|ERROR|FAILED)(?: \[\w{1,60}\])?: |npm (?:ERR!|error) "
+    r"|\w{0,2}sh: .{0,200}not found$|\S{0,200}: can't open file "
+)
+_SERVER_START: Final = re.compile(
+    r"(?i)listening|running (?:on|at)|serving|start(?:ing|ed) \S{0,20} ?(?:server|gunicorn)"
+)
+_MIGRATE_COMMAND: Final = re.compile(r"migrat|(?:db|alembic)[ :](?:upgrade|push)|(?:init|create)[_-]?db")
 _MISSING_DRIVER: Final = re.compile(
     r"""(?:No module named|Cannot find (?:module|package)|Error loading|Please install) ['"]?"""
     r"(psycopg2|psycopg|asyncpg|MySQLdb|pymysql|pymongo|redis|ioredis|pg|mysql2|mongodb|mongoose)(?![\w./-])"
@@ -177,6 +190,17 @@ def has_missing_table(text: str) -> bool:
             r"""relation \\?"\S+" does not exist|The table `\S+` does not exist|Table '\S+' doesn't exist""", text
         )
     )
+
+
+def has_failed_migration(command: str, lines: Sequence[str]) -> bool:
+    """Return whether a task's output shows that a migration failed, although its shell ``command`` has continued."""
+    if re.search(r"\b(?:until|while)\b", command):  # A later attempt has succeeded.
+        return False
+    if any(map(_FAILED_MIGRATION.search, lines)):
+        return True
+    *ignored, _ = re.split(r";|\|\|", command)
+    start = next((index for index, line in enumerate(lines) if _SERVER_START.search(line)), len(lines))
+    return any(map(_MIGRATE_COMMAND.search, ignored)) and any(map(_ERROR_LINE.match, lines[:start]))
 
 
 def guess_migration(text: str) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -11,6 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.features.releases.records import HintScope
+from swarmbus.features.releases.workflows.rollout.migration_check import list_migration_warnings
 from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.stack.app_detection import (
     AppDefinition,
@@ -60,7 +61,7 @@ from swarmbus.kit.errors import (
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import is_app_process
-from swarmbus.operations.context import Context, ProgressReporter
+from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.spec.apps.production_checks import warn_about_missing_services
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.procfile import collect_command_warnings
@@ -71,20 +72,6 @@ _LISTED_MAX: Final = 5
 def check_app_name(name: str) -> None:
     """Raise InvalidArgument if a name is not valid for an application."""
     check_stack_name(name, "--name")
-
-
-class _RepeatFilter:
-    """Prints each message once, although an application is loaded again after its setup."""
-
-    def __init__(self, output: ProgressReporter) -> None:
-        self.on_interrupt = ""
-        self._output = output
-        self._printed: set[str] = set()
-
-    def print_to_stderr(self, text: str, /) -> None:
-        if text not in self._printed:
-            self._printed.add(text)
-            self._output.print_to_stderr(text)
 
 
 async def load_app_directory(
@@ -102,10 +89,10 @@ async def load_app_directory(
     accepted part of ``offer`` is stored first.
     """
     sources = [await asyncio.to_thread(read_stack_file, str(directory / each)) for each in files]
-    loading = Context(context.client, _RepeatFilter(context.output), context.clock, context.ssh_targets)
-    app = await _load_app(loading, directory, options, files, sources)
+    app, printed = await _load_and_report(context, partial(_load_app, directory, options, files, sources))
     if await offer.run(context, directory, app, options, is_dry_run=is_dry_run):
-        app = await _load_app(loading, directory, options, files, sources)
+        # The stored variables can add a release process, volumes, and attachments.
+        app, _ = await _load_and_report(context, partial(_load_app, directory, options, files, sources), printed)
     is_default = not files and (
         not options.name or options.name == await asyncio.to_thread(_guess_app_name, directory, ())
     )
@@ -114,12 +101,26 @@ async def load_app_directory(
         has_default_name=is_default,
         has_package_hint=offer.has_package_hint,
         has_planned_setup=True,
+        keeps_replicas=bool(app.programs),
     )
     return app.file, app.settings._replace(hint_scope=scope)
 
 
+async def _load_and_report(
+    context: Context, load: Callable[[Context], Awaitable[LoadedApp]], printed: Container[str] = ()
+) -> tuple[LoadedApp, list[str]]:
+    """Return an application and its warnings. The new ones are printed, also before an error, which they may explain."""
+    warnings: list[str] = []
+    reporter = CallbackReporter(lambda event: warnings.append(event.message))
+    try:
+        return await load(Context(context.client, reporter, context.clock, context.ssh_targets)), warnings
+    finally:
+        for warning in (each for each in dict.fromkeys(warnings) if each not in printed):
+            context.output.print_to_stderr(warning)
+
+
 async def _load_app(
-    context: Context, directory: Path, options: DeployOptions, files: Sequence[Path], sources: Sequence[tuple[str, str]]
+    directory: Path, options: DeployOptions, files: Sequence[Path], sources: Sequence[tuple[str, str]], context: Context
 ) -> LoadedApp:
     if sources:
         found = AppDefinition(", ".join(map(str, files)), "", {})
@@ -214,9 +215,11 @@ async def deploy_app(
     """Deploy the application of a directory. ``offer`` and ``files`` are as for ``load_app_directory``."""
     name = deployment.options.name or await asyncio.to_thread(_guess_app_name, directory, files)
     async with report_rejection(deployment, name):
-        return await deployment.run(
-            *await load_app_directory(deployment.context, directory, deployment.options, offer, files)
-        )
+        file, settings = await load_app_directory(deployment.context, directory, deployment.options, offer, files)
+        plan = await deployment.run(file, settings)
+    if deployment.options.wait and deployment.is_complete:
+        offer.add_closing_notes(await list_migration_warnings(deployment.context, file.name, settings.hint_scope))
+    return plan
 
 
 async def roll_back(deployment: Deployment, directory: Path, version: str = "") -> DeploymentPlan:
