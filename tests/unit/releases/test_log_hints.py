@@ -28,10 +28,11 @@ DATABASE = Database(
 ATTACHED = set_attachments(
     BARE, [Attachment(noun="database", name="pg", prefix="DATABASE")], Catalog({"pg": DATABASE}, {}, {}), None
 )
-POSTGRES = "`swarmctl db create shop_db --attach shop`"
-REDIS = "`swarmctl db create shop_redis --engine valkey --attach shop`"
+DEPLOY = " && swarmctl deploy --name shop`"
+POSTGRES = f"`swarmctl db create shop_db --attach shop{DEPLOY}"
+REDIS = f"`swarmctl db create shop_redis --engine valkey --attach shop{DEPLOY}"
 MYSQL, MONGODB = "`swarmctl db recipe mysql shop`", "`swarmctl db recipe mongodb shop`"
-SECRET = "`swarmctl env set shop SECRET_KEY=$(openssl rand -hex 32)`"
+SECRET = f"`swarmctl env set shop SECRET_KEY=$(openssl rand -hex 32){DEPLOY}"
 REFUSED = "Error: connect ECONNREFUSED 127.0.0.1:5432"
 
 
@@ -70,8 +71,12 @@ def list_hints(spec: ServiceSpec, output: str) -> list[str]:
         ("decouple.UndefinedValueError: SECRET_KEY not found. Declare it as envvar", SECRET),
         ("1 validation error for Settings\nsecret_key\n  Field required [type=missing]", SECRET),
         ('ZodError: [\n  {\n    "code": "invalid_type",\n    "path": [\n      "SECRET_KEY"\n    ],', SECRET),
-        (" Missing environment variables:\n    API_KEY: x\n    MAIL: undefined\n===", "shop API_KEY=VALUE MAIL=VALUE`"),
-        ("KeyError: 'DBHOST'", "`swarmctl db create shop_db --attach shop --env 'DBHOST={host}'`"),
+        (
+            " Missing environment variables:\n    API_KEY: x\n    MAIL: undefined\n===",
+            "shop API_KEY=VALUE MAIL=VALUE &&",
+        ),
+        ("KeyError: 'DBHOST'", "`swarmctl db create shop_db --attach shop --env 'DBHOST={host}' --env 'DBPORT="),
+        ("UndefinedValueError: DB_NAME not found", "--env 'DB_USER={user}' --env 'DB_PASSWORD={password}'" + DEPLOY),
         ("ModuleNotFoundError: No module named 'psycopg2'", "add psycopg2-binary to"),
         ("Error: Cannot find module 'pg'", "add pg to"),
         ("node: .env: not found", "`swarmctl env set shop --env-file .env`"),
@@ -88,18 +93,18 @@ def test_error_without_database_leads_to_one_command(output: str, expected: str)
         (REFUSED, "`swarmctl db attach pg shop --env 'DB_HOST={host}' --env 'DB_PORT={port}'"),
         ("Error: connect ECONNREFUSED 127.0.0.1:30000", "`swarmctl why pg`"),
         ("Error: connect ECONNREFUSED 127.0.0.1:6379", REDIS),
-        ("KeyError: 'POSTGRES_DB'", "`swarmctl db attach pg shop --env 'POSTGRES_DB={name}'`"),
+        ("KeyError: 'POSTGRES_DB'", "`swarmctl db attach pg shop --env 'POSTGRES_DB={name}' &&"),
         (
             'django.db.utils.ProgrammingError: relation "notes" does not exist',
-            "`swarmctl env set shop RELEASE_COMMAND='python manage.py migrate --noinput'`, and then `swarmctl deploy --name",
+            "`swarmctl env set shop RELEASE_COMMAND='python manage.py migrate --noinput' && swarmctl deploy --name",
         ),
         ("prisma:error\nThe table `public.User` does not exist", "RELEASE_COMMAND='npx prisma migrate deploy'"),
-        ('type "vector" does not exist', "`swarmctl db update pg --extension vector`"),
-        ('permission denied to create extension "bloom"', "`swarmctl db update pg --extension bloom`"),
+        ('type "vector" does not exist', "`swarmctl db update pg --extension vector &&"),
+        ('permission denied to create extension "bloom"', "`swarmctl db update pg --extension bloom &&"),
         ('extension "postgis" is not available', "doesn't have postgis"),
         ("The asyncio extension requires an async driver to be used.", "--env 'DATABASE_URL=postgresql+asyncpg://"),
-        ("Error: The server does not support SSL connections", "--env 'DATABASE_URL={url}?sslmode=disable'`"),
-        ("Error: self-signed certificate", "--env 'DATABASE_URL={url}?sslmode=no-verify'`"),
+        ("Error: The server does not support SSL connections", "--env 'DATABASE_URL={url}?sslmode=disable' &&"),
+        ("Error: self-signed certificate", "--env 'DATABASE_URL={url}?sslmode=no-verify' &&"),
     ],
 )
 def test_error_with_database_leads_to_one_command(output: str, expected: str) -> None:
@@ -109,7 +114,7 @@ def test_error_with_database_leads_to_one_command(output: str, expected: str) ->
 
 def test_hint_names_stored_variable_that_hides_attachment() -> None:
     (hint,) = list_hints(with_app_variables(ATTACHED, {"DB_HOST": "localhost"}), REFUSED)
-    assert "`swarmctl db attach pg shop --env 'DB_HOST={host}'`, and then `swarmctl env unset shop DB_HOST`" in hint
+    assert "`swarmctl db attach pg shop --env 'DB_HOST={host}' && swarmctl env unset shop DB_HOST &&" in hint
 
 
 @pytest.mark.parametrize(
@@ -150,7 +155,9 @@ def test_repetitive_output_takes_linear_time(part: str) -> None:
     assert time.process_time() - start < 10
 
 
-@pytest.mark.parametrize("output", [REFUSED, "Requested setting DEBUG, but settings are not configured."])
+@pytest.mark.parametrize(
+    "output", [REFUSED, "no such table: user", "Requested setting DEBUG, but settings are not configured."]
+)
 def test_setup_is_not_suggested_after_it_was_planned(output: str) -> None:
     assert "--setup" in list_log_hints(BARE, [output])[0]
     assert "--setup" not in list_log_hints(BARE, [output], HintScope(has_planned_setup=True))[0]

@@ -143,10 +143,13 @@ class _Hints:
             kinds[DatabaseKind.POSTGRES] = None
         for kind in (each for each in kinds if not self._is_offered(each)):
             templates = map_database_variables(kind, fields)
-            yield f"the application needs {', '.join(templates)}; {self._suggest_server(kind, templates)}"
+            # An application reports only the first variable that it lacks.
+            related = (each for name in templates for each in _list_related_names(name) if not self._env.get(each))
+            advice = self._suggest_server(kind, templates | map_database_variables(kind, related))
+            yield f"the application needs {', '.join(templates)}; {advice}"
         if others := [name for name in missing if name not in fields]:
             values = (f"{x}={'$(openssl rand -hex 32)' if is_generated_secret(x) else 'VALUE'}" for x in others)
-            yield f"the application needs {', '.join(others)}; run `swarmctl env set {self._app} {' '.join(values)}`"
+            yield f"the application needs {', '.join(others)}; run `swarmctl env set {self._app} {' '.join(values)} && {self._deploy}`"
 
     def _list_connection_hints(self) -> Iterator[str]:
         if re.search(r"querySrv E[A-Z]+ _mongodb\._tcp\.|DNS query name does not exist: _mongodb\._tcp\.", self._text):
@@ -179,7 +182,8 @@ class _Hints:
         stored = map_database_variables(kind, self._spec.annotations.labels.get(VARIABLES_LABEL, "").split())
         if stored:
             unset = f"swarmctl env unset {self._app} {' '.join(stored)}"
-            return f"{problem}, because `env set` takes precedence; {self._suggest_server(kind, stored)}, and then `{unset}`"
+            command = f"{self._format_attach(link, stored)} && {unset} && {self._deploy}"
+            return f"{problem}, because `env set` takes precedence; run `{command}`"
         templates = map_database_variables(kind, _EXAMPLE_NAMES[kind])
         return (
             f"{problem}; if the code has a fixed address, replace that with the variable {link.prefix}_URL, and deploy "
@@ -190,11 +194,11 @@ class _Hints:
         if kind in RECIPE_KINDS:
             return f"to run {_TITLES[kind]}, follow the steps that `{format_recipe_command(kind, self._app)}` prints"
         if link := self._attached.get(kind):
-            return f"run `{self._format_attach(link, templates)}`"
+            return f"run `{self._format_attach(link, templates)} && {self._deploy}`"
         name = f"{self._app}_redis --engine valkey" if kind is DatabaseKind.REDIS else f"{self._app}_db"
         default = "REDIS_URL" if kind is DatabaseKind.REDIS else "DATABASE_URL"
         flags = _format_flags(each for each in templates.items() if each[0] != default)
-        return f"run `swarmctl db create {name} --attach {self._app}{flags}`"
+        return f"run `swarmctl db create {name} --attach {self._app}{flags} && {self._deploy}`"
 
     def _format_attach(self, link: Attachment, templates: Mapping[str, str]) -> str:
         return f"swarmctl db attach {shlex.quote(link.name)} {self._app}{_format_flags(templates.items())}"
@@ -204,7 +208,7 @@ class _Hints:
             names = (f"{link.prefix}_URL", *(name for name, text in link.templates.items() if text == "{url}"))
             for pattern, (reason, template) in _URL_REMEDIES.items():
                 if pattern.search(self._text):
-                    yield f"{reason}: run `{self._format_attach(link, dict.fromkeys(names, template))}`"
+                    yield f"{reason}: run `{self._format_attach(link, dict.fromkeys(names, template))} && {self._deploy}`"
         if package := log_errors.find_missing_driver(self._text):
             yield f"a database driver is missing; add {package} to the production dependencies, and deploy again"
 
@@ -212,7 +216,7 @@ class _Hints:
         link, extensions = self._attached.get(DatabaseKind.POSTGRES), {*log_errors.find_missing_extensions(self._text)}
         if link is not None and extensions:
             flags = "".join(f" --extension {each}" for each in sorted(extensions))
-            yield f"run `swarmctl db update {shlex.quote(link.name)}{flags}`, and then `{self._deploy}`"
+            yield f"run `swarmctl db update {shlex.quote(link.name)}{flags} && {self._deploy}`"
         if link is not None and (unavailable := log_errors.find_unavailable_extension(self._text)):
             yield (
                 f"managed PostgreSQL doesn't have {unavailable}; run your own server, as docs/guides/databases.md "
@@ -225,9 +229,9 @@ class _Hints:
                     "such as `web: SETUP_COMMAND && START_COMMAND`"
                 )
                 return
-            yield f"the SQLite database has no tables; `{self._deploy} --setup` adds a volume and a detected migration"
+            setup = self._setup and f"{self._setup} adds a volume and a detected migration; otherwise, "
             yield (
-                "otherwise, create the tables in a Procfile line such as `web: SETUP_COMMAND && START_COMMAND`, and "
+                f"the SQLite database has no tables; {setup}create the tables in a Procfile line such as `web: SETUP_COMMAND && START_COMMAND`, and "
                 "list the file in the variable PERSISTENT_PATHS"
             )
         elif log_errors.has_missing_table(self._text):
@@ -241,8 +245,18 @@ class _Hints:
         command = shlex.quote(log_errors.guess_migration(self._text) or "MIGRATE_COMMAND")
         return (
             "a table is missing; to run the migrations before each release, run "
-            f"`swarmctl env set {self._app} {RELEASE_COMMAND}={command}`, and then `{self._deploy}`"
+            f"`swarmctl env set {self._app} {RELEASE_COMMAND}={command} && {self._deploy}`"
         )
+
+
+def _list_related_names(name: str) -> list[str]:
+    """Return the usual names for the other parts of a database's address, such as ``DB_USER`` for ``DB_NAME``."""
+    found = re.fullmatch(r"(\w+?)(?:HOST|PORT|NAME|USER|PASS|PASSWORD)", name)
+    if found is None or found[1].endswith(("HOST", "USER", "_DB", "_DB_")):
+        return []
+    password = "PASSWORD" if found[1].endswith("_") or found[1] == "PG" else "PASS"
+    database = {"POSTGRES_": "DB", "PG": "DATABASE"}.get(found[1], "NAME")
+    return [f"{found[1]}{part}" for part in ("HOST", "PORT", database, "USER", password)]
 
 
 def _format_flags(templates: Iterable[tuple[str, str]]) -> str:

@@ -66,12 +66,22 @@ def _describe(
     if is_first:
         if not plan.hint_scope.offered:
             yield f"fix the cause and deploy again, or remove the stack with `swarmctl stack rm {plan.stack}`"
+            # Only here, because a process that has worked may be needed.
+            has_site = any(each.spec.endpoint.ports for each in lasting.values())
+            if plan.hint_scope.keeps_replicas and has_site and not sites and broken and broken <= {*others}:
+                yield _format_scale_hint(plan, sorted(broken))
     elif (
         (remaining or has_removed or failing & lasting.keys())
         and plan.previous_variables is None
         and not plan.is_rollback
     ):
         yield f"to undo this deployment, run `swarmctl stack rollback {plan.stack}`"
+
+
+def _format_scale_hint(plan: ReleasePlan, names: Sequence[str]) -> str:
+    scale = f"swarmctl service scale {' '.join(f'{name}=0' for name in names)}"
+    deploy = plan.hint_scope.format_deploy_command(plan.stack)
+    return f"  hint: if the site works without {', '.join(names)}, run `{scale} && {deploy}`"
 
 
 def _runs_to_completion(service: Service, listed: TaskList) -> bool:
