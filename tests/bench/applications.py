@@ -34,7 +34,10 @@ PRINTED_COMMANDS_MAX = 3
 TIMEOUT_S = 900
 DEPLOY = "swarmctl deploy"
 _COMMAND = re.compile(r"`(swarmctl [^`\n]+)`|^[ \t]*(?:\w+: )?(swarmctl [^`\n]+)$", re.MULTILINE)
-_IS_FIX = re.compile(r"swarmctl (?:deploy|env set|db (?:create|attach|update))\b")
+_IS_FIX = re.compile(r"swarmctl (?:deploy|env set|db (?:create|attach|update)|service scale)\b")
+_IS_LAST_RESORT = re.compile(r"service scale|DISABLE_COLLECTSTATIC")
+"""Matches a command that omits a part of the application, which a user runs only if no other one is printed."""
+_FOLLOWS_EDIT = re.compile(r"(?m)^.*\b(?:replace it with|configure the application|name them, as in)\b.*$")
 _IS_UNUSABLE = re.compile(
     r"\b(?:APP|VALUE|MODULE|NAME=|FILE)|[= '](?:\w+_)?COMMAND\b(?!=)|…|--(?:check-path none|print|roll|repl)"
 )
@@ -43,13 +46,14 @@ _OTHER_PAGES = ("/admin/", "/docs")
 _DEBUG_PAGE = re.compile(r"<code>DEBUG = True</code>|Werkzeug Debugger")
 
 
-def choose_command(output: str, done: list[str], *, has_failed: bool) -> str:
+def choose_command(output: str, done: list[str]) -> str:
     """Return the printed command that a user would run next, or an empty string if there is none."""
-    printed = ["".join(each).strip() for each in _COMMAND.findall(output)]
+    printed = ["".join(each).strip() for each in _COMMAND.findall(_FOLLOWS_EDIT.sub("", output))]
     fixes = [each for each in printed if _IS_FIX.match(each) and not _IS_UNUSABLE.search(each)]
     if new := [each for each in fixes if each not in done]:
+        new = [each for each in new if not _IS_LAST_RESORT.search(each)] or new
         return next((each for each in new if "--setup" in each), new[-1])
-    is_pending = DEPLOY in fixes or "is not deployed yet" in output or has_failed
+    is_pending = DEPLOY in fixes or "is not deployed yet" in output
     return DEPLOY if is_pending and DEPLOY not in done[-1] else ""
 
 
@@ -79,11 +83,16 @@ class Trial:
         commands, url = [DEPLOY], ""
         while True:
             done = self.run(commands[-1])
-            url = next(iter(_ADDRESS.findall(done.stdout)), url)
-            following = choose_command(done.stdout, commands, has_failed=done.returncode != 0)
+            # After a failure, only an earlier version can be running.
+            url = next(iter(_ADDRESS.findall(done.stdout)), url) if done.returncode == 0 else ""
+            following = choose_command(done.stdout, commands)
             if not following or len(commands) > PRINTED_COMMANDS_MAX:
                 break
             commands.append(following)
+        if any("service scale" in each for each in commands):
+            self.notes.append("WITHOUT A PROCESS")
+        if "WARNING: a migration failed" in done.stdout:
+            self.notes.append("A MIGRATION FAILED")
         if url:
             in_network(self.cluster.hosts.namespace(0), lambda: self.visit(SiteVisitor(url)))
         if url and self.notes[-1] in {"data is shown", "data is stored"}:
