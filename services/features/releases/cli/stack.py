@@ -37,6 +37,7 @@ from swarmbus.features.releases.workflows.stack.apply import (
     list_secrets_and_configs,
     select_current_versions,
 )
+from swarmbus.features.releases.workflows.stack.kept_variables import prepare_removal, remove_other_variables
 from swarmbus.features.releases.workflows.stack.options import (
     DeployOptions,
     load_stack,
@@ -59,6 +60,7 @@ from swarmbus.kit.model.retained_objects import (
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.storage.local_volumes import can_mount_volume, find_local_volume_mounts, get_volume_key
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.app_variables import is_record_name
 from swarmbus.kit.model.workloads.stack_expiry import expires_with_stack, expiry_record_name
 from swarmbus.kit.state.transaction_checks import current_and_rollback_specs
 from swarmbus.operations.context import fetch_cluster_time
@@ -365,6 +367,8 @@ async def _remove_stack(context: Context, stack: str) -> CommandExitCode:
     retained = [each for each in await list_retained_objects(context, stack) if end is None or outlives_stack(each[1])]
     if not (services or others or retained or has_release) and end is None:
         raise NotFound(f"there is no stack {stack!r}")
+    has_retained = any(noun == "service" for noun, _ in retained)
+    keeps_variables = end is None and await prepare_removal(context, stack, services, has_retained=has_retained)
     outcome, deadline = await _remove_services(context, services), context.clock.monotonic() + RELEASE_END_S
     while has_release and not outcome:  # A release or its rollback can create services until it finishes.
         if context.clock.monotonic() >= deadline:
@@ -375,6 +379,8 @@ async def _remove_stack(context: Context, stack: str) -> CommandExitCode:
     keepers = await context.client.services.list(Filters(labels={STACK_LABEL: stack, RETAINED_LABEL: ""}))
     needed = await _list_needed_objects(context, keepers)
     unneeded = [each for each in others if each not in needed]
+    if keeps_variables:
+        unneeded = [each for each in unneeded if each[0] != "config" or not is_record_name(stack, each[1])]
     others_outcome = await context.run_for_each(unneeded, lambda each: remove_stack_resource(context, *each))
     if end is not None:
         lasting = [each for each in keepers if outlives_stack(each.spec.annotations)]
@@ -384,6 +390,8 @@ async def _remove_stack(context: Context, stack: str) -> CommandExitCode:
         await record_expiry(context, stack, replace(end, at=min(end.at, await fetch_cluster_time(context))))
     else:
         await _report_remaining_volumes(context, services, keepers)
+    if keeps_variables and not outcome:
+        await remove_other_variables(context, stack)
     if retained:
         context.output.print_to_stderr(describe_retained_objects(stack, retained))
     return outcome or others_outcome

@@ -52,6 +52,11 @@ def format_record_name(app: str, revision: int) -> str:
     return f"{app}_{VARIABLES_LABEL}.{revision}"
 
 
+def is_record_name(app: str, name: str) -> bool:
+    found = _RECORD_NAME.fullmatch(name)
+    return found is not None and found["app"] == app
+
+
 def parse_record_revision(annotations: Annotations) -> int:
     """Return the revision of the variables record with this name and these labels, or 0 for any other config."""
     found = _RECORD_NAME.fullmatch(annotations.name)

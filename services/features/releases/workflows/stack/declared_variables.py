@@ -112,10 +112,14 @@ def select_trusted_specs(
 
 def retain_generated_secrets(spec: ServiceSpec, existing: Iterable[ServiceSpec]) -> ServiceSpec:
     """Return a process's spec with the secrets that earlier deployments generated, of which there is no other copy."""
+    values = collect_generated_secrets(existing)
+    return _with_values(spec, values, values)
+
+
+def collect_generated_secrets(existing: Iterable[ServiceSpec]) -> dict[str, str]:
     deployed = [without_app_variables(each) for each in existing if GENERATED_LABEL in each.annotations.labels]
     names = sorted({name for each in deployed for name in _list_generated_names(each)})
-    values = {name: secret for name in names if (secret := _find_generated_secret(deployed, name))}
-    return _with_values(spec, values, values)
+    return {name: secret for name in names if (secret := _find_generated_secret(deployed, name))}
 
 
 def _with_values(spec: ServiceSpec, values: Mapping[str, str], generated: Collection[str]) -> ServiceSpec:
