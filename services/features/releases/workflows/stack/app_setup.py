@@ -20,12 +20,12 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from swarmbus.features.releases.core.setup.chosen_port import PUBLISHED_PORT
+from swarmbus.features.releases.core.setup.chosen_port import PUBLISHED_PORT, find_site
 from swarmbus.features.releases.core.setup.model import AppState, SetupItem, SetupPlan
 from swarmbus.features.releases.core.setup.old_packages import AGE_MIN, format_date_hint, may_be_package_change
 from swarmbus.features.releases.core.setup.planner import FERNET, list_offered, plan_setup
 from swarmbus.features.releases.core.setup.text import format_items, format_reminder
-from swarmbus.features.releases.records import VariableChanges
+from swarmbus.features.releases.records import Fixable, VariableChanges
 from swarmbus.features.releases.workflows.apps.environment import check_variables
 from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.stack import variables_record
@@ -45,7 +45,7 @@ from swarmbus.kit.errors import Conflict, InvalidArgument, PermissionDenied, Swa
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, PYTHON_PACKAGES_DATE, is_app_process
-from swarmbus.operations.admin_only import fetch_admin_only, select_most_trusted
+from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only, select_most_trusted
 from swarmbus.operations.builders.python.project_files import find_dependency_file, is_lock_file
 from swarmbus.operations.context import Context
 from swarmbus.spec.apps.needs.detection import detect_needs
@@ -151,7 +151,7 @@ class SetupOffer:
             self.planned_steps = await _list_steps(context, app.file, stack, chosen)
         elif chosen:
             try:
-                await _apply(context, app.file, stack, options, chosen, port)
+                await _apply(context, app, stack, options, chosen, port)
             except SwarmError as error:
                 if is_accepted or isinstance(error, Unavailable):
                     raise
@@ -256,12 +256,12 @@ def _find_source(directory: Path, file: StackFile) -> Path:
 
 
 async def _apply(
-    context: Context, file: StackFile, stack: StackState, options: DeployOptions, items: Sequence[SetupItem], port: int
+    context: Context, app: LoadedApp, stack: StackState, options: DeployOptions, items: Sequence[SetupItem], port: int
 ) -> None:
     generated = {name: _generate_secret(form) for each in items for name, form in each.secrets.items()}
     values: dict[str, str | None] = {name: value for each in items for name, value in each.values.items()}
     check_variables(values)
-    file, end = await with_expiry(context, await confine_native_processes(context, file, stack.specs), options.ttl)
+    file, end = await with_expiry(context, await confine_native_processes(context, app.file, stack.specs), options.ttl)
     await _check_permissions(context, file, stack)
     wanted, provider, databases = [each.database for each in items if each.database], load_setup_provider(), None
     if wanted and provider is not None:
@@ -278,7 +278,22 @@ async def _apply(
         await _store(context, stack, generated)
         await databases.create()
         generated = {}
-    await _store(context, stack, generated | values)
+    addresses = [name for each in items if Fixable.HOST in each.fixes for name in each.values]
+    is_copied = bool(addresses and app.programs) and await _has_address_of_operator(context, file, stack)
+    await _store(context, stack, generated | values, addresses if is_copied else ())
+
+
+async def _has_address_of_operator(context: Context, file: StackFile, stack: StackState) -> bool:
+    """Return whether a generated stack file has copied the site's port from a spec that an operator could edit."""
+    site = find_site(file.services)
+    current = None if site is None else stack.specs.get(site.annotations.name)
+    if site is None or current is None or await context.get_role() is not UserRole.ADMIN:
+        return False
+    if site.task.driver == "process" != current.task.driver:  # A container's port is not copied to a native process.
+        return False
+    if (await fetch_admin_only(context, [current])).describe(current, is_current=True):
+        return False
+    return bool(await describe_operator_access(context, file.name))
 
 
 async def _check_permissions(context: Context, file: StackFile, stack: StackState) -> None:
@@ -299,12 +314,14 @@ async def _check_permissions(context: Context, file: StackFile, stack: StackStat
         variables_record.add_variables(spec, stack.variables, admin_only)
 
 
-async def _store(context: Context, stack: StackState, values: Mapping[str, str | None]) -> None:
-    """Store entries that no other command has changed since they were planned."""
+async def _store(
+    context: Context, stack: StackState, values: Mapping[str, str | None], untrusted: Sequence[str] = ()
+) -> None:
+    """Store entries that no other command has changed since they were planned. ``untrusted`` ones stay unapproved."""
     if not values:
         return
     is_admin = await context.get_role() is UserRole.ADMIN
-    unapproved = _list_derived(stack.variables, values) if is_admin else tuple(values)
+    unapproved = (*_list_derived(stack.variables, values), *untrusted) if is_admin else tuple(values)
     changes = VariableChanges(values=dict(values), unapproved=unapproved)
 
     def change(old: variables_record.AppVariables) -> variables_record.AppVariables:
