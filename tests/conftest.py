@@ -157,6 +157,14 @@ def _isolate_file(request: pytest.FixtureRequest) -> Iterator[None]:
         gc.collect()
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _isolate_saved_databases(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Keep the databases that releases save out of the user's home directory."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
+        yield
+
+
 @pytest.fixture(autouse=True)
 def _short_crash_watch(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the crash watch of deployments to a stub cluster, and let the first crash or error fail them.

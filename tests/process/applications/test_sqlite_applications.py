@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import os
+import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 from tests.process.applications.test_app_commands import DEPLOY, App
 from tests.support.hosts.netns import BridgedHosts, unavailable_reason
-from tests.support.nodes.swarm import Swarm, run_swarmctl
+from tests.support.nodes.swarm import Swarm, clean_environment, run_swarmctl
 from tests.support.nodes.timers import SHORT_CRASH_WATCH
 from tests.support.waiting import wait_until
 
@@ -55,9 +59,9 @@ def test_sqlite_database_is_reported_and_then_kept(tmp_path: Path, isolation: st
         wait_until(lambda: "shop_release wrote the SQLite database notes.db" in explain(), "the issue")
         assert FIX in explain()
         add("first")
-        before, after = app.swarmctl(*DEPLOY).stderr.split("interrupt this command now")
-        assert "shop_web wrote the SQLite database notes.db" in before
-        assert FIX in after
+        output = app.swarmctl(*DEPLOY).stderr
+        assert "shop_web wrote the SQLite database notes.db" in output
+        assert FIX in output
 
         assert "next `swarmctl deploy`" in app.swarmctl("env", "set", "shop", "PERSISTENT_PATHS=notes.db", "A=1").stderr
         (directory / "version").write_text("two")
@@ -78,3 +82,33 @@ def test_sqlite_database_is_reported_and_then_kept(tmp_path: Path, isolation: st
             assert app.swarmctl("exec", "shop_web", "ls", "/var/shop/files").stdout == "shared\n"
         app.swarmctl("env", "unset", "shop", "PERSISTENT_PATHS")
         assert "PERSISTENT_PATHS=notes.db" in app.swarmctl(*DEPLOY, code=1).stderr
+
+
+def test_operator_restores_saved_database_after_setup(tmp_path: Path) -> None:
+    (directory := tmp_path / "shop").mkdir()
+    (directory / "add").write_text(f"#!/usr/bin/python3\n{ADD}")
+    (directory / "add").chmod(0o755)
+    (directory / "Procfile").write_text("worker: ./add && exec sleep 1000\n")
+    with BridgedHosts(1) as hosts, Swarm(tmp_path, timers=SHORT_CRASH_WATCH) as swarm:
+        node = swarm.node("n1")
+        node.remote_api, node.wrapper = f"{hosts.address(0)}:4242", hosts.wrapper(0)
+        login = str(tmp_path / "ci.credential")
+        node.start().swarmctl("user", "create", "ci", "--role", "operator", "--stack", "shop", "--output", login)
+        path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+        env = {**clean_environment(), "PATH": path, "SWARM_SOCKET": login}
+
+        def run(line: str) -> str:
+            command = (*node.wrapper, "bash", "-ec", line)
+            done = subprocess.run(command, cwd=directory, env=env, capture_output=True, text=True, check=False)
+            assert done.returncode == 0, done.stderr
+            return done.stdout if line.startswith("swarmctl exec") else done.stderr
+
+        run("swarmctl deploy --stable=1s && swarmctl exec shop_worker ./add first")
+        (restore,) = re.findall(r"this copy, run `(.*)`", run("swarmctl env set --stable=1s shop A=1"))
+        assert run("swarmctl exec shop_worker ./add second") == "second\n"
+        assert "copied notes.db" in run("swarmctl deploy --setup --stable=1s")
+        assert run("swarmctl exec shop_worker ./add") == "second\n"
+        run(restore)
+        assert "swarmctl env unset shop PERSISTENT_PATHS" in run("swarmctl stack rm shop")
+        run("swarmctl deploy --stable=1s")
+        assert run("swarmctl exec shop_worker ./add") == "first\n"

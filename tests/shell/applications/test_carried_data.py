@@ -46,7 +46,6 @@ def carry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Carry:
             monkeypatch.setattr(carried_data, name, value)
 
     patch(_download=download, _upload=upload, open_one_off_task=open_task)
-    patch(search_services=AsyncMock(return_value=[]))
 
     def write_and_carry(task: str, text: str, *, may_drop: bool = False) -> str:
         (old / "a.db").write_text(text)
@@ -55,7 +54,7 @@ def carry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Carry:
         patch(_list_sources=AsyncMock(return_value=(running, [])), plan_one_off_task=AsyncMock(return_value=spec))
         context, file = Mock(), Mock(persistent_paths=("a.db",))
         context.client.exec.run, file.name = run, "shop"
-        asyncio.run(carried_data.carry_data_over(context, file, may_drop=may_drop))
+        asyncio.run(carried_data.carry_data_over(context, file, (), may_drop=may_drop))
         return (tmp_path / "volume/a.db").read_text()
 
     return write_and_carry

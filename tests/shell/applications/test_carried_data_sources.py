@@ -65,7 +65,7 @@ def test_admin_only_application_gets_data_only_from_its_admin_only_processes(
             with pytest.raises(FailedPrecondition, match=reason):
                 await carried_data.check_excluded_data(context, file, may_drop=False)
         await carried_data.check_excluded_data(context, file, may_drop=True)
-        await carried_data.carry_data_over(context, file, may_drop=True)
+        await carried_data.carry_data_over(context, file, (), may_drop=True)
 
     with_client(run)
     assert (copied, len(output)) == (([], 1) if reason else ([name], 0))

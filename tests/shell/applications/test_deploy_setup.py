@@ -190,7 +190,7 @@ def test_env_set_warns_first_and_waits_for_pending_volume(
     monkeypatch.setattr(environment, "search_services", search)
     monkeypatch.setattr(environment, "list_running_tasks", AsyncMock(return_value=[Mock()]))
     capsys.readouterr()
-    assert main(["env", "set", "--detach", "shop", "A=1"]) == 0
+    assert main(["env", "set", "--detach", "shop", "A=1", "DISABLE_DATABASE_COPY=1"]) == 0
     assert "warning: DATA LOSS" in capsys.readouterr().err
     for assignment in ("PERSISTENT_PATHS=/app/uploads", "A=2"):
         assert main(["env", "set", "--detach", "shop", assignment]) == 0

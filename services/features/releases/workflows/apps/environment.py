@@ -23,11 +23,11 @@ from swarmbus.features.releases.workflows.rollout.steps import list_stack_servic
 from swarmbus.features.releases.workflows.stack import variables_record
 from swarmbus.features.releases.workflows.stack.deployment import Deployment
 from swarmbus.features.releases.workflows.stack.persistent_paths import parse_persistent_paths
+from swarmbus.features.releases.workflows.stack.saved_databases import save_databases
 from swarmbus.features.releases.workflows.stack.unsaved_databases import (
     list_running_tasks,
     search_services,
     warn_after_deployment,
-    warn_before_restart,
 )
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound, SwarmError, Unimplemented
 from swarmbus.kit.model.objects import Service
@@ -173,7 +173,14 @@ async def release_changes(
         )
         return False
     unsaved = [each for each in await search_services(context, processes) if each.task is not None]
-    warn_before_restart(context, unsaved)
+    if unsaved:
+        planned = await plan_specs(await variables_record.fetch_variables(context.client, app))
+        changed = {service.name for service, spec in planned if spec != service.spec}
+        try:
+            await save_databases(context, app, [each for each in unsaved if each.service.name in changed])
+        except SwarmError as error:
+            error.add_note("the change is stored, and takes effect with the next release")
+            raise
     unapproved = tuple(name for name in changes if name in old.unapproved or not is_admin)
     previous = records.VariableChanges(values={name: old.values.get(name) for name in changes}, unapproved=unapproved)
     release = records.ReleasePlan(stack=app, source=source, is_app=True, previous_variables=previous)

@@ -78,13 +78,18 @@ class _TwoVersions(FailedPrecondition):
     """Both the volume and a running task have a path, and either may be the one to keep."""
 
 
-async def carry_data_over(context: Context, file: StackFile, *, may_drop: bool) -> None:
-    """Copy the data in the stack's newly persistent paths. Raises FailedPrecondition, unless ``may_drop`` is set."""
+async def carry_data_over(
+    context: Context, file: StackFile, found: Sequence[UnsavedDatabase], *, may_drop: bool
+) -> None:
+    """Copy the data in the stack's newly persistent paths. Raises FailedPrecondition, unless ``may_drop`` is set.
+
+    ``found`` has the databases of the stack's tasks.
+    """
     if not file.persistent_paths:
         return
     running, _ = await _list_sources(context, file)
-    processes = list({service.id: service for service, _ in running}.values())
-    databases = [each for each in await search_services(context, processes) if each.task is not None]
+    sources = {task.id for _, task in running}
+    databases = [each for each in found if each.task is not None and each.task.id in sources]
     for entry in file.persistent_paths:
         inside = [each for each in databases if each.is_inside([entry])]
         writers = {each.task.id for each in inside if each.task is not None}
@@ -230,7 +235,7 @@ async def _copy_path(context: Context, stack: str, service: Service, task: Task,
     staging = f".from-{task.id}-{spec.annotations.name[-8:]}"
     with TemporaryFile() as archive:
         async with asyncio.timeout(COPY_TIMEOUT_S):
-            await _download(context, task.id, _build_command(READ_SCRIPT, directory, path), archive)
+            await download_path(context, task.id, directory, path, archive)
             command = _build_command(WRITE_SCRIPT, staging, path, str(archive.tell()), task.id, replaces)
             async with open_one_off_task(context, spec) as target:
                 result = await _upload(context, target, command, archive)
@@ -260,6 +265,12 @@ async def _run_script(context: Context, task: TaskId, script: str, *arguments: s
     if code != 0:
         raise FailedPrecondition(_describe_failure(errors))
     return output
+
+
+async def download_path(context: Context, task: TaskId, directory: str, path: str, archive: IO[bytes]) -> None:
+    """Write a consistent archive of a path. ``directory`` is relative to the upload, or absolute in a container."""
+    root = "SWARMBUS_APP_DIR=/; " if directory.startswith("/") else ""
+    await _download(context, task, _build_command(root + READ_SCRIPT, directory, path), archive)
 
 
 async def _download(context: Context, task: TaskId, command: tuple[str, ...], archive: IO[bytes]) -> None:

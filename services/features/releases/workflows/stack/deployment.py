@@ -45,7 +45,9 @@ from swarmbus.features.releases.workflows.stack.order import find_release_job
 from swarmbus.features.releases.workflows.stack.outcome import describe_failed_release
 from swarmbus.features.releases.workflows.stack.plan import DeploymentPlan, ServiceStep, manual_change_lines
 from swarmbus.features.releases.workflows.stack.planner import prepare_deployment
+from swarmbus.features.releases.workflows.stack.saved_databases import save_databases, select_replaced
 from swarmbus.features.releases.workflows.stack.ttl import record_expiry
+from swarmbus.features.releases.workflows.stack.volume_trust import check_volume_trust
 from swarmbus.kit.errors import Code, NotFound, SwarmError, Unimplemented
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.published_addresses import list_published_addresses
@@ -138,8 +140,7 @@ class Deployment:
         context.output.on_interrupt = "interrupted: no service was changed"
         file, end, planner = await prepare_deployment(context, file, self.options)
         await warn_about_files(context, file.builds, is_app=app is not None)
-        await unsaved_databases.warn_before_replacement(context, planner.snapshot.services, file.services)
-        await check_excluded_data(context, file, may_drop=self.options.drops_settings)
+        await self._check_data_sources(file)
         existing, variables = planner.snapshot.service_specs, planner.snapshot.variables
         async with package_apps(context, file.builds, file.services, existing.values(), variables) as programs:
             # Plan before uploading, so that a rejected deployment uploads nothing.
@@ -164,6 +165,7 @@ class Deployment:
         for provider in planner.providers:
             await provider.apply()
             plan = await apply.with_provided_ids(context, plan)
+        databases = await self._protect_data(file, plan, planner.snapshot.services)
         before, plan = plan, await apply.apply_stack_resources(context, file, plan)
         await self._report_warnings(plan)
         plan = await apply.with_failed_jobs(context, plan)
@@ -181,7 +183,7 @@ class Deployment:
             backups=encode_backups(file),
             pruned=tuple((each.noun, each.name) for each in plan.payloads if each.verb == "remove"),
         )
-        await carry_data_over(context, file, may_drop=self.options.drops_settings)
+        await carry_data_over(context, file, databases, may_drop=self.options.drops_settings)
         is_applied = await self.release(release, release_job=find_release_job(file))
         if app is not None and self.options.wait:
             await unsaved_databases.warn_after_deployment(context, file.name, app.hint_scope)
@@ -198,6 +200,27 @@ class Deployment:
         left = set(release.pruned) - set(removed)
         payloads = (replace(each, verb="leave") if (each.noun, each.name) in left else each for each in plan.payloads)
         return replace(plan, payloads=tuple(payloads))
+
+    async def _check_data_sources(self, file: StackFile) -> None:
+        await check_volume_trust(self.context, file, is_confirmed=self.options.drops_settings)
+        await check_excluded_data(self.context, file, may_drop=self.options.drops_settings)
+
+    async def _protect_data(
+        self, file: StackFile, plan: DeploymentPlan, services: Sequence[Service]
+    ) -> list[unsaved_databases.UnsavedDatabase]:
+        """Check the volumes again, and save the databases that the plan deletes. Return all databases of the tasks.
+
+        This follows the build, during which a task can be replaced or create its database.
+        """
+        context, is_confirmed = self.context, self.options.drops_settings
+        if warning := await check_volume_trust(context, file, is_confirmed=is_confirmed):
+            context.output.print_to_stderr(f"warning: {warning}")
+        found = await unsaved_databases.search_services(context, services)
+        # A rotation also replaces the tasks of unchanged services.
+        rotates = any(each.verb == "rotate" for each in plan.payloads)
+        replaced = found if rotates else select_replaced(found, to_release_steps(plan.steps))
+        await save_databases(context, file.name, replaced, carried=file.persistent_paths, may_drop=is_confirmed)
+        return found
 
     async def release(self, plan: ReleasePlan, *, release_job: str = "") -> bool:
         """Start a release with this deployment's options, and wait for it. Return whether all steps were applied."""

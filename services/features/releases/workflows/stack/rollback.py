@@ -25,6 +25,8 @@ from swarmbus.features.releases.workflows.stack.plan import DeploymentPlan, Serv
 from swarmbus.features.releases.workflows.stack.providers import StackState, restore_attachments
 from swarmbus.features.releases.workflows.stack.rollback_data import RollbackGuard
 from swarmbus.features.releases.workflows.stack.rollback_target import RollbackTarget, TargetSearch
+from swarmbus.features.releases.workflows.stack.saved_databases import save_databases, select_replaced
+from swarmbus.features.releases.workflows.stack.unsaved_databases import search_services
 from swarmbus.features.releases.workflows.stack.variables_record import add_variables, fetch_variables
 from swarmbus.features.releases.workflows.stack.versions import (
     PLATFORMS,
@@ -97,9 +99,9 @@ async def roll_back_stack(deployment: Deployment, stack: str, to: str = "", *, i
             f"warning: {stack}: this rollback cancels release {canceled}, which is in progress"
         )
     built = tuple(step.name for step in steps if step.spec is not None and is_app_process(step.spec))
-    await deployment.release(
-        replace(release, steps=to_release_steps(plan.steps), built=built, is_app=is_app, is_rollback=True)
-    )
+    release = replace(release, steps=to_release_steps(plan.steps))
+    await save_databases(context, stack, select_replaced(await search_services(context, existing), release.steps))
+    await deployment.release(replace(release, built=built, is_app=is_app, is_rollback=True))
     return plan
 
 

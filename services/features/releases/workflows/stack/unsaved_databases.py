@@ -16,7 +16,6 @@ from swarmbus.features.releases.workflows.rollout.steps import list_stack_servic
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.task_reports import DATABASES_MAX, SEARCH_DATABASES_COMMAND
 from swarmbus.kit.model.objects import Service, Task
-from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
@@ -24,7 +23,6 @@ from swarmbus.kit.model.workloads.persistent_paths import (
     find_entry_for_database,
     format_database_remedy,
     is_covered,
-    list_persistent_paths,
 )
 from swarmbus.kit.model.workloads.task_reports import sanitize_status_text
 from swarmbus.operations.context import Context
@@ -81,32 +79,14 @@ async def search_services(context: Context, services: Sequence[Service]) -> list
     return sorted(found, key=lambda each: (each.path, each.service.name, each.task.slot if each.task else 0))
 
 
-async def warn_before_replacement(context: Context, services: Sequence[Service], specs: Sequence[ServiceSpec]) -> None:
-    """Warn about the databases of running tasks that a deployment of these specs doesn't keep."""
-    found = await search_services(context, services)
-    kept = [entry for spec in specs for entry in list_persistent_paths(spec)]
-    lost = [each for each in found if each.task is not None and not each.is_inside(kept)]
-    if lost:
-        _print_warning(context, lost, "this release deletes that data if it replaces the task")
-        context.output.print_to_stderr("  hint: to save the data first, interrupt this command now")
-
-
-def warn_before_restart(context: Context, found: Sequence[UnsavedDatabase]) -> None:
-    """Warn about the databases of tasks that are replaced at once, which leaves no time to save them."""
-    if found:
-        _print_warning(
-            context, found, "this command deletes that data if it restarts the task", "such data from now on"
-        )
-
-
 async def warn_after_deployment(context: Context, stack: str, scope: HintScope = HintScope()) -> None:
     with suppress(SwarmError):
         if found := await search_services(context, await list_stack_services(context, stack)):
             is_offered = Fixable.SQLITE in scope.offered and all(each.entry and each.task for each in found)
-            _print_warning(context, found, "that data is lost at every restart and deployment", has_hint=not is_offered)
+            print_warning(context, found, "that data is lost at every restart and deployment", has_hint=not is_offered)
 
 
-def _print_warning(
+def print_warning(
     context: Context, found: Sequence[UnsavedDatabase], consequence: str, kept: str = "it", *, has_hint: bool = True
 ) -> None:
     paths = list(dict.fromkeys(each.path for each in found))

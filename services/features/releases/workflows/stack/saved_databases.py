@@ -1,0 +1,114 @@
+"""Saves the SQLite databases that a release would delete, as archives on the client's computer.
+
+Invariants:
+
+- A database that the search found in a running task is saved before the task is replaced, or else the command stops.
+  Only ``--drop-settings`` and the variable ``DISABLE_DATABASE_COPY`` let the command continue without the copy.
+- An archive appears complete or not at all, only its owner can read it, and it is never overwritten or deleted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import posixpath
+import shlex
+import tarfile
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+from tempfile import NamedTemporaryFile
+from typing import Final
+
+from swarmbus.features.releases.records import PlanAction, ReleaseStep
+from swarmbus.features.releases.workflows.stack.carried_data import COPY_TIMEOUT_S, download_path, format_manual_scripts
+from swarmbus.features.releases.workflows.stack.unsaved_databases import (
+    UnsavedDatabase,
+    list_running_tasks,
+    print_warning,
+)
+from swarmbus.features.releases.workflows.stack.variables_record import fetch_variables
+from swarmbus.kit.errors import FailedPrecondition, SwarmError
+from swarmbus.kit.model.objects import Task
+from swarmbus.kit.model.workloads.persistent_paths import find_app_directory
+from swarmbus.operations.context import Context
+
+DISABLE_COPY: Final = "DISABLE_DATABASE_COPY"
+
+
+def select_replaced(found: Sequence[UnsavedDatabase], steps: Sequence[ReleaseStep]) -> list[UnsavedDatabase]:
+    """Return the databases of the services that the steps change or remove."""
+    changed = {each.name for each in steps if each.verb is not PlanAction.LEAVE}
+    return [each for each in found if each.service.name in changed]
+
+
+async def save_databases(
+    context: Context, app: str, found: Sequence[UnsavedDatabase], *, carried: Sequence[str] = (), may_drop: bool = False
+) -> None:
+    """Save the databases of tasks that are about to be replaced. Raises FailedPrecondition, unless ``may_drop`` is set.
+
+    ``carried`` has the persistent paths that get one task's version of a database.
+    """
+    running = [(each, each.task) for each in found if each.task is not None]
+    versions, note = Counter(each.path for each, _ in running), context.output.print_to_stderr
+    lost = [(each, task) for each, task in running if versions[each.path] > 1 or not each.is_inside(carried)]
+    if not lost:
+        return
+    print_warning(context, [each for each, _ in lost], "a new task starts without that data", "such data from now on")
+    if (await fetch_variables(context.client, app)).values.get(DISABLE_COPY) == "1":
+        return
+    for database, task in lost:
+        subject = f"{database.path} of {database.service.name}"
+        try:
+            archive = await _save(context, database, task)
+        except (SwarmError, OSError, tarfile.TarError) as reason:
+            problem = f"cannot save a copy of {subject}: {str(reason) or 'the copy timed out'}"
+            # A task that has exited has no data left, and must not block the release that fixes it.
+            if not may_drop and any(x.id == task.id for x in await list_running_tasks(context, database.service)):
+                error = FailedPrecondition(problem)
+                error.add_note("no task was replaced; if the database was busy, run the command again")
+                error.add_note(f"to discard such data from now on, run `swarmctl env set {app} {DISABLE_COPY}=1`")
+                raise error from None
+            note(f"warning: {problem}")
+            continue
+        if archive is None:
+            note(f"warning: {subject} was not saved, because it no longer exists")
+            continue
+        note(f"saved {subject} on this computer as {archive}; anything that the task still writes is lost")
+        if database.entry:
+            command = _format_restore_command(database, archive)
+            note(f"  hint: once the database is on a volume, to replace it with this copy, run `{command}`")
+
+
+async def _save(context: Context, database: UnsavedDatabase, task: Task) -> Path | None:
+    """Return a new archive with a database and its journals, or None if the task has deleted the database."""
+    directory, (parent, name) = _create_directory(), posixpath.split(database.path)
+    with NamedTemporaryFile(dir=directory, prefix=f"{database.service.name}-", suffix=".partial") as file:
+        async with asyncio.timeout(COPY_TIMEOUT_S):
+            await download_path(context, task.id, parent or ".", name, file)
+        file.flush()
+        return await asyncio.to_thread(_keep_archive, Path(file.name))
+
+
+def _create_directory() -> Path:
+    state = Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")).absolute()
+    (directory := state / "swarmbus/saved-databases").mkdir(mode=0o700, parents=True, exist_ok=True)
+    return directory
+
+
+def _keep_archive(partial: Path) -> Path | None:
+    with tarfile.open(partial, "r:") as archive:
+        if archive.next() is None:
+            return None
+    with partial.open("rb") as file:
+        os.fsync(file.fileno())
+    os.link(partial, complete := partial.with_suffix(".tar"))
+    return complete
+
+
+def _format_restore_command(database: UnsavedDatabase, archive: Path) -> str:
+    name, is_absolute = database.service.name, database.path.startswith("/")
+    entry = f"{posixpath.dirname(database.path)}/" if is_absolute else database.entry
+    _, script = format_manual_scripts(find_app_directory(database.service.spec.task), entry)
+    restore = f"swarmctl exec -i {name} sh -c {shlex.quote(script)} < {shlex.quote(str(archive))}"
+    return f"{restore} && swarmctl service update --force {name}"

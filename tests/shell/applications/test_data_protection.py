@@ -1,0 +1,182 @@
+"""Tests that commands neither lose an application's data and keys, nor trust what an operator could have written."""
+
+from __future__ import annotations
+
+import subprocess
+import tarfile
+from pathlib import Path
+from typing import IO, Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from msgspec.structs import replace
+
+from swarmbus.cli.swarmctl import main
+from swarmbus.features.releases.core.setup.model import SetupItem
+from swarmbus.features.releases.records import Fixable, PlanAction
+from swarmbus.features.releases.workflows.apps import environment
+from swarmbus.features.releases.workflows.stack import (
+    app_setup,
+    carried_data,
+    kept_variables,
+    rollback,
+    saved_databases,
+    unsaved_databases,
+    volume_trust,
+)
+from swarmbus.features.releases.workflows.stack.confinement import with_confinement
+from swarmbus.features.releases.workflows.stack.options import DeployOptions
+from swarmbus.features.releases.workflows.stack.plan import ServiceStep
+from swarmbus.features.releases.workflows.stack.providers import StackState
+from swarmbus.features.releases.workflows.stack.variables_record import fetch_variables
+from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.storage.local_volumes import VolumeKey
+from swarmbus.kit.model.workloads.app_variables import GENERATED_LABEL
+from swarmbus.operations.context import Context
+from tests.shell.applications.test_app_variables import server, store, with_client  # noqa: F401
+from tests.shell.applications.test_manifest_deployments import Output, load
+from tests.support.fakes.control_server import ControlServer
+
+STACK = 'services:\n  web: {image: "web:1", deploy: {labels: {swarmbus.program: here}}}\n'
+WITH_VOLUME = STACK.replace("deploy:", 'volumes: ["data:/data"], deploy:') + "volumes: {data: {}}\n"
+KEY, OPERATOR = "ab" * 32, "operator ci could have changed it"
+Capture = pytest.CaptureFixture[str]
+
+
+@pytest.fixture(autouse=True)
+def directory(server: ControlServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
+    """Select the test's own server before any other fixture runs a command."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+
+
+@pytest.fixture
+def database(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Deploy the application, and return the database of the running task."""
+    assert deploy() == 0
+    (path := tmp_path / "data/a.db").parent.mkdir()
+    path.write_text("rows")
+    task = Mock(id="t1")
+
+    async def search(_: object, services: Any) -> list[unsaved_databases.UnsavedDatabase]:
+        return [unsaved_databases.UnsavedDatabase(each, str(path), task) for each in services]
+
+    async def download(_: object, __: str, argv: tuple[str, ...], archive: IO[bytes]) -> None:
+        archive.write(subprocess.check_output(argv))  # noqa: ASYNC221
+
+    def plan_rollback(_: object, __: str, existing: Any, *___: object) -> tuple[ServiceStep, ...]:
+        (web,) = existing
+        spec = replace(web.spec, task=replace(web.spec.task, container=replace(web.spec.task.container, image="web:0")))
+        return (ServiceStep(verb=PlanAction.UPDATE, name=web.name, spec=spec, service_id=web.id, old=web.spec),)
+
+    monkeypatch.setattr(rollback, "_plan_image_rollback", plan_rollback)
+    for module in (environment, rollback, unsaved_databases):
+        monkeypatch.setattr(module, "search_services", search)
+    monkeypatch.setattr(carried_data, "_download", download)
+    monkeypatch.setattr(saved_databases, "list_running_tasks", AsyncMock(return_value=[task]))
+    return path
+
+
+def deploy(text: str = STACK, *flags: str) -> int:
+    Path("stack.yaml").write_text(text)
+    return main(["deploy", "--name", "shop", "--detach", *flags])
+
+
+def read_variables() -> Any:
+    return with_client(lambda client: fetch_variables(client, "shop"))
+
+
+def list_archives() -> list[Path]:
+    return list(Path("state").glob("swarmbus/saved-databases/*"))
+
+
+REPLACEMENTS = {
+    "deploy": lambda: deploy(STACK.replace("web:1", "web:2")),
+    "env set": lambda: main(["env", "set", "--detach", "shop", "A=1"]),
+    "rollback": lambda: main(["stack", "rollback", "--detach", "--to=1", "shop"]),
+}
+
+
+@pytest.mark.parametrize("command", REPLACEMENTS)
+def test_database_is_saved_before_its_task_is_replaced(database: Path, command: str, capsys: Capture) -> None:
+    assert REPLACEMENTS[command]() == 0
+    (saved,) = list_archives()
+    assert str(saved) in capsys.readouterr().err
+    assert saved.stat().st_mode & 0o777 == 0o600
+    with tarfile.open(saved) as archive:
+        assert archive.getmember(f"./{database.name}").size == len("rows")
+
+
+@pytest.mark.usefixtures("database")
+@pytest.mark.parametrize("command", REPLACEMENTS)
+def test_failed_copy_stops_command_until_user_discards_data(
+    server: ControlServer,  # noqa: F811
+    command: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(carried_data, "_download", AsyncMock(side_effect=FailedPrecondition("no sh")))
+    before = server.state.find_service_by_name("shop_web").spec
+    assert REPLACEMENTS[command]() == 1
+    assert (server.state.find_service_by_name("shop_web").spec, list_archives()) == (before, [])
+    assert main(["env", "set", "--detach", "shop", "DISABLE_DATABASE_COPY=1"]) == 0
+    assert REPLACEMENTS[command]() == 0
+
+
+def test_nothing_is_saved_when_task_stays_or_database_is_gone(database: Path) -> None:
+    assert deploy() == 0
+    database.unlink()
+    assert REPLACEMENTS["deploy"]() == 0
+    assert not list_archives()
+
+
+@pytest.mark.parametrize("has_data", [True, False])
+def test_stack_rm_keeps_keys_and_paths_of_remaining_data(
+    has_data: bool, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
+    monkeypatch.setattr(kept_variables, "describe_operator_access", AsyncMock(return_value=OPERATOR))
+    text = (WITH_VOLUME if has_data else STACK).replace("here}", f"here, {GENERATED_LABEL}: MADE}}")
+    assert deploy(text.replace("deploy:", f"environment: {{MADE: {KEY}}}, deploy:")) == 0
+    kept = {"TOKEN": KEY, "PERSISTENT_PATHS": "/srv/uploads", "MEDIA": "/srv/uploads/media"}
+    with_client(lambda client: store(client, DEBUG="0", **kept))
+    assert main(["stack", "rm", "shop"]) == 0
+    printed = capsys.readouterr().err
+    assert read_variables().values == ({**kept, "MADE": KEY} if has_data else {})
+    assert read_variables().unapproved == ({"MADE"} if has_data else set())
+    assert ("swarmctl env unset shop MADE MEDIA PERSISTENT_PATHS TOKEN" in printed) is has_data
+    assert KEY not in printed
+
+
+@pytest.mark.parametrize("reason", [OPERATOR, ""])
+def test_volume_of_operator_needs_confirmation_when_application_becomes_admin_only(
+    monkeypatch: pytest.MonkeyPatch, reason: str
+) -> None:
+    monkeypatch.setattr(volume_trust, "describe_operator_access", AsyncMock(return_value=reason))
+    privileged = WITH_VOLUME.replace("deploy:", "cap_add: [SYS_ADMIN], deploy:")
+    assert deploy(WITH_VOLUME) == 0
+    assert deploy(privileged) == (1 if reason else 0)
+    assert deploy(privileged, "--drop-settings") == deploy(privileged) == 0
+
+
+def test_unused_volume_of_persistent_paths_needs_confirmation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with_client(lambda client: store(client, PERSISTENT_PATHS="plugins"))
+    file, _ = load(tmp_path, {"Procfile": "web: serve"})
+    held = VolumeKey(engine="", name="shop_persistent-files")
+    monkeypatch.setattr(volume_trust, "describe_operator_access", AsyncMock(return_value=OPERATOR))
+    monkeypatch.setattr(volume_trust, "list_local_volumes", AsyncMock(return_value=[Mock(held=held)]))
+    with pytest.raises(FailedPrecondition, match=held.name):
+        with_client(lambda client: volume_trust.check_volume_trust(Context(client, Output()), file, is_confirmed=False))
+
+
+@pytest.mark.parametrize("is_confined", [True, False])
+def test_setup_does_not_approve_host_from_spec_of_operator(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_confined: bool
+) -> None:
+    file, _ = load(tmp_path, {"Procfile": "web: serve"})
+    current = with_confinement(file, {}, is_operator=is_confined).services[0]
+    monkeypatch.setattr(app_setup, "describe_operator_access", AsyncMock(return_value=OPERATOR))
+    monkeypatch.setattr(app_setup, "_check_permissions", AsyncMock())
+    item = SetupItem("HOSTS", "", values={"HOSTS": "chosen.example"}, fixes=(Fixable.HOST,))
+    app = app_setup.LoadedApp(file, Mock(), {"web": "serve"}, frozenset())
+    stack = StackState("shop", {"shop_web": current}, read_variables())
+    with_client(lambda client: app_setup._apply(Context(client, Output()), app, stack, DeployOptions(), [item], 0))
+    assert read_variables().unapproved == ({"HOSTS"} if is_confined else set())
