@@ -4,15 +4,23 @@ from __future__ import annotations
 
 import re
 import shlex
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from swarmbus.kit.errors import InvalidArgument
 from swarmbus.spec.apps.go import GO_MOD, detect_go_commands
-from swarmbus.spec.apps.node import NodePackage, detect_built_site, detect_node_commands, read_node_package
+from swarmbus.spec.apps.node import (
+    PACKAGE_JSON,
+    NodePackage,
+    detect_built_site,
+    detect_node_commands,
+    read_node_package,
+)
 from swarmbus.spec.apps.node_workspaces import read_workspace_members
 from swarmbus.spec.apps.other_languages import find_other_language, find_server_code
 from swarmbus.spec.apps.python import DEPENDENCY_FILES, detect_python_commands
-from swarmbus.spec.apps.source_tree import StartCommand
+from swarmbus.spec.apps.source_tree import StartCommand, find_source_files
 from swarmbus.spec.apps.static_site import MKDOCS, PLAIN_SITE, detect_mkdocs_site, detect_static_site, is_static_site
 
 CANDIDATES_MAX: Final = 8
@@ -47,6 +55,17 @@ def detect_start_command(directory: Path) -> StartCommand | None:
     """Return the command that starts the application, or None if there is no single certain command."""
     found = list_start_commands(directory)
     return found[0] if len(found) == 1 and found[0].is_certain else None
+
+
+def list_nested_applications(directory: Path) -> list[str]:
+    """Return the nearest subdirectories that have a Node.js or Go application."""
+    manifests = find_source_files(directory, (PACKAGE_JSON, GO_MOD))
+    found = []
+    for path in list(dict.fromkeys(each.parent for each in manifests if each.parent.name))[:CANDIDATES_MAX]:
+        with suppress(InvalidArgument):
+            if str(path).isprintable() and detect_start_command(directory / path):
+                found.append(path)
+    return [str(each) for each in found if len(each.parts) == len(found[0].parts)]
 
 
 def _has_web_process(commands: list[StartCommand]) -> bool:

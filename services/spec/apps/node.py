@@ -66,7 +66,9 @@ _NESTED_ENTRY_FILES: Final = (
     *(f"{top}/{name}.js" for top in ("src", "server") for name in ("server", "index", "app", "main")),
 )
 _WATCHED_FILE: Final = re.compile(
-    r"(nodemon|node --watch|tsx watch|ts-node-dev)(?: --(?:respawn|transpile-only))* (\w[\w./-]*|\./[\w./-]+)"
+    r"(nodemon|node --watch|tsx watch|ts-node-dev)"
+    r"(?: --(?:respawn|transpile-only|inspect|legacy-watch)| -L| (?:-[ewi]|--ext|--watch|--ignore) \S+)*"
+    r" (\w[\w./-]*|\./[\w./-]+)(?: (?:-[ewi]|--ext|--watch|--ignore) [^\s;&|]+)*"
 )
 _MIGRATION_COMMAND: Final = re.compile(
     r"(?:\w+=\S* )*(?:(?:npx|bunx|yarn|pnpm(?: exec)?) )?"
@@ -190,7 +192,11 @@ def _detect_server(directory: Path, package: NodePackage) -> list[StartCommand]:
         and any((directory / each).exists() for each in LOCK_FILES)
     ):
         return [StartCommand("Next.js", f"HOSTNAME=0.0.0.0 node {NEXT_SERVER}")]
-    if start.startswith("nodemon ") and not package.depends_on("nodemon") and (line := _omit_watcher(package, start)):
+    if (
+        start.split()[:1] == ["nodemon"]
+        and not package.depends_on("nodemon")
+        and (line := _omit_watcher(package, start))
+    ):
         return [StartCommand("Node.js", line)]
     if start and not _runs_development_server(directory, package, start):
         return [StartCommand("Node.js", "npm start")]
@@ -226,6 +232,7 @@ def _guess_server_lines(directory: Path, package: NodePackage) -> list[str]:
 
 def _omit_watcher(package: NodePackage, script: str) -> str:
     """Return the command that runs the file of a script such as ``nodemon app.js``, or an empty string."""
+    script = f"nodemon {package.main or 'index.js'}" if script.strip() == "nodemon" else script
     if (found := _WATCHED_FILE.fullmatch(script.strip())) is None:
         return ""
     if not found[2].endswith(".ts"):

@@ -18,6 +18,8 @@ FILES_MAX: Final = 2000
 _SKIPPED: Final = frozenset(
     {"vendor", "venv", "site-packages", "migrations", "test", "tests", "testdata", "docs", "examples"}
 )
+_ENVIRONMENT_FILES: Final = ("pyvenv.cfg", "bin/activate_this.py", "Scripts/activate_this.py")
+"""Each of these marks a virtual environment. Before version 20, virtualenv wrote no pyvenv.cfg."""
 
 
 class StartCommand(NamedTuple):
@@ -54,7 +56,7 @@ def find_source_files(directory: Path, suffix: str | tuple[str, ...], *, is_exha
             if each.is_dir(follow_symlinks=False)
             and each.name != "node_modules"
             and (is_exhaustive or not (each.name in _SKIPPED or each.name.startswith("_")))
-            and not Path(each, "pyvenv.cfg").exists()
+            and not any(os.path.exists(Path(each, name)) for name in _ENVIRONMENT_FILES)
         ]
     return found[:FILES_MAX]
 
