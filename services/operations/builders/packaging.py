@@ -12,6 +12,7 @@ from typing import Final
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.workloads.app_variables import PYTHON_PACKAGE_CHANGES
 from swarmbus.operations.builders.app_image import PackedApplication, pack_files
 from swarmbus.operations.builders.binaries import check_binaries, check_native_modules, select_binaries
 from swarmbus.operations.builders.build_step import (
@@ -22,6 +23,7 @@ from swarmbus.operations.builders.build_step import (
 )
 from swarmbus.operations.builders.go import prepare_go
 from swarmbus.operations.builders.node.language import prepare_node
+from swarmbus.operations.builders.python.package_changes import names_only_known_packages
 from swarmbus.operations.builders.python.toolchain import prepare_python
 from swarmbus.operations.builders.source_files import walk_files
 from swarmbus.operations.builders.toolchain import PLACEHOLDER, BuildRequest, Language, Toolchain
@@ -140,12 +142,15 @@ def mask_variables(
     selects among the project's own options, or skips a part of the build, keeps its value. One that selects
     other packages keeps it only if an operator deploys.
     """
-    allowed = (_SWITCH, _PACKAGE_SWITCH) if is_operator else (_SWITCH,)
-    masked = {
-        name
-        for name, value in variables.items()
-        if name in untrusted and not any(each.fullmatch(f"{name}={value}") for each in allowed)
-    }
+
+    def is_allowed(name: str, value: str) -> bool:
+        if name == PYTHON_PACKAGE_CHANGES:
+            return is_operator and names_only_known_packages(value)
+        return bool(
+            _SWITCH.fullmatch(f"{name}={value}") or (is_operator and _PACKAGE_SWITCH.fullmatch(f"{name}={value}"))
+        )
+
+    masked = {name for name, value in variables.items() if name in untrusted and not is_allowed(name, value)}
     return {
         name: _replace_templates(name, "{{secret}}") if name in masked else value
         for name, value in variables.items()

@@ -455,6 +455,34 @@ def test_error_suggests_python_version_that_has_wheels(app: Path) -> None:
         prepare(app)
 
 
+def test_variable_adds_replaces_and_omits_packages(app: Path) -> None:
+    write_wheel(app.parent, "extra", "added", metadata="Requires-Dist: greet\n")
+    write(app, {".python-version": VERSION})
+    assert run(build_tree(app, env={"PYTHON_PACKAGE_CHANGES": "extra"}), "extra; greet") == "added hello"
+    write(app, {"requirements.txt": '"greet==0.5"\nabsent\n'})
+    with pytest.raises(FailedPrecondition) as caught:
+        prepare(app, env={"PYTHON_PACKAGE_CHANGES": "extra"})
+    changes = caught.value.__notes__[-1].split("'")[1]
+    assert sorted(changes.split()) == ["-absent", "extra", "greet>0"]
+    assert run(build_tree(app, env={"PYTHON_PACKAGE_CHANGES": changes}), "extra; greet") == "added hello"
+
+
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [("uv.lock", ""), ("uv.lock", "<<<"), ("uv.lock", "version = 99"), ("poetry.lock", "#"), ("Pipfile.lock", "{}")],
+)
+def test_variable_allows_outdated_or_unreadable_lock_file(app: Path, name: str, content: str) -> None:
+    project = '[project]\nname = "shop"\nversion = "1"\n'
+    write(app, {"pyproject.toml": project, ".python-version": VERSION})
+    write(app, {name: content}) if content else run_uv_in(app, "lock")
+    write(app, {"pyproject.toml": project + 'dependencies = ["greet"]\n', "Pipfile": '[packages]\ngreet = "*"\n'})
+    lock = (app / name).read_bytes()
+    with pytest.raises(InvalidArgument, match="swarmctl env set APP DISABLE_FROZEN_LOCKFILE=1`"):
+        prepare(app)
+    assert run(build_tree(app, env={"DISABLE_FROZEN_LOCKFILE": "1"}), "greet") == "hello"
+    assert (app / name).read_bytes() == lock
+
+
 def test_setuptools_is_added_when_pkg_resources_is_imported(app: Path) -> None:
     write_wheel(app.parent, "setuptools", "added")
     write(app, {"requirements.txt": "greet==1.0\n", ".python-version": VERSION, "app.py": "import pkg_resources\n"})

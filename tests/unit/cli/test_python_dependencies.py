@@ -143,7 +143,9 @@ def test_collectstatic_uses_settings_of_server(tmp_path: Path, line: str, env: d
 def test_collectstatic_failure_names_its_remedy(tmp_path: Path, output: str, expected: str) -> None:
     (command,) = list_django_commands(create_request(tmp_path, "gunicorn shop.wsgi"), tmp_path, str)
     assert command.diagnose is not None
-    assert command.diagnose(f"Traceback\n{output}\n")[-1].endswith(expected)
+    assert any(each.endswith(expected) for each in command.diagnose(f"Traceback\n{output}\n"))
+    assert "DISABLE_COLLECTSTATIC=1" in command.diagnose("error")[-1]
+    assert "DISABLE_COLLECTSTATIC" not in "".join(command.diagnose("No module named 'psycopg2'"))
 
 
 @pytest.mark.parametrize(("module", "is_suggested"), [("shop.settings.dev", True), ("shop.settings", False)])
@@ -161,7 +163,7 @@ def test_unserved_static_files_cause_warning_until_variable_is_set(tmp_path: Pat
         assert [each.value for each in needs.variables if each.name == "ENABLE_WHITENOISE"] == expected
 
 
-def test_quoted_requirement_is_reported_with_its_file_and_line(tmp_path: Path) -> None:
-    write_files(tmp_path, {"requirements.txt": '# Packages\npytz\n"Django>=4.2"'})
+def test_unclosed_quotation_mark_is_reported_with_its_file_and_line(tmp_path: Path) -> None:
+    write_files(tmp_path, {"requirements.txt": '# Packages\n"pytz"\n"Django>=4.2'})
     with pytest.raises(InvalidArgument, match=r"requirements\.txt:3"):
         read_requirements_file(tmp_path / "requirements.txt", tmp_path)

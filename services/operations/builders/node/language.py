@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Unavailable
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
-from swarmbus.kit.model.workloads.app_variables import NODE_VERSION
+from swarmbus.kit.model.workloads.app_variables import DISABLE_FROZEN_LOCKFILE, NODE_VERSION
 from swarmbus.operations.builders.build_cache import compute_cache_key, get_or_build_directory
 from swarmbus.operations.builders.build_step import TIMEOUT_S, select_host_variables
 from swarmbus.operations.builders.cancelable_process import run_cancelable
@@ -35,7 +35,6 @@ from swarmbus.operations.builders.node.distributions import (
 from swarmbus.operations.builders.node.fixed_port import with_port_redirection
 from swarmbus.operations.builders.node.native_modules import format_version_remedy, list_native_module_remedies
 from swarmbus.operations.builders.node.package_managers import (
-    UNFROZEN_VARIABLE,
     PackageInstaller,
     choose_package_manager,
     list_resolution_remedies,
@@ -215,9 +214,9 @@ def _prepare_package(request: BuildRequest) -> Toolchain | None:
         return None
     warnings: list[str] = []
     manager = choose_package_manager(request.directory, request.files, package)
-    if manager.lock and request.is_set(UNFROZEN_VARIABLE):
+    if manager.lock and request.is_set(DISABLE_FROZEN_LOCKFILE):
         manager = without_frozen_lock(manager)
-        warnings.append(f"{UNFROZEN_VARIABLE} is set, so the packages may differ from {manager.lock}")
+        warnings.append(f"{DISABLE_FROZEN_LOCKFILE} is set, so the packages may differ from {manager.lock}")
     node = _choose_node(request, package, warnings)
     executables = link_executables(request, node)
     host_env = _select_registry_variables(request, node)
@@ -317,10 +316,9 @@ def _choose_node(request: BuildRequest, package: NodePackage, warnings: list[str
     is_acceptable = partial(_is_acceptable_release, wanted)
 
     def reject(reason: str) -> InvalidArgument:
-        error = InvalidArgument.at(source or PACKAGE_JSON, reason, wanted)
         major = local.version[0] if local else _SUGGESTED_MAJOR
-        error.add_note(f"to use another version, {format_version_remedy(major)}")
-        return error
+        hint = f"to use another version, {format_version_remedy(major)}"
+        return InvalidArgument.at(source or PACKAGE_JSON, reason, wanted, hint)
 
     try:
         is_acceptable((0, 0, 0), "")

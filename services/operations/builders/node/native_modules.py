@@ -34,7 +34,7 @@ _REMEDIES: Final = (
 
 
 def format_version_remedy(major: int) -> str:
-    return f"run `swarmctl env set APP {NODE_VERSION}={major}`, and deploy again"
+    return f"run `swarmctl env set APP {NODE_VERSION}={major}`"
 
 
 def list_native_module_remedies(output: str, node_major: int) -> list[str]:

@@ -11,6 +11,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.model.workloads.app_variables import DISABLE_FROZEN_LOCKFILE
 from swarmbus.spec.apps.node import (
     LOCK_FILES,
     PACKAGE_JSON,
@@ -18,7 +19,6 @@ from swarmbus.spec.apps.node import (
 )
 from swarmbus.spec.apps.node_workspaces import PNPM_WORKSPACE
 
-UNFROZEN_VARIABLE: Final = "DISABLE_FROZEN_LOCKFILE"
 _UNFROZEN: Final = {
     "npm": ("npm ci", "npm install"),
     "yarn": (" --frozen-lockfile| --immutable", ""),
@@ -89,10 +89,10 @@ def list_resolution_remedies(output: str) -> list[str]:
     """Return the remedy for a failed installation, if the package manager rejected the versions of the packages."""
     if re.search(r"(?m)^npm (?:error|ERR!) code ERESOLVE", output):
         command = "swarmctl env set APP NPM_CONFIG_LEGACY_PEER_DEPS=true"
-        return [f"to ignore conflicts between peer dependencies, as npm 6 did, run `{command}`, and deploy again"]
+        return [f"to ignore conflicts between peer dependencies, as npm 6 did, run `{command}`"]
     if _OUTDATED_LOCK.search(output):
-        command = f"swarmctl env set APP {UNFROZEN_VARIABLE}=1"
-        return [f"to install versions that the lock file doesn't have, run `{command}`, and deploy again"]
+        command = f"swarmctl env set APP {DISABLE_FROZEN_LOCKFILE}=1"
+        return [f"to install versions that the lock file doesn't have, run `{command}`"]
     return []
 
 

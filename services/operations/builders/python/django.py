@@ -20,6 +20,7 @@ from swarmbus.spec.apps.python import (
     lacks_static_file_server,
     read_code,
 )
+from swarmbus.spec.apps.python_imports import find_missing_package
 
 _VARIABLE: Final = "DJANGO_SETTINGS_MODULE"
 _SELECTS_SETTINGS: Final = re.compile(rf"""(?:{_VARIABLE}=|--settings[= ])["']?([\w.]+)""")
@@ -87,7 +88,6 @@ def list_django_commands(
         return BuildCommand(
             f"{prefix}{assignment}python -c {shlex.quote(_COLLECT_STATIC)}",
             label=f"{prefix}{assignment}python manage.py collectstatic --noinput",
-            hint="to skip this step, run `swarmctl env set APP DISABLE_COLLECTSTATIC=1`",
             ignored_errors=_SKIPPED,
             diagnose=partial(
                 _diagnose_failure, _list_production_settings(request, script.parent), served, suggest_package
@@ -115,7 +115,7 @@ def warn_about_static_files(request: BuildRequest, packages: Path) -> Iterator[s
     if WHITENOISE_VARIABLE not in request.env and lacks_static_file_server(request.directory, request.files):
         yield (
             "Django doesn't serve static files in production, so pages may lack their styles\n  hint: to serve them with "
-            f"WhiteNoise, run `swarmctl env set APP {WHITENOISE_VARIABLE}=1`, and deploy again"
+            f"WhiteNoise, run `swarmctl env set APP {WHITENOISE_VARIABLE}=1`"
         )
 
 
@@ -162,4 +162,7 @@ def _diagnose_failure(
         remedies.append(f"the settings need {names[-1]}: run `swarmctl env set APP {names[-1]}={value}`")
     elif (modules := _MISSING_MODULE.findall(output)) and (remedy := suggest_package(modules[-1])):
         remedies.append(remedy)
+    # The server would fail on the same import, and the deployment suggests other packages.
+    if not find_missing_package(output) and "ImportError: cannot import name" not in output:
+        remedies.append("to skip this step, run `swarmctl env set APP DISABLE_COLLECTSTATIC=1`")
     return remedies

@@ -14,6 +14,7 @@ POSTGRES_DRIVERS: Final = frozenset(
 _REDIS_DRIVERS: Final = frozenset({"redis", "django-redis", "valkey"})
 _POSTGRES_URL: Final = re.compile(r"postgres(?:ql)?(?:\+(\w+))?://")
 _PSYCOPG2: Final = "psycopg2-binary>=2.9,<3"
+_OLD_PSYCOPG2: Final = "psycopg2-binary<2.9"
 _BY_DIALECT: Final = {"psycopg": "psycopg[binary]", "asyncpg": "asyncpg", "pg8000": "pg8000"}
 
 
@@ -53,11 +54,16 @@ def list_driver_additions(versions: Mapping[str, str], lacking: set[str], env: M
     if url and POSTGRES_DRIVERS.isdisjoint(versions) and versions.keys() & {"django", "sqlalchemy", "peewee"}:
         line = _BY_DIALECT.get(url[1] or ("psycopg" if is_psycopg_default else ""), _PSYCOPG2)
         if _is_older(versions, "django", "3.1"):
-            line = "psycopg2-binary<2.9"
+            line = _OLD_PSYCOPG2
         yield Addition((line,), "the application has a PostgreSQL database, but lists no driver")
     # Django would switch to psycopg 3 if it were installed.
     elif url and not url[1] and is_psycopg_default and versions.keys().isdisjoint({"psycopg", "django"}):
         yield Addition((_BY_DIALECT["psycopg"],), "SQLAlchemy uses it by default since version 2.1")
+
+
+def list_driver_limits(versions: Mapping[str, str]) -> list[str]:
+    """Return the constraints for a driver that the user adds to these packages."""
+    return [_OLD_PSYCOPG2] if _is_older(versions, "django", "3.1") and "psycopg2-binary" not in versions else []
 
 
 def _is_older(versions: Mapping[str, str], name: str, version: str) -> bool:

@@ -89,7 +89,7 @@ def select_needed_extras(project: Path, extras: Sequence[Extra], needs: Iterable
 
 
 def format_extras_hint(names: Iterable[str]) -> str:
-    return f"run `swarmctl env set APP {EXTRAS_VARIABLE}={','.join(dict.fromkeys(names))}`, and deploy again"
+    return f"run `swarmctl env set APP {EXTRAS_VARIABLE}={','.join(dict.fromkeys(names))}`"
 
 
 def list_package_names(entries: Iterable[str | Mapping[str, Any]]) -> set[str]:

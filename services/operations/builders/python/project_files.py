@@ -64,6 +64,12 @@ def is_lock_file(file: Path) -> bool:
     return file.suffix == ".lock" or file.name == "pylock.toml"
 
 
+def find_unlocked_file(lock: Path, project: Path) -> Path | None:
+    """Return the file that a project's lock file was generated from, or None if it doesn't exist."""
+    file = project / ("Pipfile" if lock.name == "Pipfile.lock" else PYPROJECT)
+    return file if file.is_file() else None
+
+
 def list_entered_directories(commands: Sequence[str]) -> list[Path]:
     """Return the relative directories in which commands run or find their application object, and their parents."""
     names = [name for line in commands for name in _CHANGES_DIRECTORY.findall(line) if ".." not in name]

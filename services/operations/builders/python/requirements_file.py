@@ -19,6 +19,8 @@ INCLUDED_FILES_MAX: Final = 100
 _OPTION: Final = re.compile(r"(--[a-z-]+|-[a-zA-Z])[ \t=]*(.*)")
 _LONG_OPTIONS: Final = {"-r": "--requirement", "-c": "--constraint", "-e": "--editable", "-f": "--find-links"}
 _COMMENT: Final = re.compile(r"(^|\s)#.*")
+_QUOTED: Final = re.compile(r"""(["'])([^"']+)\1""")
+"""Matches a requirement that was copied from a shell command."""
 _VARIABLE: Final = re.compile(r"\$\{([A-Z0-9_]+)\}")
 _HASH: Final = re.compile(r"\s--hash[= ]\s*(\S+)")
 _LOCAL_PATH: Final = re.compile(
@@ -27,7 +29,8 @@ _LOCAL_PATH: Final = re.compile(
 )
 _ARCHIVES: Final = (".whl", ".tar.gz", ".zip", ".tgz", ".tar.bz2")
 _FROZEN_ELSEWHERE: Final = re.compile(
-    r"(?i)(pywin32|pypiwin32|pywinpty|windows[-_]curses|twisted[-_]iocpsupport|pyobjc[\w-]*|python[-_]magic[-_]bin)"
+    r"(?i)(pywin32|pypiwin32|pywinpty|windows[-_]curses|twisted[-_]iocpsupport|pyobjc[\w-]*|python[-_]magic[-_]bin"
+    r"|tensorflow[-_](?:intel|macos|metal))"
     r"\s*([=<>~][^;]*)?|pkg[-_]resources==0\.0\.0"
 )
 """Matches a line that ``pip freeze`` writes on Windows, macOS, or an old Ubuntu, and that no node can install."""
@@ -102,6 +105,7 @@ def read_requirements_file(file: Path, directory: Path) -> RequirementList:
         for number, line in _iter_logical_lines(read_user_file(current, origin)):
             where = f"{current.name}:{number}"
             line = expand_variables(line, where)
+            line = quoted[2] if (quoted := _QUOTED.fullmatch(line)) else line
             option = _OPTION.fullmatch(line)
             name, value = (_LONG_OPTIONS.get(option[1], option[1]), option[2].strip("\"'")) if option else ("", line)
             if name in {"--requirement", "--constraint"} and "://" not in value:

@@ -18,9 +18,12 @@ from msgspec.structs import replace
 from packaging.utils import canonicalize_name
 
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.model.workloads.app_variables import DISABLE_FROZEN_LOCKFILE
 from swarmbus.operations.builders.build_cache import compute_cache_key, get_or_build_directory
 from swarmbus.operations.builders.python.distributions import Package, PackageFile, Target, list_locked_packages
+from swarmbus.operations.builders.python.drivers import list_driver_limits
 from swarmbus.operations.builders.python.extras import Extra
+from swarmbus.operations.builders.python.package_changes import read_package_changes
 from swarmbus.operations.builders.python.package_date import list_date_flags, read_package_date
 from swarmbus.operations.builders.python.pipenv import read_pipenv_requirements
 from swarmbus.operations.builders.python.poetry import read_poetry_lock, read_poetry_project
@@ -52,6 +55,7 @@ _CACHE_ENTRIES_MAX: Final = 2000
 _REMOTE_URL: Final = re.compile(r"git\+|https?://")
 _PINNED_COMMIT: Final = re.compile(r"git\+.*@[0-9a-f]{40}\b")
 _OTHER_OWN_VERSION: Final = re.compile(r"has version `\S+`, but the lockfile records")
+_UNREADABLE_LOCK: Final = re.compile(r"Failed to parse `[^`]*uv\.lock`|unsupported schema version")
 _STALE_LOCK: Final = "needs to be updated"
 
 
@@ -74,8 +78,11 @@ class Resolver:
         self._workspace = workspace
         self.file = file
         self.extras = extras
-        self.date = None if file is None or is_lock_file(file) else read_package_date(workspace.request.env)
+        self.date = None if file and is_lock_file(file) else read_package_date(workspace.request.env)
         """The day after which releases are ignored, except for the packages that the build adds."""
+        self.changes = read_package_changes(workspace.request.env)
+        self.has_updated_lock = False
+        """Whether a copy of an outdated uv.lock was updated."""
         self._name = file.name if file else ""
         self._pylock: tuple[dict[str, Any], Path] | None = None
 
@@ -86,10 +93,32 @@ class Resolver:
 
         If ``is_shallow`` is set, only the packages that the file lists are resolved, which builds nothing.
         """
+        changes = self.changes
+        found = self._resolve_file(target, python, [*excluded, *changes.excluded], is_shallow=is_shallow)
+        for lines, limits in ((changes.replacing, []), (changes.added, list_date_flags(self.date))):
+            if not lines:
+                continue
+            versions = {each.name: each.version for each in found.packages if not each.directory}
+            names = {each.name for each in found.packages} | {each.name for each in found.unusable}
+            pins = [f"{name}=={version}" for name, version in versions.items() if version]
+            wanted = RequirementList(
+                lines=list(lines),
+                constraints=[*pins, *list_driver_limits(versions)],
+                options=self.list_options(target),
+                excluded=[*excluded, *changes.omitted, *sorted(names - versions.keys())],
+                is_complete=is_shallow,
+            )
+            added = self.resolve_list(wanted, target, python, limits)
+            new = [each for each in added.packages if each.name not in names]
+            found = Resolution(found.packages + new, found.unusable + added.unusable)
+        return found
+
+    def _resolve_file(self, target: Target, python: Path, excluded: Sequence[str], *, is_shallow: bool) -> Resolution:
         if self._name in {"uv.lock", "pylock.toml"}:
             try:
                 self._pylock = self._pylock or self._read_pylock(python)
-                return Resolution(self._restore_paths(list_locked_packages(*self._pylock, target)), [])
+                locked = self._restore_paths(list_locked_packages(*self._pylock, target))
+                return Resolution([each for each in locked if each.name not in self.changes.excluded], [])
             except (AttributeError, KeyError, TypeError, ValueError) as error:
                 raise _invalid_file_error(self._name, error) from None
         parts = [
@@ -266,6 +295,7 @@ class Resolver:
             # Copy uv.lock explicitly, because the project's copy lacks it if Git ignores it.
             (workspace.copy_project(root) / "uv.lock").write_bytes(self.file.read_bytes())
         output = workspace.create_directory() / "pylock.toml"
+        is_unfrozen = workspace.request.is_set(DISABLE_FROZEN_LOCKFILE)
         no_dev = [] if any(each.is_group and each.name == "dev" for each in self.extras) else ["--no-dev"]
         try:
             workspace.run_uv(
@@ -284,11 +314,19 @@ class Resolver:
         except UvFailed as error:
             if not updates_copy and _OTHER_OWN_VERSION.search(error.stderr):
                 return self._read_pylock(python, updates_copy=True)
+            if _STALE_LOCK in error.stderr and is_unfrozen and not updates_copy:
+                return self._read_pylock(python, updates_copy=True)
             if _STALE_LOCK in error.stderr or "No solution found" in error.stderr:
                 raise _stale_lock_error() from None
+            if _UNREADABLE_LOCK.search(error.stderr):
+                raise InvalidArgument.at(
+                    "uv.lock", "cannot be read by this version of uv", hint="run `uv lock`"
+                ) from None
             raise
         if updates_copy and _list_releases(workspace.copy_project(root) / "uv.lock") != _list_releases(self.file):
-            raise _stale_lock_error()
+            if not is_unfrozen:
+                raise _stale_lock_error()
+            self.has_updated_lock = True
         return read_toml(output), output.parent
 
 
@@ -328,7 +366,9 @@ def _check_hashes(
             checked.append(replace(package, wheels=wheels, source=package.source and files.get(package.source)))
         else:
             reason = f"has no file for this platform that matches the hashes in {file_name}"
-            unusable.append(UnusablePackage(package.name, package.label, reason, "regenerate the hashes"))
+            unusable.append(
+                UnusablePackage(package.name, package.label, reason, "regenerate the hashes", is_changeable=False)
+            )
     return Resolution(checked, unusable)
 
 

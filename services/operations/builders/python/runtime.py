@@ -104,9 +104,7 @@ class RuntimeBuilder:
             if _NO_PYTHON not in error.stderr:
                 raise
             remedy = "select another Python version in .python-version"
-            plan.unusable.append(
-                UnusablePackage("python", "uv", f"has no {self._interpreter.name} on {{nodes}}", remedy)
-            )
+            plan.unusable.append(UnusablePackage("", "uv", f"has no {self._interpreter.name} on {{nodes}}", remedy))
             return plan
         for package in resolution.packages:
             if (wheel := select_wheel(package, target)) is not None:
@@ -245,7 +243,9 @@ class RuntimeBuilder:
             failed = describe_failed_build(package.name, package.label, target, built.stderr)
             remedy = f"correct the project in {package.directory}, so that `uv build --wheel` succeeds there"
             plan.unusable.append(
-                failed._replace(reason="failed to build", remedy=remedy) if package.directory else failed
+                failed._replace(reason="failed to build", remedy=remedy, is_changeable=False)
+                if package.directory
+                else failed
             )
             return
         native = list_native_files(built) if target.architecture else []

@@ -12,9 +12,15 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
+from msgspec.structs import replace
+
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.status.health_summary import format_count
-from swarmbus.kit.model.workloads.app_variables import PYTHON_PACKAGES_DATE
+from swarmbus.kit.model.workloads.app_variables import (
+    DISABLE_FROZEN_LOCKFILE,
+    PYTHON_PACKAGE_CHANGES,
+    PYTHON_PACKAGES_DATE,
+)
 from swarmbus.operations.builders.python.distributions import Target, get_host_architecture
 from swarmbus.operations.builders.python.django import list_django_commands, warn_about_static_files
 from swarmbus.operations.builders.python.drivers import list_driver_needs
@@ -27,10 +33,13 @@ from swarmbus.operations.builders.python.extras import (
     select_named_extras,
     select_needed_extras,
 )
+from swarmbus.operations.builders.python.package_changes import suggest_package_changes
 from swarmbus.operations.builders.python.project_files import (
     PYPROJECT,
     find_dependency_file,
     find_project_directory,
+    find_unlocked_file,
+    is_lock_file,
     read_project_text,
 )
 from swarmbus.operations.builders.python.resolver import Resolver
@@ -61,6 +70,27 @@ _TIME_ZONE_ENV: Final = {"PYTHONTZPATH": "/usr/share/zoneinfo:/usr/lib/zoneinfo:
 def build_python_toolchain(request: BuildRequest, file: Path | None) -> Toolchain:
     """Return the toolchain for the dependencies in ``file``. Raises InvalidArgument or FailedPrecondition."""
     project = find_project_directory(request.directory.resolve(), file)
+    try:
+        return _build_from_file(request, file, project)
+    except InvalidArgument as error:
+        if file is None or not is_lock_file(file) or {each.path for each in error.problems} != {file.name}:
+            raise
+        if (unlocked := find_unlocked_file(file, project)) is None:
+            raise
+        if not request.is_set(DISABLE_FROZEN_LOCKFILE):
+            *others, last = error.problems
+            command = f"swarmctl env set APP {DISABLE_FROZEN_LOCKFILE}=1"
+            hints = (last.hint, f"to install versions that the lock file doesn't have, run `{command}`")
+            raise InvalidArgument.of((*others, replace(last, hint="; or, ".join(filter(None, hints))))) from None
+    request.report(f"warning: {_describe_unfrozen_lock(file)}")
+    return _build_from_file(request, unlocked, project)
+
+
+def _describe_unfrozen_lock(file: Path) -> str:
+    return f"{DISABLE_FROZEN_LOCKFILE} is set, so the packages may differ from {file.name}"
+
+
+def _build_from_file(request: BuildRequest, file: Path | None, project: Path) -> Toolchain:
     extras = read_extras(project, file)
     if EXTRAS_VARIABLE in request.env:
         return _build_with_extras(request, file, select_named_extras(extras, request.env[EXTRAS_VARIABLE]), extras)
@@ -90,7 +120,8 @@ def _build_with_extras(
         if unusable := {each: plan.unusable for each, plan in plans.items() if plan.unusable}:
             error = build_unusable_error(unusable, architectures)
             error.add_note(f"the application uses Python {choice.interpreter.target.full_version} ({choice.reason})")
-            if hint := suggest_version(workspace, resolver, list(architectures.nodes), choice.interpreter):
+            hint = suggest_version(workspace, resolver, list(architectures.nodes), choice.interpreter)
+            if hint := hint or suggest_package_changes(request.env, (x for each in unusable.values() for x in each)):
                 error.add_note(hint)
             raise error
         trees = {each: builder.build(plan) for each, plan in plans.items()}
@@ -111,11 +142,12 @@ def _build_with_extras(
     if EXTRAS_VARIABLE not in request.env:
         warnings += tuple(_warn_about_production_extras(selected, extras))
     source = " with ".join(filter(None, (file.name if file else "", ", ".join(each.name for each in selected))))
+    source = " and ".join(filter(None, (source, PYTHON_PACKAGE_CHANGES * any(resolver.changes))))
     env = _TIME_ZONE_ENV | _read_flask_app(request.directory)
     count = format_count(len(list(packages.glob("*.dist-info"))), "package")
     platforms = f" for {' and '.join(trees)}" if len(trees) > 1 else ""
     return Toolchain(
-        summary=f"{f'{count} from {source}, ' if file else ''}Python {target.minor_version}{platforms} ({choice.reason})",
+        summary=f"{f'{count} from {source}, ' if source else ''}Python {target.minor_version}{platforms} ({choice.reason})",
         warnings=tuple(dict.fromkeys(warnings)),
         runtimes={} if is_site else {architecture: (tree,) for architecture, tree in trees.items()},
         task_env=env,
@@ -166,9 +198,9 @@ def _find_hook(request: BuildRequest, name: str) -> Iterator[BuildCommand]:
 
 
 def _warn_about_unpinned_packages(resolver: Resolver, target: Target) -> Iterator[str]:
-    if resolver.file is None:
-        return
-    name, risk = resolver.file.name, "a later deployment may get different versions"
+    if resolver.file is not None and resolver.has_updated_lock:
+        yield _describe_unfrozen_lock(resolver.file)
+    name, risk = resolver.file.name if resolver.file else "", "a later deployment may get different versions"
     if resolver.date is not None:
         yield (
             f"the packages are from {resolver.date}, so they lack later security fixes\n"
@@ -191,6 +223,7 @@ def prepare_python(request: BuildRequest) -> Toolchain | None:
         request.directory.resolve(), is_site=_is_mkdocs_site(request), commands=request.start_commands
     )
     names_version = any((request.directory / name).is_file() for name in (".python-version", "runtime.txt"))
-    if file is None and not (names_version and any(map(_RUNS_PYTHON.search, request.start_commands))):
+    runs_python = names_version and any(map(_RUNS_PYTHON.search, request.start_commands))
+    if file is None and not runs_python and not request.env.get(PYTHON_PACKAGE_CHANGES, "").strip():
         return None
     return build_python_toolchain(request, file)

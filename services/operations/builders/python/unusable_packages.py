@@ -39,6 +39,8 @@ class UnusablePackage(NamedTuple):
     """The last lines that a failed build or download printed."""
     needs_wheel: bool = False
     """Whether a wheel for the target would solve the problem."""
+    is_changeable: bool = True
+    """False if the cause is access to the package or its integrity, which another release must not hide."""
 
 
 def describe_missing_wheel(name: str, label: str, target: Target, also: str = "") -> UnusablePackage:
@@ -49,7 +51,9 @@ def describe_missing_wheel(name: str, label: str, target: Target, also: str = ""
 def describe_failed_build(name: str, label: str, target: Target, stderr: str) -> UnusablePackage:
     if "Git operation failed" in stderr or "Failed to download `" in stderr or "Hash mismatch" in stderr:
         remedy = "check the package's location, and that this computer can access it"
-        return UnusablePackage(name, label, "cannot be downloaded", remedy, summarize_output(stderr))
+        return UnusablePackage(
+            name, label, "cannot be downloaded", remedy, summarize_output(stderr), is_changeable=False
+        )
     remedy = (
         "require a newer version of the package; if it is current, install the compiler and libraries that its build "
         "needs on this computer"
@@ -84,7 +88,7 @@ def parse_resolution_error(stderr: str, target: Target) -> UnusablePackage | Non
     if found := _NOT_FOUND.search(text):
         is_denied = "401" in text or "403" in text
         reason = f"is not in the package index{', or access to the index was denied' if is_denied else ''}"
-        return UnusablePackage(found["name"], found["name"], reason, remedy)
+        return UnusablePackage(found["name"], found["name"], reason, remedy, is_changeable=not is_denied)
     # Treat uv's error as a missing version only if it says "no version" or mentions no dependency of another package.
     # Otherwise, the cause may be a conflict between packages.
     if (found := _NO_VERSION.search(text)) and (" no version" in found[0] or " depends on " not in text):

@@ -33,6 +33,8 @@ DEFAULT_MINOR: Final = 14
 OLDEST_MINOR: Final = 8
 """Python 3.8 is the oldest version that uv can download for every platform."""
 VERSION_VARIABLE: Final = "PYTHON_VERSION"
+_OLD_CODE_MINOR: Final = 9
+"""Python 3.9 is the last version with the aliases, such as ``collections.Mapping``, that code for Python 2 uses."""
 _NEWEST_MINOR: Final = 19
 _PATCH_MAX: Final = 50
 _NEWEST_PYTHON: Final = {
@@ -110,8 +112,11 @@ def suggest_version(workspace: Workspace, resolver: Resolver, architectures: Seq
         return ""
     if best == candidates[0]:
         return ""
-    version = f"3.{best.version[1]}"
-    return f"more of the packages support Python {version}: run `swarmctl env set APP {VERSION_VARIABLE}={version}`, and deploy again"
+    return f"more of the packages support Python 3.{best.version[1]}: {_format_remedy(best.version[1])}"
+
+
+def _format_remedy(minor: int) -> str:
+    return f"run `swarmctl env set APP {VERSION_VARIABLE}=3.{minor}`"
 
 
 def _choose_from_files(
@@ -137,7 +142,8 @@ def _choose_from_files(
     choice = _install_named_version(file, request)
     if allowed.find_alternative(choice.interpreter.target.full_version) is None:
         reason = f"specifies Python {request}, but the project requires Python {allowed.text}"
-        raise InvalidArgument.at(file, reason, hint="change one of them")
+        remedies = [f", or {_format_remedy(each.version[1])}" for each in _list_candidates(allowed)[:1]]
+        raise InvalidArgument.at(file, reason, hint=f"change one of them{''.join(remedies)}")
     return choice._replace(warnings=(*warnings, *choice.warnings))
 
 
@@ -179,7 +185,7 @@ def _install_named_version(file: str, request: str) -> VersionChoice:
     if _NUMBERED.fullmatch(request):
         release = Version(request).release
         if release[0] != 3:
-            hint = f"port the application to Python 3 and change {file}, or deploy it as a container"
+            hint = f"deploy it as a container, or, if its code also runs on Python 3, {_format_remedy(_OLD_CODE_MINOR)}"
             raise InvalidArgument.at(file, "must specify Python 3", request, hint)
         requests += dict.fromkeys((f"3.{release[1]}", f"3.{max(release[1], OLDEST_MINOR)}"))
     errors = []
