@@ -238,6 +238,22 @@ def test_failure_of_old_application_ends_with_date_of_its_packages(
 
 
 @pytest.mark.usefixtures("server")
+def test_missing_packages_lead_to_command_that_adds_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
+    (tmp_path / "stack.yaml").unlink()
+    (tmp_path / "Procfile").unlink(missing_ok=True)
+    (tmp_path / "app.py").write_text("import flask\napp = flask.Flask(__name__)\n")
+    monkeypatch.setattr(app_setup, "detect_needs", lambda *_: AppNeeds())
+    monkeypatch.setattr(Deployment, "run", Mock(side_effect=FailedPrecondition("No module named 'yaml'")))
+    assert deploy() == 2
+    assert "env set shop PYTHON_PACKAGE_CHANGES=flask && swarmctl deploy --name shop`" in capsys.readouterr().err
+    assert main(["env", "set", "shop", "PYTHON_PACKAGE_CHANGES=flask"]) == 0
+    assert deploy() == 1
+    assert capsys.readouterr().err.endswith("PYTHON_PACKAGE_CHANGES='flask pyyaml' && swarmctl deploy --name shop\n")
+
+
+@pytest.mark.usefixtures("server")
 def test_deploy_repeats_vulnerability_at_its_end(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
     monkeypatch.setattr(app_setup, "detect_needs", lambda *_: AppNeeds(vulnerabilities=("the key is public",)))
     assert deploy("--setup") == 0

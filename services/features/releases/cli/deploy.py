@@ -150,6 +150,7 @@ async def _deploy_application(context: Context, flags: argparse.Namespace) -> Co
         hint = offer.format_package_hint(deployment.failures.values())
     except SwarmError as error:
         hint = offer.format_package_hint([error])
+        offer.complete_hints(error)
         if isinstance(error, Unavailable) or not (hint or offer.format_reminder(has_failed=True)):
             raise
         print_error_with_hints(context.output, error)

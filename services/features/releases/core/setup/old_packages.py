@@ -27,9 +27,19 @@ def may_be_package_change(error: str, *, lacks_setup: bool) -> bool:
     return bool(_SYMPTOM.search(error) or _INCOMPATIBILITY.search(error))
 
 
+def choose_package_date(listed: date | None, coded: date, current: str, today: date) -> date | None:
+    """Return the next value to try after ``current``, given the last changes of the dependency file and of the code.
+
+    The packages were chosen when they were listed, but later code may need newer ones. Recent code gets no suggestion,
+    because it is the more likely cause of a failure.
+    """
+    days = sorted(each for each in (listed or coded, coded) if each >= (listed or coded))
+    return next((each for each in days if str(each) > current), None) if days[-1] + AGE_MIN <= today else None
+
+
 def format_date_hint(app: str, day: date, deploy_command: str) -> str:
     return (
-        f"hint: the last commit is from {day}, and newer Python packages may have broken {app}\n"
+        f"hint: newer Python packages may have broken {app}, which was written for those of {day}\n"
         "  to use the packages of that day, which lack later security fixes, run:\n"
         f"    {format_env_command(app, {PYTHON_PACKAGES_DATE: str(day)})} && {deploy_command}"
     )

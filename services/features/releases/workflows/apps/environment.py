@@ -36,10 +36,12 @@ from swarmbus.kit.model.specs import Dependency, ServiceSpec
 from swarmbus.kit.model.states import DependencyCondition
 from swarmbus.kit.model.syntax.image_names import split_image
 from swarmbus.kit.model.workloads.app_variables import (
+    DISABLE_FROZEN_LOCKFILE,
     FIXED_PORT,
     LISTEN_ON_ALL,
     NODE_VERSION,
     PERSISTENT_PATHS,
+    PYTHON_PACKAGE_CHANGES,
     PYTHON_PACKAGES_DATE,
     PYTHON_VERSION,
     RELEASE_COMMAND,
@@ -136,6 +138,8 @@ def _needs_build(changes: Changes, processes: Sequence[Service]) -> bool:
     is_for_build = bool(changes) and changes.keys() <= {
         PYTHON_VERSION,
         PYTHON_PACKAGES_DATE,
+        PYTHON_PACKAGE_CHANGES,
+        DISABLE_FROZEN_LOCKFILE,
         NODE_VERSION,
         FIXED_PORT,
         LISTEN_ON_ALL,

@@ -13,9 +13,10 @@ from typing import Final, NamedTuple
 from swarmbus.features.releases.core.rollout.display import PORT_HINT
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
+from swarmbus.operations.builders.python.package_changes import format_changes_assignment
 from swarmbus.operations.builders.python.project_files import find_dependency_file
 from swarmbus.spec.apps.command_tokens import list_command_tokens
-from swarmbus.spec.apps.detection import list_start_commands
+from swarmbus.spec.apps.detection import list_nested_applications, list_start_commands
 from swarmbus.spec.apps.dockerfile import DEFAULT_PORT, DOCKERFILE, find_exposed_port
 from swarmbus.spec.apps.go import GO_MOD
 from swarmbus.spec.apps.node import PACKAGE_JSON
@@ -85,11 +86,11 @@ def needs_other_language(directory: Path, processes: Mapping[str, str]) -> bool:
     return not is_claimed and not any(SERVE in line for line in processes.values())
 
 
-def detect_app_definition(directory: Path, no_docker: str) -> AppDefinition:
+def detect_app_definition(directory: Path, no_docker: str, *, has_packages: bool = False) -> AppDefinition:
     """Return the definition of an application that has no stack file, and no Procfile that runs as native processes.
 
     A Dockerfile takes precedence, unless ``no_docker`` gives a reason not to use it. Raises InvalidArgument, with the
-    Procfile line to add, if no single command is certain.
+    Procfile line to add, if no single command is certain. ``has_packages`` is set if a variable lists Python packages.
     """
     has_dockerfile = (directory / DOCKERFILE).is_file()
     processes = read_procfile_processes(directory)
@@ -110,7 +111,7 @@ def detect_app_definition(directory: Path, no_docker: str) -> AppDefinition:
     if len(found) != 1 or not found[0].is_certain:
         raise _build_missing_procfile_error(directory, found)
     kind, line, warnings, _, process, _ = found[0]
-    needs_packages = find_supplied_servers([line]) or kind in {"Streamlit", "Gradio", MKDOCS}
+    needs_packages = not has_packages and (find_supplied_servers([line]) or kind in {"Streamlit", "Gradio", MKDOCS})
     if needs_packages and find_dependency_file(directory.resolve(), is_site=kind == MKDOCS, commands=[line]) is None:
         raise _build_missing_requirements_error(directory, kind)
     notes = [f"detected {kind}; using this {PROCFILE} line:", f"  {process}: {line}"]
@@ -157,12 +158,10 @@ def _build_other_language_error(
 def _build_missing_requirements_error(directory: Path, framework: str) -> InvalidArgument:
     nested = [each for each in find_source_files(directory, ".txt") if each.name.startswith("requirements")]
     content = f"the line `-r {nested[0]}`" if nested else f"one line for each package, such as `{framework.lower()}`"
-    packages, unknown = ([], []) if nested else list_imported_packages(directory)
-    if packages:
-        is_here = directory.resolve() == Path.cwd()
-        file = "requirements.txt" if is_here else shlex.quote(str(directory / "requirements.txt"))
-        content += f"; to list those that the code imports, run:\n    printf '%s\\n' {' '.join(packages)} > {file}"
-        content += f"\n    then add the packages that provide {', '.join(unknown)[:200]}" if unknown else ""
+    packages, unknown = list_imported_packages(directory)
+    if assignment := format_changes_assignment({}, packages):
+        content += f"\n    or, to install those that the code imports, run `swarmctl env set APP {assignment}`"
+        content += f"\n    the list lacks the packages that provide {', '.join(unknown)[:200]}" if unknown else ""
     return InvalidArgument.at(
         str(directory.absolute()),
         f"detected {framework}, but this directory has no file that lists the Python dependencies",
@@ -184,6 +183,9 @@ def _build_missing_procfile_error(directory: Path, candidates: Sequence[StartCom
     suggested = [each for each in candidates or [StartCommand("", "COMMAND")] if each.line]
     lines = "".join(f"\n      {each.process}: {each.line}" for each in suggested)
     hints = [each.remedy for each in candidates if each.remedy and (len(candidates) == 1 or not each.line)]
+    if not candidates and (nested := list_nested_applications(directory)):
+        commands = ", or ".join(f"`cd {shlex.quote(each)} && swarmctl deploy`" for each in nested)
+        hints.append(f"if the application is in a subdirectory, run {commands}")
     if lines:
         hints.append(
             f"create a file named {PROCFILE} with {hint}:{lines}\n    {PORT_HINT}; if it isn't a server, name the line `worker`"

@@ -13,16 +13,17 @@ import asyncio
 import base64
 import secrets
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from datetime import UTC, date, datetime
+from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from swarmbus.features.releases.core.build_hints import rewrite_hints, with_deploy_command
 from swarmbus.features.releases.core.setup.chosen_port import PUBLISHED_PORT, find_site
 from swarmbus.features.releases.core.setup.model import AppState, SetupItem, SetupPlan
-from swarmbus.features.releases.core.setup.old_packages import AGE_MIN, format_date_hint, may_be_package_change
+from swarmbus.features.releases.core.setup.old_packages import format_date_hint, may_be_package_change
 from swarmbus.features.releases.core.setup.planner import FERNET, list_offered, plan_setup
 from swarmbus.features.releases.core.setup.text import format_items, format_reminder
 from swarmbus.features.releases.records import Fixable, VariableChanges
@@ -30,23 +31,27 @@ from swarmbus.features.releases.workflows.apps.environment import check_variable
 from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.stack import variables_record
 from swarmbus.features.releases.workflows.stack.admission import admit_plan
-from swarmbus.features.releases.workflows.stack.app_source import find_commit_date
 from swarmbus.features.releases.workflows.stack.confinement import check_nodes_can_confine, confine_native_processes
 from swarmbus.features.releases.workflows.stack.declared_variables import SECRET_BYTES
 from swarmbus.features.releases.workflows.stack.deployment import SourceDeploySettings
 from swarmbus.features.releases.workflows.stack.manifest_adoption import fetch_adoption
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
+from swarmbus.features.releases.workflows.stack.package_hints import (
+    PythonSource,
+    find_package_date,
+    format_missing_package_hint,
+    list_python_sources,
+)
 from swarmbus.features.releases.workflows.stack.plan import DeploymentPlan
 from swarmbus.features.releases.workflows.stack.providers import StackState, fetch_stack_state, load_setup_provider
 from swarmbus.features.releases.workflows.stack.setup_state import collect_environment, fetch_app_state
 from swarmbus.features.releases.workflows.stack.ttl import record_expiry, with_expiry
 from swarmbus.features.releases.workflows.stack.unsaved_databases import search_services
-from swarmbus.kit.errors import Conflict, InvalidArgument, PermissionDenied, SwarmError, Unavailable
+from swarmbus.kit.errors import Conflict, PermissionDenied, SwarmError, Unavailable
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.stacks import matches_any_stack
-from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, PYTHON_PACKAGES_DATE, is_app_process
+from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, is_app_process
 from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only, select_most_trusted
-from swarmbus.operations.builders.python.project_files import find_dependency_file, is_lock_file
 from swarmbus.operations.context import Context
 from swarmbus.spec.apps.needs.detection import detect_needs
 from swarmbus.spec.apps.needs.model import Site
@@ -90,6 +95,7 @@ class SetupOffer:
         self._closing_notes: Sequence[str] = ()
         self._can_keep_files = False
         self._package_date: date | None = None
+        self._sources: Sequence[PythonSource] = ()
         self.planned_steps: tuple[ObjectDeployStep, ...] = ()
         """After a dry run, the changes that the setup would make before the deployment."""
 
@@ -110,14 +116,30 @@ class SetupOffer:
         lines = format_reminder(self._app, self._missing, self._command, has_failed=has_failed)
         return "\n".join((*self._closing_notes, *lines))
 
+    @property
+    def _next_command(self) -> str:
+        is_offered = any(each.is_automatic for each in self._missing)
+        return self._command if is_offered else self._command.replace(" --setup", "", 1)
+
+    def complete_hints(self, error: SwarmError) -> None:
+        """Make the commands in an error's hints repeat this deployment's flags, and accept the offer if it is open."""
+        rewrite_hints(error, lambda hint: with_deploy_command(hint, self._next_command))
+
     def format_package_hint(self, errors: Iterable[SwarmError]) -> str:
-        """Return the command that selects older Python packages, or an empty string if it wouldn't fix the errors."""
-        texts = ("\n".join((str(each), *getattr(each, "__notes__", ()))) for each in errors)
+        """Return the command that selects other Python packages, or an empty string if it wouldn't fix the errors."""
+        texts = ["\n".join((str(each), *getattr(each, "__notes__", ()))) for each in errors]
+        for source, text in product(self._sources, texts):
+            if hint := format_missing_package_hint(source, text, self._app, self._next_command):
+                return hint
         if self._package_date and any(may_be_package_change(x, lacks_setup=bool(self._missing)) for x in texts):
-            is_offered = any(each.is_automatic for each in self._missing)
-            command = self._command if is_offered else self._command.replace(" --setup", "", 1)
-            return format_date_hint(self._app, self._package_date, command)
+            return format_date_hint(self._app, self._package_date, self._next_command)
         return ""
+
+    def _inspect_packages(self, app: LoadedApp, env: Mapping[str, str], now: float) -> None:
+        folders = (each.folder for each in app.file.builds.values() if each.folder)
+        self._sources = list_python_sources(folders, list(app.programs.values()), env)
+        days = (find_package_date(each, datetime.fromtimestamp(now, UTC).date()) for each in self._sources)
+        self._package_date = next(filter(None, days), None)
 
     async def run(
         self, context: Context, directory: Path, app: LoadedApp, options: DeployOptions, *, is_dry_run: bool = False
@@ -126,8 +148,8 @@ class SetupOffer:
         note, self._app = context.output.print_to_stderr, app.file.name
         try:
             plan, stack, port = await _plan(context, directory, app, options)
-            if self._suggests_packages and PYTHON_PACKAGES_DATE not in stack.variables.values:
-                self._package_date = await asyncio.to_thread(_find_package_date, app, context.clock.wall())
+            if self._suggests_packages:
+                await asyncio.to_thread(self._inspect_packages, app, stack.variables.environment, context.clock.wall())
         except Exception as error:  # A bug in the detection must not fail a working deployment.
             if self._is_accepted or isinstance(error, Unavailable):
                 raise
@@ -236,17 +258,6 @@ async def _list_steps(
             why = "" if name == item.subject else item.subject
             steps.append(ObjectDeployStep(verb=verb, noun="variable", name=name, why=why))
     return tuple(steps)
-
-
-def _find_package_date(app: LoadedApp, now: float) -> date | None:
-    """Return the day of the last commit, if it is old and no lock file fixes the application's Python packages."""
-    for folder in {each.folder for each in app.file.builds.values() if each.folder}:
-        with suppress(InvalidArgument):  # The build reports an invalid file.
-            file = find_dependency_file(folder.resolve(), commands=list(app.programs.values()))
-            day = find_commit_date(folder) if file and not is_lock_file(file) else None
-            if day and day + AGE_MIN <= datetime.fromtimestamp(now, UTC).date():
-                return day
-    return None
 
 
 def _find_source(directory: Path, file: StackFile) -> Path:

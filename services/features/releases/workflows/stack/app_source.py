@@ -112,9 +112,12 @@ def compute_version_name(directory: Path, clock: Clock) -> str:
     return f"{commit}-{now}" if _run_git(directory, "status", "--porcelain", "--", ".") else commit
 
 
-def find_commit_date(directory: Path) -> date | None:
-    """Return the day of the last commit that changed a directory, in UTC, or None if Git doesn't track it."""
-    seconds = _run_git(directory, "log", "-1", "--no-show-signature", "--format=%ct", "--", ".")
+def find_commit_date(directory: Path, *patterns: str) -> date | None:
+    """Return the day of the last commit that changed matching files, in UTC, or None if Git doesn't track any.
+
+    In a shallow clone, the oldest commit counts as a change of every file.
+    """
+    seconds = _run_git(directory, "log", "-1", "--no-show-signature", "--format=%ct", "--", *patterns)
     return datetime.fromtimestamp(int(seconds), UTC).date() if re.fullmatch(r"\d{1,10}", seconds) else None
 
 

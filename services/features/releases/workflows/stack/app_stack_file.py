@@ -10,6 +10,8 @@ from shutil import which
 from msgspec.structs import replace
 
 from swarmbus.features.releases.core.attachments import list_attachments
+from swarmbus.features.releases.core.build_hints import complete_commands, rewrite_hints
+from swarmbus.features.releases.records import HintScope
 from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.stack.app_detection import (
     AppDefinition,
@@ -40,7 +42,7 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.host_access import task_host_access
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
-from swarmbus.kit.model.workloads.app_variables import RELEASE_COMMAND, is_app_process
+from swarmbus.kit.model.workloads.app_variables import PYTHON_PACKAGE_CHANGES, RELEASE_COMMAND, is_app_process
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
@@ -72,7 +74,14 @@ async def find_stack_file(
         found = define_manifest_app(manifest)
     elif found is None or (not is_native and await asyncio.to_thread(needs_other_language, directory, found.programs)):
         no_docker = "" if is_offline else await _explain_no_docker(context, existing)
-        found = await asyncio.to_thread(detect_app_definition, directory, no_docker)
+        env = {} if is_offline else (await fetch_variables(context.client, name)).environment
+        has_packages = bool(env.get(PYTHON_PACKAGE_CHANGES, "").strip())
+        try:
+            found = await asyncio.to_thread(detect_app_definition, directory, no_docker, has_packages=has_packages)
+        except InvalidArgument as error:
+            again = HintScope(has_default_name=name == default_stack_name(directory)).format_deploy_command(name)
+            rewrite_hints(error, lambda hint: complete_commands(hint, name, again))
+            raise
     variable = None if is_offline else await _fetch_release_command(context, name, found, existing)
     if is_preview and variable is None:
         stored = (await fetch_variables(context.client, name)).environment

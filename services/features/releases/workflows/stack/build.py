@@ -7,10 +7,10 @@ runs that image, which must be built and pushed separately.
 from __future__ import annotations
 
 import asyncio
-import re
 import shlex
 from collections.abc import AsyncIterator, Callable, Collection, Container, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager
+from functools import partial
 from threading import Event
 from typing import NamedTuple, TextIO
 
@@ -19,6 +19,8 @@ from msgspec.structs import replace
 from swarmbus.addons.images.archive import read_layer_sizes
 from swarmbus.client.images import with_image, with_resolved_image
 from swarmbus.features.releases.core.attachments import list_attachments
+from swarmbus.features.releases.core.build_hints import complete_commands, rewrite_hints
+from swarmbus.features.releases.records import HintScope
 from swarmbus.features.releases.workflows.stack.app_source import compute_version_name
 from swarmbus.features.releases.workflows.stack.deploy_output import describe_upload
 from swarmbus.features.releases.workflows.stack.variables_record import AppVariables
@@ -106,17 +108,19 @@ async def package_apps(
     specs: Sequence[ServiceSpec],
     existing: Collection[ServiceSpec],
     variables: AppVariables,
+    scope: HintScope | None = None,
 ) -> AsyncIterator[Programs]:
     """Package each source directory once, for the nodes that can run it. ``existing`` has the current service specs.
 
     ``variables`` must be those that the plan checks. An operator could otherwise set one only while the build reads it.
+    ``scope`` is that of an application's deployment, and None for a stack.
     """
     found: dict[ImageBuildOptions, PackagedApp] = {}
     with ExitStack() as stack:
         for build in builds.values():
             if build.folder is not None and build not in found:
                 owners = [spec for spec in specs if builds.get(spec.annotations.name) == build]
-                one = await _package_directory(context, build, owners, existing, variables)
+                one = await _package_directory(context, build, owners, existing, variables, scope)
                 found[build] = one._replace(program=stack.enter_context(one.program))
         yield found
 
@@ -226,15 +230,14 @@ async def _package_directory(
     owners: Sequence[ServiceSpec],
     existing: Collection[ServiceSpec],
     variables: AppVariables,
+    scope: HintScope | None,
 ) -> PackagedApp:
     assert build.folder is not None, "the caller selects the builds of native processes"
     nodes = await context.client.nodes.list(stale=True)
     loop = asyncio.get_running_loop()
 
     app = owners[0].annotations.labels.get(STACK_LABEL, "")
-
-    def name_app(message: str) -> str:
-        return re.sub(r"(swarmctl env (?:un)?set) APP ", lambda found: f"{found[1]} {shlex.quote(app)} ", message)
+    name_app = partial(complete_commands, app=app, deploy_command=scope.format_deploy_command(app) if scope else "")
 
     def report(message: str) -> None:
         loop.call_soon_threadsafe(context.output.print_to_stderr, name_app(message))
@@ -252,7 +255,7 @@ async def _package_directory(
             _build_image, build, env, owners, nodes, context.clock, report, canceled
         )
     except SwarmError as error:
-        error.__notes__ = [name_app(each) for each in getattr(error, "__notes__", ())]
+        rewrite_hints(error, name_app)
         raise
     finally:
         canceled.set()

@@ -141,8 +141,10 @@ class Deployment:
         file, end, planner = await prepare_deployment(context, file, self.options)
         await warn_about_files(context, file.builds, is_app=app is not None)
         await self._check_data_sources(file)
-        existing, variables = planner.snapshot.service_specs, planner.snapshot.variables
-        async with package_apps(context, file.builds, file.services, existing.values(), variables) as programs:
+        existing, scope = planner.snapshot.service_specs, app.hint_scope if app else None
+        async with package_apps(
+            context, file.builds, file.services, existing.values(), planner.snapshot.variables, scope
+        ) as programs:
             # Plan before uploading, so that a rejected deployment uploads nothing.
             plan = await planner.build_plan(
                 replace(file, services=specs_for_plan(file.builds, file.services, existing, programs))
