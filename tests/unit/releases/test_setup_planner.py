@@ -233,13 +233,18 @@ def test_chosen_port_applies_only_to_dynamic_ports(port: str, text: str, expecte
 def test_only_keys_of_other_services_get_placeholders() -> None:
     own = ("API_KEY", "ADMIN_EMAIL_PASSWORD", "AWS_ENCRYPTION_KEY", "EMAIL_BACKEND")
     names = (*own, "STRIPE_WEBHOOK_SECRET", "EMAIL_PORT")
-    unknown, foreign = plan(AppNeeds(variables=tuple(VariableNeed(x, VariableRole.OTHER, "a.py") for x in names))).items
+    needs = AppNeeds(variables=tuple(VariableNeed(each, VariableRole.OTHER, "a.py") for each in names))
+    unknown, foreign = plan(needs).items
     assert unknown.subject == ", ".join(own)
-    assert (
-        foreign.remedy == 'swarmctl env set shop STRIPE_WEBHOOK_SECRET="unset-$(openssl rand -hex 16)" EMAIL_PORT=587'
-    )
+    assert foreign.remedy.endswith(' shop EMAIL_PORT=587 STRIPE_WEBHOOK_SECRET="unset-$(openssl rand -hex 32)"')
+    assert (foreign.values, foreign.secrets) == ({"EMAIL_PORT": "587"}, {"STRIPE_WEBHOOK_SECRET": "unset-"})
     assert "won't work" in foreign.warning
-    assert not foreign.is_automatic
+    assert not plan(needs, has_worked=True).items[1].is_automatic
+
+
+def test_later_deployments_list_placeholders() -> None:
+    (note,) = plan(AppNeeds(), environment={"STRIPE_KEY": "unset-12ab"}, has_worked=True).notes
+    assert note.endswith(": STRIPE_KEY")
 
 
 def test_reminder_ends_with_commands_in_order() -> None:

@@ -172,7 +172,7 @@ class SettingsAdvice:
             f"{self._name} redirects every request to HTTPS ({_REDIRECT}), but none of its ports has a certificate",
             "  hint: unless a proxy provides HTTPS, point a host name to the cluster, and then:",
             "    1. once for the cluster, accept the terms of Let's Encrypt with `swarmctl cluster update "
-            "--acme-directory https://acme-v02.api.letsencrypt.org/directory`",
+            "--acme-contact EMAIL --acme-directory https://acme-v02.api.letsencrypt.org/directory`",
             f"    2. if there is no stack file, create one with `{self._deploy} --print > stack.yaml`",
             "    3. in it, give the port `published: 443` and `x-ingress: {host: NAME, tls: auto}`, and deploy again",
         ]

@@ -19,7 +19,7 @@ from swarmbus.features.releases.core.setup.model import (
     SetupPlan,
     format_env_command,
 )
-from swarmbus.features.releases.core.setup.placeholders import find_placeholder
+from swarmbus.features.releases.core.setup.placeholders import RANDOM, find_placeholder
 from swarmbus.features.releases.records import Fixable
 from swarmbus.kit.model.workloads.app_variables import FIXED_PORT, LISTEN_ON_ALL, PERSISTENT_PATHS, RELEASE_COMMAND
 from swarmbus.kit.model.workloads.persistent_paths import PATH_PATTERN, format_entry, is_covered
@@ -31,7 +31,7 @@ from swarmbus.spec.apps.python import OVERRIDE_VARIABLE, WHITENOISE_VARIABLE
 FERNET: Final = "fernet"
 VARIABLES_MAX: Final = 100
 """The number of needed variables that are considered."""
-_OPTIONAL_MAX: Final = 8
+_NAMES_MAX: Final = 8
 _ASSIGNED_BY_CLUSTER: Final = frozenset({"PORT"})
 _HOSTS_WITH_PORT: Final = frozenset({"SERVER_NAME", "MAIN_SITE_HOSTS"})
 """The variables that are compared with the whole Host header, as Flask does."""
@@ -64,8 +64,9 @@ def plan_setup(needs: AppNeeds, manifest: AppManifest, state: AppState) -> Setup
     )
     notes = databases.notes if items or not state.has_worked else []
     if items and (optional := [each.name for each in variables if each not in wanted]):
-        more = f", and {len(optional) - _OPTIONAL_MAX} more" if len(optional) > _OPTIONAL_MAX else ""
-        notes.append(f"optional variables: {', '.join(optional[:_OPTIONAL_MAX])}{more}")
+        notes.append(f"optional variables: {_format_names(optional)}")
+    if unreal := [name for name, value in state.environment.items() if value.startswith(RANDOM)]:
+        notes.append(f"warning: placeholders to replace with `swarmctl env set`: {_format_names(unreal)}")
     generated = [each.name for each in manifest.variables if each.is_generated and each.name in state.defaults]
     if generated and has_old_data and not state.has_processes:
         notes.append(f"warning: {_describe_lost_key(', '.join(generated))}")
@@ -164,16 +165,24 @@ def _describe_lost_key(names: str) -> str:
 
 def _plan_unknown(needs: Sequence[VariableNeed], state: AppState) -> Iterator[SetupItem]:
     """Yield the variables that only the user knows. Those of other services get a command that does without them."""
-    if own := [each for each in needs if not find_placeholder(each.name)]:
-        command = format_env_command(state.name, {each.name: "VALUE" for each in own})
-        yield SetupItem(*_describe_unknown(own), command)
-    if foreign := [each for each in needs if each not in own]:
-        assignments = " ".join(f"{each.name}={find_placeholder(each.name)}" for each in foreign)
-        warning = (
-            "the command sets placeholders, so the features that use those services won't work until you set the real "
-            "values"
-        )
-        yield SetupItem(*_describe_unknown(foreign), f"swarmctl env set {state.name} {assignments}", warning=warning)
+    found = {each.name: value for each in needs if (value := find_placeholder(each.name)) is not None}
+    if own := [each for each in needs if each.name not in found]:
+        yield SetupItem(*_describe_unknown(own), format_env_command(state.name, {each.name: "VALUE" for each in own}))
+    if not found:
+        return
+    values = {name: value for name, value in found.items() if value != RANDOM}
+    keys = {name: value for name, value in found.items() if value == RANDOM}
+    words = (format_env_command(state.name, values), *(f'{x}="{RANDOM}$({_GENERATORS[""]})"' for x in keys))
+    subject, reason = _describe_unknown([each for each in needs if each.name in found])
+    warning = f"the features that use {_format_names(list(found))} won't work until you replace the placeholders"
+    item = SetupItem(subject, reason, " ".join(words), warning=warning)
+    # A site that has users must not lose a feature to a setup that runs with every deployment.
+    yield item if state.has_worked else item._replace(values=values, secrets=keys)
+
+
+def _format_names(names: Sequence[str]) -> str:
+    more = f", and {len(names) - _NAMES_MAX} more" if len(names) > _NAMES_MAX else ""
+    return ", ".join(names[:_NAMES_MAX]) + more
 
 
 def _describe_unknown(needs: Sequence[VariableNeed]) -> tuple[str, str]:

@@ -24,6 +24,7 @@ from swarmbus.features.releases.core.build_hints import rewrite_hints, with_depl
 from swarmbus.features.releases.core.setup.chosen_port import PUBLISHED_PORT, find_site
 from swarmbus.features.releases.core.setup.model import AppState, SetupItem, SetupPlan
 from swarmbus.features.releases.core.setup.old_packages import format_date_hint, may_be_package_change
+from swarmbus.features.releases.core.setup.placeholders import RANDOM
 from swarmbus.features.releases.core.setup.planner import FERNET, list_offered, plan_setup
 from swarmbus.features.releases.core.setup.text import format_items, format_reminder
 from swarmbus.features.releases.records import Fixable, VariableChanges
@@ -357,4 +358,4 @@ def _list_derived(stored: variables_record.AppVariables, values: Mapping[str, st
 
 def _generate_secret(form: str) -> str:
     key = secrets.token_bytes(SECRET_BYTES)
-    return base64.urlsafe_b64encode(key).decode() if form == FERNET else key.hex()
+    return base64.urlsafe_b64encode(key).decode() if form == FERNET else (RANDOM if form == RANDOM else "") + key.hex()
