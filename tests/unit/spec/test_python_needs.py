@@ -511,3 +511,29 @@ def test_sqlite_file_is_found_in_helper_that_reads_unfinished_settings(tmp_path:
     files = build_django("from .database import DATABASES", packages="")
     files["shop/database.py"] = "from django.conf import settings\n" + SQLITE.replace("BASE_DIR", "settings.BASE_DIR")
     assert detect(tmp_path, files, "gunicorn shop.wsgi").sqlite_files == ("db.sqlite3",)
+
+
+@pytest.mark.parametrize(
+    ("statement", "web", "is_offered"),
+    [
+        ("pass", "gunicorn app:app", True),
+        ("pass", "python app.py", False),
+        ("db.execute('INSERT INTO notes VALUES (1)')", "gunicorn app:app", False),
+        ("db.execute('CREATE TABLE tags (a)')", "gunicorn app:app", False),
+        ("reset(db)", "gunicorn app:app", False),
+    ],
+)
+def test_only_repeatable_function_of_main_block_creates_tables(
+    tmp_path: Path, statement: str, web: str, is_offered: bool
+) -> None:
+    code = (
+        "import sqlite3\napp = object()\ndef reset(db): db.execute('DROP TABLE notes')\n"
+        "def init_db():\n  db = sqlite3.connect('notes.db')\n"
+        f"  db.execute('CREATE TABLE IF NOT EXISTS notes (a REFERENCES b ON DELETE CASCADE)')\n  {statement}\n"
+        "if __name__ == '__main__':\n  init_db()\n"
+    )
+    migration = detect(tmp_path, {"app.py": code}, web).migration
+    assert bool(migration) == is_offered
+    if migration:
+        subprocess.run((sys.executable, *shlex.split(migration.command)[1:]), cwd=tmp_path, check=True)
+        assert (tmp_path / "notes.db").stat().st_size

@@ -5,6 +5,7 @@ The application's own command, such as ``flask init-db``, is never used, because
 
 from __future__ import annotations
 
+import ast
 import posixpath
 import re
 import shlex
@@ -20,12 +21,18 @@ from swarmbus.spec.apps.source_tree import find_source_files
 _CREATES_TABLES: Final = re.compile(r".*\.(?:create_all|executescript)")
 _CREATES_ON_REQUEST: Final = re.compile(r"before_(?:app_)?(?:first_)?request\b[^@]{0,300}create_all\(")
 _RUNS_SETUP: Final = re.compile(r"create_all|(?:init|create|setup)[-_ ]?(?:db|database|tables)|db[-_ ](?:init|create)")
+_CREATES_IF_MISSING: Final = re.compile(r"(?i)create\s+table\s+if\s+not\s+exists|\.create_all\(")
+_CHANGES_DATA: Final = re.compile(
+    r"(?i)\b(?:drop|alter|truncate|insert|replace|update|delete|remove|unlink|rmtree|add|input|run|open)(?:_all)?\b"
+    r"|create\s+(?:table|index)\s+(?!\s|if\b)"
+)
 _MIGRATIONS: Final = ("migrations", "alembic")
 _ANY_TABLE: Final = "select 1 from sqlite_master"
 _PLAIN_PATH: Final = re.compile(r"\w[\w./-]{0,200}")
 _DJANGO_MODEL: Final = re.compile(r"(?m)^class \w+\([\w., ]{0,200}\b(?:Model|Abstract(?:Base)?User)\b")
 _DJANGO_LABEL: Final = re.compile(r"""(?m)^ +label *= *["'](\w+)""")
 _DJANGO_APPS_MAX: Final = 20
+_HELPERS_MAX: Final = 10
 
 
 def find_table_creation(program: Program, run: Evaluator, sqlite_files: Sequence[str]) -> Migration | None:
@@ -35,7 +42,7 @@ def find_table_creation(program: Program, run: Evaluator, sqlite_files: Sequence
     """
     if _RUNS_SETUP.search(program.commands) or any(_CREATES_TABLES.fullmatch(each.name) for each in run.calls):
         return None
-    return _find_models(program, run) or _find_schema_file(program, sqlite_files)
+    return _find_models(program, run) or _find_schema_file(program, sqlite_files) or _find_function(program, run)
 
 
 def format_django_table_creation(program: Program, run: Evaluator) -> str:
@@ -98,6 +105,46 @@ def _find_models(program: Program, run: Evaluator) -> Migration | None:
     )
     command = f"python -c {shlex.quote('; '.join(lines))}"
     return Migration(f"cd {shlex.quote(modules.root)} && {command}" if modules.root else command, f"models in {source}")
+
+
+def _find_function(program: Program, run: Evaluator) -> Migration | None:
+    """Return a call of the function that creates missing tables only if the server's module runs as a script."""
+    modules, entry = program.modules, program.entry
+    if entry is None or entry.is_script or entry.file not in run.loaded:
+        return None
+    names = run.loaded[entry.file].names
+    module = entry.file.removeprefix(f"{modules.root}/").removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+    blocks = (x for x in modules.parse(entry.file) if isinstance(x, ast.If) and _is_main_test(x.test))
+    calls = (x for each in blocks for x in ast.walk(each) if isinstance(x, ast.Call) and not (x.args or x.keywords))
+    for name in (each.func.id for each in calls if isinstance(each.func, ast.Name)):
+        function = names.get(name, NONE).data
+        if not isinstance(function, Function) or not isinstance(function.node, ast.FunctionDef):
+            continue
+        text = _read_with_helpers(program, function)
+        is_repeatable = _CREATES_IF_MISSING.search(text) and not _CHANGES_DATA.search(text)
+        if function.node in run.uncalled and is_repeatable and all(map(str.isidentifier, module.split("."))):
+            is_flask = names.get(entry.name, NONE).data == Unknown("flask.Flask()")
+            context = f"m.{entry.name}.app_context().push(); " if is_flask else ""
+            command = f"python -c {shlex.quote(f'import {module} as m; {context}m.{name}()')}"
+            directory = f"cd {shlex.quote(modules.root)} && " if modules.root else ""
+            return Migration(directory + command, f"{name} in {entry.file}")
+    return None
+
+
+def _is_main_test(node: ast.expr) -> bool:
+    return isinstance(node, ast.Compare) and isinstance(node.left, ast.Name) and node.left.id == "__name__"
+
+
+def _read_with_helpers(program: Program, function: Function) -> str:
+    """Return the source of a function and of those that it calls by name, or an empty string if there are many."""
+    found, texts = [function], []
+    for each in found:
+        if len(found) > _HELPERS_MAX:
+            return ""
+        texts += program.modules.read_lines(each.scope.file)[each.node.lineno - 1 : each.node.end_lineno]
+        used = (each.scope.names.get(x.id, NONE).data for x in ast.walk(each.node) if isinstance(x, ast.Name))
+        found += (x for x in dict.fromkeys(y for y in used if isinstance(y, Function)) if x not in found)
+    return re.sub(r"(?i)\bon\s+(?:delete|update)\b", "", "\n".join(texts))
 
 
 def _find_schema_file(program: Program, sqlite_files: Sequence[str]) -> Migration | None:
