@@ -269,6 +269,10 @@ def test_models_without_migrations_get_tables(
     count = "from notes.models import *; print(Note.objects.count())"
     line = f"{command} && python manage.py shell -c '{add}' && {command} && python manage.py shell -c '{count}'"
     assert run_python(tmp_path, packages, line).endswith("\n1")
+    if package and user == "auth.User":
+        assert "notes.0001_initial... FAKED" in run_python(
+            tmp_path, packages, f"python manage.py makemigrations; {command}"
+        )
 
 
 def test_django_issue_hides_current_hosts_from_viewers(check: Check) -> None:

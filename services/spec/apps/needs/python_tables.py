@@ -6,6 +6,7 @@ The application's own command, such as ``flask init-db``, is never used, because
 from __future__ import annotations
 
 import ast
+import json
 import posixpath
 import re
 import shlex
@@ -56,9 +57,12 @@ def format_django_table_creation(program: Program, run: Evaluator) -> str:
     lines = (
         "from django.conf import settings",
         "from django.core.management import call_command as run",
-        # Otherwise, --run-syncdb skips an app that has an empty package of migrations.
-        f'settings.MIGRATION_MODULES = dict.fromkeys("{" ".join(labels)}".split())',
-        f'run("migrate"{first}, interactive=False)',
+        "from django.db.migrations.loader import MigrationLoader",
+        "files = MigrationLoader(None, load=False); files.load_disk()",
+        # Otherwise, --run-syncdb skips an app with an empty package of migrations. Those added later still run.
+        f"apps = set({json.dumps(labels)}) - set(dict(list(files.disk_migrations)))",
+        "settings.MIGRATION_MODULES = dict.fromkeys(apps)",
+        f'run("migrate"{first}, interactive=False, fake_initial=True)',
         'run("migrate", interactive=False, run_syncdb=True)',
     )
     return f"python manage.py shell -c {shlex.quote('; '.join(lines))}"
