@@ -483,6 +483,20 @@ def test_variable_allows_outdated_or_unreadable_lock_file(app: Path, name: str, 
     assert (app / name).read_bytes() == lock
 
 
+def test_conflicting_pin_leads_to_command_that_replaces_it(app: Path) -> None:
+    write_wheel(app.parent, "extra", "added", metadata="Requires-Dist: greet<2\n")
+    with (
+        ZipFile(app.parent / "wheels/greet-1.0-py3-none-any.whl") as old,
+        ZipFile(app.parent / "wheels/greet-2.0-py3-none-any.whl", "w") as new,
+    ):
+        for name in old.namelist():
+            new.writestr(name.replace("1.0", "2.0"), old.read(name).replace(b"n: 1.0\n", b"n: 2.0\n"))
+    write(app, {"requirements.txt": "extra==1.0\ngreet==2.0\n", ".python-version": VERSION})
+    with pytest.raises(FailedPrecondition, match="PYTHON_PACKAGE_CHANGES='greet>0'`"):
+        prepare(app)
+    assert any(build_tree(app, env={"PYTHON_PACKAGE_CHANGES": "greet>0"}).rglob("greet-1.0.dist-info"))
+
+
 def test_setuptools_is_added_when_pkg_resources_is_imported(app: Path) -> None:
     write_wheel(app.parent, "setuptools", "added")
     write(app, {"requirements.txt": "greet==1.0\n", ".python-version": VERSION, "app.py": "import pkg_resources\n"})

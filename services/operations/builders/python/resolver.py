@@ -94,7 +94,7 @@ class Resolver:
         If ``is_shallow`` is set, only the packages that the file lists are resolved, which builds nothing.
         """
         changes = self.changes
-        found = self._resolve_file(target, python, [*excluded, *changes.excluded], is_shallow=is_shallow)
+        found = self._resolve_file(target, python, excluded, is_shallow=is_shallow)
         for lines, limits in ((changes.replacing, []), (changes.added, list_date_flags(self.date))):
             if not lines:
                 continue
@@ -123,7 +123,7 @@ class Resolver:
                 raise _invalid_file_error(self._name, error) from None
         parts = [
             self.resolve_list(
-                replace(each, is_complete=each.is_complete or is_shallow, excluded=list(excluded)),
+                replace(self._apply_changes(each, excluded), is_complete=each.is_complete or is_shallow),
                 target,
                 python,
                 list_date_flags(self.date),
@@ -131,6 +131,23 @@ class Resolver:
             for each in self.read_lists(target)
         ]
         return Resolution([p for each in parts for p in each.packages], [p for each in parts for p in each.unusable])
+
+    def _apply_changes(self, listed: RequirementList, excluded: Sequence[str]) -> RequirementList:
+        """Replace packages in a list, so that they fit the others. If that isn't possible, leave them for later."""
+        changes = self.changes
+        if not changes.replacing or listed.is_complete or listed.project or listed.directories or self.date:
+            return replace(listed, excluded=[*excluded, *changes.excluded])
+
+        def is_retained(line: str) -> bool:
+            return (parsed := parse_requirement(line)) is None or canonicalize_name(parsed.name) not in changes.excluded
+
+        return replace(
+            listed,
+            lines=[*filter(is_retained, listed.lines), *changes.replacing],
+            constraints=list(filter(is_retained, listed.constraints)),
+            hashes={name: each for name, each in listed.hashes.items() if name not in changes.excluded},
+            excluded=[*excluded, *changes.omitted],
+        )
 
     def read_lists(self, target: Target) -> list[RequirementList]:
         """Return the requirements that the file lists, or nothing if it is a lock file that has the packages' URLs."""

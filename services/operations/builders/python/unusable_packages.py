@@ -24,6 +24,9 @@ _NO_VERSION: Final = re.compile(
 _NEEDS_PYTHON: Final = re.compile(rf"{_PACKAGE} (?:depends? on|requires) Python ?(?P<python>[<>=!~][^ ]*?),? ")
 _INVALID: Final = re.compile(rf"{_PACKAGE} has (?:(?:invalid|inconsistent) metadata|an invalid package format)")
 _FAILED: Final = re.compile(rf"Failed to (?P<action>download and build|build|download) `{_PACKAGE}")
+_DEPENDENCY: Final = re.compile(rf"depends? on {_PACKAGE}")
+_REQUIRED: Final = re.compile(r"you require (\S+(?: and \S+)?)")
+_PIN: Final = re.compile(r"(?P<name>[a-z0-9][a-z0-9.-]*)==(?P<version>[^\s`,]+)")
 _NOISE: Final = re.compile(r"\s*(hint:|\[std(err|out)\]|-+ std(err|out)|[\^~]+$|$)")
 OTHER_VERSION: Final = "require another version of the package, or select another Python version"
 
@@ -94,6 +97,11 @@ def parse_resolution_error(stderr: str, target: Target) -> UnusablePackage | Non
     if (found := _NO_VERSION.search(text)) and (" no version" in found[0] or " depends on " not in text):
         reason = "is not in the package index" if found["version"] else "has no version that matches the requirement"
         return UnusablePackage(found["name"], _format_label(found), reason, remedy)
+    needed = {each["name"] for each in _DEPENDENCY.finditer(text)}
+    pins = (each for clause in _REQUIRED.findall(text) for each in _PIN.finditer(clause))
+    if found := next((each for each in pins if each["name"] in needed), None):
+        reason, remedy = "conflicts with another package", "resolve the conflict between the requirements"
+        return UnusablePackage(found["name"], _format_label(found), reason, remedy, summarize_output(stderr))
     return None
 
 
