@@ -18,7 +18,7 @@ from swarmbus.features.releases.workflows.apps import environment
 from swarmbus.features.releases.workflows.stack import (
     app_setup,
     carried_data,
-    kept_variables,
+    retained_variables,
     rollback,
     saved_databases,
     unsaved_databases,
@@ -133,7 +133,7 @@ def test_nothing_is_saved_when_task_stays_or_database_is_gone(database: Path) ->
 def test_stack_rm_keeps_keys_and_paths_of_remaining_data(
     has_data: bool, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
-    monkeypatch.setattr(kept_variables, "describe_operator_access", AsyncMock(return_value=OPERATOR))
+    monkeypatch.setattr(retained_variables, "describe_operator_access", AsyncMock(return_value=OPERATOR))
     text = (WITH_VOLUME if has_data else STACK).replace("here}", f"here, {GENERATED_LABEL}: MADE}}")
     assert deploy(text.replace("deploy:", f"environment: {{MADE: {KEY}}}, deploy:")) == 0
     kept = {"TOKEN": KEY, "PERSISTENT_PATHS": "/srv/uploads", "MEDIA": "/srv/uploads/media"}

@@ -37,7 +37,6 @@ from swarmbus.features.releases.workflows.stack.apply import (
     list_secrets_and_configs,
     select_current_versions,
 )
-from swarmbus.features.releases.workflows.stack.kept_variables import prepare_removal, remove_other_variables
 from swarmbus.features.releases.workflows.stack.options import (
     DeployOptions,
     load_stack,
@@ -46,6 +45,7 @@ from swarmbus.features.releases.workflows.stack.options import (
     report_unset_variables,
 )
 from swarmbus.features.releases.workflows.stack.retained import list_retained_objects
+from swarmbus.features.releases.workflows.stack.retained_variables import prepare_removal, remove_other_variables
 from swarmbus.features.releases.workflows.stack.ttl import list_stack_expiries, record_expiry
 from swarmbus.kit.errors import DeadlineExceeded, InvalidArgument, NotFound, PermissionDenied, SwarmError, Unimplemented
 from swarmbus.kit.messages.control import Filters

@@ -94,9 +94,9 @@ async def remove_other_variables(context: Context, app: str) -> None:
 
     note, is_admin = context.output.print_to_stderr, await context.get_role() is UserRole.ADMIN
     try:
-        _, kept = await update_variables(context.client, app, remove, is_admin=is_admin)
+        _, retained = await update_variables(context.client, app, remove, is_admin=is_admin)
     except SwarmError as error:
         note(f"warning: the variables of {app} remain: {error}")
         return
-    if names := " ".join(sorted(kept.values)):
+    if names := " ".join(sorted(retained.values)):
         note(f"the variables that its data needs are retained: to delete them, run `swarmctl env unset {app} {names}`")
