@@ -84,6 +84,6 @@ def test_date_is_that_of_dependency_file_and_then_of_code(tmp_path: Path, monkey
         source = PythonSource(folder, folder / "requirements.txt", {"PYTHON_PACKAGES_DATE": current})
         return str(find_package_date(source, date(year, 1, 2)) or "")
 
-    assert [find(full, each) for each in ("", "2019-01-01", "2021-01-01")] == ["2019-01-01", "2021-01-01", ""]
+    assert [find(full, each) for each in ("", "2019-12-01", "2021-01-01")] == ["2019-12-01", "2021-01-01", ""]
     assert not find(full, "", 2021)
     assert find(shallow, "") == "2025-01-01"

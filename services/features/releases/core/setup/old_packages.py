@@ -10,6 +10,8 @@ from swarmbus.features.releases.core.setup.model import format_env_command
 from swarmbus.kit.model.workloads.app_variables import PYTHON_PACKAGES_DATE, PYTHON_VERSION
 
 AGE_MIN: Final = timedelta(days=90)
+_DATE_MIN: Final = date(2019, 12, 1)
+"""Earlier packages often fail on Python 3.8, the oldest available version. Django 3.0 followed a day later."""
 _SYMPTOM: Final = re.compile(r'returned 500|exited with code|the application uses Python|Traceback|File ".*", line')
 _INCOMPATIBILITY: Final = re.compile(r"\b(?:Attribute|Import|ModuleNotFound|Type|Name|Config|Pydantic\w+)Error: ")
 _OTHER_CAUSE: Final = re.compile(
@@ -33,13 +35,13 @@ def choose_package_date(listed: date | None, coded: date, current: str, today: d
     The packages were chosen when they were listed, but later code may need newer ones. Recent code gets no suggestion,
     because it is the more likely cause of a failure.
     """
-    days = sorted(each for each in (listed or coded, coded) if each >= (listed or coded))
+    days = sorted(max(each, _DATE_MIN) for each in (listed or coded, coded) if each >= (listed or coded))
     return next((each for each in days if str(each) > current), None) if days[-1] + AGE_MIN <= today else None
 
 
 def format_date_hint(app: str, day: date, deploy_command: str) -> str:
     return (
-        f"hint: newer Python packages may have broken {app}, which was written for those of {day}\n"
+        f"hint: newer Python packages may have broken {app}, so it may need those of {day}\n"
         "  to use the packages of that day, which lack later security fixes, run:\n"
         f"    {format_env_command(app, {PYTHON_PACKAGES_DATE: str(day)})} && {deploy_command}"
     )
