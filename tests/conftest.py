@@ -165,6 +165,15 @@ def _isolate_saved_databases(tmp_path_factory: pytest.TempPathFactory) -> Iterat
         yield
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _hide_default_socket(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Keep a test that forgets to name its stub cluster's socket away from a real node on this host."""
+    with pytest.MonkeyPatch.context() as patch:
+        if directory_of(request.path) in {"shell", "property"}:
+            patch.setattr("swarmbus.client.socket.well_known_socket", lambda: "/nonexistent/swarmbus/control.sock")
+        yield
+
+
 @pytest.fixture(autouse=True)
 def _short_crash_watch(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the crash watch of deployments to a stub cluster, and let the first crash or error fail them.
