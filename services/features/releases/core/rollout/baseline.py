@@ -62,7 +62,9 @@ def with_baseline(
         had_canary=tuple(name for name, each in snapshot.services.items() if get_canary_status(each) is not None),
         responded=tuple((name, port, reach) for (name, port), reach in sorted(live.items())),
         was_down=down,
-        never_worked=tuple(name for name in down if name in precedent.always_failed),
+        never_worked=tuple(
+            name for name in down if name in precedent.always_failed and not _has_steady_task(name, snapshot)
+        ),
         ran_once=tuple(
             name
             for name, each in existing.items()
@@ -86,6 +88,11 @@ def uses_rotated_object(plan: ReleasePlan, service: Service) -> bool:
         *(f"config {each.config_name}" for each in container.configs),
     )
     return not set(plan.rotated).isdisjoint(names)
+
+
+def _has_steady_task(name: str, snapshot: Snapshot) -> bool:
+    running = (each for each in snapshot.tasks.get(name, ()) if each.status.state is TaskState.RUNNING)
+    return any(not has_recently_restarted(each, snapshot.at) for each in running)
 
 
 def _is_down(service: Service, snapshot: Snapshot) -> bool:
