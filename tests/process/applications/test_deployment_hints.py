@@ -218,7 +218,7 @@ def test_following_warning_serves_static_files_of_django(
         "shop/settings.py": DJANGO["shop/settings.py"] + settings,
     }
     directory = write_files(tmp_path / "styles", DJANGO | files)
-    (hint,) = re.findall(r"WhiteNoise, run `swarmctl (.*?)`", deploy(node, directory, **environment))
+    (hint,) = re.findall(r"WhiteNoise, run `swarmctl (.*?) &&", deploy(node, directory, **environment))
     node.swarmctl(*hint.split())
     url = re.findall(r"http://[\d.]+:\d+", deploy(node, directory, **environment))[-1]
     command = (*node.wrapper, "curl", "-sS", "--noproxy", "*", f"{url}/static/page.txt")
