@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
 import subprocess
 import tarfile
 from pathlib import Path
@@ -12,7 +14,8 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.cli.swarmctl import main
-from swarmbus.features.releases.core.setup.model import SetupItem
+from swarmbus.client.connection import IN_NAME_OF_VARIABLE
+from swarmbus.features.releases.core.setup.model import SetupItem, SetupPlan
 from swarmbus.features.releases.records import Fixable, PlanAction
 from swarmbus.features.releases.workflows.apps import environment
 from swarmbus.features.releases.workflows.stack import (
@@ -28,8 +31,9 @@ from swarmbus.features.releases.workflows.stack.confinement import with_confinem
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.features.releases.workflows.stack.plan import ServiceStep
 from swarmbus.features.releases.workflows.stack.providers import StackState
-from swarmbus.features.releases.workflows.stack.variables_record import fetch_variables
+from swarmbus.features.releases.workflows.stack.variables_record import AppVariables, fetch_variables
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.workloads.app_variables import GENERATED_LABEL
 from swarmbus.operations.context import Context
@@ -120,6 +124,95 @@ def test_failed_copy_stops_command_until_user_discards_data(
     assert (server.state.find_service_by_name("shop_web").spec, list_archives()) == (before, [])
     assert main(["env", "set", "--detach", "shop", "DISABLE_DATABASE_COPY=1"]) == 0
     assert REPLACEMENTS[command]() == 0
+
+
+@pytest.mark.usefixtures("database")
+def test_dashboard_writes_no_copy_on_its_node(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
+    monkeypatch.setenv(IN_NAME_OF_VARIABLE, "")
+    assert REPLACEMENTS["deploy"]() == 1
+    assert "run it with swarmctl" in capsys.readouterr().err
+    assert deploy(STACK.replace("web:1", "web:2"), "--drop-settings") == 0
+    assert not Path("state/swarmbus/saved-databases").exists()
+
+
+@pytest.mark.usefixtures("database")
+@pytest.mark.parametrize(("limit", "free"), [(100, 1 << 40), (1 << 40, 100)])
+def test_oversized_copy_stops_rollback_until_confirmed(
+    limit: int, free: int, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
+    monkeypatch.setattr(saved_databases, "ARCHIVE_BYTES_MAX", limit)
+    monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(free=free))
+    assert REPLACEMENTS["rollback"]() == 1
+    assert "add --drop-settings" in capsys.readouterr().err
+    assert main(["stack", "rollback", "--detach", "--to=1", "--drop-settings", "shop"]) == 0
+    assert not list_archives()
+
+
+@pytest.mark.usefixtures("database")
+def test_only_oldest_and_abandoned_copies_are_removed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(saved_databases, "ARCHIVES_MAX", 2)
+    assert REPLACEMENTS["deploy"]() == 0
+    (oldest,) = list_archives()
+    other, abandoned, active = (oldest.with_name(x) for x in ("shop_web-other.tar", "a.partial", "b.partial"))
+    for path in (other, abandoned, active):
+        path.touch()
+    for path in (other, abandoned, oldest):
+        os.utime(path, (0, 0))
+    assert deploy(STACK.replace("web:1", "web:3")) == deploy(STACK.replace("web:1", "web:4")) == 0
+    assert [each.exists() for each in (oldest, abandoned, other, active)] == [False, False, True, True]
+    assert len(list_archives()) == 4
+
+
+def test_restore_command_removes_only_journals_of_its_database(database: Path, capsys: Capture) -> None:
+    assert REPLACEMENTS["deploy"]() == 0
+    assert f"cd {database.parent} && rm -f ./a.db-wal ./a.db-shm &&" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("may_drop", [True, False])
+def test_carried_database_is_saved_when_its_copy_may_fail(database: Path, may_drop: bool) -> None:
+    async def save(client: Any) -> None:
+        context = Context(client, Output())
+        found = await unsaved_databases.search_services(context, await client.services.list())
+        await saved_databases.save_databases(context, "shop", found, carried=[str(database.parent)], may_drop=may_drop)
+
+    with_client(save)
+    assert len(list_archives()) == may_drop
+
+
+def test_hanging_node_hides_no_database(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def run(task: str, _: object) -> tuple[int, bytes, bytes]:
+        if task == "a":
+            await asyncio.Event().wait()
+        return 0, b"b.db", b""
+
+    monkeypatch.setattr(unsaved_databases, "SEARCH_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(unsaved_databases, "is_app_process", lambda _: True)
+    monkeypatch.setattr(unsaved_databases, "list_running_tasks", AsyncMock(side_effect=lambda _, x: [Mock(id=x.id)]))
+    context, report = Mock(), Mock(service_id="a", task_id="a", unsaved_databases=["a.db"])
+    context.client.exec.run, context.client.services.unsaved_databases = run, AsyncMock(return_value=[report])
+    found = asyncio.run(unsaved_databases.search_services(context, [Mock(id="a"), Mock(id="b")]))
+    assert [(each.path, each.task and each.task.id) for each in found] == [("a.db", "a"), ("b.db", "b")]
+
+
+@pytest.mark.parametrize("is_approved", [True, False])
+def test_hints_repeat_only_approved_values(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_approved: bool) -> None:
+    file, _ = load(tmp_path, {"Procfile": "web: serve", "requirements.txt": "flask"})
+    values = {"PYTHON_PACKAGE_CHANGES": "planted", "PERSISTENT_PATHS": "planted"}
+    stack = StackState("shop", {}, AppVariables(values=values, unapproved=frozenset(() if is_approved else values)))
+    item = SetupItem(
+        "a volume", "", "swarmctl env set shop PERSISTENT_PATHS=planted,a", {"PERSISTENT_PATHS": "planted,a"}
+    )
+    monkeypatch.setattr(app_setup, "_plan", AsyncMock(return_value=(SetupPlan(items=(item,)), stack, 0)))
+    context = Mock(is_operator=AsyncMock(return_value=False), get_role=AsyncMock(return_value=UserRole.ADMIN))
+    context.clock.wall.return_value = 0
+    offer, app = (
+        app_setup.SetupOffer(suggests_packages=True),
+        app_setup.LoadedApp(file, Mock(), {"web": "serve"}, frozenset()),
+    )
+    asyncio.run(offer.run(context, tmp_path, app, DeployOptions()))
+    hint = offer.format_package_hint([FailedPrecondition("ModuleNotFoundError: No module named 'requests'")])
+    assert "requests" in hint
+    assert ("planted" in hint) is ("planted" in str(context.output.mock_calls)) is is_approved
 
 
 def test_nothing_is_saved_when_task_stays_or_database_is_gone(database: Path) -> None:

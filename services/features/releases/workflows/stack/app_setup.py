@@ -53,6 +53,7 @@ from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, is_app_process
 from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only, select_most_trusted
+from swarmbus.operations.builders.packaging import mask_variables
 from swarmbus.operations.context import Context
 from swarmbus.spec.apps.needs.detection import detect_needs
 from swarmbus.spec.apps.needs.model import Site
@@ -150,7 +151,12 @@ class SetupOffer:
         try:
             plan, stack, port = await _plan(context, directory, app, options)
             if self._suggests_packages:
-                await asyncio.to_thread(self._inspect_packages, app, stack.variables.environment, context.clock.wall())
+                # An admin who pastes a hint approves its whole value, so the hint extends only what a build receives.
+                stored, is_operator = stack.variables, await context.is_operator()
+                env = mask_variables(stored.environment, stored.unapproved, is_operator=is_operator)
+                await asyncio.to_thread(self._inspect_packages, app, env, context.clock.wall())
+            if stack.variables.unapproved and await context.get_role() is UserRole.ADMIN:
+                plan = plan._replace(items=tuple(_without_approval(each, stack.variables) for each in plan.items))
         except Exception as error:  # A bug in the detection must not fail a working deployment.
             if self._is_accepted or isinstance(error, Unavailable):
                 raise
@@ -354,6 +360,11 @@ def _list_derived(stored: variables_record.AppVariables, values: Mapping[str, st
     """Return the entries that extend an unapproved value, or contain an unapproved port. A setup approves neither."""
     port = stored.values.get(PUBLISHED_PORT) if PUBLISHED_PORT in stored.unapproved else None
     return tuple(x for x, value in values.items() if x in stored.unapproved or (port and f":{port}" in (value or "")))
+
+
+def _without_approval(item: SetupItem, stored: variables_record.AppVariables) -> SetupItem:
+    """Return the item without its own command, if that would approve a value that a setup leaves unapproved."""
+    return item._replace(remedy="") if item.is_automatic and _list_derived(stored, item.values) else item
 
 
 def _generate_secret(form: str) -> str:

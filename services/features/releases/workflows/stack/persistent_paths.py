@@ -76,6 +76,8 @@ async def apply_persistent_paths(
         error = FailedPrecondition(change)
         command = model.format_set_command(file.name, (*entries, *dropped))
         error.add_note(f"to keep using that data, run `{command}`")
+        if PERSISTENT_PATHS in variables.unapproved:
+            error.add_note("an admin didn't set the current paths, and approves them with that command: review them")
         error.add_note("to leave it unused on its volume, run `swarmctl deploy --drop-settings`")
         raise error
     if not entries:

@@ -100,7 +100,8 @@ async def roll_back_stack(deployment: Deployment, stack: str, to: str = "", *, i
         )
     built = tuple(step.name for step in steps if step.spec is not None and is_app_process(step.spec))
     release = replace(release, steps=to_release_steps(plan.steps))
-    await save_databases(context, stack, select_replaced(await search_services(context, existing), release.steps))
+    replaced = select_replaced(await search_services(context, existing), release.steps)
+    await save_databases(context, stack, replaced, may_drop=deployment.options.drops_settings)
     await deployment.release(replace(release, built=built, is_app=is_app, is_rollback=True))
     return plan
 

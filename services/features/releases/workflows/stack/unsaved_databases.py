@@ -1,7 +1,7 @@
 """Reports the SQLite databases that an application writes outside its volumes.
 
-A running task is searched on request. For a finished task, the leader has the result of its node's last search. A node
-or a leader of an earlier release yields nothing.
+A running task is searched on request. If that fails, or the task has finished, the leader has the result of its node's
+last search. A node or a leader of an earlier release yields nothing.
 """
 
 from __future__ import annotations
@@ -53,29 +53,33 @@ async def list_running_tasks(context: Context, service: Service) -> list[Task]:
 
 
 async def search_services(context: Context, services: Sequence[Service]) -> list[UnsavedDatabase]:
-    """Return the databases of the services that are built from source. A failed search yields none."""
+    """Return the databases of the services that are built from source. Each task's search has its own timeout."""
     processes = {each.id: each for each in services if is_app_process(each.spec)}
     found: list[UnsavedDatabase] = []
-    running = set()
+    running: dict[str, Task] = {}
+    searched = set()
 
     async def search(service: Service, task: Task) -> None:
-        with suppress(SwarmError):
-            code, output, _ = await context.client.exec.run(task.id, SEARCH_DATABASES_COMMAND)
+        with suppress(SwarmError, TimeoutError):
+            async with asyncio.timeout(SEARCH_TIMEOUT_S):
+                code, output, _ = await context.client.exec.run(task.id, SEARCH_DATABASES_COMMAND)
             if code == 0:
-                running.add(task.id)
+                searched.add(task.id)
                 lines = output.decode(errors="replace").splitlines()[:DATABASES_MAX]
                 found.extend(UnsavedDatabase(service, sanitize_status_text(each), task) for each in lines)
 
     with suppress(SwarmError, TimeoutError):
         async with asyncio.timeout(SEARCH_TIMEOUT_S):
             reports = await context.client.services.unsaved_databases(*processes) if processes else ()
-            try:
-                for service in processes.values():
-                    tasks = (await list_running_tasks(context, service))[:SEARCHED_TASKS_MAX]
-                    await asyncio.gather(*(search(service, task) for task in tasks))
-            finally:
-                for report in (each for each in reports if each.task_id not in running):
-                    found += (UnsavedDatabase(processes[report.service_id], x) for x in report.unsaved_databases)
+        for service in processes.values():
+            with suppress(SwarmError, TimeoutError):
+                async with asyncio.timeout(SEARCH_TIMEOUT_S):
+                    tasks = await list_running_tasks(context, service)
+                running.update((each.id, each) for each in tasks)
+                await asyncio.gather(*(search(service, task) for task in tasks[:SEARCHED_TASKS_MAX]))
+        for report in (each for each in reports if each.task_id not in searched):
+            service, task = processes[report.service_id], running.get(report.task_id)
+            found += (UnsavedDatabase(service, path, task) for path in report.unsaved_databases)
     return sorted(found, key=lambda each: (each.path, each.service.name, each.task.slot if each.task else 0))
 
 
