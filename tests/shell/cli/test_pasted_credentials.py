@@ -204,3 +204,10 @@ def test_redaction_keeps_password_placeholder_of_suggested_command() -> None:
     command = "--env 'DSN=postgresql+asyncpg://{user}:{password}@{host}'"
     assert redact_credentials(command) == command
     assert "secret" not in redact_credentials("postgres://app:{password}secret@db")
+
+
+@pytest.mark.parametrize("placeholder", ["{password}", "$password"])
+def test_placeholder_in_suggested_url_is_not_redacted(placeholder: str) -> None:
+    url = f"mongodb://app:{placeholder}@127.0.0.1:27017/app"
+    assert redact_credentials(url) == url
+    assert "hunter2" not in redact_credentials(url.replace("@", "hunter2@"))

@@ -21,8 +21,8 @@ _FORMS: Final = (
     (_USER_CREDENTIAL, r"(eyJ0eXBlIjoic3dhcm1idXMt)(?:[A-Za-z0-9+/=\n]|\\n)+"),
 )
 """Each kind of credential with its regular expression. The first group matches the prefix that isn't secret."""
-_URL_PASSWORD: Final = r"(://[^/\s:@]*:)(?!\{password\}@)[^/\s@]+(?=@)"
-"""Excludes the placeholder of ``db attach --env``, because suggested commands contain it."""
+_URL_PASSWORD: Final = r"(://[^/\s:@]*:)(?!(?:\{password\}|\$password)@)[^/\s@]+(?=@)"
+"""Excludes the placeholders in suggested commands: that of ``db attach --env``, and the shell variable of a recipe."""
 _SHORTEST: Final = 15
 
 
