@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shlex
 import subprocess
@@ -342,3 +343,9 @@ def test_dangers_have_no_hints_if_setup_fixes_all_of_them(offered: tuple[str, ..
     report = SettingsAdvice(SPEC, (ADDRESS,), settings, HintScope(offered=offered)).build_report()
     assert (len(report.dangers), bool(report.hints)) == (2, has_hints)
     assert "PROD=1" in report.remedy
+
+
+@pytest.mark.parametrize("name", ["PYTHON_PACKAGE_CHANGES", "RELEASE_COMMAND", "PERSISTENT_PATHS", "LD_PRELOAD"])
+def test_probe_result_is_rejected_if_it_suggests_a_variable_that_selects_code(name: str) -> None:
+    assert parse_probe_output(json.dumps({"kind": "django", "changes": {"PROD": "=1"}}).encode()) is not None
+    assert parse_probe_output(json.dumps({"kind": "django", "changes": {name: "=x"}}).encode()) is None

@@ -31,6 +31,10 @@ _Flag = Literal["debug", "weak_key", "rejects_host", "needs_https", "needs_build
 _OVERRIDABLE: Final[dict[_Flag, str]] = {"debug": "DEBUG", "weak_key": "SECRET_KEY", "rejects_host": "ALLOWED_HOSTS"}
 _REDIRECT: Final = "SECURE_SSL_REDIRECT"
 _Name = Annotated[str, Meta(pattern=r"\A[A-Za-z_][A-Za-z0-9_]{0,63}\Z")]
+_CONTROLS_BUILD: Final = re.compile(
+    r"(?i)(?:PYTHON(?!_ENV)|PIP_|UV_|NPM_|LD_)\w*|RELEASE_COMMAND|(?:PERSISTENT_)?PATHS?"
+)
+"""Variables that are never suggested. An operator's code could name one, and an admin would then run its value."""
 _Change = Annotated[str, Meta(pattern=r"\A(?:key|url|commas|spaces|json|=[A-Za-z0-9_.]{0,100})\Z")]
 _Path = Annotated[str, Meta(pattern=r"\A[\w ./:@+-]{0,200}\Z")]
 
@@ -50,6 +54,10 @@ class EffectiveSettings(Struct, frozen=True, kw_only=True):
     empty_sqlite: _Path = ""
     """The default database, if it is a SQLite file without content."""
     is_saved: bool = False
+
+    def __post_init__(self) -> None:
+        if any(map(_CONTROLS_BUILD.fullmatch, self.changes)):
+            raise ValueError("a change names a variable that selects code")
 
 
 def may_run_django(spec: ServiceSpec, *, is_built: bool = False) -> bool:
