@@ -20,6 +20,7 @@ FEATURES: Final[tuple[str, ...]] = (
     "volume_backups",
     "swarm_migration",
     "databases",
+    "dashboard_access",
 )
 """The names of the features, in the order in which their parts apply."""
 

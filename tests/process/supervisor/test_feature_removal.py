@@ -25,6 +25,7 @@ COMMANDS = {
     "volume_backups": ("volume", "backups"),
     "swarm_migration": ("commands", "import"),
     "databases": ("commands", "db"),
+    "dashboard_access": ("commands", "dashboard"),
 }
 """For each feature, a help topic and one of the feature's commands that it lists."""
 IMPORT_EVERYTHING = """

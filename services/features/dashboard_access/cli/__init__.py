@@ -1,0 +1,1 @@
+"""The ``swarmctl dashboard`` commands."""

@@ -1,0 +1,17 @@
+"""Adds ``swarmctl dashboard``."""
+
+from __future__ import annotations
+
+from swarmbus.cli.framework.command_registry import CommandGroup, CommandsPart
+
+PART = CommandsPart(
+    groups=(
+        CommandGroup(
+            name="dashboard",
+            summary="open the dashboard in a browser",
+            section="inspect",
+            after="top",
+            module=f"{__package__}.cli.dashboard",
+        ),
+    )
+)
