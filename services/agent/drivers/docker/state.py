@@ -22,7 +22,7 @@ from swarmbus.kit.model.objects import PortStatus
 from swarmbus.kit.model.specs import Platform
 from swarmbus.kit.model.states import PublishMode
 from swarmbus.kit.model.storage.local_volumes import is_stored_on_node
-from swarmbus.kit.model.workloads.images_in_use import short_digest
+from swarmbus.kit.model.syntax.image_names import short_digest
 
 LOCAL: Final = "local"
 """The engine's built-in volume driver."""

@@ -20,6 +20,10 @@ _STACK_IMAGE = re.compile(
 )
 _ID = re.compile(r"(sha256:)?[0-9a-f]{64}")
 _DIGEST = re.compile(r"sha(256:[0-9a-f]{64}|512:[0-9a-f]{128})")
+SHORT_DIGEST = 12
+"""Number of digest characters that identify an image."""
+_CONTENT_HASH = re.compile(rf"(?<=.)\.[0-9a-f]{{{SHORT_DIGEST}}}\Z")
+"""The suffix that follows the version name in the tag of an uploaded application."""
 
 
 def parse_registry_host(image: str) -> str:
@@ -63,6 +67,33 @@ def without_digest(image: str) -> str:
     """Return the name that an image was resolved from. A name with a digest but no tag is unchanged."""
     repository, tag, digest = split_image(image)
     return image if _ID.fullmatch(image) or (digest and not tag) else f"{repository}:{tag or DEFAULT_TAG}"
+
+
+def short_digest(digest: str) -> str:
+    """Abbreviate a digest for display."""
+    return digest.removeprefix("sha256:")[:SHORT_DIGEST]
+
+
+def format_image(image: str, *others: str) -> str:
+    """Format an image as ``NAME:TAG``, for display only.
+
+    A short digest follows if the image has no tag, or if one of ``others`` would otherwise look the same.
+    """
+    if _ID.fullmatch(image):
+        return short_digest(image)
+    _, tag, digest = split_image(image)
+    name = _format_name_and_tag(image)
+    alike = [other for other in others if other != image and _format_name_and_tag(other) == name]
+    if digest and any(split_image(other)[2] == digest for other in alike):
+        return f"{image.partition('@')[0]}@{short_digest(digest)}"
+    return f"{name}@{short_digest(digest)}" if digest and (alike or not tag) else name
+
+
+def _format_name_and_tag(image: str) -> str:
+    repository, tag, _ = split_image(image)
+    if is_in_builtin_registry(image):
+        repository, tag = repository.rpartition("/")[2], _CONTENT_HASH.sub("", tag)
+    return f"{repository}:{tag}" if tag else repository
 
 
 def is_stack_name(text: str) -> bool:

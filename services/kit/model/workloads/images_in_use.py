@@ -10,10 +10,7 @@ from swarmbus.kit.model.objects import SpecVersion, Task
 from swarmbus.kit.model.specs import TaskSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.legacy_text import get_status_reason
-from swarmbus.kit.model.syntax.image_names import split_image, without_digest
-
-SHORT_DIGEST = 12
-"""Number of digest characters that identify an image."""
+from swarmbus.kit.model.syntax.image_names import short_digest, split_image, without_digest
 
 
 def describe_running_images(tasks: Iterable[Task], specs: Iterable[SpecVersion]) -> str:
@@ -36,11 +33,6 @@ def may_run_several_images(templates: Iterable[Task], specs: Iterable[SpecVersio
     running = (each.status for each in templates if each.status.state is TaskState.RUNNING)
     reported = {"" if status.error else get_status_reason(status).subject for status in running}
     return len(reported) > 1 or len({spec.task.container.image for spec in specs}) > 1
-
-
-def short_digest(digest: str) -> str:
-    """Abbreviate a digest for display."""
-    return digest.removeprefix("sha256:")[:SHORT_DIGEST]
 
 
 def _describe_task_image(task: Task, template: TaskSpec | None) -> str:
