@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from swarmbus.client.remote_api import RemoteApi
     from swarmbus.client.secrets_configs import Configs, Secrets
     from swarmbus.client.services import Services
+    from swarmbus.client.sessions import Sessions
     from swarmbus.client.task_exec import Exec
     from swarmbus.client.tasks import Tasks
     from swarmbus.client.users import Users
@@ -108,6 +109,7 @@ class Client:
     extensions: Extensions
     resources: Resources
     users: Users
+    sessions: Sessions
     quotas: Quotas
     releases: Releases
 

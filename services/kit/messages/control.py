@@ -349,6 +349,8 @@ class CallerInfo(Value, frozen=True, kw_only=True):
     """The names and patterns of the stacks that the user is limited to. Empty means no limit."""
     ends_at: float = 0.0
     """The time when access expires, in seconds since the epoch, or 0 for never."""
+    session_id: str = ""
+    """The dashboard session whose token the caller presented, if any."""
 
 
 GET_CLUSTER = declare_user_query("control.get_cluster", GetRequest, ClusterReply)

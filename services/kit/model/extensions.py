@@ -12,8 +12,9 @@ OPERATOR_VOLUMES_KIND: Final = "swarmbus-operator-volumes"
 GRANTS_KIND: Final = "swarmbus-dropped-grants"
 STARTED_VERSIONS_KIND: Final = "swarmbus-started-versions"
 LEASES_KIND: Final = "swarmbus-leases"
+SIGN_INS_KIND: Final = "swarmbus-sign-ins"
 LEADER_KINDS: Final = frozenset(
-    {DIRECTORIES_KIND, OPERATOR_VOLUMES_KIND, GRANTS_KIND, STARTED_VERSIONS_KIND, LEASES_KIND}
+    {DIRECTORIES_KIND, OPERATOR_VOLUMES_KIND, GRANTS_KIND, STARTED_VERSIONS_KIND, LEASES_KIND, SIGN_INS_KIND}
 )
 """The kinds of the resources that the leader writes automatically, and that can outlast what a user created."""
 

@@ -1,0 +1,61 @@
+"""Messages that create and redeem sign-in links, and list and revoke dashboard sessions.
+
+Admins manage every user's sessions. Other users manage only their own.
+"""
+
+from __future__ import annotations
+
+from swarmbus.kit.messages.method import Empty, declare_user_list, declare_user_write
+from swarmbus.kit.model.security.sign_ins import LoginLink, UserSession
+from swarmbus.kit.model.value import Value
+
+
+class CreateLinkRequest(Value, frozen=True, kw_only=True):
+    """Create a sign-in link for a user, or for the caller if ``user`` is empty."""
+
+    user: str = ""
+
+
+class RedeemLinkRequest(Value, frozen=True, kw_only=True):
+    """Use up a link's code, and start a session."""
+
+    code: str
+    description: str = ""
+
+
+class SessionToken(Value, frozen=True, kw_only=True):
+    """The only copy of a new session's bearer token."""
+
+    token: str
+
+
+class ListSessionsRequest(Value, frozen=True, kw_only=True):
+    """List a user's sessions. If ``user`` is empty, list all that the caller may see."""
+
+    user: str = ""
+
+
+class SessionList(Value, frozen=True, kw_only=True):
+    """Sessions, sorted by user and age."""
+
+    sessions: tuple[UserSession, ...] = ()
+
+
+class RevokeSessionsRequest(Value, frozen=True, kw_only=True):
+    """End a session and those derived from it, or with ``user``, all of a user's sessions and links."""
+
+    session_id: str = ""
+    user: str = ""
+
+
+class SessionUse(Value, frozen=True, kw_only=True):
+    """A gateway's report that a session is active."""
+
+    session_id: str
+
+
+CREATE_LINK = declare_user_write("control.create_sign_in_link", CreateLinkRequest, LoginLink)
+REDEEM_LINK = declare_user_write("control.redeem_sign_in_link", RedeemLinkRequest, SessionToken)
+LIST_SESSIONS = declare_user_list("control.list_user_sessions", ListSessionsRequest, SessionList)
+REVOKE_SESSIONS = declare_user_write("control.revoke_user_sessions", RevokeSessionsRequest, SessionList)
+RECORD_USE = declare_user_write("control.record_session_use", SessionUse, Empty)
