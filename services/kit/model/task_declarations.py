@@ -38,6 +38,8 @@ class SystemTask(Value, frozen=True, kw_only=True):
     KIND: ClassVar[str]
     IS_TEMPORARY: ClassVar[bool] = False
     """Whether the service exists for only one operation, so that a cluster restore must not run it again."""
+    HAS_EXCLUSIVE_HOSTNAMES: ClassVar[bool] = False
+    """Whether an operator's routes must not overlap the service's hostnames, not even with a wildcard."""
 
     @property
     def own_volume(self) -> VolumeKey | None:

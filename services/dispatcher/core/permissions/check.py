@@ -320,6 +320,7 @@ class PermissionCheck:
         if claims.ports != granted.ports:
             for conflict in protection.routes.find_conflicts(claims.ports, granted.ports, allow_broader=True):
                 yield f"{describe_protected_service(conflict.service)}, {conflict.reason}"
+            yield protection.find_exclusive_overlap(each for each in claims.ports if each not in granted.ports)
 
     def _judge_references(self, claims: Claims, granted: Claims) -> Iterator[str]:
         protection = self._protection

@@ -15,15 +15,17 @@ from swarmbus.dispatcher.core.permissions.routes import RouteClaims
 from swarmbus.dispatcher.core.stack_history import get_stack_history
 from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.kit.model.ids import ServiceId
+from swarmbus.kit.model.networking.exclusive_hostnames import find_hostname_overlap
 from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.security.claims import Claims, MountedVolumes
 from swarmbus.kit.model.security.host_volumes import list_host_volumes
 from swarmbus.kit.model.security.system_secrets import find_system_secrets
 from swarmbus.kit.model.security.users import UserRole, decode_user
-from swarmbus.kit.model.specs import Mount, ServiceSpec
+from swarmbus.kit.model.specs import Mount, PortConfig, ServiceSpec
 from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.states import MountType, TaskState
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_engine, list_volume_sources
+from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.state.transaction_checks import current_and_rollback_specs
 from swarmbus.kit.state.view import StoreView
 
@@ -123,6 +125,16 @@ class Protection:
     @cached_property
     def routes(self) -> RouteClaims:
         return RouteClaims(self.services)
+
+    def find_exclusive_overlap(self, ports: Iterable[PortConfig]) -> str:
+        """Return the reason that ports overlap a hostname that only a system service may serve, or an empty string."""
+        ports = tuple(ports)
+        for claims in self._claims:
+            kind = classify_system_task(claims.spec)
+            if kind and kind.HAS_EXCLUSIVE_HOSTNAMES and (overlap := find_hostname_overlap(claims.ports, ports)):
+                owner = describe_protected_service(claims.spec.annotations.name)
+                return f"a port that {overlap} could take the traffic of {owner}"
+        return ""
 
 
 def may_revert_rotation(view: StoreView, failed: Service, kind: str, name: str, readers: Iterable[Service]) -> bool:

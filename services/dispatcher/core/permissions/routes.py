@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from swarmbus.kit.model.networking.exclusive_hostnames import WEB_PORTS
 from swarmbus.kit.model.networking.ingress import ANY, WILDCARD, get_routed_hostnames, get_routed_paths
 from swarmbus.kit.model.networking.port_sharing import find_port_sharing_conflict, is_port_shareable
 from swarmbus.kit.model.networking.served_ports import list_served_ports
@@ -21,8 +22,6 @@ from swarmbus.kit.model.states import Protocol, PublishMode
 from swarmbus.kit.state.transaction_checks import current_and_rollback_specs
 
 _ALL_PATHS = frozenset({"/"})
-_WEB_PORTS = (80, 443)
-"""Browsers treat a hostname on these two ports as one site."""
 
 
 class RouteConflict(NamedTuple):
@@ -135,7 +134,7 @@ def _merge_derived_ports(one: PortConfig, other: PortConfig) -> PortConfig:
 def _list_hosts(port: PortConfig) -> list[str]:
     if is_port_shareable(port):
         return sorted(get_routed_hostnames(port.ingress))
-    return [ANY] if port.protocol is Protocol.TCP and port.published_port in _WEB_PORTS else []
+    return [ANY] if port.protocol is Protocol.TCP and port.published_port in WEB_PORTS else []
 
 
 def _get_paths(port: PortConfig) -> frozenset[str]:
@@ -144,8 +143,8 @@ def _get_paths(port: PortConfig) -> frozenset[str]:
 
 def _list_site_ports(number: int) -> tuple[int, ...]:
     """Return the ports on which a hostname is the same site. A port that isn't allocated yet has none."""
-    if number in _WEB_PORTS:
-        return _WEB_PORTS
+    if number in WEB_PORTS:
+        return WEB_PORTS
     if number:
         return (number,)
     return ()

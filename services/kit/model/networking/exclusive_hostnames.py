@@ -1,0 +1,38 @@
+"""Finds the ports through which a service could impersonate a hostname that belongs to another service.
+
+This is stricter than the rules for sharing a port. A more specific route takes precedence over a wildcard, but the
+wildcard's certificate is valid for the hostname too, and browsers reuse a connection for every name in its certificate.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from swarmbus.kit.model.networking.ingress import ANY, WILDCARD, get_routed_hostnames
+from swarmbus.kit.model.networking.port_sharing import is_port_shareable
+from swarmbus.kit.model.specs import PortConfig
+from swarmbus.kit.model.states import Protocol
+
+WEB_PORTS = (80, 443)
+"""Browsers treat a hostname on these two ports as one site, and ACME servers validate a hostname on them."""
+
+
+def find_hostname_overlap(owned: Sequence[PortConfig], others: Iterable[PortConfig]) -> str:
+    """Return how other ports overlap the hostnames of the owned ones, worded to follow a service's name, or ``""``.
+
+    Both arguments are results of ``list_served_ports``.
+    """
+    if not (hosts := {host for port in owned for host in get_routed_hostnames(port.ingress)}):
+        return ""
+    numbers = {port.published_port for port in owned}
+    for port in others:
+        names, number = get_routed_hostnames(port.ingress), port.published_port
+        for host in sorted(hosts):
+            if host in names:
+                return f"serves {host}"
+            if (pattern := WILDCARD + host.partition(".")[2]) in names:
+                return f"serves {pattern}, which matches {host}"
+        is_overridden = is_port_shareable(port) and number in numbers
+        if ANY in names and port.protocol is Protocol.TCP and number in WEB_PORTS and not is_overridden:
+            return f"serves every hostname on port {number}"
+    return ""
