@@ -1,0 +1,1 @@
+"""The steps that publish and unpublish the dashboard."""
