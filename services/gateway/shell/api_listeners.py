@@ -114,7 +114,10 @@ class ApiRequestAuthorizer:
         user = self.authorize_request(WHOAMI, context, body).user
         if user is None:
             return encode(CallerInfo())
-        return encode(CallerInfo(name=user.name, role=user.role, stacks=user.stacks, ends_at=user.ends_at))
+        key = user.public_key
+        return encode(
+            CallerInfo(name=user.name, role=user.role, stacks=user.stacks, ends_at=user.ends_at, public_key=key)
+        )
 
     def _adapt_method_to_listener(self, method: ForwardedT) -> ForwardedT:
         return open_to_users(method) if self._endpoint is calls.ListenerKind.REMOTE else method

@@ -351,6 +351,8 @@ class CallerInfo(Value, frozen=True, kw_only=True):
     """The time when access expires, in seconds since the epoch, or 0 for never."""
     session_id: str = ""
     """The dashboard session whose token the caller presented, if any."""
+    public_key: bytes = b""
+    """The user's key. In its name, the web process continues work that must outlast the user's session."""
 
 
 GET_CLUSTER = declare_user_query("control.get_cluster", GetRequest, ClusterReply)
