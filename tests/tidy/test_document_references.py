@@ -46,11 +46,8 @@ def relative_name(path: Path) -> str:
 def _find_command(arguments: list[str]) -> tuple[CommandGroup, Command] | None:
     """Return the command that the arguments start with, or None."""
     group = next((group for group in list_command_groups() if group.name == arguments[0]), None)
-    commands = () if group is None else group.load_commands()
-    if group is None or commands[0].name == group.name:
-        return None if group is None else (group, commands[0])
-    found = next((each for each in commands if arguments[1:] and arguments[1] in each.accepted_names), None)
-    return None if found is None else (group, found)
+    found = None if group is None else group.find_command(arguments[1:])[0]
+    return None if group is None or found is None else (group, found)
 
 
 def _flags(arguments: list[str], parser: CommandParser, tail: TrailingArgumentsMode) -> set[str]:

@@ -65,7 +65,7 @@ class Command(Struct, frozen=True, kw_only=True):
 class CommandGroup(Struct, frozen=True, kw_only=True):
     """A top-level command, whose subcommands are listed in the ``COMMANDS`` constant of its module.
 
-    If ``COMMANDS`` has a single entry with the same name as the group, the top-level command has no subcommands.
+    If the first entry of ``COMMANDS`` has the same name as the group, it runs when no subcommand is given.
     """
 
     name: str
@@ -88,9 +88,14 @@ class CommandGroup(Struct, frozen=True, kw_only=True):
         if len(commands) == 1 and commands[0].name == self.name:
             return commands[0], arguments
         for command in commands:
-            if arguments and arguments[0] in command.accepted_names:
+            if arguments and arguments[0] in command.accepted_names and command.name != self.name:
                 return command, arguments[1:]
+        if commands[0].name == self.name and (not arguments or arguments[0].startswith("-")):
+            return commands[0], arguments
         return None, arguments
+
+    def list_subcommands(self) -> list[Command]:
+        return [each for each in self.list_public_commands() if each.name != self.name]
 
     def list_public_commands(self) -> list[Command]:
         return [each for each in self.load_commands() if not each.is_internal]

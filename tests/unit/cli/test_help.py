@@ -45,8 +45,8 @@ def test_help_example_is_accepted_by_its_command(command: str, example: str) -> 
         assert supervisor.build_argument_parser().parse_args(arguments).verb
         return
     group = next(group for group in list_command_groups() if group.name == arguments[0])
-    verbs = group.load_commands()
-    found = next(verb for verb in verbs if verb.name in arguments[:2])
+    found, _ = group.find_command(arguments[1:])
+    assert found is not None
     own = command.removeprefix("swarmctl ").split()
     assert arguments[: len(own)] == own
     read = swarmctl._parse_arguments(build_command_parser(group, found), found.tail, arguments[len(own) :])
