@@ -15,7 +15,7 @@ import msgspec
 
 from swarmbus.cli import swarmctl
 from swarmbus.cli.formatting.output import CommandOutput, run_with_safe_streams
-from swarmbus.client.connection import IN_NAME_OF_VARIABLE
+from swarmbus.client.connection import IN_NAME_OF_VARIABLE, is_isolated_from_host
 from swarmbus.operations.command_result import CommandResult
 
 USER_MEMORY_BYTES_MAX = 1 << 30
@@ -34,7 +34,7 @@ class _RecordedOutput(CommandOutput):
 
 def main() -> int:
     output = _RecordedOutput()
-    if os.environ.get(IN_NAME_OF_VARIABLE):
+    if os.environ.get(IN_NAME_OF_VARIABLE) or is_isolated_from_host():
         with suppress(ValueError):  # The node already has a lower limit.
             resource.setrlimit(resource.RLIMIT_DATA, (USER_MEMORY_BYTES_MAX, USER_MEMORY_BYTES_MAX))
     # Build this result first, because that may be impossible when memory is exhausted.

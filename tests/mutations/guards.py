@@ -174,9 +174,7 @@ GUARDS = (
     _guard(
         "web/shell/server.py",
         "the dashboard accepts cross-origin requests over TLS",
-        "if is_cross_origin(\n"
-        "        request.method, request.headers.items(), on_loopback=context.listener_kind is ListenerKind.LOOPBACK\n"
-        "    ):",
+        "if is_other_host or is_cross_origin(request.method, request.headers.items(), on_loopback=on_loopback):",
         "if False:",
         "shell/web/test_web_access_control.py",
     ),

@@ -150,18 +150,7 @@ class WebApp:
                 return await self._listen(runner, address, tls)
 
     async def _listen(self, runner: web.AppRunner, address: HostPort, tls: ssl.SSLContext | None) -> None:
-        server, loop = runner.server, asyncio.get_running_loop()
-        assert server is not None, "the runner is set up"
-
-        async def serve(connection: socket.socket) -> None:
-            self._unauthenticated.add(connection.fileno())
-            try:
-                await loop.connect_accepted_socket(server, connection, ssl=tls)
-            except OSError as error:  # The TLS handshake failed.
-                error.__traceback__ = None  # Break a reference cycle that holds asyncio's 256 KiB TLS buffer.
-
-        handover = _SocketHandover(lambda connection: self._owner.spawn("handshake", serve(connection)))
-        self._listeners.append(await loop.create_server(lambda: handover, address.host, address.port))
+        self._listeners.append(await listen_on_tcp(runner, address, tls, self._unauthenticated, self._owner))
         self._log.info("listening for HTTP", addr=str(address), tls=tls is not None)
 
     async def _create_app_runner(self, kind: ListenerKind, token: str = "") -> web.AppRunner:
@@ -178,16 +167,43 @@ class WebApp:
             containers=self._containers,
             unauthenticated=self._unauthenticated,
         )
-        runner = web.AppRunner(
-            make_app(context),
-            handle_signals=False,
-            handler_cancellation=True,
-            access_log=None,
-            shutdown_timeout=SHUTDOWN_TIMEOUT_S,
-        )
-        await runner.setup()
+        runner = await start_runner(context)
         self._runners.append(runner)
         return runner
+
+
+async def start_runner(context: HandlerContext) -> web.AppRunner:
+    runner = web.AppRunner(
+        make_app(context),
+        handle_signals=False,
+        handler_cancellation=True,
+        access_log=None,
+        shutdown_timeout=SHUTDOWN_TIMEOUT_S,
+    )
+    await runner.setup()
+    return runner
+
+
+async def listen_on_tcp(
+    runner: web.AppRunner,
+    address: HostPort,
+    tls: ssl.SSLContext | None,
+    unauthenticated: PendingConnections | None,
+    owner: TaskOwner,
+) -> asyncio.Server:
+    server, loop = runner.server, asyncio.get_running_loop()
+    assert server is not None, "the runner is set up"
+
+    async def serve(connection: socket.socket) -> None:
+        if unauthenticated is not None:
+            unauthenticated.add(connection.fileno())
+        try:
+            await loop.connect_accepted_socket(server, connection, ssl=tls)
+        except OSError as error:  # The TLS handshake failed.
+            error.__traceback__ = None  # Break a reference cycle that holds asyncio's 256 KiB TLS buffer.
+
+    handover = _SocketHandover(lambda connection: owner.spawn("handshake", serve(connection)))
+    return await loop.create_server(lambda: handover, address.host, address.port)
 
 
 def _create_engine_proxy(settings: WebSettings) -> EngineProxy:

@@ -6,7 +6,8 @@ Invariants:
 
 - The commands of each role run one at a time, with a timeout, so a viewer's plan doesn't delay a deployment.
 - The node's environment variables are never substituted into a stack file, not even those that the subprocess inherits.
-- The stack file of a signed-in user has no access to this host (``spec/stack/file_reader.py``).
+- The stack file of a signed-in user has no access to this host (``spec/stack/file_reader.py``). Outside a node's
+  web process, no stack file has, because another user may have written it.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import sys
 import msgspec
 
 from swarmbus.client.client import Client
-from swarmbus.client.connection import IN_NAME_OF, IN_NAME_OF_VARIABLE
+from swarmbus.client.connection import IN_NAME_OF, IN_NAME_OF_VARIABLE, ISOLATED_VARIABLE
 from swarmbus.kit.errors import DeadlineExceeded, Internal
 from swarmbus.kit.messages.control import CallerInfo
 from swarmbus.kit.model.security.shared_pool import SharedPool
@@ -40,7 +41,9 @@ QUEUED_MAX = 8
 
 
 class CommandRunner:
-    def __init__(self) -> None:
+    def __init__(self, *, is_isolated: bool = False) -> None:
+        """If the runner ``is_isolated``, no stack file has access to this host, whoever the caller is."""
+        self._is_isolated = is_isolated
         self._queues = {role: (SharedPool("dashboard commands", QUEUED_MAX), asyncio.Lock()) for role in UserRole}
         self._log = Log("web")
 
@@ -57,7 +60,7 @@ class CommandRunner:
             *(sys.executable, "-P", "-m", _COMMAND, "--socket", os.path.abspath(client.socket)),  # noqa: ASYNC240 - doesn't access the file system
             *arguments,
             env={name: os.environ[name] for name in _VARIABLES if name in os.environ}
-            | {IN_NAME_OF_VARIABLE: IN_NAME_OF.get().hex()},
+            | {IN_NAME_OF_VARIABLE: IN_NAME_OF.get().hex(), ISOLATED_VARIABLE: "1" if self._is_isolated else ""},
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,

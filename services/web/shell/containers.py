@@ -57,7 +57,7 @@ class ContainerHandlers:
     async def _create_on_cluster_networks(
         self, names: list[str], request: web.Request, engine: EngineProxy, wanted: Json
     ) -> web.StreamResponse:
-        containers, facts = self._context.containers, self._context.node_facts
+        containers, facts = self._context.attachments, self._context.node_facts
         admitted = await containers.request_attachments(
             build_attach_request(wanted, request.query.get("name", ""), names)
         )
@@ -135,7 +135,7 @@ class ContainerHandlers:
         if before is not None and not is_never_started(before) and response.status < HTTPStatus.BAD_REQUEST:
             task_id = task_if_last_network(engine_name, before)
             if task_id:
-                await self._context.containers.release_attachments(task_id)
+                await self._context.attachments.release_attachments(task_id)
         return response
 
     async def _cluster_network_refs(self) -> set[str]:

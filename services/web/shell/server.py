@@ -8,6 +8,7 @@ variables. Every error response is in Docker's JSON format. Cross-origin browser
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Awaitable, Callable
 
@@ -34,7 +35,9 @@ from swarmbus.web.shell.context import BODY_BYTES_MAX, HandlerContext, ListenerK
 from swarmbus.web.shell.dashboard import DashboardHandlers
 from swarmbus.web.shell.distribution import ImageDistributionHandlers
 from swarmbus.web.shell.networks import NetworkHandlers
+from swarmbus.web.shell.peer_users import find_peer_uid
 from swarmbus.web.shell.services import ServiceHandlers, TaskHandlers
+from swarmbus.web.shell.sign_in import LOGIN_PATH, SignInHandlers
 from swarmbus.web.shell.streams import StreamHandlers
 from swarmbus.web.shell.swarm import NodeHandlers, SwarmHandlers
 from swarmbus.web.shell.system import API_VERSION, SERVER, SystemHandlers
@@ -54,6 +57,7 @@ HEADERS = {
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "no-referrer",
 }
+HSTS_S = 30 * 86400
 SIGN_IN_LOG_INTERVAL_S = 10.0
 LOG = Log("http")
 
@@ -61,6 +65,8 @@ LOG = Log("http")
 def make_app(context: HandlerContext) -> web.Application:
     app = web.Application(client_max_size=BODY_BYTES_MAX, middlewares=[_create_auth_middleware(context)])
     app.on_response_prepare.append(_add_default_response_headers)
+    if context.listener_kind is ListenerKind.EDGE:
+        app.on_response_prepare.append(_require_https)
     streams = StreamHandlers(context)
     app.on_shutdown.append(streams.close)
     for method, path, handler in _build_routes(context, streams):
@@ -71,22 +77,22 @@ def make_app(context: HandlerContext) -> web.Application:
 
 
 def _build_routes(context: HandlerContext, streams: StreamHandlers) -> tuple[tuple[str, str, Handler], ...]:
-    system, swarm, nodes = SystemHandlers(context), SwarmHandlers(context), NodeHandlers(context)
+    swarm, nodes = SwarmHandlers(context), NodeHandlers(context)
     services = ServiceHandlers(context)
     tasks = TaskHandlers(context, services)
     dashboard_handlers = DashboardHandlers(context, streams, services)
-    networks, volumes, containers = NetworkHandlers(context), VolumeHandlers(context), ContainerHandlers(context)
+    networks, volumes = NetworkHandlers(context), VolumeHandlers(context)
     secrets, configs = (
         secrets_configs.create_secret_handlers(context.client, context.ids),
         secrets_configs.create_config_handlers(context.client),
     )
+    sign_in = SignInHandlers(context)
     return (
-        ("GET", "/_ping", system.ping),
-        ("HEAD", "/_ping", system.ping),
-        ("GET", "/version", system.version),
-        ("GET", "/info", system.info),
+        *_build_host_routes(context, swarm),
+        ("GET", LOGIN_PATH, sign_in.describe),
+        ("POST", LOGIN_PATH, sign_in.log_in),
+        ("POST", "/ui/logout", sign_in.log_out),
         *dashboard_handlers.routes(),
-        ("GET", "/metrics", system.metrics),
         ("GET", "/events", streams.events),
         ("GET", "/distribution/{name:.+}/json", ImageDistributionHandlers(context).inspect),
         ("GET", "/networks", networks.list),
@@ -94,10 +100,6 @@ def _build_routes(context: HandlerContext, streams: StreamHandlers) -> tuple[tup
         ("POST", "/networks/prune", networks.prune),
         ("GET", "/networks/{ref}", networks.inspect),
         ("DELETE", "/networks/{ref}", networks.remove),
-        ("POST", "/networks/{ref}/connect", containers.connect_network),
-        ("POST", "/networks/{ref}/disconnect", containers.disconnect_network),
-        ("POST", "/containers/create", containers.create),
-        ("GET", "/containers/{ref}/json", containers.inspect),
         ("GET", "/volumes", volumes.list),
         ("POST", "/volumes/create", volumes.create),
         ("POST", "/volumes/prune", volumes.prune),
@@ -106,9 +108,6 @@ def _build_routes(context: HandlerContext, streams: StreamHandlers) -> tuple[tup
         ("DELETE", "/volumes/{ref}", volumes.remove),
         ("GET", "/swarm", swarm.inspect),
         ("POST", "/swarm/update", swarm.update),
-        ("POST", "/swarm/init", swarm.init),
-        ("POST", "/swarm/join", swarm.reject_join),
-        ("POST", "/swarm/leave", swarm.reject_leave),
         ("GET", "/swarm/unlockkey", swarm.get_unlock_key),
         ("POST", "/swarm/unlock", swarm.reject_unlock),
         ("GET", "/nodes", nodes.list),
@@ -137,8 +136,30 @@ def _build_routes(context: HandlerContext, streams: StreamHandlers) -> tuple[tup
     )
 
 
+def _build_host_routes(context: HandlerContext, swarm: SwarmHandlers) -> tuple[tuple[str, str, Handler], ...]:
+    """Return the routes that describe or change the node that the server runs on."""
+    system, containers = SystemHandlers(context), ContainerHandlers(context)
+    if context.node is None:
+        return (("GET", "/_ping", _respond_to_health_check), ("GET", "/info", system.list_managers))
+    return (
+        ("GET", "/_ping", system.ping),
+        ("HEAD", "/_ping", system.ping),
+        ("GET", "/version", system.version),
+        ("GET", "/info", system.info),
+        ("GET", "/metrics", system.metrics),
+        ("POST", "/networks/{ref}/connect", containers.connect_network),
+        ("POST", "/networks/{ref}/disconnect", containers.disconnect_network),
+        ("POST", "/containers/create", containers.create),
+        ("GET", "/containers/{ref}/json", containers.inspect),
+        ("POST", "/swarm/init", swarm.init),
+        ("POST", "/swarm/join", swarm.reject_join),
+        ("POST", "/swarm/leave", swarm.reject_leave),
+    )
+
+
 def _create_auth_middleware(context: HandlerContext) -> Middleware:
     failures, next_log_at = 0, -math.inf
+    is_local = context.listener_kind is ListenerKind.LOCAL
 
     def log_failed_sign_in(request: web.Request) -> None:
         nonlocal failures, next_log_at
@@ -147,22 +168,29 @@ def _create_auth_middleware(context: HandlerContext) -> Middleware:
             next_log_at = now + SIGN_IN_LOG_INTERVAL_S
             LOG.warning("sign-in failed", addr=request.remote or "", total=failures)
 
+    async def authorize(request: web.Request) -> None:
+        if request.path == LOGIN_PATH:
+            await _reject_other_local_user(context, request)
+        # The dashboard's files need no sign-in, because the dashboard must load before it can prompt for the token.
+        elif not dashboard.is_auth_exempt(request):
+            try:
+                await context.authenticate(request)
+            finally:
+                # A local listener logs to the user's terminal, where a tab of an earlier run would be noise.
+                if "Authorization" in request.headers and context.get_caller(request) is None and not is_local:
+                    log_failed_sign_in(request)
+            if request.method not in READS:
+                context.require_write_access(request)
+
     @web.middleware
     async def authorize_and_handle(request: web.Request, handler: Handler) -> web.StreamResponse:
         context.record_request(request)
         response: web.StreamResponse
         try:
             versions.split_api_version_prefix(request.path)
-            _reject_cross_origin_request(context, request)
-            # The dashboard's files need no sign-in, because the dashboard must load before it can prompt for the token.
-            if not dashboard.is_auth_exempt(request):
-                try:
-                    await context.authenticate(request)
-                finally:
-                    if "Authorization" in request.headers and context.get_caller(request) is None:
-                        log_failed_sign_in(request)
-            if request.method not in READS:
-                context.require_write_access(request)
+            if not _is_health_check(context, request):
+                _reject_cross_origin_request(context, request)
+                await authorize(request)
             response = await handler(request)
         except SwarmError as error:
             status, text = errors.to_http_error(await _as_docker_error(context, error))
@@ -193,14 +221,39 @@ def _reject_cross_origin_request(context: HandlerContext, request: web.Request) 
     """On TCP, reject cross-origin browser requests, to which the browser would attach the user's certificate."""
     if context.listener_kind is ListenerKind.SOCKET:
         return
-    if is_cross_origin(
-        request.method, request.headers.items(), on_loopback=context.listener_kind is ListenerKind.LOOPBACK
-    ):
+    on_loopback = context.listener_kind in {ListenerKind.LOOPBACK, ListenerKind.LOCAL}
+    is_other_host = context.listener_kind is ListenerKind.EDGE and _get_host_name(request) != context.host_name
+    if is_other_host or is_cross_origin(request.method, request.headers.items(), on_loopback=on_loopback):
         raise PermissionDenied("request denied: unexpected Host or Origin header")
-    if context.listener_kind is ListenerKind.CERTIFICATE and request.body_exists and request.content_type != JSON_TYPE:
+    if context.listener_kind is not ListenerKind.LOOPBACK and request.body_exists and request.content_type != JSON_TYPE:
         # Require JSON, because it is the only request body that a cross-origin page can't send without a CORS
         # preflight.
         raise BadRequest(f"unsupported Content-Type header ({request.content_type}): must be '{JSON_TYPE}'")
+
+
+def _get_host_name(request: web.Request) -> str:
+    return request.headers.get("Host", "").partition(":")[0].lower().removesuffix(".")
+
+
+async def _reject_other_local_user(context: HandlerContext, request: web.Request) -> None:
+    """Reject a sign-in by another user of this computer, who can read the link in the browser's arguments."""
+    if context.local_users is None or request.method in READS:
+        return
+    peer, local = request.get_extra_info("peername"), request.get_extra_info("sockname")
+    if not peer or not local or await asyncio.to_thread(find_peer_uid, peer, local) not in context.local_users:
+        raise PermissionDenied("only the user who runs `swarmctl dashboard` can sign in, also through an ssh tunnel")
+
+
+def _is_health_check(context: HandlerContext, request: web.Request) -> bool:
+    return context.listener_kind is ListenerKind.EDGE and (request.method, request.path) == ("GET", "/_ping")
+
+
+async def _respond_to_health_check(request: web.Request) -> web.StreamResponse:
+    return web.Response(text="OK")
+
+
+async def _require_https(request: web.Request, response: web.StreamResponse) -> None:
+    response.headers["Strict-Transport-Security"] = f"max-age={HSTS_S}"
 
 
 async def _add_default_response_headers(request: web.Request, response: web.StreamResponse) -> None:

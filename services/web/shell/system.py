@@ -9,10 +9,12 @@ from pathlib import Path
 from aiohttp import web
 
 from swarmbus import VERSION
+from swarmbus.client.credential import managers_among
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.networking.engine_names import to_engine_architecture
 from swarmbus.kit.model.objects import Node
+from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime.telemetry.prometheus_format import CONTENT_TYPE, format_prometheus_metrics
 from swarmbus.web.core import to_docker, versions
 from swarmbus.web.core.metrics import ClusterMetricsInput, build_metric_families
@@ -148,6 +150,13 @@ class SystemHandlers:
                 **(engine_reply or {}),
                 "Swarm": swarm,
             }
+        )
+
+    async def list_managers(self, request: web.Request) -> web.StreamResponse:
+        """Return the part of ``/info`` that describes no node. The dashboard shows it in the command to join."""
+        managers = managers_among(await self._context.client.nodes.list(Filters(roles=(Role.MANAGER,)), stale=True))
+        return json_response(
+            {"Swarm": {"RemoteManagers": [{"NodeID": it.node_id, "Addr": it.addr} for it in managers]}}
         )
 
     async def metrics(self, request: web.Request) -> web.StreamResponse:

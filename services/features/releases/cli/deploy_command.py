@@ -14,7 +14,7 @@ from swarmbus.cli.formatting.progress import TerminalDisplay, create_progress_di
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.client.connection import IN_NAME_OF
+from swarmbus.client.connection import is_isolated_from_host
 from swarmbus.client.parsing import parse_duration_s
 from swarmbus.features.releases.core.rollout.app_settings import format_reports
 from swarmbus.features.releases.core.rollout.failures import StartupFailed
@@ -130,7 +130,7 @@ async def show_plan(
             "cannot predict the effect on tasks: you do not have access to the other workloads on the nodes"
         )
     else:
-        if IN_NAME_OF.get():
+        if is_isolated_from_host():
             check_dashboard_plan_size(file)
         plan = DryRun(await load_visible_objects(context.client, plan), context.clock.wall()).of(file, plan)
     plan = replace(await with_failed_jobs(context, plan), provided=(*setup, *plan.provided))

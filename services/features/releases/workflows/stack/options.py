@@ -11,7 +11,7 @@ from typing import IO, Final
 
 from msgspec.structs import replace
 
-from swarmbus.client.connection import IN_NAME_OF
+from swarmbus.client.connection import is_isolated_from_host
 from swarmbus.client.waiting import IDLE_S
 from swarmbus.kit.errors import (
     InvalidArgument,
@@ -94,7 +94,7 @@ def parse_failure_action(text: str | None, option: str) -> bool | None:
 
 def _select_file_reader() -> FileReader:
     """Return the caller's reader. A node that runs a command on behalf of a user gives it no access to the host."""
-    return NO_FILES if IN_NAME_OF.get() else LOCAL_FILES
+    return NO_FILES if is_isolated_from_host() else LOCAL_FILES
 
 
 def _reject_for_user(resource: str) -> None:
