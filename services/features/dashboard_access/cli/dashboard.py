@@ -2,6 +2,54 @@
 
 from __future__ import annotations
 
+import argparse
+
+from swarmbus.cli.framework.command_context import Context
+from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.parser import CommandParser, UsageError
 from swarmbus.features.dashboard_access.cli import publish, sessions
 
-COMMANDS = (*publish.COMMANDS, *sessions.COMMANDS)
+PORT_MAX = 65535
+
+
+def _add_open_arguments(parser: CommandParser) -> None:
+    parser.add_argument("--no-browser", action="store_true", help="print the sign-in link without opening a browser")
+    parser.add_argument(
+        "--port", type=int, default=0, metavar="PORT", help="port to listen on at 127.0.0.1 (default: any free port)"
+    )
+
+
+async def _open(context: Context, flags: argparse.Namespace) -> None:
+    if not 0 <= flags.port <= PORT_MAX:
+        raise UsageError(f"--port must be between 1 and {PORT_MAX} (got {flags.port})")
+    from swarmbus.features.dashboard_access.cli.local import run_local_dashboard  # noqa: PLC0415 - the web server is slow to import
+
+    await run_local_dashboard(context, flags.port, opens_browser=not flags.no_browser)
+
+
+def _add_serve_arguments(parser: CommandParser) -> None:
+    parser.add_argument("host", metavar="HOST", help="published host name")
+    parser.add_argument("--listen", required=True, metavar="HOST:PORT", help="address that the edge connects to")
+
+
+async def _serve(context: Context, flags: argparse.Namespace) -> None:
+    from swarmbus.features.dashboard_access.cli.local import wait_for_stop_signal  # noqa: PLC0415 - the web server is slow to import
+    from swarmbus.kit.bus.ports import parse_address  # noqa: PLC0415
+    from swarmbus.web.shell.standalone import serve_behind_edge  # noqa: PLC0415
+
+    async with serve_behind_edge(context.client.socket, parse_address(flags.listen, path="--listen"), flags.host):
+        await wait_for_stop_signal()
+
+
+COMMANDS = (
+    Command(name="dashboard", summary="open the dashboard in a browser", arguments=_add_open_arguments, run=_open),
+    *publish.COMMANDS,
+    *sessions.COMMANDS,
+    Command(
+        name="serve",
+        summary="serve the published dashboard behind the cluster's edge",
+        arguments=_add_serve_arguments,
+        run=_serve,
+        is_internal=True,
+    ),
+)
