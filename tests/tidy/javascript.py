@@ -12,7 +12,15 @@ from pathlib import Path
 
 from tests.support.paths import ROOT
 
-BROWSER_GLOBALS = ("document", "getComputedStyle", "getSelection", "Node", "requestAnimationFrame", "ResizeObserver")
+BROWSER_GLOBALS = (
+    "document",
+    "getComputedStyle",
+    "getSelection",
+    "history",
+    "Node",
+    "requestAnimationFrame",
+    "ResizeObserver",
+)
 """Deno defines most web APIs but not the DOM, and its linter has no setting for globals. Add a name when you use it."""
 
 

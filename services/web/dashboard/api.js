@@ -1,35 +1,47 @@
 // API client. Changes use the Docker API, and everything that it lacks uses the dashboard's own /ui routes. Requests
-// carry the token that is stored for this tab.
+// carry a pasted token, which is stored for this tab, or else a session's token, which all tabs share.
 
-const TOKEN_KEY = "swarmbus-token";
+export const TOKEN_KEY = "swarmbus-token";
 const ROLES = ["", "viewer", "operator", "admin"];
 
-const headers = () => {
-  const token = sessionStorage.getItem(TOKEN_KEY);
-  return token ? { Authorization: `Bearer ${token}` } : {};
-};
+const storedToken = () => sessionStorage.getItem(TOKEN_KEY) ?? localStorage.getItem(TOKEN_KEY);
+const headers = (token = storedToken()) => (token ? { Authorization: `Bearer ${token}` } : {});
+
+// How the dashboard is served. `loadSite` returns whether the server responded.
+export const site = { is_local: false, has_node_token: false };
+export const loadSite = () =>
+  request("GET", "/ui/login").then(
+    (found) => Boolean(Object.assign(site, found)),
+    () => false,
+  );
+export const STOPPED = "The swarmctl dashboard command has stopped. Run it again, and open its new link.";
 
 // Strips the gRPC error prefix, which only Docker clients need.
 const stripRpcPrefix = (message) => message.replace(/^rpc error: code = \w+ desc = /, "");
 
-export async function request(method, path, body) {
+export async function request(method, path, body, token) {
   const payload = body === undefined ? {} : { body: JSON.stringify(body) };
   const type = { "Content-Type": "application/json" };
-  const response = await fetch(path, { method, headers: { ...headers(), ...type }, ...payload }).catch(() => {
-    throw new Error("The node is not responding. Try again in a moment.");
+  const response = await fetch(path, { method, headers: { ...headers(token), ...type }, ...payload }).catch(() => {
+    throw new Error(site.is_local ? STOPPED : "The node is not responding. Try again in a moment.");
   });
+  if (!response.ok) throw await readError(response);
   const text = await response.text();
-  const value = text ? JSON.parse(text) : null;
-  if (!response.ok)
-    throw new Error(stripRpcPrefix(value?.message ?? `The node returned HTTP status ${response.status}.`));
-  return value;
+  return text ? JSON.parse(text) : null;
+}
+
+// An error from the cluster's edge or another proxy isn't JSON.
+async function readError(response) {
+  const value = await response.json().catch(() => null);
+  const message = value?.message ?? `The node returned HTTP status ${response.status}.`;
+  return new Error(stripRpcPrefix(message), { cause: response.status });
 }
 
 // Yields server-sent events until the connection is lost. EventSource isn't used because it can't send the token.
 export async function* events(path, signal) {
   const response = await fetch(path, { headers: headers(), signal }).catch(() => null);
   if (!response) return;
-  if (!response.ok) throw new Error(stripRpcPrefix((await response.json()).message), { cause: response.status });
+  if (!response.ok) throw await readError(response);
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let buffer = "";
   while (true) {
@@ -69,8 +81,30 @@ export async function signIn(input) {
   return Boolean(me.role);
 }
 
-export const isSignedIn = () => Boolean(sessionStorage.getItem(TOKEN_KEY));
-export const signOut = () => sessionStorage.removeItem(TOKEN_KEY);
+// Trades the code of a sign-in link for a session. The browser's previous session isn't revoked, because a session
+// ends with the one that created its link.
+export async function redeem(code) {
+  const { token } = await request("POST", "/ui/login", { code }, null);
+  sessionStorage.removeItem(TOKEN_KEY);
+  localStorage.setItem(TOKEN_KEY, token);
+}
+
+const endSession = (token) =>
+  request("POST", "/ui/logout", undefined, token).then(
+    () => true,
+    (error) => error.cause === 401,
+  );
+
+export const isSignedIn = () => Boolean(storedToken());
+export const hasSession = () => !sessionStorage.getItem(TOKEN_KEY) && isSignedIn();
+
+// Forgets both tokens, and returns whether the session, if any, has also ended on the server.
+export function signOut() {
+  const token = localStorage.getItem(TOKEN_KEY);
+  sessionStorage.removeItem(TOKEN_KEY);
+  localStorage.removeItem(TOKEN_KEY);
+  return token ? endSession(token) : true;
+}
 
 // A user who is limited to certain stacks must create objects in one of them. The name and label identify the stack.
 const NAMESPACE = "com.docker.stack.namespace";

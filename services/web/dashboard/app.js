@@ -1,13 +1,12 @@
 // Dashboard entry point: routes URLs to pages and detail panels, and renders again when the cluster state changes.
 
-import { button, byId, icon, el, statusIcon, patch, withInlineCode } from "./dom.js";
+import { button, byId, icon, el, statusIcon, patch } from "./dom.js";
 import { create } from "./create.js";
-import { title } from "./lists.js";
 import { overview } from "./overview.js";
 import * as panel from "./panel.js";
 import { alertsPage, usersPage } from "./users_alerts.js";
 import { data, jobs, nodes, secretsPage } from "./views.js";
-import { toast } from "./dialogs.js";
+import { followLink, isLink, promptForCredential, signInPage, signOut } from "./sign_in.js";
 import * as api from "./api.js";
 
 const PAGES = {
@@ -19,8 +18,6 @@ const PAGES = {
   alerts: ["bell", "Alerts", alertsPage],
   people: ["people", "Users", usersPage],
 };
-const NODE_TOKEN_HINT = ", or the token from `--http-token-file`";
-const SIGN_IN_HINT = "Select Sign in, and paste the credential that an admin created for you.";
 const PRESS_MS = 2000;
 const RETRY_MS = 2000;
 const STREAM_TIMEOUT_MS = 20_000; // the node sends an event every five seconds
@@ -128,7 +125,8 @@ document.addEventListener("keydown", (event) => {
   }
 });
 addEventListener("draw", render);
-addEventListener("hashchange", render);
+addEventListener("hashchange", () => (isLink() ? followLink().then(reloadAll) : render()));
+addEventListener("storage", ({ key }) => key === api.TOKEN_KEY && reloadAll()); // another tab has signed in or out
 
 // -- User menu and sign-in
 
@@ -140,63 +138,16 @@ function renderUserMenu() {
     "div",
     { class: "menu", id: "mine", popover: "auto" },
     el("label", { class: "check" }, slash, "Use / to focus the filter"),
-    api.isSignedIn() && button("Sign out", signOut),
+    api.isSignedIn() && button("Sign out", () => signOut().then(reloadAll)),
   );
   const opener = { type: "button", class: "plain", popovertarget: "mine", id: "who-am-i" };
   const userButton = me.role
     ? el("button", { ...opener, "aria-label": `${me.name}: user menu` }, icon("people"), el("span", {}, me.name))
-    : button("Sign in", signIn, { class: "first", id: "sign" });
+    : !api.site.is_local && button("Sign in", signIn, { class: "first", id: "sign" });
   byId("me").replaceChildren(...[userButton, me.role && list].filter(Boolean));
 }
 
-function signIn() {
-  const dialog = byId("dialog"),
-    token = el("input", { type: "password", id: "token", autocomplete: "off", required: true });
-  const errorText = el("p", { class: "bad", role: "alert" });
-  const form = el(
-    "form",
-    { method: "dialog" },
-    el("h2", { id: "dialog-title" }, "Sign in"),
-    el(
-      "p",
-      {},
-      withInlineCode(
-        `Paste the contents of your credential file${location.protocol === "https:" ? "" : NODE_TOKEN_HINT}. ` +
-          "Only its token is sent, and it is stored only for this tab.",
-      ),
-    ),
-    el("label", {}, "Token", token),
-    errorText,
-    el(
-      "div",
-      { class: "do" },
-      button("Cancel", () => dialog.close()),
-      el("button", { class: "first" }, "Sign in"),
-    ),
-  );
-  form.onsubmit = async (event) => {
-    event.preventDefault();
-    try {
-      const succeeded = await api.signIn(token.value);
-      token.value = "";
-      errorText.textContent = succeeded ? "" : "Invalid token.";
-      if (!succeeded) return;
-      dialog.close();
-      reloadAll();
-    } catch (error) {
-      errorText.textContent = error.message;
-    }
-  };
-  dialog.replaceChildren(form);
-  dialog.showModal();
-}
-
-async function signOut() {
-  api.signOut();
-  await api.loadCurrentUser().catch(() => {}); // fails on a listener that rejects anonymous requests
-  reloadAll();
-  toast("Signed out");
-}
+const signIn = () => promptForCredential(reloadAll);
 
 function reloadAll() {
   // Access to values and logs depends on the user, so fetch and render everything again.
@@ -204,7 +155,7 @@ function reloadAll() {
   panel.reset();
   renderUserMenu();
   render();
-  streamController.abort();
+  streamController?.abort();
 }
 
 // -- State stream
@@ -225,11 +176,17 @@ function showSignInPrompt(reason) {
   document.title = "Sign in – swarmbus";
   byId("health-status").textContent = "";
   byId("places").replaceChildren();
-  showConnectionError(api.isSignedIn() ? reason : "");
-  byId("place").replaceChildren(title("", "Sign in to view this cluster", SIGN_IN_HINT));
+  showConnectionError(api.isSignedIn() && !api.hasSession() ? reason : "");
+  patch(byId("place"), signInPage());
+}
+
+async function describeLostStream() {
+  if (!api.site.is_local) return "The node is not responding. Reconnecting…";
+  return (await api.loadSite()) ? "The connection to the cluster is lost. Reconnecting…" : api.STOPPED;
 }
 
 async function listen() {
+  await (isLink() ? followLink() : api.loadSite());
   while (true) {
     streamController = new AbortController();
     const { signal } = streamController;
@@ -250,11 +207,12 @@ async function listen() {
         render();
       }
       if (signal.aborted) continue;
-      showConnectionError("The node is not responding. Reconnecting…");
+      showConnectionError(await describeLostStream());
     } catch (error) {
       if (error.cause === 401) showSignInPrompt(error.message);
       else showConnectionError(error.message); // the node is a worker, or the cluster is unavailable
     }
+    if (signal.aborted) continue;
     await new Promise((done) => {
       setTimeout(done, RETRY_MS);
       signal.addEventListener("abort", done); // the user has signed in
