@@ -249,6 +249,10 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
         "swarmctl top",
         "swarmctl top --no-stream",
     ),
+    "swarmctl dashboard": (
+        "swarmctl dashboard",
+        "swarmctl dashboard --no-browser --port 8080",
+    ),
     "swarmctl rebalance": (
         "swarmctl rebalance --dry-run",
         "swarmctl rebalance",
