@@ -6,6 +6,7 @@ import asyncio
 
 from aiohttp import web
 
+from swarmbus.features.releases.dashboard_variables import VariableHandlers
 from swarmbus.features.releases.records import find_current_release
 from swarmbus.kit.errors import Unimplemented
 from swarmbus.kit.model.ids import format_actor
@@ -98,6 +99,7 @@ def _create_routes(context: HandlerContext, owner: TaskOwner) -> tuple[Route, ..
         ("POST", "/ui/stack/plan", handlers.preview_deploy),
         ("POST", "/ui/stack/deploy", handlers.deploy),
         ("POST", "/ui/stack/remove", handlers.remove),
+        *VariableHandlers(context, owner).routes(),
     )
 
 

@@ -56,6 +56,20 @@ from swarmbus.spec.apps.python import OVERRIDE_VARIABLE
 VARIABLE_BYTES_MAX: Final = (128 << 10) - 1
 """The size limit of ``NAME=value``. Linux can't start a process with a larger variable."""
 _NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_.:-]*")
+_BUILD_VARIABLES: Final = frozenset(
+    {
+        PYTHON_VERSION,
+        PYTHON_PACKAGES_DATE,
+        PYTHON_PACKAGE_CHANGES,
+        DISABLE_FROZEN_LOCKFILE,
+        NODE_VERSION,
+        FIXED_PORT,
+        LISTEN_ON_ALL,
+    }
+)
+_DEPLOY_VARIABLES: Final = frozenset({PERSISTENT_PATHS, RELEASE_COMMAND})
+"""Changing only these updates no process. That would rerun the previous command, whose failure would undo the change."""
+_NEEDS_BUILD: Final = "the variables take effect at the next `swarmctl deploy`, because they need a new build"
 
 Changes = Mapping[str, str | None]
 """The new value of each variable, or None to remove the variable."""
@@ -68,10 +82,13 @@ async def list_app_processes(context: Context, app: str) -> list[Service]:
     return [each for each in await list_stack_services(context, app) if is_app_process(each.spec)]
 
 
-async def change_variables(deployment: Deployment, app: str, changes: Changes) -> bool:
+async def change_variables(
+    deployment: Deployment, app: str, changes: Changes, *, expected: variables_record.AppVariables | None = None
+) -> bool:
     """Store the changes, and update the processes. Return False if the application has none that run.
 
-    Processes that fail are recorded in ``deployment.failures``.
+    Processes that fail are recorded in ``deployment.failures``. With ``expected``, raises Conflict and stores nothing
+    if the application has other variables than those.
     """
     context, note = deployment.context, deployment.context.output.print_to_stderr
     check_variables(changes)
@@ -81,11 +98,16 @@ async def change_variables(deployment: Deployment, app: str, changes: Changes) -
     is_admin = (await context.client.whoami()).role is UserRole.ADMIN
     admin_only = await fetch_admin_only(context, [each.spec for each in processes])
 
-    needs_build = _needs_build(changes, processes)
     stored = records.VariableChanges(values=dict(changes), unapproved=() if is_admin else tuple(changes))
+    is_retry = False
 
     def change(old: variables_record.AppVariables) -> variables_record.AppVariables:
+        nonlocal is_retry
         new = variables_record.apply_changes(old, stored)
+        # A retry finds its own changes if another client has already built on them.
+        if expected is not None and old != expected and not (is_retry and new == old):
+            raise make_outdated_error(app)
+        is_retry = True
         for process in processes:
             variables_record.add_variables(process.spec, new, admin_only)  # Reject the change before it is stored.
         return new
@@ -95,31 +117,83 @@ async def change_variables(deployment: Deployment, app: str, changes: Changes) -
     if not processes:
         note(f"{app} is not deployed yet; its first deployment will use these variables")
         return False
-    if needs_build:
-        note("the variables take effect at the next `swarmctl deploy`, because they need a new build")
+    if _needs_build(changes, processes):
+        note(_NEEDS_BUILD)
         return False
     if RELEASE_COMMAND in changes:
         note(f"the change to {RELEASE_COMMAND} takes effect at the next `swarmctl deploy`")
-        # Updating the processes would rerun the previous command, whose failure would undo this change.
-        if len(changes) == 1:
-            return False
     if PERSISTENT_PATHS in changes:
         note(f"{PERSISTENT_PATHS} takes effect at the next `swarmctl deploy`")
-        if changes.keys() <= {PERSISTENT_PATHS, RELEASE_COMMAND}:
-            return False
+    if changes and changes.keys() <= _DEPLOY_VARIABLES:
+        return False
 
     async def plan_specs(variables: variables_record.AppVariables) -> list[tuple[Service, ServiceSpec]]:
         return [(x, variables_record.add_variables(x.spec, variables)) for x in await list_app_processes(context, app)]
 
-    source = f"env {'unset' if None in changes.values() else 'set'} {' '.join(changes)}"
-    return await release_changes(deployment, app, source, old, changes, plan_specs)
+    return await release_changes(deployment, app, _format_source(changes), old, changes, plan_specs)
 
 
-async def _list_pending_paths(context: Context, app: str, processes: Sequence[Service]) -> list[str]:
-    """Return the stored persistent paths that running tasks don't have on a volume yet."""
-    stored = (await variables_record.fetch_variables(context.client, app)).values.get(PERSISTENT_PATHS, "")
+def _format_source(changes: Changes) -> str:
+    names = {
+        "set": [name for name, value in changes.items() if value is not None],
+        "unset": [name for name, value in changes.items() if value is None],
+    }
+    return "env " + ", ".join(f"{verb} {' '.join(own)}" for verb, own in names.items() if own)
+
+
+def make_outdated_error(app: str) -> Conflict:
+    return Conflict(f"application {app} or its variables have changed in the meantime, so nothing was saved")
+
+
+async def predict_steps(
+    context: Context, app: str, processes: Sequence[Service], changes: Changes, new: variables_record.AppVariables
+) -> tuple[records.ReleaseStep, ...]:
+    """Return the steps of the release that ``change_variables`` would start. ``new`` has the changed variables."""
+    if _needs_build(changes, processes):
+        context.output.print_to_stderr(_NEEDS_BUILD)
+        return ()
+
+    async def has_only_jobs() -> bool:
+        return all(is_unscheduled_job(each.spec) for each in processes)
+
+    if changes.keys() <= _DEPLOY_VARIABLES or not await _can_release(context, app, new, has_only_jobs):
+        return ()
+    return _plan_steps(context, [(each, variables_record.add_variables(each.spec, new)) for each in processes])
+
+
+def list_deferred_names(changes: Changes, processes: Sequence[Service]) -> list[str]:
+    """Return the changed variables that only a deployment reads, so that a restart doesn't apply them."""
+    is_native = all(each.spec.task.driver == "process" for each in processes)
+    return sorted(changes.keys() & {*_DEPLOY_VARIABLES, OVERRIDE_VARIABLE, *(_BUILD_VARIABLES if is_native else ())})
+
+
+async def _can_release(
+    context: Context, app: str, variables: variables_record.AppVariables, has_only_jobs: Callable[[], Awaitable[bool]]
+) -> bool:
+    """Return whether a release can apply the variables before the next deployment. Otherwise, print the reason."""
+    note = context.output.print_to_stderr
+    if missing := await _list_uncreated(context, app):
+        # A release of the remaining services would report success for an application that doesn't run.
+        if await has_only_jobs():
+            note(
+                f"{app} is not running, because its deployment failed; run `swarmctl deploy` again to use these variables"
+            )
+            return False
+        note(f"warning: the last deployment failed before it created {', '.join(missing)}; run `swarmctl deploy` again")
+    if pending := await _list_pending_paths(context, variables, await list_app_processes(context, app)):
+        note(
+            "the change takes effect at the next `swarmctl deploy`, because a restart now would delete the data in "
+            f"{', '.join(pending)}"
+        )
+    return not pending
+
+
+async def _list_pending_paths(
+    context: Context, variables: variables_record.AppVariables, processes: Sequence[Service]
+) -> list[str]:
+    """Return the persistent paths of the variables that running tasks don't have on a volume yet."""
     try:
-        entries = parse_persistent_paths(stored.split(","))
+        entries = parse_persistent_paths(variables.values.get(PERSISTENT_PATHS, "").split(","))
     except InvalidArgument:  # An earlier release stored the value, and no deployment can apply it.
         return []
     pending: set[str] = set()
@@ -135,15 +209,7 @@ def _needs_build(changes: Changes, processes: Sequence[Service]) -> bool:
     """Return whether a restart would only repeat the failure that the changes fix, and so undo them."""
     if changes.get(OVERRIDE_VARIABLE):
         return True
-    is_for_build = bool(changes) and changes.keys() <= {
-        PYTHON_VERSION,
-        PYTHON_PACKAGES_DATE,
-        PYTHON_PACKAGE_CHANGES,
-        DISABLE_FROZEN_LOCKFILE,
-        NODE_VERSION,
-        FIXED_PORT,
-        LISTEN_ON_ALL,
-    }
+    is_for_build = bool(changes) and changes.keys() <= _BUILD_VARIABLES
     return is_for_build and all(each.spec.task.driver == "process" for each in processes)
 
 
@@ -161,27 +227,20 @@ async def release_changes(
     """
     context, note = deployment.context, deployment.context.output.print_to_stderr
     is_admin = await context.get_role() is UserRole.ADMIN
-    if missing := await _list_uncreated(context, app):
-        # A release of the remaining services would report success for an application that doesn't run.
-        if all(is_unscheduled_job(each.spec) for each, _ in await plan_specs(old)):
-            note(
-                f"{app} is not running, because its deployment failed; run `swarmctl deploy` again to use these variables"
-            )
-            return False
-        note(f"warning: the last deployment failed before it created {', '.join(missing)}; run `swarmctl deploy` again")
-    processes = await list_app_processes(context, app)
-    if pending := await _list_pending_paths(context, app, processes):
-        note(
-            "the change takes effect at the next `swarmctl deploy`, because a restart now would delete the data in "
-            f"{', '.join(pending)}"
-        )
+
+    async def has_only_jobs() -> bool:
+        return all(is_unscheduled_job(each.spec) for each, _ in await plan_specs(old))
+
+    if not await _can_release(context, app, await variables_record.fetch_variables(context.client, app), has_only_jobs):
         return False
+    processes = await list_app_processes(context, app)
     unsaved = [each for each in await search_services(context, processes) if each.task is not None]
     if unsaved:
         planned = await plan_specs(await variables_record.fetch_variables(context.client, app))
         changed = {service.name for service, spec in planned if spec != service.spec}
         try:
-            await save_databases(context, app, [each for each in unsaved if each.service.name in changed])
+            replaced = [each for each in unsaved if each.service.name in changed]
+            await save_databases(context, app, replaced, can_store=deployment.options.stores_copies)
         except SwarmError as error:
             error.add_note("the change is stored, and takes effect with the next release")
             raise

@@ -74,6 +74,7 @@ async def save_databases(
     *,
     carried: Sequence[str] = (),
     may_drop: bool | None = None,
+    can_store: bool = True,
 ) -> None:
     """Save the databases of tasks that are about to be replaced. Raises FailedPrecondition, unless ``may_drop`` is set.
 
@@ -92,16 +93,17 @@ async def save_databases(
         )
     if (await fetch_variables(context.client, app)).values.get(DISABLE_COPY) == "1":
         return
+    can_store = can_store and not _is_on_node()
     for database, task in endangered:
         subject = f"{database.path} of {database.service.name}"
         try:
-            archive = await _save(context, database, task)
+            archive = await _save(context, database, task, can_store=can_store)
         except (SwarmError, OSError, tarfile.TarError) as reason:
             problem = f"cannot save a copy of {subject}: {str(reason) or 'the copy timed out'}"
             # A task that has exited has no data left, and must not block the release that fixes it.
             if not may_drop and any(x.id == task.id for x in await list_running_tasks(context, database.service)):
                 error = FailedPrecondition(problem)
-                retry = "" if _is_on_node() else "; if the database was busy, run the command again"
+                retry = "; if the database was busy, run the command again" if can_store else ""
                 error.add_note(f"no task was replaced{retry}")
                 if may_drop is not None:
                     error.add_note("to continue without the copy, add --drop-settings")
@@ -118,9 +120,9 @@ async def save_databases(
             note(f"  hint: once the database is on a volume, to replace it with this copy, run `{command}`")
 
 
-async def _save(context: Context, database: UnsavedDatabase, task: Task) -> Path | None:
+async def _save(context: Context, database: UnsavedDatabase, task: Task, *, can_store: bool) -> Path | None:
     """Return a new archive with a database and its journals, or None if the task has deleted the database."""
-    if _is_on_node():
+    if not can_store:
         raise FailedPrecondition("the dashboard stores no copies; run it with swarmctl on your computer")
     directory, (parent, name) = _create_directory(), posixpath.split(database.path)
     await asyncio.to_thread(_remove_abandoned, directory, context.clock.wall())
