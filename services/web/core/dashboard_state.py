@@ -24,6 +24,7 @@ from swarmbus.kit.model.status import health_summary, node_status_messages
 from swarmbus.kit.model.status.display_text import format_status_message
 from swarmbus.kit.model.status.issues import Issue, group_by_object, summarize_node, summarize_service
 from swarmbus.kit.model.status.legacy_text import get_task_reason
+from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.canary import can_abort_update, is_canary_task
 from swarmbus.kit.model.workloads.completion import Completion, get_completion, has_exited_as_planned
 from swarmbus.kit.model.workloads.system_tasks import is_system_service
@@ -230,6 +231,7 @@ def _service_to_json(
         "version": service.spec_version,
         "changed": service.meta.version,
         "reach": service_host_access(service),
+        "is_app": is_app_process(spec),
     }
 
 

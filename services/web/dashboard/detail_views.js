@@ -10,6 +10,7 @@ import { runAction, confirm } from "./dialogs.js";
 import { nodeName } from "./service.js";
 import { releasesTab } from "./releases.js";
 import { shell } from "./shell.js";
+import { variablesTab } from "./variables.js";
 import * as api from "./api.js";
 import { pluralize, day, formatSchedule } from "./format.js";
 
@@ -72,7 +73,12 @@ export const stack = {
           ),
         ]
       : [],
-  views: () => ({ "": "Services", logs: "Logs", ...(hasRole("viewer") ? { releases: "Releases" } : {}) }),
+  views: ({ services }) => ({
+    "": "Services",
+    logs: "Logs",
+    ...(hasRole("viewer") && services.some((entry) => entry.is_app) ? { variables: "Variables" } : {}),
+    ...(hasRole("viewer") ? { releases: "Releases" } : {}),
+  }),
   liveViews: {
     releases: releasesTab,
     "": ({ services }, state) => [
@@ -86,6 +92,7 @@ export const stack = {
     ],
   },
   staticViews: {
+    variables: variablesTab,
     logs: ({ services }, state) => {
       const names = new Map(services.map((entry) => [entry.id, shortName(entry)]));
       return logs(

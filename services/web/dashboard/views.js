@@ -15,6 +15,7 @@ import {
   title,
   toolbar,
 } from "./lists.js";
+import { registryLogins } from "./registry_logins.js";
 import { request, hasRole, me } from "./api.js";
 import { ago, bytes, capitalize, pluralize, day, percent } from "./format.js";
 import { formatDuration, formatRelativeTime, formatSchedule } from "./format.js";
@@ -167,6 +168,7 @@ export function secretsPage({ secrets, configs, now }) {
     title("", `${pluralize(secrets.length, "secret")} and ${pluralize(configs.length, "config")}`, "", ...toolbar()),
     part("Secrets", "secret", secrets, "Secrets hold passwords and keys that tasks read as files."),
     part("Configs", "config", configs, "Configs hold files that tasks read, such as nginx.conf."),
+    registryLogins(now),
   ];
 }
 

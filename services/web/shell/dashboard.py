@@ -27,6 +27,7 @@ from swarmbus.web.core.times import sanitize_timestamp
 from swarmbus.web.shell.context import HandlerContext, get_by_ref, json_response, read_json_body
 from swarmbus.web.shell.dashboard_stream import stream_dashboard_state
 from swarmbus.web.shell.leader_reads import read_from_leader
+from swarmbus.web.shell.registry_logins import RegistryLoginHandlers
 from swarmbus.web.shell.service_panel import ServicePanelHandlers
 from swarmbus.web.shell.services import ServiceHandlers
 from swarmbus.web.shell.streams import StreamHandlers
@@ -75,6 +76,7 @@ class DashboardHandlers:
             ("GET", "/ui/people", self._people.list),
             ("POST", "/ui/people", self._people.create),
             ("DELETE", "/ui/people/{name}", self._people.remove),
+            *RegistryLoginHandlers(context).routes(),
             ("POST", "/ui/shell", self._terminals.issue_session_ticket),
             ("GET", f"{TICKETS}{{ticket}}", self._terminals.open),
             *(route for part in load_parts(WebPart) for route in part.create_routes(context, owner)),
