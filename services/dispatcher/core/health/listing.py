@@ -42,7 +42,7 @@ def list_issues(context: IssueContext) -> Iterator[IssuesReply]:
     add_unique_issues(find_volume_issues(context, (each for each in context.volume_problems if not each.service)))
     add_unique_issues(find_volume_driver_issues(context))
     add_unique_issues(find_quorum_issues(context))
-    yield IssuesReply(issues=link_and_sort_issues(found))
+    yield IssuesReply(issues=link_and_sort_issues(found, context.state.services))
 
 
 def list_object_issues(context: IssueContext, object_id: str) -> tuple[Issue, ...]:
@@ -60,6 +60,6 @@ def list_object_issues(context: IssueContext, object_id: str) -> tuple[Issue, ..
             found.setdefault(issue.key, issue)
             if issue.caused_by and (suspect := issue.caused_by.split(":")[1]) not in examined:
                 examined.append(suspect)
-    linked = link_and_sort_issues(found)
+    linked = link_and_sort_issues(found, context.state.services)
     keys = {key for issue in linked if issue.object_id == object_id for key in (issue.key, issue.caused_by)}
     return tuple(issue for issue in linked if issue.key in keys)
