@@ -417,7 +417,8 @@ class RequestProcessor:
 def describe_caller(caller: Caller) -> str:
     """Describe the caller, for the event log."""
     if caller.addr.startswith("uid:"):
-        return f"user {caller.addr.removeprefix('uid:')} on {caller.node_id or 'this node'}"
+        account = "" if caller.account in {"", "root"} else f" ({caller.account})"
+        return f"user {caller.addr.removeprefix('uid:')}{account} on {caller.node_id or 'this node'}"
     return f"{caller.role or 'unknown caller'} {caller.node_id}".strip() + (
         f" from {caller.addr}" if caller.addr else ""
     )

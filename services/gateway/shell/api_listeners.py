@@ -261,4 +261,5 @@ def _build_forwarded_caller(identity: calls.Principal, original_caller: Caller) 
         public_key=identity.public_key,
         addr=original_caller.addr,
         process=original_caller.process,
+        account=original_caller.account,
     )

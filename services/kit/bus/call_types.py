@@ -43,6 +43,8 @@ class Caller(Value, frozen=True, kw_only=True):
     """
     certified_at: float = 0.0
     """The start of the certificate's validity. If a node has two certificates, the newer one determines its role."""
+    account: str = ""
+    """The name of a local caller's account on its own host, only for display. Empty if unknown."""
 
 
 class Meta(Value, frozen=True, kw_only=True):

@@ -11,11 +11,12 @@ import os
 import resource
 import socket
 import struct
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
 from swarmbus.kit.errors import Unavailable
-from swarmbus.kit.portable import get_peer_uid
+from swarmbus.kit.portable import get_peer_credentials, get_peer_uid
 from swarmbus.kit.runtime.log import Log
 
 SPARE_DESCRIPTORS = 10
@@ -61,6 +62,14 @@ def peer_uid(descriptor: int) -> int | None:
     with suppress(OSError), _wrap_fd_as_socket(descriptor) as connection:
         return get_peer_uid(connection)
     return None
+
+
+def find_peer_pid(descriptor: int) -> int:
+    """Return the PID of the process at the other end of a Unix socket, or 0 if it is unknown."""
+    if sys.platform == "linux":
+        with suppress(OSError), _wrap_fd_as_socket(descriptor) as connection:
+            return get_peer_credentials(connection)[0]
+    return 0
 
 
 def _count_received_bytes(descriptor: int) -> int:

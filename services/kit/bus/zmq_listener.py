@@ -30,11 +30,19 @@ from swarmbus.kit.bus.call_types import Caller, Limits
 from swarmbus.kit.bus.handshake import encode_goaway, encode_welcome, read_hello
 from swarmbus.kit.bus.local_connect import is_uid_allowed
 from swarmbus.kit.bus.local_socket import ClaimedSocket
+from swarmbus.kit.bus.peer_accounts import describe_account
 from swarmbus.kit.bus.ports import format_address
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.bus.server_connection import ServerConnection, get_peer_limits, is_anonymous
 from swarmbus.kit.bus.zmq_admission import Authenticator, CurveAuthenticator, ZapHandler
-from swarmbus.kit.bus.zmq_descriptors import PendingConnections, disconnect, get_inode, is_near_file_limit, peer_uid
+from swarmbus.kit.bus.zmq_descriptors import (
+    PendingConnections,
+    disconnect,
+    find_peer_pid,
+    get_inode,
+    is_near_file_limit,
+    peer_uid,
+)
 from swarmbus.kit.bus.zmq_socket import (
     DONTWAIT,
     DRAIN_ALL,
@@ -388,7 +396,8 @@ class LocalListener(ZmqListener):
         uid = peer_uid(_get_source_descriptor(first))
         if uid is None or not is_uid_allowed(uid):
             raise PermissionDenied(f"the socket {self.endpoint} belongs to another user")
-        return Caller(addr=f"uid:{uid}", process=hello.process), b""
+        account = describe_account(uid, find_peer_pid(_get_source_descriptor(first)))
+        return Caller(addr=f"uid:{uid}", process=hello.process, account=account), b""
 
     def _on_event(self, event: int, descriptor: int) -> None:
         super()._on_event(event, descriptor)

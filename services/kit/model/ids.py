@@ -5,6 +5,7 @@ The random bytes come from ``kit.runtime.ids``, or from a seeded source in tests
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import NewType
 
@@ -27,6 +28,7 @@ QuestionId = NewType("QuestionId", str)
 
 ENTROPY_BYTES = 17
 LENGTH = 25
+_USER_ACTOR = re.compile(r"user (?P<user>\S+)(?: \((?P<account>.+)\))? on (?P<node>.+)")
 _DIGITS = "0123456789abcdefghijklmnopqrstuvwxyz"
 _PAIRS = tuple(first + second for first in _DIGITS for second in _DIGITS)
 
@@ -49,10 +51,21 @@ def build_spec_version_id(service: ServiceId, version: int) -> SpecVersionId:
     return SpecVersionId(f"{service}.{version}")
 
 
-def format_actor(actor: str, nodes: Mapping[NodeId, str]) -> str:
-    """Replace the node ID in the author of a change with the node's name, as in ``user 0 on n1``.
-
-    Authors that don't contain a node ID are unchanged.
-    """
+def name_actor_node(actor: str, nodes: Mapping[NodeId, str]) -> str:
+    """Replace the node ID in the stored author of a change with the node's name, as in ``user 0 on n1``."""
     user, at, node_id = actor.rpartition(" on ")
     return f"{user}{at}{nodes.get(NodeId(node_id)) or node_id}"
+
+
+def format_actor(actor: str, nodes: Mapping[NodeId, str]) -> str:
+    """Format the author of a change as a swarmbus user (``ana``), or as an account and its host (``root on n1``).
+
+    A UID without a recorded name isn't looked up, because it belongs to another host. Only 0 is the same everywhere.
+    """
+    if (found := _USER_ACTOR.fullmatch(actor)) is None:
+        return " ".join(nodes.get(NodeId(word)) or word for word in actor.split(" "))
+    user = found["user"]
+    if not user.isdecimal():
+        return user
+    account = found["account"] or ("root" if user == "0" else f"UID {user}")
+    return name_actor_node(f"{account} on {found['node']}", nodes)

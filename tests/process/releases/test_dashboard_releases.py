@@ -97,7 +97,7 @@ def test_edited_file_that_crashes_shows_rollback_and_output(site: Site, browser:
         page.get_by_role("button", name="Update").click(timeout=LONG_MS)
         newest = page.locator("#panel-release-2")
         expect(newest).to_contain_text("rolled back (shop_web)", timeout=LONG_MS)
-        expect(newest).to_contain_text("by user an-admin on alpha, from stack file")
+        expect(newest).to_contain_text("by an-admin, from stack file")
         expect(newest.locator("pre")).to_contain_text("<b>no database</b>")
         expect(newest.locator("pre")).to_contain_text("shop_web is still running")
         expect(page.locator("#panel-release-1 > p")).to_have_text("Release 1 succeededcurrent")
