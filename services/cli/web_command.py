@@ -10,6 +10,7 @@ import os
 import resource
 import sys
 from contextlib import suppress
+from typing import TextIO
 
 import msgspec
 
@@ -27,6 +28,9 @@ class _RecordedOutput(CommandOutput):
     def __init__(self) -> None:
         self.results, self.error = io.StringIO(), io.StringIO()
         super().__init__(out=self.results)
+
+    def should_shorten(self, stream: TextIO) -> bool:
+        return not self.is_exact  # A person reads this output in the dashboard.
 
     def _start_error(self) -> None:
         self.err = self.error

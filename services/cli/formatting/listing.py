@@ -56,9 +56,9 @@ async def show_list_with_issues(
     except SwarmError as error:
         found = {}
         context.output.print_to_stderr(f"warning: cannot list issues: {error}")
-    cells = [
-        _format_issue_cell(found.get(item.id, ()), is_whole=flags.no_trunc or bool(flags.format)) for item in items
-    ]
+    # On a terminal, the table itself moves a long issue to a note.
+    is_whole = flags.no_trunc or bool(flags.format) or context.output.table_width is not None
+    cells = [_format_issue_cell(found.get(item.id, ()), is_whole=is_whole) for item in items]
     if flags.format or any(cell.text for cell in cells):
         header, rows = (*header, "ISSUE"), [(*row, cell) for row, cell in zip(rows, cells, strict=True)]
     show_list(context, flags, items, header, rows)

@@ -17,8 +17,10 @@ from collections.abc import Callable, Iterable, Sequence
 from enum import StrEnum
 from typing import Any, NamedTuple, TextIO
 
+from swarmbus.cli.formatting.table_layout import GAP, FittedTable, fit_table, measure_width
 from swarmbus.kit.model.security.control_chars import replace_control_chars as replace_control_chars
 from swarmbus.kit.model.security.credential_text import redact_credentials
+from swarmbus.kit.model.status.short_references import shorten_references
 
 WIDTH = 100
 """The number of columns to use if the terminal width is unknown."""
@@ -49,6 +51,8 @@ class TextStyle(StrEnum):
 class TableCell(NamedTuple):
     text: str
     style: TextStyle = TextStyle.PLAIN
+    short_text: str = ""
+    """The text to show instead in shortened output."""
 
 
 Row = Sequence[str | TableCell]
@@ -70,6 +74,20 @@ class CommandOutput:
         self.err = err or sys.stderr
         self.on_interrupt = ""
         """The message to print if the command is interrupted, loses its connection, or times out now."""
+        self.is_exact = False
+        """Whether a flag, such as ``--no-trunc`` or ``--json``, has requested output that isn't shortened."""
+
+    def should_shorten(self, stream: TextIO) -> bool:
+        """Return whether to shorten digests, IDs, and tables on a stream. Output that a script may read never is."""
+        return not self.is_exact and stream.isatty()
+
+    def shorten(self, text: str, stream: TextIO) -> str:
+        """Return a message with short digests and IDs, if the stream's output should be shortened."""
+        return shorten_references(text) if self.should_shorten(stream) else text
+
+    def print_message(self, text: str) -> None:
+        """Print one line of a plan or an explanation. For data, such as an ID or a file, use ``print_line``."""
+        self.print_line(self.shorten(text, self.out))
 
     def print_line(self, text: str = "") -> None:
         """Print one line. Unless it is ``SafeText``, control characters and line breaks are replaced with spaces."""
@@ -82,6 +100,7 @@ class CommandOutput:
 
     def print_to_stderr(self, text: str) -> None:
         """Print one or more lines to standard error, without control characters or credentials."""
+        text = self.shorten(text, self.err)
         self.err.write(
             "\n".join(replace_control_chars(line, allowed="\t") for line in redact_credentials(text).split("\n")) + "\n"
         )
@@ -101,9 +120,13 @@ class CommandOutput:
             stream.flush()
 
     def table(self, header: Sequence[str], rows: Iterable[Row]) -> None:
-        color = has_color(self.out)
-        for line in format_table_lines(header, rows, color=color):
+        for line in format_table_lines(header, rows, color=has_color(self.out), width=self.table_width):
             self.print_line(SafeText(line))
+
+    @property
+    def table_width(self) -> int | None:
+        """The width that tables must fit, or None if they aren't shortened."""
+        return _get_terminal_width(self.out) if self.should_shorten(self.out) else None
 
     def print_error(self, message: str, hints: Iterable[str] = ()) -> None:
         self._start_error()
@@ -134,10 +157,14 @@ class CommandOutput:
     @property
     def terminal_width(self) -> int:
         """The width of the terminal that shows progress (standard error), in columns."""
-        try:
-            return os.get_terminal_size(self.err.fileno()).columns or WIDTH
-        except (OSError, ValueError):
-            return WIDTH
+        return _get_terminal_width(self.err)
+
+
+def _get_terminal_width(stream: TextIO) -> int:
+    try:
+        return os.get_terminal_size(stream.fileno()).columns or WIDTH
+    except (OSError, ValueError):
+        return WIDTH
 
 
 def has_color(stream: TextIO) -> bool:
@@ -149,23 +176,32 @@ def colorize(text: str, style: TextStyle, *, color: bool) -> str:
     return f"\x1b[{style.value}m{text}\x1b[0m" if color and style is not TextStyle.PLAIN else text
 
 
-def format_table_lines(header: Sequence[str], rows: Iterable[Row], *, color: bool = False) -> list[str]:
-    """Return a table's lines. Columns fit their longest cell and are three spaces apart, with no trailing spaces."""
-    cells = [[_to_sanitized_cell(value) for value in row] for row in (header, *rows)]
-    widths = [max(len(row[column].text) for row in cells) for column in range(len(header))]
+def format_table_lines(
+    header: Sequence[str], rows: Iterable[Row], *, color: bool = False, width: int | None = None
+) -> list[str]:
+    """Return a table's lines, without trailing spaces. With ``width``, the table is shortened to fit that terminal."""
+    cells = [[_to_sanitized_cell(value, is_short=width is not None) for value in row] for row in (header, *rows)]
+    texts = [[cell.text for cell in row] for row in cells]
+    measure: Callable[[str], int]
+    if width is None:
+        table, measure = FittedTable(dict(enumerate(map(list, zip(*texts, strict=True)))), GAP, []), len
+    else:
+        table, measure = fit_table(texts, width), measure_width
+    widths = {index: max(map(measure, column)) for index, column in table.columns.items()}
     lines = []
-    for row in cells:
+    for number, row in enumerate(cells):
         parts = [
-            colorize(cell.text, cell.style, color=color) + " " * (width - len(cell.text))
-            for cell, width in zip(row, widths, strict=True)
+            colorize(column[number], row[index].style, color=color) + " " * (widths[index] - measure(column[number]))
+            for index, column in table.columns.items()
         ]
-        lines.append("   ".join(parts).rstrip())
-    return lines
+        lines.append((" " * table.gap).join(parts).rstrip())
+    return [*lines, "", *table.notes] if table.notes else lines
 
 
-def _to_sanitized_cell(value: str | TableCell) -> TableCell:
+def _to_sanitized_cell(value: str | TableCell, *, is_short: bool) -> TableCell:
     cell = value if isinstance(value, TableCell) else TableCell(value)
-    return TableCell(replace_control_chars(cell.text), cell.style)
+    text = cell.short_text or shorten_references(cell.text) if is_short else cell.text
+    return TableCell(replace_control_chars(text), cell.style)
 
 
 def stream_supports_unicode(stream: TextIO) -> bool:

@@ -13,7 +13,10 @@ from __future__ import annotations
 
 import re
 import textwrap
+from functools import partial
 from typing import Protocol
+
+from msgspec.structs import replace
 
 from swarmbus.cli.formatting.output import CommandOutput, TextStyle, colorize, has_color, replace_control_chars
 from swarmbus.kit.model.states import TaskState
@@ -92,6 +95,9 @@ class TerminalDisplay:
         self._height = 0
 
     def show(self, progress: Progress) -> None:
+        shorten = partial(self._output.shorten, stream=self._output.err)
+        slots = tuple(replace(slot, reason=shorten(slot.reason)) for slot in progress.slots)
+        progress = replace(progress, message=shorten(progress.message), slots=slots)
         lines = render_progress_frame(progress, width=self._output.terminal_width, color=has_color(self._output.err))
         up = f"\x1b[{self._height}A" if self._height else ""
         body = "".join(f"\x1b[2K{line}\n" for line in lines)

@@ -15,11 +15,11 @@ from swarmbus.kit.model.objects import Cluster, Node, Service, Task
 from swarmbus.kit.model.states import Availability, NodeState, PublishMode, Reachability, TaskState
 from swarmbus.kit.model.status.display_text import format_status_message
 from swarmbus.kit.model.status.node_status_messages import expected_by, format_node_state
-from swarmbus.kit.model.syntax.image_names import split_image
+from swarmbus.kit.model.status.short_references import SHORT_ID
+from swarmbus.kit.model.syntax.image_names import format_image, split_image
 from swarmbus.kit.model.syntax.time_format import format_time_ago
 from swarmbus.kit.model.workloads.scaling_text import list_replica_notes
 
-SHORT_ID = 12
 RUNS_MAX = 44
 
 CLUSTER_HEADER = ("ID", "NAME", "CREATED")
@@ -89,7 +89,10 @@ def build_service_rows(
             service.name,
             specs.format_mode(service.spec.mode),
             _format_replicas_cell(service, counts.get(service.id), is_plain=is_plain),
-            format_image_or_command(service.spec.task, no_trunc=no_trunc),
+            TableCell(
+                format_image_or_command(service.spec.task, no_trunc=no_trunc),
+                short_text=format_image(service.spec.task.container.image),
+            ),
             format_ports(_get_service_ports(service)),
         )
         for service in services

@@ -136,6 +136,8 @@ def build_command_parser(group: CommandGroup, command: Command) -> CommandParser
     if NO_RESOLVE not in parser.flags:
         parser.add_argument(NO_RESOLVE, action="store_true", help=argparse.SUPPRESS)
         parser.declare_unused(NO_RESOLVE)
+    if "--no-trunc" not in parser.flags:  # Any command can print an error with a digest or an ID.
+        parser.add_argument("--no-trunc", action="store_true", help=argparse.SUPPRESS)
     return parser
 
 

@@ -204,9 +204,14 @@ def add_inspect_flags(parser: CommandParser) -> None:
 def add_list_output_flags(parser: CommandParser) -> None:
     add_format_flags(parser)
     add_boolean_flag(parser, "-q", "--quiet", help="print only IDs")
-    add_boolean_flag(parser, "--no-trunc", help="don't truncate IDs and commands")
+    add_no_trunc_flag(parser)
     for other in ("--json", "--format"):
         parser.declare_conflict(other, "--quiet")
+
+
+def add_no_trunc_flag(parser: argparse.ArgumentParser) -> None:
+    """List ``--no-trunc`` in a command's help. Every other command accepts it too."""
+    add_boolean_flag(parser, "--no-trunc", help="don't shorten IDs, digests, commands, and errors")
 
 
 def add_no_resolve_flag(parser: argparse.ArgumentParser) -> None:

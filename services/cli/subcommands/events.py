@@ -54,7 +54,7 @@ async def _stream_events(context: Context, flags: argparse.Namespace) -> None:
     async with context.until_output_closed(), aclosing(changes):
         async for change in changes:
             _update_name_lookups(change.object, nodes, services)
-            context.output.print_line(
+            context.output.print_message(
                 serialize_json_for_stdout(to_json_value(change))
                 if flags.json
                 else format_event_line(change, nodes, services)

@@ -10,13 +10,15 @@ from swarmbus.cli.formatting.json_view import serialize_json_for_stdout, to_json
 from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
-from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_json_flag
+from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_json_flag, add_no_trunc_flag
 from swarmbus.client import parsing
 from swarmbus.kit.messages.control import ObjectEvent, ObjectEvents
 from swarmbus.kit.model.ids import NodeId, format_actor
 from swarmbus.kit.model.objects import Object
 from swarmbus.kit.model.status.display_text import format_status_message
+from swarmbus.kit.model.status.short_references import SHORT_ID, shorten_references
 from swarmbus.kit.model.syntax.flatten import flatten_json
+from swarmbus.kit.model.syntax.image_names import format_image
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.state.tables import Table, decode_object, get_unique_name
 
@@ -39,6 +41,7 @@ def _add_arguments(parser: CommandParser) -> None:
         help="number of most recent changes (transactions) to show (default 50)",
     )
     add_json_flag(parser)
+    add_no_trunc_flag(parser)
 
 
 async def _show_history(context: Context, flags: argparse.Namespace) -> None:
@@ -48,14 +51,17 @@ async def _show_history(context: Context, flags: argparse.Namespace) -> None:
         context.output.print_line(to_json([transaction_to_json(step) for step in reply.steps]))
         return
     nodes = await context.fetch_node_names()
+    is_short = context.output.should_shorten(context.output.out)
     for step in reply.steps:
-        for line in format_transaction_lines(step, nodes):
-            context.output.print_line(replace_control_chars(line))
+        for line in format_transaction_lines(step, nodes, is_short=is_short, no_trunc=flags.no_trunc):
+            context.output.print_message(replace_control_chars(line))
     if not reply.steps:
         context.output.print_to_stderr(f"no changes since version {reply.since}, where the audit log starts")
 
 
-def format_transaction_lines(step: ObjectEvents, nodes: Mapping[NodeId, str]) -> Iterator[str]:
+def format_transaction_lines(
+    step: ObjectEvents, nodes: Mapping[NodeId, str], *, is_short: bool = False, no_trunc: bool = False
+) -> Iterator[str]:
     """Yield the lines of one transaction: the time and actor, then each object's changes."""
     actor = format_actor(step.actor, nodes) or "unknown"
     yield f"{step.version}  {format_timestamp(step.at)}  {actor}: {step.cause or 'unknown'}"
@@ -63,11 +69,11 @@ def format_transaction_lines(step: ObjectEvents, nodes: Mapping[NodeId, str]) ->
         changed_object = _decode_event_object(event, event.object)
         assert changed_object is not None
         yield f"    {event.action} {event.table} {get_unique_name(changed_object) or changed_object.id}"
-        for change in format_field_changes(event)[:CHANGES_MAX]:
+        for change in format_field_changes(event, is_short=is_short, no_trunc=no_trunc)[:CHANGES_MAX]:
             yield f"        {change}"
 
 
-def format_field_changes(event: ObjectEvent) -> list[str]:
+def format_field_changes(event: ObjectEvent, *, is_short: bool = False, no_trunc: bool = False) -> list[str]:
     """Return one line for each field that an update changed, in the form ``path: before → after``."""
     old, new = _decode_event_object(event, event.old), _decode_event_object(event, event.object)
     if old is None or new is None or event.action != "update":
@@ -79,11 +85,23 @@ def format_field_changes(event: ObjectEvent) -> list[str]:
         for path in paths
         if before.get(path) != after.get(path)
     ]
-    return [
-        f"{path}: {_format_short_value(_to_display_value(path, old_value))} → {_format_short_value(_to_display_value(path, new_value))}"
-        for path, old_value, new_value in changed
-        if not (_is_empty(old_value) and _is_empty(new_value))
-    ]
+    lines = []
+    for path, *values in changed:
+        if all(map(_is_empty, values)):
+            continue
+        texts = [_format_value(_to_display_value(path, each)) for each in values]
+        if is_short:
+            texts = [_shorten_value(path, each, texts) for each in texts]
+        if not no_trunc:
+            texts = [each if len(each) <= VALUE_MAX else each[: VALUE_MAX - 1] + "…" for each in texts]
+        lines.append(f"{path}: {' → '.join(texts)}")
+    return lines
+
+
+def _shorten_value(path: str, text: str, others: list[str]) -> str:
+    if path.endswith("container.image"):
+        return format_image(text, *others)
+    return text[:SHORT_ID] if path in {"node_id", "service_id"} else shorten_references(text)
 
 
 def _to_display_value(path: str, value: object) -> object:
@@ -124,7 +142,7 @@ def _is_empty(value: Any) -> bool:
     return value is None or value in ("", [], {})
 
 
-def _format_short_value(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if _is_empty(value):
         return "nothing"
     if isinstance(value, float) and value > EPOCH_MIN_S:
@@ -134,8 +152,7 @@ def _format_short_value(value: Any) -> str:
             " ".join(f"{name}={field_value}" for name, field_value in flatten_json(each) if field_value)
             for each in value
         )
-    text = value if isinstance(value, str) else serialize_json_for_stdout(value)
-    return text if len(text) <= VALUE_MAX else text[: VALUE_MAX - 1] + "…"
+    return value if isinstance(value, str) else serialize_json_for_stdout(value)
 
 
 COMMANDS = (

@@ -267,7 +267,7 @@ async def _inspect_service(context: Context, flags: argparse.Namespace) -> None:
     listed = tuple(task for task in tasks if flags.all or task.status.state <= TaskState.RUNNING)
     if listed:
         context.output.print_line()
-        flags.quiet, flags.no_trunc, flags.filter = False, False, []
+        flags.quiet, flags.filter = False, []
         await print_tasks(context, [service], listed, flags)
 
 
@@ -335,9 +335,7 @@ def _add_logs_arguments(parser: CommandParser) -> None:
     add_boolean_flag(
         parser,
         "--no-task-ids",
-        "--no-trunc",
-        help="accepted for Docker compatibility, with no effect: tasks are always shown by name, and "
-        "lines are never truncated",
+        help="accepted for Docker compatibility, with no effect: tasks are always shown by name",
     )
 
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
-from swarmbus.cli.framework.parser import CommandParser, add_json_flag
+from swarmbus.cli.framework.parser import CommandParser, add_json_flag, add_no_trunc_flag
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.messages.diagnosis import WhyReply
 from swarmbus.kit.messages.issues import Issue
@@ -27,6 +27,7 @@ def _add_arguments(parser: CommandParser) -> None:
         help="ID, name, or ID prefix; if omitted, list all issues in the cluster",
     )
     add_json_flag(parser)
+    add_no_trunc_flag(parser)
 
 
 async def _explain_object_or_list_issues(context: Context, flags: argparse.Namespace) -> None:
@@ -41,7 +42,7 @@ async def _explain_object_or_list_issues(context: Context, flags: argparse.Names
         if (failed := reply.failed_task) and not flags.json and all(each.task != failed for each in reply.issues):
             lines += (f"  last log line of {failed}: {line}" for line in await client.last_log_lines(failed))
     for line in lines:
-        context.output.print_line(line)
+        context.output.print_message(line)
 
 
 async def _fetch_diagnosis(context: Context, ref: str) -> WhyReply:

@@ -169,7 +169,7 @@ def _format_task_counts(service: Mapping[str, Any]) -> str:
     return f"{service['running']}/{service['desired']}{done}"
 
 
-def render_as_plain_text(dashboard: DashboardState, *, width: int) -> Iterator[str]:
+def render_as_plain_text(dashboard: DashboardState, *, width: int, table_width: int | None = None) -> Iterator[str]:
     """Yield the whole view as plain text, omitting empty columns."""
     yield "".join(segment.text for segment in format_cluster_headline(dashboard))
     yield from (line.text for line in format_issue_lines(dashboard))
@@ -177,7 +177,7 @@ def render_as_plain_text(dashboard: DashboardState, *, width: int) -> Iterator[s
     rows = [[segment.text for segment in row] for row in build_service_rows(dashboard, dashboard["services"])]
     columns = [column for column in range(len(HEADER)) if column < 2 or any(row[column] for row in rows)]
     yield from format_table_lines(
-        [HEADER[column] for column in columns], [[row[column] for column in columns] for row in rows]
+        [HEADER[column] for column in columns], [[row[column] for column in columns] for row in rows], width=table_width
     )
     yield ""
     for node in dashboard["nodes"]:

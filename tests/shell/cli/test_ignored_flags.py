@@ -158,7 +158,7 @@ SAMPLES = (
     ),
 )
 NOT_IN_SPEC = {"--socket", "--no-resolve", "--detach", "--quiet", "--timeout", "--stable", "--json", "--rollback"}
-NOT_IN_SPEC |= {"--resolve-image", "--no-resolve-image", "--with-registry-auth", "--env-file"}
+NOT_IN_SPEC |= {"--resolve-image", "--no-resolve-image", "--with-registry-auth", "--env-file", "--no-trunc"}
 NATIVE = "--driver=process"
 AUTOSCALED = ("--replicas=1..1",)
 JOB = ("--mode=replicated-job", "--schedule=@hourly")

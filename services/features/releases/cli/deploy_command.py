@@ -138,5 +138,5 @@ async def show_plan(
         context.output.print_lines(format_plan_as_markdown(plan))
     else:
         for line in [to_json(plan)] if flags.json or flags.format else format_plan(plan):
-            context.output.print_line(line)
+            context.output.print_message(line)
     return CommandExitCode.CHANGES if flags.exit_code and not plan.has_no_changes else CommandExitCode.OK

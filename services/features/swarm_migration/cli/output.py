@@ -30,7 +30,7 @@ class ImportPrinter(ImportObserver):
 
     def on_plan(self, steps: Sequence[ImportStep], differences: Sequence[Difference] = ()) -> None:
         for line in (*_format_steps(steps), *_format_differences(differences)):
-            self._output.print_line(replace_control_chars(line))
+            self._output.print_message(replace_control_chars(line))
         self._output.flush()  # Otherwise, a pipe receives the plan after the progress messages.
 
     def on_result(self, text: str) -> None:
