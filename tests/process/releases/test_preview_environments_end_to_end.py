@@ -75,7 +75,7 @@ def test_ci_credential_creates_preview_environments_matching_its_stack_pattern(n
     ci("deploy", *chosen, "shop")
     assert "is permanent" in ci("deploy", *chosen, "--lives", "3d", "shop", code=1)
     node.swarmctl("service", "scale", "-d", "shop_web=2")
-    by_hand = re.compile(r"shop_web was changed by user \d+ on n1, .* UTC: mode.replicas: 1 → 2; this is undone")
+    by_hand = re.compile(r"shop_web was changed by .+ on n1, .* UTC: mode.replicas: 1 → 2; this will be undone")
     assert by_hand.search(ci("plan", *chosen, "shop"))
     assert by_hand.search(ci("deploy", *chosen, "shop"))
     assert not by_hand.search(ci("plan", *chosen, "shop"))

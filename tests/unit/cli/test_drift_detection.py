@@ -130,7 +130,7 @@ def test_drift_report_shows_manual_rollback_as_one_image_change() -> None:
     assert lines[:2] == ["~ update service s_web", "    task.container.image: shop:1 → shop:2"]
     (line_with_change,) = (line for line in lines if line.startswith("!"))
     assert "changed by ana" in line_with_change
-    assert line_with_change.endswith("task.container.image: shop:2 → shop:1; this is undone")
+    assert line_with_change.endswith("task.container.image: shop:2 → shop:1; this will be undone")
 
 
 def test_fields_outside_stack_file_are_not_drift() -> None:

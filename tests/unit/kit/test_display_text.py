@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from swarmbus.cli.subcommands.why import format_issues
-from swarmbus.features.releases.workflows.stack.drift import REPLACED
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import NO_DISK_SPACE_MESSAGE
 from swarmbus.kit.model.status.display_text import format_status_message
@@ -25,7 +24,6 @@ from swarmbus.kit.model.status.node_status_messages import TWO_MACHINES
         ),
         ("made room for service db", "preempted by service db"),
         (NO_DISK_SPACE_MESSAGE, "rejected: not enough disk space"),
-        (REPLACED, "is overwritten by the stack file"),
         ("task: non-zero exit (1)", "task: non-zero exit (1)"),
     ],
 )

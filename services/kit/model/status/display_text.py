@@ -14,7 +14,6 @@ _REPLACEMENTS = {
     "made room for service ": "preempted by service ",
     "rejected: no room": "rejected: not enough disk space",
     "two machines have the identity of this node": "two hosts are using this node's identity",
-    "is replaced by what the file says": "is overwritten by the stack file",
 }
 
 

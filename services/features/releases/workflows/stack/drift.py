@@ -15,17 +15,23 @@ from swarmbus.features.releases.workflows.stack.last_applied import (
     file_settable_spec,
     get_stored_fingerprint,
 )
-from swarmbus.features.releases.workflows.stack.plan import DeploymentPlan, ManualChange, ServiceStep, diff_specs
+from swarmbus.features.releases.workflows.stack.plan import (
+    REPLACED,
+    STAYS,
+    UNDONE,
+    DeploymentPlan,
+    ManualChange,
+    ServiceStep,
+    diff_specs,
+)
 from swarmbus.kit.messages.control import ObjectEvents
-from swarmbus.kit.model.ids import NodeId, format_actor
+from swarmbus.kit.model.ids import NodeId, name_actor_node
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.syntax.flatten import flatten_json, to_json_value
 from swarmbus.kit.state.tables import Table, decode_object
 from swarmbus.operations.context import Context
-
-UNDONE, STAYS, REPLACED = "is undone", "stays", "is replaced by what the file says"
 
 
 async def find_manual_changes(context: Context, plan: DeploymentPlan) -> tuple[ManualChange, ...]:
@@ -83,7 +89,7 @@ def detect_manual_changes(
             outcome = UNDONE
         else:
             outcome = REPLACED
-        yield ManualChange(service=step.name, change=change, by=format_actor(by, nodes), at=at, becomes=outcome)
+        yield ManualChange(service=step.name, change=change, by=name_actor_node(by, nodes), at=at, becomes=outcome)
 
 
 def _iter_spec_writes(

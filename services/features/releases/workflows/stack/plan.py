@@ -26,7 +26,7 @@ from swarmbus.features.releases.workflows.stack.last_applied import (
 )
 from swarmbus.features.releases.workflows.stack.versions import PROGRAM, build_version_labels, format_short_image
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.model.ids import ServiceId
+from swarmbus.kit.model.ids import ServiceId, format_actor
 from swarmbus.kit.model.objects import Network, Service
 from swarmbus.kit.model.scaling_specs import CanaryStep, ScaleTarget
 from swarmbus.kit.model.security.registry_logins import is_same_registry
@@ -41,7 +41,6 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.stacks import DEPLOYED_LABEL, STACK_LABEL
 from swarmbus.kit.model.states import UpdateOrder
-from swarmbus.kit.model.status.display_text import format_status_message
 from swarmbus.kit.model.status.health_summary import format_count
 from swarmbus.kit.model.syntax.flatten import flatten_json, to_json_value
 from swarmbus.kit.model.syntax.scaling_syntax import format_canary_steps, format_replica_range, format_target
@@ -324,6 +323,10 @@ _INTERNAL_LABEL_PREFIX = "annotations.labels.swarmbus."
 VERIFY_FIELD_PREFIX = f"annotations.labels.{VERIFY_LABEL_PREFIX}"
 SIGNS: dict[str, str] = {PlanAction.CREATE: "+", PlanAction.UPDATE: "~", PlanAction.LEAVE: "=", PlanAction.REMOVE: "-"}
 
+UNDONE, STAYS, REPLACED = "is undone", "stays", "is replaced by what the file says"
+"""The outcomes of a manual change, as JSON output has them."""
+_OUTCOME_TEXTS = {UNDONE: "will be undone", REPLACED: "will be overwritten by the stack file"}
+
 
 DifferenceFormatter = Callable[[FieldDifference, Mapping[str, int]], str]
 
@@ -386,7 +389,8 @@ def manual_change_lines(
             yield f"! {each.service} was changed since its last deployment, but the history does not show who changed it"
             continue
         text = format_difference(each.change, plan.versions)
-        yield f"! {each.service} was changed by {each.by or 'an unknown user'}, {format_timestamp(each.at)}: {text}; this {format_status_message(each.becomes)}"
+        by, outcome = format_actor(each.by, {}) or "an unknown user", _OUTCOME_TEXTS.get(each.becomes, each.becomes)
+        yield f"! {each.service} was changed by {by}, {format_timestamp(each.at)}: {text}; this {outcome}"
 
 
 def _format_resource_steps(steps: Iterable[ObjectDeployStep]) -> list[str]:
