@@ -13,6 +13,7 @@ from textwrap import shorten
 
 from swarmbus.kit.model.status.health_summary import BAD, DONE, GOOD, WAIT, format_count, format_occurrence_count
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode, describe_reason
+from swarmbus.kit.model.status.short_references import shorten_references
 from swarmbus.spec.json import Json
 
 LINES_MAX = 60
@@ -40,7 +41,7 @@ _STATE_PHRASES = {
 
 def summarize_reason(reason: Reason) -> str:
     """Return a short form of a task's reason. The task's own row has the full error."""
-    text = describe_reason(reason)
+    text = shorten_references(describe_reason(reason))
     if reason.code is ReasonCode.NO_DISK_SPACE:
         return "not enough disk space"
     if reason.code is ReasonCode.IMAGE_UNAVAILABLE or len(text) > CAUSE_LENGTH_MAX:

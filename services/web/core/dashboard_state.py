@@ -24,6 +24,8 @@ from swarmbus.kit.model.status import health_summary, node_status_messages
 from swarmbus.kit.model.status.display_text import format_status_message
 from swarmbus.kit.model.status.issues import Issue, group_by_object, summarize_node, summarize_service
 from swarmbus.kit.model.status.legacy_text import get_task_reason
+from swarmbus.kit.model.status.short_references import shorten_references
+from swarmbus.kit.model.syntax.image_names import format_image
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.canary import can_abort_update, is_canary_task
 from swarmbus.kit.model.workloads.completion import Completion, get_completion, has_exited_as_planned
@@ -133,6 +135,15 @@ def _natural_sort_key(name: str) -> list[tuple[int, str]]:
     return [(int(part) if part.isdecimal() else 0, part) for part in re.split(r"(\d+)", name)]
 
 
+def shorten_state_messages(state: Json) -> Json:
+    """Return a state with short digests and IDs in its issues and reasons."""
+    fields = {"needs": "text", "nodes": "why", "services": "why", "tasks": "why"}
+    return state | {
+        name: [row | {field: shorten_references(row[field])} if row[field] else row for row in state[name]]
+        for name, field in fields.items()
+    }
+
+
 def _truncate_text(text: str, limit: int) -> str:
     return text if len(text) <= limit else f"{text[: limit - 1]}…"
 
@@ -216,7 +227,7 @@ def _service_to_json(
         "running": running,
         "desired": status.desired,
         "completed": status.completed if isinstance(spec.mode, ReplicatedJob | GlobalJob) else None,
-        "runs": container.image or _truncate_text(f"{spec.task.driver}: {shlex.join(argv)}", RUNS_MAX),
+        "runs": format_image(container.image) or _truncate_text(f"{spec.task.driver}: {shlex.join(argv)}", RUNS_MAX),
         "ports": [[port.published_port, port.target_port, port.protocol.value] for port in ports],
         "websites": _build_http_port_urls(ports, spec.annotations.labels),
         "certificate": next(iter(storage_view.list_tls_secret_names(spec)), ""),

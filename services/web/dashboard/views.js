@@ -127,11 +127,9 @@ function storageSummary(volumes) {
     saved = pinned.filter((volume) => volume.backup?.last);
   if (pinned.length && saved.length === pinned.length)
     return ["", pinned.length === 1 ? "The volume is backed up" : "All volumes are backed up"];
-  if (pinned.length)
-    return [
-      "",
-      `${saved.length || "None"} of ${pluralize(pinned.length, "volume")} ${saved.length > 1 ? "are" : "is"} backed up`,
-    ];
+  if (saved.length)
+    return ["", `${saved.length} of ${pinned.length} volumes ${saved.length > 1 ? "are" : "is"} backed up`];
+  if (pinned.length) return ["", pinned.length === 1 ? "The volume isn't backed up" : "No volumes are backed up"];
   return ["", volumes.length ? "No pinned volumes" : "No volumes yet"];
 }
 

@@ -10,7 +10,7 @@ from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.spec.json import Json
 from swarmbus.web.core.activity_feed import ActivityFeed
-from swarmbus.web.core.dashboard_state import TASKS_MAX, build_dashboard_state
+from swarmbus.web.core.dashboard_state import TASKS_MAX, build_dashboard_state, shorten_state_messages
 from swarmbus.web.core.issues import UNREADABLE_ISSUES, list_dashboard_issues
 from swarmbus.web.core.storage_view import StorageObjects
 from swarmbus.web.shell.leader_reads import read_from_leader
@@ -64,7 +64,7 @@ async def _fetch_storage_objects(client: Client) -> StorageObjects:
 
 
 async def stream_dashboard_state(
-    client: Client, clock: Clock, usage: UsageReader, *, show_sensitive: bool = True
+    client: Client, clock: Clock, usage: UsageReader, *, show_sensitive: bool = True, no_trunc: bool = False
 ) -> AsyncGenerator[Json, None]:
     """Yield the full dashboard state now and after each change of the store or the issues. In between, yield usage.
 
@@ -80,7 +80,8 @@ async def stream_dashboard_state(
             state = await read_dashboard_state(client, now, show_sensitive=show_sensitive, with_logs=with_logs)
             has_leader, issues_read_at = bool(state["leader"]), clock.monotonic()
             activity = feed.update_and_list_entries(state, now)
-            yield {**state, "now": now, "news": activity, "use": await usage.read(has_leader=has_leader)}
+            displayed = state if no_trunc else shorten_state_messages(state)
+            yield {**displayed, "now": now, "news": activity, "use": await usage.read(has_leader=has_leader)}
             is_first = False
             if show_sensitive and not with_logs and state["needs"]:
                 continue  # The first update doesn't wait for the logs of failed tasks, so send them now.

@@ -12,6 +12,8 @@ from swarmbus.kit.messages.control import ObjectEvent, ObjectEvents
 from swarmbus.kit.model.ids import NodeId, SecretId, ServiceId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import (
+    Annotations,
+    ContainerSpec,
     CronSchedule,
     EndpointSpec,
     FileTarget,
@@ -23,6 +25,7 @@ from swarmbus.kit.model.specs import (
     Resources,
     SecretReference,
     ServiceSpec,
+    TaskSpec,
     UpdateConfig,
 )
 from swarmbus.kit.model.states import MountType, UpdateOrder
@@ -133,8 +136,8 @@ def test_version_history_lists_only_spec_changes_newest_first() -> None:
     history = build_spec_history(moved, steps, {NodeId("n1d"): "alpha"})
     image = {"field": "Image", "before": "web:1", "after": "web:2"}
     assert history == [
-        {"version": 2, "at": 2.0, "by": "user 0 on alpha", "changes": [image]},
-        {"version": 1, "at": 1.0, "by": "user 0 on alpha", "changes": []},
+        {"version": 2, "at": 2.0, "by": "root on alpha", "changes": [image]},
+        {"version": 1, "at": 1.0, "by": "root on alpha", "changes": []},
     ]
 
 
@@ -142,3 +145,14 @@ def test_version_history_falls_back_to_previous_spec() -> None:
     second = replace(WEB, spec=with_container(image="web:2"), spec_version=2, previous_spec=OLD)
     (history,) = build_spec_history(second, (), {})
     assert (history["version"], len(history["changes"])) == (2, 1)
+
+
+def test_image_change_shows_tags_without_digests() -> None:
+    old, new = (
+        ServiceSpec(
+            annotations=Annotations(name="web"),
+            task=TaskSpec(container=ContainerSpec(image=f"shop:{tag}@sha256:{tag * 64}")),
+        )
+        for tag in "41"
+    )
+    assert diff_service_specs(old, new) == [{"field": "Image", "before": "shop:4", "after": "shop:1"}]
