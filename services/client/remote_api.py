@@ -39,7 +39,7 @@ NEXT_MANAGER_DELAY_S = 1.0
 RESPONSE_TIMEOUT_S = 5.0
 MANAGER_REFRESH_S = 600.0
 """The interval between refreshes of the manager list."""
-NEW_CREDENTIAL_HINT = "ask an admin for a new credential (`swarmctl user create`)"
+NEW_CREDENTIAL_HINT = "ask an admin for a new credential (`swarmctl user renew` or `swarmctl user create`)"
 
 
 class RemoteApi:

@@ -42,6 +42,7 @@ from swarmbus.dispatcher.core.permissions.users import find_user
 from swarmbus.dispatcher.core.secret_rotation import CONFIGS, SECRETS, PayloadT, SecretOrConfigKind
 from swarmbus.dispatcher.core.volume_protection import get_volume_protection
 from swarmbus.dispatcher.shell.requests import RequestProcessor, describe_caller, empty_reply
+from swarmbus.dispatcher.shell.sign_ins import SignInApi
 from swarmbus.dispatcher.shell.standalone_containers import StandaloneContainerApi
 from swarmbus.dispatcher.shell.watches import WatchStreams
 from swarmbus.kit.bus.api import Context
@@ -98,6 +99,7 @@ class ControlApi:
         self._register_quota_methods()
         self._register_login_methods()
         StandaloneContainerApi(self._requests, self._watches).serve()
+        SignInApi(self._requests).serve()
         table = self._requests.table
         table.on_feed(control.WATCH, lambda _, request: self._watches.watch(request))
         table.on_feed(backup.BACKUP, self._stream_backup)

@@ -39,7 +39,17 @@ from swarmbus.kit.bus.api import Caller, Context
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError, Unauthenticated
 from swarmbus.kit.lifecycle.app import AppDependencies
-from swarmbus.kit.messages import backup, control, diagnosis, images, issues, registry_logins, secrets_configs, volumes
+from swarmbus.kit.messages import (
+    backup,
+    control,
+    diagnosis,
+    images,
+    issues,
+    registry_logins,
+    secrets_configs,
+    sign_ins,
+    volumes,
+)
 from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.messages.idempotency import ATTEMPTS_MAX, Identity, OutcomeReply, OutcomeRequest
 from swarmbus.kit.messages.method import Call, Empty
@@ -79,7 +89,7 @@ _SERIALIZED_METHODS = frozenset(
     | {each.call.name for each in list_feature_methods() if each.is_serialized}
 )
 _SELF_AUTHORIZING_METHODS = frozenset(
-    {images.OPEN_STACK_STORE.name, *_LOGIN_METHODS}
+    {images.OPEN_STACK_STORE.name, *_LOGIN_METHODS, *(each.name for each in sign_ins.USER_METHODS)}
     | {each.call.name for each in list_feature_methods() if each.is_self_authorizing}
 )
 """The methods that write only system objects, whose names and types the caller can't choose."""

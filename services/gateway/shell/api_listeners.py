@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from swarmbus.gateway.core.authorization import calls, role_permissions
+from swarmbus.gateway.core.authorization import calls
 from swarmbus.gateway.core.authorization.role_permissions import MINIMUM_ROLE
 from swarmbus.gateway.core.authorization.stack_permissions import get_stack_access_rule
 from swarmbus.gateway.core.forwarding import RequestOrigin
@@ -25,17 +25,19 @@ from swarmbus.gateway.shell.proxy import ApiProxy, ProxiedApiRequest
 from swarmbus.gateway.shell.user_requests import UserRequestHandler
 from swarmbus.kit.bus.api import Caller, Context, Meta, RawCallHandler, RawFeedHandler
 from swarmbus.kit.bus.rpc import Table
-from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.messages import consensus
+from swarmbus.kit.errors import FailedPrecondition, SwarmError
+from swarmbus.kit.messages import consensus, sign_ins
 from swarmbus.kit.messages.control import VERSION, WHOAMI, CallerInfo
 from swarmbus.kit.messages.method import USER, Call, Cast, Empty, Feed, Owner
 from swarmbus.kit.messages.registry import METHODS, list_declared_methods
+from swarmbus.kit.model.security.sign_ins import UserSession
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.wire.codec import encode
 
 FORWARDED_OWNERS = frozenset({Owner.CA, Owner.RAFT, Owner.DISPATCHER})
+_NEEDING_CREDENTIAL = frozenset(each.name for each in sign_ins.USER_METHODS)
 _NOT_A_MANAGER_MESSAGE = "this node is a worker; ask a manager"
 
 AnyForwarded = Call[Any, Any] | Feed[Any, Any]
@@ -73,9 +75,9 @@ class ApiRequestAuthorizer:
         proxy: ApiProxy,
         clock: Clock,
         request_timeout_s: float,
-        note_use: Callable[[User], None] = lambda _: None,
+        note_use: Callable[[User, UserSession | None], None] = lambda *_: None,
     ) -> None:
-        """``note_use`` is called with the user each time that a user's request is authorized."""
+        """``note_use`` is called with the user and session each time that a user's request is authorized."""
         self._endpoint = endpoint
         self._policy = policy
         self._proxy = proxy
@@ -111,13 +113,14 @@ class ApiRequestAuthorizer:
 
     async def _handle_whoami(self, context: Context, body: bytes) -> bytes:
         """Return the caller's identity. Raises an error if the caller isn't authorized."""
-        user = self.authorize_request(WHOAMI, context, body).user
-        if user is None:
+        request = self.authorize_request(WHOAMI, context, body)
+        if (user := request.user) is None:
             return encode(CallerInfo())
         key = user.public_key
-        return encode(
-            CallerInfo(name=user.name, role=user.role, stacks=user.stacks, ends_at=user.ends_at, public_key=key)
-        )
+        info = CallerInfo(name=user.name, role=user.role, stacks=user.stacks, ends_at=user.ends_at, public_key=key)
+        if (session := request.session) is not None:
+            info = replace(info, ends_at=min(user.ends_at, session.ends_at), session_id=session.id)
+        return encode(info)
 
     def _adapt_method_to_listener(self, method: ForwardedT) -> ForwardedT:
         return open_to_users(method) if self._endpoint is calls.ListenerKind.REMOTE else method
@@ -145,8 +148,9 @@ class ApiRequestAuthorizer:
             context.meta.caller if decision.forwarded and context.meta.caller is not None else context.peer
         )
         if decision.user is not None:
-            original_caller = Caller(addr=f"uid:{decision.user.name}")
-            self._note_use(decision.user)
+            credential = decision.credential if method.name in _NEEDING_CREDENTIAL else b""
+            original_caller = Caller(addr=f"uid:{decision.user.name}", credential=credential)
+            self._note_use(decision.user, decision.session)
         timeout_s = context.remaining_s if context.remaining_s is not None else self._request_timeout_s
         return ProxiedApiRequest(
             name=method.name,
@@ -163,6 +167,8 @@ class ApiRequestAuthorizer:
             ),
             deadline=self._clock.monotonic() + timeout_s,
             user=decision.user,
+            credential=decision.credential,
+            session=decision.session,
         )
 
     def _make_call_handler(self, method: Call[Any, Any]) -> RawCallHandler:
@@ -195,8 +201,8 @@ class ApiRequestAuthorizer:
             with self._hold_share(method, request):
                 async with aclosing(feed) as items:
                     async for item in items:
-                        if user is not None:
-                            self._recheck_access(method, user)
+                        if user is not None and (error := find_stream_error(request, self._policy())):
+                            raise error
                         yield item
 
         return handle
@@ -208,19 +214,14 @@ class ApiRequestAuthorizer:
         users = (self._policy().users or {}).values() if request.meta.forwarded else filter(None, (request.user,))
         return self._proxy.shares.hold(method, request.meta.caller.addr, users)
 
-    def _recheck_access(self, method: AnyForwarded, user: User) -> None:
-        """Raise an error if a user has lost access while a stream is open.
 
-        Each stream is checked separately, because it may share the dashboard process's connection. If the list of users
-        is unavailable, the stream continues.
-        """
-        policy = self._policy()
-        if policy.users is not None:
-            error = role_permissions.find_authorization_error(
-                method.name, policy.users.get(user.public_key), policy.now
-            )
-            if error is not None:
-                raise error
+def find_stream_error(request: ProxiedApiRequest, policy: calls.AuthorizationState) -> SwarmError | None:
+    """Return the error that ends an open stream of a user.
+
+    Each stream is checked separately, because it may share the dashboard process's connection.
+    """
+    user = request.user
+    return None if user is None else calls.recheck_stream(request.name, user, request.credential, policy)
 
 
 def reject_manager_methods(table: Table, manager_addresses: Callable[[], tuple[str, ...]]) -> None:
@@ -262,4 +263,5 @@ def _build_forwarded_caller(identity: calls.Principal, original_caller: Caller) 
         addr=original_caller.addr,
         process=original_caller.process,
         account=original_caller.account,
+        credential=original_caller.credential,
     )

@@ -1,4 +1,4 @@
-"""Records when each user was last active, so that an admin can find unused accounts.
+"""Records when each user and session was last active, so that an admin can find unused accounts.
 
 The time is written to the user's record in the Raft store.
 
@@ -21,9 +21,10 @@ from swarmbus.gateway.core.forwarding import RequestOrigin
 from swarmbus.gateway.shell.proxy import ApiProxy, ProxiedApiRequest
 from swarmbus.kit.bus.api import Caller, Meta
 from swarmbus.kit.errors import SwarmError
-from swarmbus.kit.messages import extensions
+from swarmbus.kit.messages import extensions, sign_ins
 from swarmbus.kit.messages.control import GetRequest
 from swarmbus.kit.messages.method import Call
+from swarmbus.kit.model.security.sign_ins import UserSession
 from swarmbus.kit.model.security.users import (
     LAST_USED_INTERVAL_S,
     User,
@@ -36,6 +37,7 @@ from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.wire.codec import decode, encode
 
 RequestT = TypeVar("RequestT", bound=Value)
+ReplyT = TypeVar("ReplyT", bound=Value)
 
 LAST_SEEN_TIMEOUT_S = 10.0
 
@@ -45,16 +47,21 @@ class LastSeenTracker:
         self._proxy = proxy
         self._clock = clock
         self._me = me
-        self._recorded: dict[bytes, float] = {}
-        """The last-active times that this manager recorded, by public key. Kept until the store reflects them."""
-        self._waiting: asyncio.Queue[User] = asyncio.Queue()
+        self._recorded: dict[bytes | str, float] = {}
+        """The last-active times that this manager recorded, by key or session ID, until the store has them."""
+        self._waiting: asyncio.Queue[User | UserSession] = asyncio.Queue()
 
-    def record(self, user: User) -> None:
+    def record(self, user: User, session: UserSession | None = None) -> None:
         """Record that a user made a request."""
+        self._record(user.public_key, user)
+        if session is not None:
+            self._record(session.id, session)
+
+    def _record(self, key: bytes | str, used: User | UserSession) -> None:
         now = self._clock.wall()
-        if abs(now - max(user.used_at, self._recorded.get(user.public_key, 0.0))) >= LAST_USED_INTERVAL_S:
-            self._recorded[user.public_key] = now
-            self._waiting.put_nowait(user)
+        if abs(now - max(used.used_at, self._recorded.get(key, 0.0))) >= LAST_USED_INTERVAL_S:
+            self._recorded[key] = now
+            self._waiting.put_nowait(used)
 
     async def write_loop(self) -> None:
         """Write the recorded times to the store.
@@ -62,9 +69,12 @@ class LastSeenTracker:
         If a write fails, it is retried on the user's first request that is at least an hour later.
         """
         while True:
-            user = await self._waiting.get()
+            used = await self._waiting.get()
             with suppress(SwarmError):
-                await self._store_last_seen_time(user)
+                if isinstance(used, User):
+                    await self._store_last_seen_time(used)
+                else:
+                    await self._call_control_api(sign_ins.RECORD_USE, sign_ins.SessionUse(session_id=used.id))
             oldest = self._clock.wall() - LAST_USED_INTERVAL_S
             self._recorded = {key: at for key, at in self._recorded.items() if at > oldest}
 
@@ -80,9 +90,7 @@ class LastSeenTracker:
         )
         await self._call_control_api(extensions.UPDATE_RESOURCE, request)
 
-    async def _call_control_api(
-        self, method: Call[RequestT, extensions.ResourceReply], message: RequestT
-    ) -> extensions.ResourceReply:
+    async def _call_control_api(self, method: Call[RequestT, ReplyT], message: RequestT) -> ReplyT:
         request = ProxiedApiRequest(
             name=method.name,
             owner=method.owner,

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from swarmbus.gateway.config import GatewaySettings
 from swarmbus.gateway.core.authorization import calls
-from swarmbus.gateway.shell.api_listeners import FORWARDED_OWNERS, ApiRequestAuthorizer
+from swarmbus.gateway.shell.api_listeners import FORWARDED_OWNERS, ApiRequestAuthorizer, find_stream_error
 from swarmbus.gateway.shell.last_seen import LastSeenTracker
 from swarmbus.gateway.shell.leadership import RaftLeaderTracker
 from swarmbus.gateway.shell.proxy import ApiProxy
@@ -102,7 +102,7 @@ class ManagerListeners:
         for key in self._revoked:
             self._listener.revoke(key)
         self._owner.spawn("roles", self._disconnect_demoted(self._listener))
-        self._owner.spawn("users", self._users.disconnect_revoked(self._listener))
+        self._owner.spawn("users", self._users.disconnect_revoked(self._listener, self._end_unauthorized_streams))
         self._log.info(
             "manager is listening for connections",
             remote_api=self._listener.endpoint,
@@ -156,8 +156,13 @@ class ManagerListeners:
             revoked=self._revoked,
             managers=self._leadership.managers,
             users=self._users.by_key if self._leadership.leader else None,
+            sessions=self._users.sessions,
             now=self._runtime.clock.wall(),
         )
+
+    def _end_unauthorized_streams(self) -> None:
+        policy = replace(self._build_authorization_state(), users=self._users.by_key)
+        self._proxy.end_streams(lambda request: find_stream_error(request, policy))
 
     def _build_join_reply(self) -> JoinInfo:
         facts = self._runtime.node.facts

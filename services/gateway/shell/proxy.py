@@ -13,7 +13,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import TypeVar
 
@@ -38,6 +38,7 @@ from swarmbus.kit.errors import NO_DETAILS, Details, PermissionDenied, SwarmErro
 from swarmbus.kit.messages.method import USER, Owner
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import ManagerPeer
+from swarmbus.kit.model.security.sign_ins import UserSession
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
@@ -75,6 +76,9 @@ class ProxiedApiRequest:
     """The deadline on the monotonic clock. For a stream, it applies only until the first item."""
     user: User | None = None
     """The authenticated user, if the caller is a user of the remote API and not a node."""
+    credential: bytes = field(default=b"", repr=False)
+    """The key or token digest that the user presented."""
+    session: UserSession | None = None
 
 
 class ApiProxy:
@@ -215,6 +219,12 @@ class ApiProxy:
                     raise self._add_leader_to_error(error) from error
                 await state.prepare_retry_or_raise(error)
 
+    def end_streams(self, find_error: Callable[[ProxiedApiRequest], SwarmError | None]) -> None:
+        """Close each open stream for whose request the function returns an error."""
+        for state, stream in self._streams.items():
+            if (error := find_error(state.request)) is not None:
+                stream.end(error)
+
     async def close(self) -> None:
         await self._sessions.close()
         for _, shared in self._leaders.values():
@@ -308,6 +318,10 @@ class _RequestState:
         """The leader at the start of the current attempt."""
         self.scope: asyncio.Timeout | None = None
         """The timeout that cancels the current attempt."""
+
+    @property
+    def request(self) -> ProxiedApiRequest:
+        return self._request
 
     @property
     def destination(self) -> str:

@@ -45,6 +45,8 @@ class Caller(Value, frozen=True, kw_only=True):
     """The start of the certificate's validity. If a node has two certificates, the newer one determines its role."""
     account: str = ""
     """The name of a local caller's account on its own host, only for display. Empty if unknown."""
+    credential: bytes = b""
+    """The key or token digest that a user presented. A gateway sets it only for the methods that manage sessions."""
 
 
 class Meta(Value, frozen=True, kw_only=True):

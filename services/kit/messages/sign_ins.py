@@ -59,3 +59,5 @@ REDEEM_LINK = declare_user_write("control.redeem_sign_in_link", RedeemLinkReques
 LIST_SESSIONS = declare_user_list("control.list_user_sessions", ListSessionsRequest, SessionList)
 REVOKE_SESSIONS = declare_user_write("control.revoke_user_sessions", RevokeSessionsRequest, SessionList)
 RECORD_USE = declare_user_write("control.record_session_use", SessionUse, Empty)
+USER_METHODS = (CREATE_LINK, REDEEM_LINK, LIST_SESSIONS, REVOKE_SESSIONS)
+"""The methods that every user may call. The leader checks the caller's credential again, and authorizes them."""

@@ -9,7 +9,7 @@ from typing import ClassVar
 from msgspec import Struct
 
 from swarmbus.kit.features import FeaturePart, load_parts
-from swarmbus.kit.model.extensions import LEADER_KINDS, LEASES_KIND
+from swarmbus.kit.model.extensions import LEADER_KINDS, LEASES_KIND, SIGN_INS_KIND
 from swarmbus.kit.model.specs import TaskSpec
 from swarmbus.kit.model.task_declarations import SystemTask
 
@@ -79,7 +79,8 @@ def _list_temporary_labels() -> frozenset[str]:
 
 @cache
 def list_private_resource_kinds() -> frozenset[str]:
-    return frozenset((LEASES_KIND, *(kind for part in load_parts(ObjectsPart) for kind in part.private_resource_kinds)))
+    of_features = (kind for part in load_parts(ObjectsPart) for kind in part.private_resource_kinds)
+    return frozenset((LEASES_KIND, SIGN_INS_KIND, *of_features))
 
 
 @cache

@@ -49,6 +49,7 @@ from swarmbus.kit.messages import (
     registry_logins,
     routes,
     secrets_configs,
+    sign_ins,
     task_reports,
     volumes,
 )
@@ -397,6 +398,10 @@ REQUESTS: dict[str, Callable[[Outside], list[Any]]] = {
     ],
     images.OPEN_STACK_STORE.name: lambda _: [],  # has no arguments; see test_operator_deployments.py
     images.RESOLVE.name: lambda _: [],  # queries a registry, which has no cluster data
+    sign_ins.CREATE_LINK.name: lambda _: [sign_ins.CreateLinkRequest(user="admin")],
+    sign_ins.REDEEM_LINK.name: lambda _: [sign_ins.RedeemLinkRequest(code="unknown")],
+    sign_ins.LIST_SESSIONS.name: lambda _: [sign_ins.ListSessionsRequest(), sign_ins.ListSessionsRequest(user="admin")],
+    sign_ins.REVOKE_SESSIONS.name: lambda _: [sign_ins.RevokeSessionsRequest(user="admin")],
     registry_logins.LIST_LOGINS.name: lambda _: [registry_logins.ListLoginsRequest()],
     **{
         method.name: lambda _, method=method: [method.request(registry="127.0.0.1:1", stack=x) for x in ("", "prod")]

@@ -145,7 +145,7 @@ class Manager:
         request = ProxiedApiRequest(
             name=method.name, owner=method.owner, origin=RequestOrigin.USER, needs_leader=True, may_repeat=False,
             body=message if isinstance(message, bytes) else encode(message), deadline=0.0, user=user,
-            meta=Meta(caller=Caller(role=MANAGER, addr=f"uid:{user.name}")),
+            meta=Meta(caller=Caller(role=MANAGER, addr=f"uid:{user.name}", credential=user.public_key)),
         )  # fmt: skip
         gateway = UserRequestHandler(self, self._clock)
         if isinstance(method, Call):

@@ -17,6 +17,7 @@ from swarmbus.gateway.core.authorization.calls import (
 )
 from swarmbus.gateway.core.authorization.role_permissions import MINIMUM_ROLE, NOT_FOR_USERS
 from swarmbus.kit.errors import PermissionDenied, Unauthenticated, Unavailable
+from swarmbus.kit.messages import sign_ins
 from swarmbus.kit.messages.method import MANAGER, MANAGERS, USER, Call, Owner
 from swarmbus.kit.messages.registry import METHODS
 from swarmbus.kit.model.security.users import User, UserRole
@@ -58,8 +59,9 @@ def test_user_can_call_only_methods_that_role_allows_and_call_runs_as_local_mana
             assert (outcome.principal, outcome.user) == (replace(POLICY.me, public_key=b""), user)
 
 
-def test_viewer_cannot_call_write_methods() -> None:
+def test_viewer_can_write_only_sign_ins() -> None:
     write_methods = {method.name for method in METHODS if isinstance(method, Call) and method.is_write}
+    write_methods -= {method.name for method in sign_ins.USER_METHODS}
     assert write_methods
     assert not [name for name in write_methods if MINIMUM_ROLE.get(name) is UserRole.VIEWER]
 

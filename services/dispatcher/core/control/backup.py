@@ -14,7 +14,7 @@ A backup excludes:
 
 - Other tasks, which are recreated on nodes that have capacity.
 - The cluster's identity, because the new cluster has its own.
-- Remote API users, because a restore would reinstate removed users.
+- Remote API users and their sessions, because a restore would reinstate revoked access.
 - The leases and records of services. An outdated record could make a database promote a replica that lacks data.
 - Standalone containers, which their engine manages.
 - The services of commands that are running, such as a volume move.
@@ -71,6 +71,7 @@ from swarmbus.kit.model.objects import (
     Volume,
 )
 from swarmbus.kit.model.restored_services import belongs_to_command, restores_previous_spec
+from swarmbus.kit.model.security.sign_ins import is_sign_ins_resource
 from swarmbus.kit.model.security.users import is_user_resource
 from swarmbus.kit.model.specs import NodeSpec, Replicated, ReplicatedJob
 from swarmbus.kit.model.states import TaskState, UpdateState
@@ -339,7 +340,8 @@ def _is_batch_full(part: Sequence[StoredObject], bytes_max: int) -> bool:
 
 
 def _is_never_restored(obj: Object) -> bool:
-    return is_user_resource(obj) or belongs_to_command(obj) or get_leased_service_id(obj) is not None
+    is_access = is_user_resource(obj) or is_sign_ins_resource(obj)
+    return is_access or belongs_to_command(obj) or get_leased_service_id(obj) is not None
 
 
 def _is_ingress_network(obj: Object) -> bool:

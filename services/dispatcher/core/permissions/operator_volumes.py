@@ -94,7 +94,7 @@ class OperatorVolumeLoop:
     def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         if isinstance(event.old, Service) and event.new is None and OPERATOR_VOLUMES.find(view, event.old.id):
             return (event.old.id,)
-        return (UPGRADE,) if event.old is None and is_user_resource(event.object) else ()
+        return (UPGRADE,) if event.new is not None and is_user_resource(event.new) else ()  # A role can change.
 
     def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> ReconcilePlan:
         removed = (str(key) for key in keys if key != UPGRADE and ServiceId(str(key)) not in view.services)

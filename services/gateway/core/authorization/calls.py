@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from swarmbus.gateway.core.authorization import role_permissions
 from swarmbus.kit.errors import PermissionDenied, SwarmError, Unauthenticated, Unavailable
 from swarmbus.kit.messages.method import ANYONE, MANAGER, USER, WORKER
+from swarmbus.kit.model.security.sign_ins import UserSession
 from swarmbus.kit.model.security.users import User
 
 _NOT_FORWARDER_ERROR = "only a forwarding manager can act on behalf of another caller"
@@ -59,6 +60,8 @@ class AuthorizationState(Struct, frozen=True, kw_only=True):
 
     None while this manager has no contact with a leader, because users may have been removed in the meantime.
     """
+    sessions: Mapping[bytes, UserSession] = {}
+    """The dashboard sessions of those users, by token digest. ``users`` has these digests too."""
     now: float = 0.0
     """The current time in seconds since the epoch."""
 
@@ -74,6 +77,9 @@ class Allowed(Struct, frozen=True, kw_only=True):
 
     The call then runs with this manager's identity, like a call on its control socket.
     """
+    credential: bytes = b""
+    """The key or token digest that the user presented."""
+    session: UserSession | None = None
 
 
 class Denied(Struct, frozen=True, kw_only=True):
@@ -99,6 +105,8 @@ def authorize_call(
     if listener is ListenerKind.LOCAL:
         return _authorize_control_socket_call(name, roles, stamp, policy)
     if peer.role == USER:
+        if (user := (policy.users or {}).get(peer.public_key)) is not None and user.public_key != peer.public_key:
+            return Denied(error=Unauthenticated("a token digest cannot be used as a key"))
         return _authorize_user_call(name, peer, policy, is_on_behalf_of_another=stamp is not None or forwarded)
     denial = _check_identity(peer, policy)
     if denial is not None:
@@ -149,9 +157,38 @@ def _authorize_user_call(
         return Denied(error=PermissionDenied(_NOT_FORWARDER_ERROR))
     if policy.users is None:
         return Denied(error=Unavailable("this manager cannot reach a leader, so it cannot authenticate users"))
-    user = policy.users.get(peer.public_key)
-    error = role_permissions.find_authorization_error(name, user, policy.now)
-    return Allowed(principal=replace(policy.me, public_key=b""), user=user) if error is None else Denied(error=error)
+    credential = peer.public_key
+    if (error := _find_credential_error(name, credential, policy)) is not None:
+        return Denied(error=error)
+    return Allowed(
+        principal=replace(policy.me, public_key=b""),
+        user=policy.users[credential],
+        credential=credential,
+        session=policy.sessions.get(credential),
+    )
+
+
+def _find_credential_error(name: str, credential: bytes, policy: AuthorizationState) -> SwarmError | None:
+    if (session := policy.sessions.get(credential)) is not None and policy.now >= session.ends_at:
+        return Unauthenticated("this session has expired: sign in again")
+    return role_permissions.find_authorization_error(name, (policy.users or {}).get(credential), policy.now)
+
+
+def recheck_stream(name: str, user: User, credential: bytes, policy: AuthorizationState) -> SwarmError | None:
+    """Return the error that ends an open stream, if its user has lost access or has other permissions by now.
+
+    The stream was authorized and is filtered for the former permissions, so the client must open it again. If the list
+    of users is unavailable, the stream continues.
+    """
+    if policy.users is None:
+        return None
+    if (error := _find_credential_error(name, credential, policy)) is not None:
+        return error
+    return None if policy.users[credential].has_permissions_of(user) else build_permissions_changed_error(user)
+
+
+def build_permissions_changed_error(user: User) -> Unavailable:
+    return Unavailable(f"the permissions of {user.name} have changed: try again")
 
 
 def _with_current_role(principal: Principal, policy: AuthorizationState) -> Principal:

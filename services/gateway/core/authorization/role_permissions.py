@@ -30,6 +30,7 @@ from swarmbus.kit.messages import (
     registry_logins,
     routes,
     secrets_configs,
+    sign_ins,
     task_reports,
     volumes,
 )
@@ -84,6 +85,7 @@ _VIEWER_METHODS: tuple[Call[Any, Any] | Feed[Any, Any], ...] = (
     registry_logins.LIST_LOGINS,
     logs.SUBSCRIBE,
     routes.STATUS,
+    *sign_ins.USER_METHODS,
     EXEC,  # Viewers may use exec only to read resource usage. The leader rejects other uses.
     *_list_feature_methods(UserRole.VIEWER),
 )
@@ -139,9 +141,11 @@ MINIMUM_ROLE = {
     **{method.name: UserRole.OPERATOR for method in _OPERATOR_METHODS},
     **{method.name: UserRole.ADMIN for method in _ADMIN_METHODS},
 }
-CHECKED_BY_LEADER = frozenset(method.name for method in (EXEC, *_OPERATOR_METHODS)) - {idempotency.OUTCOME.name}
+CHECKED_BY_LEADER = frozenset(
+    method.name for method in (EXEC, *sign_ins.USER_METHODS, *_OPERATOR_METHODS) if method is not idempotency.OUTCOME
+)
 """The methods for which a role isn't sufficient, because the leader must judge the request."""
-NOT_FOR_USERS = frozenset({"control.leave", metrics_history.WATCH_HISTORY.name})
+NOT_FOR_USERS = frozenset({"control.leave", metrics_history.WATCH_HISTORY.name, sign_ins.RECORD_USE.name})
 """The control API methods that only nodes may call."""
 _ROLE_DESCRIPTIONS = {
     UserRole.VIEWER: "has read-only access",
@@ -153,12 +157,12 @@ def find_authorization_error(name: str, user: User | None, now: float) -> SwarmE
     """Return the error if a user may not call a method, or None. ``user`` is None if no user has the caller's key."""
     if user is None:
         return Unauthenticated(
-            "no user in this cluster has your key: ask an admin for a new credential (`swarmctl user create`)"
+            "no user in this cluster has your key or session: sign in again, or ask an admin for a new credential"
         )
     if now >= user.ends_at:
         return Unauthenticated(
             f"access for {user.name} expired on {format_expiry(user.ends_at)}: ask an admin for a new credential "
-            f"(`swarmctl user rm {user.name}`, then `swarmctl user create`)"
+            f"(`swarmctl user renew {user.name}`)"
         )
     minimum = MINIMUM_ROLE.get(name)
     if minimum is None:

@@ -41,6 +41,7 @@ from swarmbus.kit.messages import (
     registry_logins,
     routes,
     secrets_configs,
+    sign_ins,
     task_reports,
     volumes,
 )
@@ -438,6 +439,7 @@ RULES: dict[str, StackAccessRule | None] = {
     images.RESOLVE.name: _OPEN,
     images.OPEN_STACK_STORE.name: _OPEN,
     idempotency.OUTCOME.name: _OPEN,
+    **{each.name: _OPEN for each in sign_ins.USER_METHODS},
     routes.STATUS.name: None,
     extensions.LIST_EXTENSIONS.name: None,
     extensions.GET_EXTENSION.name: None,

@@ -18,6 +18,7 @@ from swarmbus.kit.model.value import Value
 
 CODE_PREFIX = "SWMLNK-"
 CODE_BYTES = 20
+SESSION_ID_BYTES = 6
 LINK_TTL_S = 600.0
 SESSION_TTL_S = 30 * 86400.0
 LINKS_MAX = 10

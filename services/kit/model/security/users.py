@@ -71,6 +71,9 @@ class User(Value, frozen=True, kw_only=True):
     used_at: float = 0.0
     """When the user was last active, updated periodically. 0 means never."""
 
+    def has_permissions_of(self, other: User) -> bool:
+        return (self.role, self.stacks) == (other.role, other.stacks)
+
 
 def format_expiry(seconds: float) -> str:
     """Format the time at which a user's access expires."""
