@@ -1,4 +1,4 @@
-"""Serves the dashboard's Variables tab. Values travel only in the bodies of requests and responses."""
+"""Serves the dashboard's Variables tab. Values are sent only in the bodies of requests and responses."""
 
 from __future__ import annotations
 

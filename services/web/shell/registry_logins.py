@@ -39,7 +39,7 @@ class RegistryLoginHandlers:
     async def store(self, request: web.Request) -> web.StreamResponse:
         """Check a login against its registry, and store it."""
         with read_object_strictly(await read_json_body(request)) as body:
-            registry, stack, updated_at = _read_shown_login(body)
+            registry, stack, updated_at = _read_displayed_login(body)
             username, password, force = body.get_str("username"), body.get_str("password"), body.get_bool("force")
         await self._check_unchanged(registry, stack, updated_at)
         check = await self._context.client.registries.login(registry, username, password, stack=stack, force=force)
@@ -47,7 +47,7 @@ class RegistryLoginHandlers:
 
     async def remove(self, request: web.Request) -> web.StreamResponse:
         with read_object_strictly(await read_json_body(request)) as body:
-            registry, stack, updated_at = _read_shown_login(body)
+            registry, stack, updated_at = _read_displayed_login(body)
         await self._check_unchanged(registry, stack, updated_at)
         await self._context.client.registries.logout(registry, stack=stack)
         return empty_response(204)
@@ -59,7 +59,7 @@ class RegistryLoginHandlers:
             raise FailedPrecondition(f"the login to {registry} {reason}: check the list of logins")
 
 
-def _read_shown_login(body: JsonObjectReader) -> tuple[str, str, float | None]:
+def _read_displayed_login(body: JsonObjectReader) -> tuple[str, str, float | None]:
     """Return the registry, the stack, and the time of the login that the page showed, which is None for a new one."""
     if not (server := body.get_str("registry").strip()):  # An empty field must not send a password to Docker Hub.
         raise InvalidArgument.at("registry", "must not be empty", hint="use docker.io for Docker Hub")

@@ -28,6 +28,11 @@ APP = """services:
     isolation: none
     command: ["sh", "-c", "test -z \\"$$BROKEN\\" && exec sleep 1000; echo '<b>broken</b>'; exit 3"]
     deploy: {labels: {swarmbus.program: here}, update_config: {monitor: 20ms}, rollback_config: {monitor: 10ms}}
+  migrate:
+    x-driver: process
+    isolation: none
+    command: ["true"]
+    deploy: {labels: {swarmbus.program: here}, mode: replicated-job}
 """
 IDLE_APP = "services:\n  web: {image: 'IMAGE', deploy: {replicas: 0, labels: {swarmbus.program: here}}}\n"
 VALUE = "--a $B {{.Node}} <b>'ž\"\nsecond line"
@@ -41,10 +46,10 @@ def send(at: Site, role: str, path: str, body: object = None) -> tuple[int, Any]
 
 @pytest.fixture(scope="module")
 def cluster(site: Site) -> Site:  # noqa: F811
-    """The site, with the role "stranger" for an operator of another stack."""
+    """The site, with the role "limited" for an operator of another stack."""
     with site.node.client() as client:
-        site.tokens["stranger"] = client.users.create("stranger", UserRole.OPERATOR, ttl_s=3600, stacks=["other"]).token
-    wait_until(lambda: send(site, "stranger", "/services")[0] == 200, "the user can sign in")
+        site.tokens["limited"] = client.users.create("limited", UserRole.OPERATOR, ttl_s=3600, stacks=["other"]).token
+    wait_until(lambda: send(site, "limited", "/services")[0] == 200, "the user can sign in")
     return site
 
 
@@ -79,7 +84,7 @@ def test_edits_become_one_release_whose_rollback_is_shown(cluster: Site, browser
         click(page, "Show TEXT")
         check_layout(page, tmp_path / "edits")
         click(page, "Review 4 changes…")
-        expect(page.locator("#dialog")).to_contain_text("Restarts: shop_web")
+        expect(page.locator("#dialog")).to_contain_text("Runs again first: shop_migrateRestarts: shop_web")
         expect(page.locator("#dialog")).to_contain_text("applies NODE_VERSION")
         check_layout(page, tmp_path / "preview")
         click(page, "Save and restart")
@@ -112,10 +117,10 @@ def test_variable_routes_have_permissions_of_command(cluster: Site, tmp_path: Pa
     status, reply = send(cluster, "operator", f"{path}/preview", edits)
     assert status == 200, reply
     confirmed = {**edits, "preview": reply["preview"]}
-    for role, statuses in {"": [403] * 3, "viewer": [200, 403, 403], "stranger": [404] * 3}.items():
+    for role, statuses in {"": [403] * 3, "viewer": [200, 403, 403], "limited": [404] * 3}.items():
         replies = [send(cluster, role, *each) for each in ((path,), (f"{path}/preview", edits), (path, confirmed))]
         assert ([status for status, _ in replies], "hush" in str(replies)) == (statuses, False), role
-    assert [send(cluster, role, "/ui/env-file", {})[0] for role in ("", "viewer", "stranger")] == [403, 403, 200]
+    assert [send(cluster, role, "/ui/env-file", {})[0] for role in ("", "viewer", "limited")] == [403, 403, 200]
     assert send(cluster, "operator", path, confirmed) == (200, {"release": 3})
     with cluster.node.client() as client:
         assert "an-operator" in client.releases.list("idle")[-1].by
@@ -138,12 +143,14 @@ def test_registry_login_is_added_replaced_and_removed(cluster: Site, browser: Br
         check_layout(page, tmp_path / "logins")
         (listed,) = send(cluster, "admin", path)[1]
         assert PASSWORD not in str(listed)
-        shown = {"registry": registry.address, "updated_at": listed["updated_at"]}
-        login = {**shown, "username": "other", "password": "x", "force": True}
-        for role in ("", "viewer", "stranger", "operator"):
-            assert [send(cluster, role, *x)[0] for x in ((path, login), (f"{path}/remove", shown))] == [403, 403], role
+        displayed = {"registry": registry.address, "updated_at": listed["updated_at"]}
+        login = {**displayed, "username": "other", "password": "x", "force": True}
+        for role in ("", "viewer", "limited", "operator"):
+            assert [send(cluster, role, *x)[0] for x in ((path, login), (f"{path}/remove", displayed))] == [403, 403], (
+                role
+            )
         assert [send(cluster, role, path)[0] for role in ("", "viewer")] == [403, 200]
-        assert send(cluster, "stranger", path)[1] == [{**listed, "username": "", "used_by": []}]
+        assert send(cluster, "limited", path)[1] == [{**listed, "username": "", "used_by": []}]
         for invalid in ({"updated_at": None}, {"updated_at": 1.0}, {"registry": " "}):
             assert send(cluster, "admin", path, {**login, **invalid})[0] == 400
         page.get_by_role("button", name="Replace the login").click()
