@@ -144,7 +144,7 @@ class ReleaseRunner(Controller):
         await self._requests.readable(stale=False, remaining_s=context.remaining_s)
         record = rules.find_record(self._state, request.stack, request.number)
         operator = find_user(self._state, context.caller.addr)
-        if operator is not None and operator.public_key != record.user_key:
+        if operator is not None and not rules.is_own_release(record, operator):
             raise PermissionDenied(f"release {request.number} of stack {request.stack} belongs to another user")
         log = self._get_log(record.release.id) if record.release.state.is_active else self._logs.get(record.release.id)
         if log is not None and record.release.state.is_active and not log.read(request.cursor).events:

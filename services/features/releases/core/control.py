@@ -246,6 +246,11 @@ def _is_run_by_operator(record: ReleaseRecord) -> bool:
     return record.author is not None and record.author.public_key == record.user_key
 
 
+def is_own_release(record: ReleaseRecord, operator: User) -> bool:
+    """Return whether an operator started a release. A release from before their demotion remains an admin's."""
+    return record.user_key == operator.public_key and _is_run_by_operator(record)
+
+
 def _check_steps_are_applied(plan: ReleasePlan, earlier: Sequence[ReleaseRecord], now: float) -> None:
     active = [each for each in earlier if each.release.state.is_active]
     if any(not each.status.applied and now - each.release.started_at < APPLYING_S for each in active):
@@ -314,8 +319,13 @@ def _select_expired(earlier: Sequence[ReleaseRecord]) -> list[ReleaseRecord]:
     return candidates[: max(0, len(earlier) + 1 - RELEASES_MAX)]
 
 
+def _counts_toward_share(record: ReleaseRecord, operator: User) -> bool:
+    is_baseline = record.release.source == rollback_targets.BASELINE_SOURCE and record.author is not None
+    return is_own_release(record, operator) or (is_baseline and record.user_key == operator.public_key)
+
+
 def _select_over_share(state: StoreState, operator: User, size: int) -> Iterator[ReleaseRecord]:
-    own = [each for each in decode_releases(state.resources.values()) if each.user_key == operator.public_key]
+    own = [each for each in decode_releases(state.resources.values()) if _counts_toward_share(each, operator)]
     if sum(each.release.state.is_active for each in own) >= ACTIVE_PER_OPERATOR_MAX:
         raise ResourceExhausted(f"{operator.name} has {ACTIVE_PER_OPERATOR_MAX} releases in progress: try again later")
     for record in sorted(own, key=lambda each: (not each.release.state.is_active, -each.release.started_at)):
@@ -453,7 +463,7 @@ def _is_expired(resource: Resource, now: float) -> bool:
 
 def describe_release(state: StoreState, record: ReleaseRecord, operator: User | None) -> ReleaseReply:
     plan, errors = without_logins(record.unpack_plan()), record.status.errors  # Version 0.3.0 retains logins.
-    if operator is not None and record.user_key != operator.public_key:
+    if operator is not None and not is_own_release(record, operator):
         plan, protection = replace(plan, backups=b""), Protection(state)
         # The file can have the values of secrets that no service of the stack mounts, such as a backup key.
         secrets = (each.name for each in state.secrets.values() if get_stack_name(each) == plan.stack)
