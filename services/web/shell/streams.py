@@ -76,17 +76,23 @@ class StreamHandlers:
                 access.cancel()
 
     async def _close_when_access_ends(self, request: web.Request) -> None:
-        """Close the stream's connection if its user is removed or their credential expires."""
+        """Close the stream's connection if its user loses access or gets other permissions.
+
+        The gateway also ends the stream, but a handler that waits for its client to read doesn't detect that.
+        """
+        before = self._context.get_caller(request)
         while True:
             await asyncio.sleep(ACCESS_CHECK_S)
             try:
-                await self._context.client.whoami()
+                now = await self._context.client.whoami()
             except Unauthenticated:
-                if request.transport is not None:
-                    request.transport.close()
-                return
+                break
             except SwarmError:
                 continue  # Keep the stream open if access can't be checked right now, and check again later.
+            if before is not None and (before.role, before.stacks) != (now.role, now.stacks):
+                break
+        if request.transport is not None:
+            request.transport.close()
 
     async def service_logs(self, request: web.Request) -> web.StreamResponse:
         service = await get_by_ref("service", request.match_info["ref"], self._context.client.services.get)
