@@ -155,6 +155,9 @@ class RemoteApi:
         managers = managers_among(nodes)
         if managers and cluster.root_ca.ca_cert:
             roots = cluster.root_ca.ca_cert
+            with suppress(SwarmError):  # An admin can change the role and stacks, which the file has only for display.
+                caller = await connection.call(control.WHOAMI, Empty(), timeout_s=RESPONSE_TIMEOUT_S)
+                self.credential = replace(self.credential, role=caller.role, stacks=caller.stacks)
             self.credential = replace(self.credential, managers=managers, roots=roots, learnt_at=now)
             with suppress(OSError):  # Ignore write errors, because the file may be in a read-only location.
                 if self.file.stat().st_uid == os.geteuid():

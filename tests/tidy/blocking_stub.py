@@ -29,6 +29,7 @@ CORE_MODULES = (
     "quotas",
     "registries",
     "services",
+    "sessions",
     "tasks",
     "users",
     "volumes",

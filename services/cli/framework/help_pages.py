@@ -272,6 +272,10 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
         "swarmctl quota set 'site-pr-*' --memory 4GiB --services 12",
         "swarmctl quota set site --cpu unlimited",
     ),
+    "swarmctl user update": (
+        "swarmctl user update ana --role operator --stack site --stack blog",
+        "swarmctl user update ana --role admin --all-stacks",
+    ),
     "swarmctl user create": (
         "swarmctl user create ana --role viewer --output ana.credential",
         "swarmctl user create ci --role operator --stack site --ttl 365d --output ci.credential",

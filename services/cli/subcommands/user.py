@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import argparse
 import tempfile
+from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 
 from swarmbus.cli.formatting.json_view import to_json
@@ -11,9 +13,15 @@ from swarmbus.cli.formatting.output import TableCell, TextStyle
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.parser import CommandParser, add_hidden_flag_alias, add_json_flag, add_repeatable_flag
+from swarmbus.cli.framework.parser import (
+    CommandParser,
+    UsageError,
+    add_hidden_flag_alias,
+    add_json_flag,
+    add_repeatable_flag,
+)
 from swarmbus.client import parsing
-from swarmbus.client.credential import encode_credential, save_credential
+from swarmbus.client.credential import Credential, describe_permissions, encode_credential, save_credential
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.security.users import LAST_USED_INTERVAL_S, User, UserRole
 from swarmbus.kit.model.syntax.time_format import format_age, format_timestamp
@@ -23,10 +31,26 @@ DEFAULT_TTL = "90d"
 
 
 def _add_create_arguments(parser: CommandParser) -> None:
+    _add_permission_arguments(parser, is_role_required=True)
+    _add_credential_arguments(parser)
+    add_hidden_flag_alias(parser, "--expires", "--ttl")
+
+
+def _add_update_arguments(parser: CommandParser) -> None:
+    _add_permission_arguments(parser, is_role_required=False)
+    parser.add_argument("--all-stacks", action="store_true", help="remove the user's restriction to stacks")
+
+
+def _add_renew_arguments(parser: CommandParser) -> None:
+    parser.add_argument("name", metavar="NAME", help="name of the user")
+    _add_credential_arguments(parser)
+
+
+def _add_permission_arguments(parser: CommandParser, *, is_role_required: bool) -> None:
     parser.add_argument("name", metavar="NAME", help="name of the user")
     parser.add_argument(
         "--role",
-        required=True,
+        required=is_role_required,
         metavar="ROLE",
         choices=[role.value for role in UserRole],
         help="'viewer' has read-only access with sensitive values hidden, 'operator' can also deploy "
@@ -38,13 +62,15 @@ def _add_create_arguments(parser: CommandParser) -> None:
         metavar="STACK",
         help="restrict the user to this stack, or to a pattern such as 'pr-*'",
     )
+
+
+def _add_credential_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--ttl",
         default=DEFAULT_TTL,
         metavar="DURATION",
         help=f"how long the credential is valid (default {DEFAULT_TTL})",
     )
-    add_hidden_flag_alias(parser, "--expires", "--ttl")
     parser.add_argument(
         "-o",
         "--output",
@@ -65,13 +91,35 @@ def check_writable(file: Path) -> None:
 
 
 async def _create_user(context: Context, flags: argparse.Namespace) -> None:
+    create = partial(context.client.users.create, flags.name, UserRole(flags.role), stacks=flags.stack)
+    await _issue_credential(context, flags, lambda ttl_s: create(ttl_s=ttl_s))
+
+
+async def _renew_user(context: Context, flags: argparse.Namespace) -> None:
+    await _issue_credential(context, flags, lambda ttl_s: context.client.users.renew(flags.name, ttl_s=ttl_s))
+    context.output.print_to_stderr(f"The previous credential and all dashboard sessions of {flags.name} are revoked.")
+
+
+async def _update_user(context: Context, flags: argparse.Namespace) -> None:
+    if flags.stack and flags.all_stacks:
+        raise UsageError("--stack and --all-stacks cannot be used together")
+    if not (flags.role or flags.stack or flags.all_stacks):
+        raise UsageError("specify --role, --stack, or --all-stacks")
+    role, stacks = UserRole(flags.role) if flags.role else None, () if flags.all_stacks else flags.stack or None
+    user = await context.client.users.update(flags.name, role=role, stacks=stacks)
+    context.output.print_line(f"{user.name} is now {describe_permissions(user.role, user.stacks)}")
+
+
+async def _issue_credential(
+    context: Context, flags: argparse.Namespace, issue: Callable[[float], Awaitable[Credential]]
+) -> None:
     ttl_s = parsing.parse_duration_s(flags.ttl, "--ttl")
     if ttl_s <= 0:
         raise InvalidArgument.at("--ttl", "must be greater than 0", flags.ttl, "use a duration such as 90d")
     file = None if flags.output is None else Path(flags.output)
     if file is not None:
-        check_writable(file)  # Check the file first, so that no user is created whose credential can't be saved.
-    credential = await context.client.users.create(flags.name, UserRole(flags.role), ttl_s=ttl_s, stacks=flags.stack)
+        check_writable(file)  # Check the file first, so that no credential is issued that can't be saved.
+    credential = await issue(ttl_s)
     if file is None:
         context.output.print_line(encode_credential(credential))
     else:
@@ -94,7 +142,7 @@ async def _list_users(context: Context, flags: argparse.Namespace) -> None:
             user.name,
             user.role.value,
             ", ".join(user.stacks) or "all",
-            _format_last_active(user, now),
+            format_last_active(user.used_at, now),
             format_timestamp(user.ends_at),
             _format_time_until_expiry(user, now),
         )
@@ -103,11 +151,11 @@ async def _list_users(context: Context, flags: argparse.Namespace) -> None:
     context.output.table(("NAME", "ROLE", "STACKS", "LAST USED", "EXPIRES", "REMAINING"), rows)
 
 
-def _format_last_active(user: User, now: float) -> str:
-    """Return when the user was last active. The cluster records this at most once an hour."""
-    if not user.used_at:
+def format_last_active(used_at: float, now: float) -> str:
+    """Return when a user or session was last active. The cluster records this at most once an hour."""
+    if not used_at:
         return "never"
-    return "within the hour" if now - user.used_at < LAST_USED_INTERVAL_S else f"{format_age(now - user.used_at)} ago"
+    return "within the hour" if now - used_at < LAST_USED_INTERVAL_S else f"{format_age(now - used_at)} ago"
 
 
 def _format_time_until_expiry(user: User, now: float) -> TableCell:
@@ -130,6 +178,18 @@ COMMANDS = (
         run=_create_user,
     ),
     Command(name="ls", summary="list users", arguments=add_json_flag, run=_list_users, aliases=("list",)),
+    Command(
+        name="update",
+        summary="change a user's role, or replace their stacks",
+        arguments=_add_update_arguments,
+        run=_update_user,
+    ),
+    Command(
+        name="renew",
+        summary="replace a user's credential, and end their sessions",
+        arguments=_add_renew_arguments,
+        run=_renew_user,
+    ),
     Command(
         name="rm",
         summary="remove users and revoke their access immediately",

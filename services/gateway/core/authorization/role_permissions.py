@@ -157,7 +157,8 @@ def find_authorization_error(name: str, user: User | None, now: float) -> SwarmE
     """Return the error if a user may not call a method, or None. ``user`` is None if no user has the caller's key."""
     if user is None:
         return Unauthenticated(
-            "no user in this cluster has your key or session: sign in again, or ask an admin for a new credential"
+            "no user in this cluster has your key or session: sign in again, or ask an admin for a new credential "
+            "(`swarmctl user renew` or `swarmctl user create`)"
         )
     if now >= user.ends_at:
         return Unauthenticated(
