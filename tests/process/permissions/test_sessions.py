@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
+from pathlib import Path
 
 import pytest
 
@@ -14,10 +16,11 @@ from swarmbus.kit.bus.api import Caller, Meta
 from swarmbus.kit.errors import PermissionDenied, SwarmError, Unauthenticated, Unavailable
 from swarmbus.kit.messages import control
 from swarmbus.kit.messages.method import USER
+from swarmbus.kit.model.extensions import SIGN_INS_KIND
 from swarmbus.kit.model.security.users import UserRole, hash_token
-from tests.support.nodes.swarm import Swarm, SwarmNode
+from tests.support.nodes.swarm import Swarm, SwarmNode, run_swarmctl
 from tests.support.running import run_async
-from tests.support.waiting import scaled
+from tests.support.waiting import scaled, wait_until
 
 pytestmark = pytest.mark.process
 Managers = tuple[SwarmNode, SwarmNode]
@@ -94,3 +97,30 @@ def test_user_update_ends_open_streams_and_renewal_ends_sessions(managers: Manag
             await leader.users.remove("bo")
 
     run_async(scenario())
+
+
+def test_commands_manage_user_and_sessions(managers: Managers, tmp_path: Path) -> None:
+    node, old, new = managers[0], str(tmp_path / "old"), str(tmp_path / "new")
+    link = ("dashboard", "link", "--url", "https://example.org:8443/")
+    assert "dashboard publish" in node.swarmctl("dashboard", "link", code=1)
+    assert "user create" in node.swarmctl(*link, code=1)
+    node.swarmctl("user", "create", "cy", "--role", "viewer", "--stack", "site", "--output", old)
+    assert "--all-stacks" in node.swarmctl("user", "update", "cy", code=2)
+    assert node.swarmctl("user", "update", "cy", "--role", "operator") == "cy is now operator in site\n"
+    created = run_swarmctl("-s", old, *link, "--json")
+    origin, _, code = json.loads(created.stdout)["url"].partition("/#/login/")
+    assert origin == "https://example.org:8443"
+    with node.client() as client:
+        client.sessions.redeem(code, "Safari on iPhone")
+        (session,) = client.sessions.list()
+    assert "Safari on iPhone" in node.swarmctl("dashboard", "sessions")
+    assert node.swarmctl("dashboard", "revoke", session.id) == f"{session.id}\n"
+    node.swarmctl("user", "update", "cy", "--role", "admin", "--all-stacks")
+    assert run_swarmctl("-s", old, "user", "renew", "cy", "--output", new).returncode == 0
+    assert run_swarmctl("-s", new, "dashboard", "revoke", "--user", "cy").returncode == 0
+    assert "user renew" in run_swarmctl("-s", old, "service", "ls").stderr
+    node.swarmctl("user", "rm", "cy")
+    with node.client() as client:
+        wait_until(
+            lambda: not client.resources.list(control.Filters(kinds=(SIGN_INS_KIND,))), "the records are removed"
+        )

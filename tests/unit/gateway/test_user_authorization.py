@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pytest
@@ -14,12 +15,14 @@ from swarmbus.gateway.core.authorization.calls import (
     ListenerKind,
     Principal,
     authorize_call,
+    recheck_stream,
 )
 from swarmbus.gateway.core.authorization.role_permissions import MINIMUM_ROLE, NOT_FOR_USERS
 from swarmbus.kit.errors import PermissionDenied, Unauthenticated, Unavailable
 from swarmbus.kit.messages import sign_ins
 from swarmbus.kit.messages.method import MANAGER, MANAGERS, USER, Call, Owner
 from swarmbus.kit.messages.registry import METHODS
+from swarmbus.kit.model.security.sign_ins import UserSession
 from swarmbus.kit.model.security.users import User, UserRole
 
 NOW = 1000.0
@@ -103,3 +106,21 @@ def test_control_socket_call_on_behalf_of_user_has_user_permissions(method: Any)
         least = MINIMUM_ROLE.get(method.name)
         assert isinstance(outcome, Allowed) is (least is not None and role.covers(least)), role
         assert isinstance(outcome, Denied) or outcome.user == user
+
+
+SESSION = UserSession(id="s", user="admin1", created_at=0.0, ends_at=NOW + 0.5, used_at=0.0)
+WITH_SESSION = replace(POLICY, users={b"digest": USERS[UserRole.ADMIN]}, sessions={b"digest": SESSION})
+
+
+def test_session_digest_is_not_accepted_as_key() -> None:
+    assert isinstance(decided(sign_ins.LIST_SESSIONS, b"digest", WITH_SESSION), Denied)
+
+
+def test_stream_ends_when_session_expires_or_permissions_change() -> None:
+    admin = USERS[UserRole.ADMIN]
+    recheck = partial(recheck_stream, "control.watch", admin, b"digest")
+    assert recheck(WITH_SESSION) is None
+    assert isinstance(recheck(replace(WITH_SESSION, now=SESSION.ends_at)), Unauthenticated)
+    assert isinstance(recheck(POLICY), Unauthenticated)
+    demoted = replace(admin, role=UserRole.OPERATOR)
+    assert isinstance(recheck(replace(WITH_SESSION, users={b"digest": demoted})), Unavailable)

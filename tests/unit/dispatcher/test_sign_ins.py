@@ -1,0 +1,200 @@
+"""The leader's rules for sign-in links and dashboard sessions."""
+
+from __future__ import annotations
+
+from itertools import count
+
+import pytest
+from msgspec.structs import replace
+
+from swarmbus.dispatcher.core.control.backup import objects_to_back_up
+from swarmbus.dispatcher.core.control.results import RequestResult
+from swarmbus.dispatcher.core.permissions import sign_ins as rules
+from swarmbus.dispatcher.core.permissions.sign_ins import SIGN_INS, Requester, SignInCleanupLoop
+from swarmbus.dispatcher.core.planning.pending_state import PendingState
+from swarmbus.kit.errors import FailedPrecondition, NotFound, PermissionDenied, ResourceExhausted, Unauthenticated
+from swarmbus.kit.messages.sign_ins import RedeemLinkRequest, RevokeSessionsRequest
+from swarmbus.kit.model.security.credential_text import redact_credentials
+from swarmbus.kit.model.security.sign_ins import (
+    CODE_PREFIX,
+    LINK_TTL_S,
+    LINKS_MAX,
+    SESSION_TTL_S,
+    SESSIONS_MAX,
+    decode_sign_ins,
+    is_sign_ins_resource,
+)
+from swarmbus.kit.model.security.users import User, UserRole, hash_token
+from swarmbus.kit.state.redaction import without_secrets
+from swarmbus.kit.state.transaction import Transaction
+from tests.support.components.user_requests import build_account, build_state, list_objects
+
+ANA = User(name="ana", role=UserRole.OPERATOR, public_key=b"a" * 32, ends_at=4e9)
+BO = replace(ANA, name="bo", public_key=b"b" * 32)
+SOCKET = Requester()
+
+
+class Cluster:
+    """A leader's state. A session's ID is also its token."""
+
+    def __init__(self, *users: User) -> None:
+        self.state, self.now, self._numbers = build_state(*map(build_account, users or (ANA, BO))), 1000.0, count(1)
+
+    def commit(self, result: RequestResult) -> bool:
+        transaction = Transaction(client=f"c{next(self._numbers)}", sequence=1, at=self.now, ops=result.ops)
+        return self.state.apply(transaction)[0].conflict is None
+
+    def link(self, name: str = "ana", by: Requester = SOCKET) -> str:
+        result, link = rules.create_link(self.state, by, name, f"{CODE_PREFIX}{next(self._numbers):040x}", self.now)
+        assert self.commit(result)
+        return link.code
+
+    def redeem(self, code: str, description: str = "") -> str:
+        token, request = f"s{next(self._numbers)}", RedeemLinkRequest(code=code, description=description)
+        assert self.commit(rules.redeem_link(self.state, request, token, token, self.now))
+        return token
+
+    def identify(self, token: str) -> Requester:
+        return rules.identify_requester(self.state, "uid:ana", hash_token(token), self.now)
+
+    def revoke(self, by: Requester = SOCKET, **request: str) -> list[str]:
+        result, ended = rules.revoke_sessions(self.state, by, RevokeSessionsRequest(**request), self.now)
+        assert self.commit(result)
+        return [each.id for each in ended]
+
+    def list_ids(self, by: Requester = SOCKET, name: str = "") -> list[str]:
+        return [each.id for each in rules.list_sessions(self.state, by, name, self.now)]
+
+
+def test_concurrent_redemptions_of_link_conflict() -> None:
+    cluster = Cluster()
+    request = RedeemLinkRequest(code=cluster.link())
+    attempts = [rules.redeem_link(cluster.state, request, each, each, cluster.now) for each in "xy"]
+    assert list(map(cluster.commit, attempts)) == [True, False]
+    with pytest.raises(Unauthenticated, match="already used"):
+        cluster.redeem(request.code)
+
+
+def test_link_and_session_expire() -> None:
+    cluster = Cluster()
+    token, code = cluster.redeem(cluster.link()), cluster.link()
+    cluster.now += LINK_TTL_S
+    with pytest.raises(Unauthenticated):
+        cluster.redeem(code)
+    assert cluster.list_ids() == [token]
+    cluster.now += SESSION_TTL_S - LINK_TTL_S
+    with pytest.raises(Unauthenticated):
+        cluster.identify(token)
+
+
+def test_session_ends_when_its_user_expires() -> None:
+    cluster = Cluster(replace(ANA, ends_at=2000.0))
+    assert cluster.identify(cluster.redeem(cluster.link())).session.ends_at == 2000.0
+    cluster.now = 2000.0
+    with pytest.raises(FailedPrecondition, match="user renew ana"):
+        cluster.link()
+
+
+def test_code_and_digest_are_not_tokens() -> None:
+    cluster = Cluster()
+    code = cluster.link()
+    with pytest.raises(Unauthenticated):
+        cluster.identify(code)
+    with pytest.raises(Unauthenticated):
+        cluster.redeem(hash_token(code).hex())
+    with pytest.raises(Unauthenticated):
+        rules.identify_requester(cluster.state, "uid:ana", b"", cluster.now)
+
+
+def test_session_cannot_outlive_itself_through_links() -> None:
+    cluster = Cluster()
+    first, other = cluster.redeem(cluster.link()), cluster.redeem(cluster.link())
+    cluster.now += 86400
+    second = cluster.redeem(cluster.link("", cluster.identify(first)))
+    third = cluster.redeem(cluster.link("ana", cluster.identify(second)))
+    assert cluster.identify(third).session.ends_at == cluster.identify(first).session.ends_at
+    pending = cluster.link("", cluster.identify(third))
+    assert cluster.revoke(session_id=first) == [first, second, third]
+    assert cluster.list_ids() == [other]
+    with pytest.raises(Unauthenticated):
+        cluster.redeem(pending)
+
+
+def test_revoking_user_ends_sessions_and_links() -> None:
+    cluster = Cluster()
+    token, code = cluster.redeem(cluster.link()), cluster.link()
+    assert cluster.revoke(user="ana") == [token]
+    with pytest.raises(Unauthenticated):
+        cluster.redeem(code)
+
+
+def test_user_with_new_key_inherits_nothing() -> None:
+    cluster = Cluster()
+    token, code = cluster.redeem(cluster.link()), cluster.link()
+    cluster.state = build_state(*list_objects(cluster.state), build_account(replace(ANA, public_key=b"n" * 32)))
+    for attempt in (lambda: cluster.identify(token), lambda: cluster.redeem(code)):
+        with pytest.raises(Unauthenticated):
+            attempt()
+    with pytest.raises(Unauthenticated):
+        rules.identify_requester(cluster.state, "uid:ana", ANA.public_key, cluster.now)
+
+
+def test_only_admins_manage_other_users_sessions() -> None:
+    cluster, bo = Cluster(), Requester(user=BO)
+    token, own = cluster.redeem(cluster.link()), cluster.redeem(cluster.link("", bo))
+    assert cluster.list_ids(bo) == [own]
+    for name in ("ana", "unknown"):
+        with pytest.raises(PermissionDenied):
+            cluster.link(name, bo)
+        with pytest.raises(PermissionDenied):
+            cluster.list_ids(bo, name)
+        with pytest.raises(PermissionDenied):
+            cluster.revoke(bo, user=name)
+    with pytest.raises(NotFound):
+        cluster.revoke(bo, session_id=token)
+    assert cluster.revoke(Requester(user=replace(BO, role=UserRole.ADMIN)), session_id=token) == [token]
+
+
+def test_oldest_link_and_least_recently_used_session_make_room() -> None:
+    cluster = Cluster()
+    tokens = [cluster.redeem(cluster.link()) for _ in range(SESSIONS_MAX)]
+    assert cluster.commit(rules.record_use(cluster.state, tokens[0], cluster.now + 1))
+    codes = [cluster.link() for _ in range(LINKS_MAX + 1)]
+    with pytest.raises(Unauthenticated):
+        cluster.redeem(codes[0])
+    newest = cluster.redeem(codes[1])
+    assert cluster.list_ids() == [tokens[0], *tokens[2:], newest]
+
+
+def test_chain_of_sessions_is_limited() -> None:
+    cluster, by = Cluster(), SOCKET
+    for _ in range(SESSIONS_MAX):
+        by = cluster.identify(cluster.redeem(cluster.link("ana", by)))
+    with pytest.raises(ResourceExhausted):
+        cluster.redeem(cluster.link("ana", by))
+
+
+def test_description_is_one_short_printable_line() -> None:
+    cluster = Cluster()
+    token = cluster.redeem(cluster.link(), "Fire\x1b\n\u202efox " + "x" * 1000)
+    assert cluster.identify(token).session.description == "Fire fox " + "x" * 71
+
+
+def test_sign_ins_are_hidden_from_backups_replies_and_logs() -> None:
+    cluster = Cluster()
+    code = cluster.link()
+    groups = objects_to_back_up(cluster.state, cluster.state.take_snapshot())
+    assert not [each for group in groups for each in group if is_sign_ins_resource(each)]
+    assert without_secrets(SIGN_INS.find(cluster.state, "ana")).spec.payload == b""
+    assert redact_credentials(f"https://a/#/login/{code}") == f"https://a/#/login/{CODE_PREFIX}[redacted]"
+
+
+def test_cleanup_empties_expired_record_and_removes_that_of_former_user() -> None:
+    cluster, loop = Cluster(), SignInCleanupLoop()
+    cluster.link("ana")
+    cluster.link("bo")
+    view = PendingState(build_state(*(each for each in list_objects(cluster.state) if each.id != "user-bo")))
+    plan = loop.plan(view, loop.load(view), cluster.now)
+    assert [step.removes for step in plan.steps] == [(SIGN_INS.find(view, "bo"),)]
+    (step,) = loop.plan(view, ["ana"], plan.wakes["ana"]).steps
+    assert decode_sign_ins(step.puts[0]).links == ()
