@@ -6,7 +6,12 @@ from collections.abc import Callable
 
 import pytest
 
-from swarmbus.features.databases.core.task_output import parse_position, parse_restored_time, parse_summary
+from swarmbus.features.databases.core.task_output import (
+    parse_connections,
+    parse_position,
+    parse_restored_time,
+    parse_summary,
+)
 from swarmbus.kit.errors import FailedPrecondition
 
 
@@ -34,3 +39,8 @@ def test_valid_output_is_parsed() -> None:
     assert parse_position(b"0/3000060\n", "shop") == "0/3000060"
     assert parse_restored_time(b'{"facts": {"restored_to": "12.5"}}', "shop") == 12.5
     assert parse_restored_time(b"{}", "shop") is None
+
+
+@pytest.mark.parametrize("fact", ["", "3", "-1/100", "3/many", "9" * 5000 + "/100"], ids=len)
+def test_malformed_connections_are_unknown(fact: str) -> None:
+    assert parse_connections(fact) == (None, None)

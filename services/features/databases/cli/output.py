@@ -109,6 +109,7 @@ def format_details(status: DatabaseStatus) -> Iterator[str]:
         ("Extensions", ", ".join(database.extensions)),
         ("Attached to", ", ".join(status.attached)),
         ("Size", format_size(status.size_bytes) if status.size_bytes else ""),
+        ("Connections", "" if status.connections is None else f"{status.connections} of {status.connections_max}"),
         ("Data volume", list_member_volumes(database.instance)),
         ("Backups", _format_backups(status)),
     ]

@@ -33,6 +33,12 @@ def parse_summary(output: bytes | str, service: str) -> ArchiveSummary:
     raise _build_error(service)
 
 
+def parse_connections(fact: str) -> tuple[int | None, int | None]:
+    """Return the number of connections and their limit. Both are None if the fact is missing or malformed."""
+    found = re.fullmatch(r"([0-9]{1,9})/([0-9]{1,9})", fact)
+    return (int(found[1]), int(found[2])) if found else (None, None)
+
+
 def parse_position(output: bytes, service: str) -> str:
     """Return a WAL position, such as ``0/3000060``."""
     if not _POSITION.fullmatch(output.strip()):

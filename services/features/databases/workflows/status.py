@@ -11,11 +11,18 @@ import msgspec
 
 from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.core.replication import Observation, Replication, Writes, assess_replication
-from swarmbus.features.databases.core.task_output import TIME_MAX, parse_summary
+from swarmbus.features.databases.core.task_output import TIME_MAX, parse_connections, parse_summary
 from swarmbus.features.databases.core.unfinished import describe_unfinished
 from swarmbus.features.databases.records import ORIGIN_LABEL, Database, Engine
 from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS, read_lock
-from swarmbus.features.databases.task_contract import ARCHIVE_FACT, SIZE_FACT, VERSION_FACT, ArchiveSummary, Period
+from swarmbus.features.databases.task_contract import (
+    ARCHIVE_FACT,
+    CONNECTIONS_FACT,
+    SIZE_FACT,
+    VERSION_FACT,
+    ArchiveSummary,
+    Period,
+)
 from swarmbus.features.databases.workflows.attached import Requests, fetch_requests, list_attached
 from swarmbus.kit.errors import FailedPrecondition, NotFound, Unimplemented
 from swarmbus.kit.messages.control import Filters
@@ -79,6 +86,9 @@ class DatabaseStatus(Value, frozen=True, kw_only=True):
     """Whether the archiver's report is stale, so that the archive's periods, size, and restore test are unknown."""
     replication: Replication | None = None
     """The members of a highly available database, unless it is stopped."""
+    connections: int | None = None
+    """The connections of clients, or None without a current report of them."""
+    connections_max: int | None = None
 
 
 class _Cluster(Value, frozen=True, kw_only=True):
@@ -142,6 +152,7 @@ def _build_status(cluster: _Cluster, server: Service, database: Database) -> Dat
     node = "" if data is None or instance.generation else get_node_display_name(data.volume.node_id, cluster.nodes)
     issues = [each for each in cluster.issues if {each.object_id, each.service_id} & {x.id for x in members}]
     size, copied = facts.get(SIZE_FACT, ""), archive or data
+    connections, connections_max = parse_connections(facts.get(CONNECTIONS_FACT, ""))
     status = DatabaseStatus(
         name=database.name,
         state=_get_state(cluster, server, database, issues, replication),
@@ -160,6 +171,8 @@ def _build_status(cluster: _Cluster, server: Service, database: Database) -> Dat
         copied_at=0.0 if copied is None else copied.saved_at,
         is_archive_report_stale=archived is not None and archived.is_stale,
         replication=replication,
+        connections=connections,
+        connections_max=connections_max,
     )
     warnings = [each.text + (f": {each.remedy}" if each.remedy else "") for each in issues]
     unfinished = describe_unfinished(database, filter(None, map(definitions.read_database, cluster.services)))

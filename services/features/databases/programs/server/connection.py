@@ -176,3 +176,12 @@ def quote_name(name: str) -> str:
 
 def quote_text(text: str) -> str:
     return "E'" + text.replace("\\", "\\\\").replace("'", "''") + "'"
+
+
+def count_connections(admin: Connection) -> str:
+    """Return the value of ``CONNECTIONS_FACT``. The caller's own connection isn't counted."""
+    used, limit = admin.execute(
+        "SELECT count(*), current_setting('max_connections') FROM pg_stat_activity "
+        "WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()"
+    ).rows[0]
+    return f"{used}/{limit}"

@@ -13,7 +13,7 @@ from swarmbus.features.databases.core.server_tuning import (
 )
 from swarmbus.features.databases.programs.member.marker import inspect_volume, take_over
 from swarmbus.features.databases.programs.server.certificate import set_up_tls
-from swarmbus.features.databases.programs.server.connection import Connection
+from swarmbus.features.databases.programs.server.connection import Connection, count_connections
 from swarmbus.features.databases.programs.server.import_staging import discard_abandoned_import
 from swarmbus.features.databases.programs.server.postgres_origins import (
     RESTORED_TO_FILE,
@@ -31,7 +31,7 @@ from swarmbus.features.databases.programs.server.process import ServerProcess
 from swarmbus.features.databases.programs.server.task import STATUS_INTERVAL_S, ServerTask, log
 from swarmbus.features.databases.programs.server.volume import find_origin_to_fill, measure_directory
 from swarmbus.features.databases.records import APP_DATABASE, ARCHIVE_SLOT
-from swarmbus.features.databases.task_contract import RESTORED_TO_FACT, SIZE_FACT, VERSION_FACT
+from swarmbus.features.databases.task_contract import CONNECTIONS_FACT, RESTORED_TO_FACT, SIZE_FACT, VERSION_FACT
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.workloads.task_reports import StatusWarning
 from swarmbus.kit.runtime.files import read_text_or_empty
@@ -80,7 +80,7 @@ def _check_server(
         version, size, retained = admin.execute(_STATUS_QUERY).rows[0]
         disk, retained_bytes = task.measure_disk(), int(retained or 0)
         limit_bytes = choose_retained_wal_bytes(disk, retained_bytes, wal_limit_bytes)
-        facts = {VERSION_FACT: version, SIZE_FACT: size}
+        facts = {VERSION_FACT: version, SIZE_FACT: size, CONNECTIONS_FACT: count_connections(admin)}
         if restored_to := read_text_or_empty(task.data / RESTORED_TO_FILE):
             facts[RESTORED_TO_FACT] = restored_to
         wal_warnings = find_wal_warnings(task.settings.name, retained_bytes, limit_bytes)

@@ -38,7 +38,7 @@ from swarmbus.features.databases.programs.server.volume import (
     stage_data,
 )
 from swarmbus.features.databases.records import EmptyOrigin
-from swarmbus.features.databases.task_contract import APP_PASSWORD_FILE, SIZE_FACT, VERSION_FACT
+from swarmbus.features.databases.task_contract import APP_PASSWORD_FILE, CONNECTIONS_FACT, SIZE_FACT, VERSION_FACT
 from swarmbus.kit.errors import DataLoss, InvalidArgument, SwarmError, Unavailable
 from swarmbus.kit.runtime.files import write_atomic
 
@@ -73,6 +73,8 @@ def serve_valkey(task: ServerTask, lock: int) -> NoReturn:
             try:
                 info = _read_info(task)
                 facts = {VERSION_FACT: info["valkey_version"], SIZE_FACT: str(measure_directory(task.data))}
+                # The request for this information is a client too.
+                facts[CONNECTIONS_FACT] = f"{int(info['connected_clients']) - 1}/{info['maxclients']}"
                 task.write_status((*find_disk_warnings(task.measure_disk()), *find_valkey_warnings(info)), facts)
             except (SwarmError, OSError) as error:
                 # If the failures continue, the stale report becomes an issue.
