@@ -18,7 +18,10 @@ def describe_unfinished(database: Database, databases: Iterable[Database]) -> st
     other = shlex.quote(pending.other)
     match pending.operation:
         case Operation.RESTORE | Operation.FORK:
-            return f"{name} is an unfinished {pending.operation} of {other}: if its command has exited, run it again"
+            flags = {"--as": name, "--at": pending.at, "--instance": pending.instance}
+            given = "".join(f" {flag} {shlex.quote(value)}" for flag, value in flags.items() if value)
+            command = f"swarmctl db {pending.operation} {other}{given}"
+            return f"{name} is an unfinished {pending.operation} of {other}: if its command has exited, run `{command}`"
         case Operation.PROMOTE:
             command = f"swarmctl db promote {name} --replace {other}"
             return f"the promotion of {name} is unfinished: run `{command}`" if database.is_stopped else ""
