@@ -59,10 +59,9 @@ async def choose_stack(context: Context, flags: argparse.Namespace) -> str | Non
     from swarmbus.features.databases.workflows import attachments  # noqa: PLC0415 - see the module's docstring
 
     parse_templates(flags.env)
-    target = await attachments.find_target(context, flags.attach)
-    await attachments.check_not_preview(context, target.stack, flags.name)
+    implied = await attachments.choose_stack_for_target(context, flags.name, flags.attach)
     chosen: str | None = flags.stack
-    return target.stack if chosen is None and flags.name.startswith(f"{target.stack}_") else chosen
+    return implied if chosen is None else chosen
 
 
 async def attach_new_database(context: Context, name: str, app: str, env: Sequence[str]) -> CommandExitCode:

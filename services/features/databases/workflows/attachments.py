@@ -64,6 +64,13 @@ async def find_target(context: Context, app: str) -> Target:
     return Target(app)
 
 
+async def choose_stack_for_target(context: Context, name: str, app: str) -> str | None:
+    """Check that a new database can be attached to ``app``, and return its stack if the database's name implies it."""
+    target = await find_target(context, app)
+    await check_not_preview(context, target.stack, name)
+    return target.stack if name.startswith(f"{target.stack}_") else None
+
+
 async def attach_database(
     context: Context,
     name: str,

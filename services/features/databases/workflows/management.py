@@ -82,7 +82,7 @@ async def run_creation(
     kind, major_version = parse_engine(engine or Engine.POSTGRES)
     existing = await lifecycle.find_database(context, name)
     if existing is None:
-        stack = await _choose_stack(context, name) if stack is None else stack
+        stack = await choose_stack(context, name) if stack is None else stack
         database = settings.apply(await lifecycle.new_database(context, name, kind, major_version, stack=stack))
     else:
         database = settings.apply(existing)
@@ -233,7 +233,7 @@ async def fetch_url(context: Context, name: str) -> str:
     return specs.format_url(database, quote(password.removesuffix(b"\n"), safe=""))
 
 
-async def _choose_stack(context: Context, name: str) -> str:
+async def choose_stack(context: Context, name: str) -> str:
     """Return the stack of a new database: none, unless the user can create objects only in certain stacks."""
     patterns = await context.get_permitted_stacks()
     if not patterns:

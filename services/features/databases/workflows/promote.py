@@ -40,13 +40,10 @@ async def promote_database(context: Context, name: str, replaced: str, *, force:
         raise InvalidArgument.at("--replace", "must name another database", replaced)
     candidate, old = await lifecycle.get_database(context, name), await lifecycle.get_database(context, replaced)
     pending = candidate.unfinished
-    if pending is not None and pending.operation is not Operation.PROMOTE:
-        error = FailedPrecondition(f"cannot promote {name}: it is an unfinished {pending.operation} of {pending.other}")
-        error.add_note("`swarmctl db ls` shows how to finish it")
-        raise error
+    check_finished(candidate)
     if not definitions.has_same_volumes(candidate.instance, old.instance):
         await check_replaceable(context, old)
-        await _check_candidate(context, candidate, old)
+        await check_candidate(context, candidate, old)
         question = (
             f"The applications of {replaced} will see the data of {name}, without any later changes. The current data "
             "remains as a stopped database. Continue? [y/N] "
@@ -103,6 +100,15 @@ async def switch_instance(context: Context, candidate: Database, old: Database, 
     return retired
 
 
+def check_finished(candidate: Database) -> None:
+    """Raise FailedPrecondition if a database's data may still be incomplete."""
+    name, pending = candidate.name, candidate.unfinished
+    if pending is not None and pending.operation is not Operation.PROMOTE:
+        error = FailedPrecondition(f"cannot promote {name}: it is an unfinished {pending.operation} of {pending.other}")
+        error.add_note("`swarmctl db ls` shows how to finish it")
+        raise error
+
+
 async def check_replaceable(context: Context, old: Database) -> None:
     """Raise a SwarmError if a database's name can't get another instance."""
     if old.is_preview or old.expires_at is not None:
@@ -148,7 +154,7 @@ async def choose_unused_name(context: Context, source: Database, suffix: str) ->
     return next(filter(is_unused, (source.name[: specs.NAME_LENGTH_MAX - len(each)] + each for each in suffixes)))
 
 
-async def _check_candidate(context: Context, candidate: Database, old: Database) -> None:
+async def check_candidate(context: Context, candidate: Database, old: Database) -> None:
     services = await context.client.services.list()
     server = next(each for each in services if each.name == candidate.name)
     clients = [each.name for each in definitions.list_attached_services(services, candidate)]

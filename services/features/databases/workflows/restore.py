@@ -239,7 +239,7 @@ async def _wait_until_covered(context: Context, source: Database, at: float | No
             return
         may_arrive = at is None or (periods and at > periods[-1].end)
         if not may_arrive or context.clock.monotonic() > deadline or not await _is_serving(context, source):
-            raise _build_uncovered_error(source.name, at, periods)
+            raise build_uncovered_error(source.name, at, periods)
         if not has_reported:
             has_reported = True
             context.output.print_to_stderr(f"waiting for the archive of {source.name}")
@@ -256,7 +256,7 @@ async def _is_serving(context: Context, database: Database) -> bool:
     return True
 
 
-def _build_uncovered_error(name: str, at: float | None, periods: tuple[Period, ...]) -> FailedPrecondition:
+def build_uncovered_error(name: str, at: float | None, periods: tuple[Period, ...]) -> FailedPrecondition:
     if at is None or not periods:
         return FailedPrecondition(f"cannot restore {name}: its archive has no base backup yet")
     ranges = ", and ".join(f"from {format_timestamp(each.start)} to {format_timestamp(each.end)}" for each in periods)

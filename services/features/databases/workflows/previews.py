@@ -1,0 +1,125 @@
+"""Checks and describes a creation, a restore, or a promotion, and builds its ``swarmctl`` command. Nothing is changed.
+
+The command repeats every check, so these only report errors early, and reject a request from an outdated page.
+"""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import NamedTuple
+
+from swarmbus.features.databases.core import definitions
+from swarmbus.features.databases.records import Database, Engine, Operation
+from swarmbus.features.databases.workflows import attachments, lifecycle, management, promote, restore
+from swarmbus.features.databases.workflows.status import DatabaseStatus
+from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied
+from swarmbus.kit.model.syntax.time_format import format_timestamp
+from swarmbus.operations.context import Context, fetch_cluster_time
+
+
+class SeenDatabase(NamedTuple):
+    """A database as the user saw it."""
+
+    name: str
+    data_volume: str
+
+
+class Preview(NamedTuple):
+    title: str
+    arguments: tuple[str, ...]
+    subjects: tuple[str, ...]
+    """The databases that the command changes."""
+    effects: tuple[str, ...]
+    warnings: tuple[str, ...] = ()
+
+
+async def preview_creation(context: Context, name: str, *, engine: str, is_ha: bool, app: str) -> Preview:
+    kind, version = management.parse_engine(engine)
+    stack = await attachments.choose_stack_for_target(context, name, app) if app else None
+    stack = await management.choose_stack(context, name) if stack is None else stack
+    settings = management.Settings(is_highly_available=is_ha or None)
+    new = settings.apply(await lifecycle.new_database(context, name, kind, version, stack=stack))
+    await _check_unused(context, name)
+    await management.check_settings(context, new, None)
+    engine, place = f"{kind}:{new.instance.major_version}", f" in stack {stack}" if stack else ""
+    effects = [f"Creates the empty {engine} database {name}{place}, with a generated password and no public port."]
+    warnings = []
+    if is_ha:
+        effects.append("It runs on three nodes, and a standby takes over if the primary fails.")
+    if kind is Engine.POSTGRES:
+        effects.append(f"It is backed up continuously, with {new.history_days} days of history.")
+    elif await context.is_operator():
+        warnings.append(f"It has no backup until an admin runs `swarmctl db backup {name}`.")
+    else:
+        effects.append("It is backed up every hour.")
+    if len(await context.list_nodes()) == 1 and not warnings:
+        warnings.append("Its backups are on the same node, so they do not protect against the loss of that host.")
+    if app:
+        effects.append(f"Then {app} gets its URL, which restarts the services that receive it.")
+    flags = (*(("--ha=true",) if is_ha else ()), *((f"--attach={app}",) if app else ()))
+    arguments = ("db", "create", name, f"--engine={engine}", *flags)
+    return Preview(f"Create {name}", arguments, (name,), tuple(effects), tuple(warnings))
+
+
+async def preview_restore(context: Context, name: str, *, source: SeenDatabase, at: int) -> Preview:
+    """``at`` is a Unix time. Like ``--at``, it means the end of its second."""
+    status = await _fetch_unchanged(context, source)
+    database, time = status.definition, format_timestamp(at)
+    if not 0 < at <= await fetch_cluster_time(context):
+        raise InvalidArgument.at("time", "must be in the past", time)
+    if status.restorable and not any(each.start < at + 1 <= each.end for each in status.restorable):
+        raise restore.build_uncovered_error(source.name, at, status.restorable)
+    if database.engine is Engine.VALKEY and await context.is_operator():
+        raise PermissionDenied("only admins can restore a Valkey database: ask an admin")
+    await lifecycle.new_database(context, name, database.engine, stack=database.stack, source=database)
+    await _check_unused(context, name)
+    is_postgres = database.engine is Engine.POSTGRES
+    data = f"every commit of {source.name} up to" if is_postgres else f"the newest backup of {source.name} from before"
+    effects = (
+        f"Creates the database {name}, with {data} {time}.",
+        f"Nothing changes for {source.name} and its applications.",
+        f"The copy has its own URL and password. After you have checked it, you can give its data to {source.name}.",
+    )
+    unknown = "The restorable period is unknown. The restore fails if the backups do not cover this time."
+    moment = datetime.fromtimestamp(at, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    arguments = ("db", "restore", source.name, f"--as={name}", f"--at={moment}")
+    warnings = (unknown,) if is_postgres and not status.restorable else ()
+    return Preview(f"Restore {source.name} to {time} as {name}", arguments, (name,), effects, warnings)
+
+
+async def preview_promotion(context: Context, name: str, *, volume: str, replaced: SeenDatabase) -> Preview:
+    if name == replaced.name:
+        raise InvalidArgument.at("replace", "must name another database", name)
+    candidate = (await _fetch_unchanged(context, SeenDatabase(name, volume))).definition
+    status = await _fetch_unchanged(context, replaced)
+    old = status.definition
+    promote.check_finished(candidate)
+    if not _is_interrupted_promotion(candidate, old):
+        await promote.check_replaceable(context, old)
+        await promote.check_candidate(context, candidate, old)
+    effects = (
+        f"Restarts {old.name} with the data of {name}. It keeps its URL and password.",
+        f"Keeps the current data and backups of {old.name} as a stopped database, so you can switch back.",
+        f"Removes the name {name}.",
+    )
+    users = ", ".join(status.attached) or "its clients"
+    warnings = (f"Disconnects {users}. Any change that {name} lacks will no longer be in {old.name}.",)
+    arguments = ("db", "promote", name, f"--replace={old.name}")
+    return Preview(f"Give {old.name} the data of {name}", arguments, (name, old.name), effects, warnings)
+
+
+def _is_interrupted_promotion(candidate: Database, old: Database) -> bool:
+    is_marked = candidate.unfinished is not None and candidate.unfinished.operation is Operation.PROMOTE
+    return is_marked and definitions.has_same_volumes(candidate.instance, old.instance)
+
+
+async def _fetch_unchanged(context: Context, seen: SeenDatabase) -> DatabaseStatus:
+    status = await management.fetch_status(context, seen.name)
+    if status.definition.instance.data_volume != seen.data_volume:
+        raise FailedPrecondition(f"database {seen.name} has other data than the page showed: check it, and try again")
+    return status
+
+
+async def _check_unused(context: Context, name: str) -> None:
+    if await lifecycle.find_service(context.client, name) is not None:
+        raise AlreadyExists(f"a database or a service named {name} already exists: choose another name")
