@@ -2,6 +2,7 @@
 
 import { button, byId, icon, el, statusIcon, patch } from "./dom.js";
 import { create } from "./create.js";
+import { databasesPage } from "./databases.js";
 import { overview } from "./overview.js";
 import * as panel from "./panel.js";
 import { alertsPage, usersPage } from "./users_alerts.js";
@@ -12,6 +13,7 @@ import * as api from "./api.js";
 const PAGES = {
   "": ["now", "Overview", overview],
   jobs: ["jobs", "Jobs", jobs],
+  databases: ["table", "Databases", databasesPage],
   data: ["data", "Storage", data],
   secrets: ["lock", "Secrets", secretsPage],
   nodes: ["nodes", "Nodes", nodes],

@@ -3,12 +3,13 @@
 
 import { byId, icon, el, statusIcon, patch } from "./dom.js";
 import { config, secret, volume } from "./storage.js";
+import { database } from "./databases.js";
 import { clearCache } from "./query_cache.js";
 import { address } from "./lists.js";
 import { node, stack, task } from "./detail_views.js";
 import { service } from "./service.js";
 
-const KINDS = { config, node, secret, service, stack, task, volume };
+const KINDS = { config, database, node, secret, service, stack, task, volume };
 let currentView = "",
   stop = () => {},
   returnFocusId = null;

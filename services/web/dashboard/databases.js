@@ -1,0 +1,246 @@
+// The Databases page, and a database's detail panel. Both show what `swarmctl db ls --json` prints.
+
+import { button, byId, el, icon, statusIcon, withInlineCode } from "./dom.js";
+import { cachedQuery } from "./query_cache.js";
+import { address, copyBox, link, requestRender, title } from "./lists.js";
+import { propertyList, section } from "./components.js";
+import { confirm, runAction } from "./dialogs.js";
+import { formatEngine, formatMoment, wholeSeconds } from "./database_dialogs.js";
+import { openCreateDialog, openPromoteDialog, openRestoreDialog } from "./database_dialogs.js";
+import { listOperations, operationBox, recordOperations } from "./operations.js";
+import { request, hasRole, me } from "./api.js";
+import { ago, bytes, capitalize, pluralize, ZONE } from "./format.js";
+
+const POLL_MS = 4000;
+const STALE_MS = 30_000;
+const STATUSES = { ready: "good", unavailable: "bad", stopped: "done", unknown: "warn" }; // others are in progress
+const MEMBER_STATUSES = { primary: "good", standby: "good", down: "bad", unknown: "warn" };
+
+// -- Polling: one request at a time, and only while a visible page renders databases
+
+let round = 0,
+  isDue = false,
+  timer = 0,
+  latest;
+
+async function fetchDatabases() {
+  const { name } = me;
+  const reply = await request("GET", "/ui/databases").catch((error) => ({ problem: error.message }));
+  if (name === me.name) recordOperations(reply.operations ?? []);
+  clearTimeout(timer);
+  timer = setTimeout(refresh, POLL_MS);
+  // After a failure, the last known databases stay in the list.
+  return reply.databases ? { ...reply, readAt: Date.now() } : { ...latest, problem: reply.problem };
+}
+
+function refresh() {
+  isDue = true;
+  requestRender();
+}
+
+function load() {
+  if (!hasRole("viewer")) return { problem: "sign in to view them" };
+  if (isDue && !document.hidden) [round, isDue] = [round + 1, false];
+  latest = cachedQuery("databases", round, fetchDatabases);
+  return latest ?? {};
+}
+
+function listDatabases() {
+  const { databases = [], problem, readAt } = load(),
+    isStale = Boolean(problem) || Date.now() - readAt > STALE_MS;
+  const unknown = { state: "unknown", connections: null, replication: null, restorable: [], isStale };
+  return databases.map((each) => ({
+    ...{ attached: [], restorable: [], warnings: [] },
+    ...each,
+    ...(isStale && { ...unknown, is_archive_report_stale: true }),
+  }));
+}
+
+function showOperation(operation) {
+  recordOperations([operation]);
+  location.hash = "#/databases";
+  refresh();
+}
+
+// -- Descriptions
+
+const statusOf = ({ state }) => STATUSES[state] ?? "wait";
+const isPostgres = ({ definition }) => definition.engine === "postgres";
+const engineOf = ({ definition, version }) =>
+  formatEngine(definition.engine, version || definition.instance.major_version);
+const sizeOf = ({ size_bytes: size }) => (size ? bytes(size) : "unknown");
+
+const describeMissingPeriods = (item) =>
+  item.state === "stopped" || item.is_archive_report_stale ? "unknown" : "none reported";
+
+function summarizeBackups(item, now) {
+  if (item.definition.is_preview) return "no backups";
+  if (!isPostgres(item)) return item.copied_at ? `backed up ${ago(now - item.copied_at)}` : "no backup";
+  const last = item.restorable.at(-1);
+  return last ? `restorable until ${ago(now - last.end)}` : `backups: ${describeMissingPeriods(item)}`;
+}
+
+// -- Actions. The cluster authorizes each of them.
+
+const canUse = ({ definition }) => hasRole(definition.is_confined ? "operator" : "admin");
+const mayHaveBackups = ({ definition, state }) => !definition.is_preview && !["restoring", "removing"].includes(state);
+const canRestore = (item) => canUse(item) && mayHaveBackups(item) && (isPostgres(item) || hasRole("admin"));
+
+// Returns the databases that could get the data of this one.
+function listTargets({ name, attached, definition: own }) {
+  const isSimilar = ({ definition: other }) => other.engine === own.engine && other.stack === own.stack;
+  const isUnfinished = own.unfinished && own.unfinished.operation !== "promote";
+  if (attached.length || own.is_preview || isUnfinished) return [];
+  return listDatabases().filter((each) => each.name !== name && isSimilar(each) && canUse(each));
+}
+
+function promoteButton(item) {
+  const targets = canUse(item) ? listTargets(item) : [];
+  return targets.length > 0 && button("Use its data…", () => openPromoteDialog(item, targets, showOperation));
+}
+
+const showUrl = ({ name }) =>
+  runAction(async () => {
+    const { url } = await request("POST", "/ui/databases/url", { name }),
+      box = copyBox(url);
+    confirm(`URL of ${name}`, ["It contains the password, and works on the cluster's nodes.", box]);
+    byId("dialog").addEventListener("close", () => box.remove(), { once: true });
+  });
+
+// -- List
+
+const databaseRow = (item, now) =>
+  el(
+    "li",
+    { class: "row volume" },
+    statusIcon(statusOf(item), item.state),
+    link("database", item.name, item.name),
+    el("span", { class: "when" }, item.state === "ready" ? summarizeBackups(item, now) : item.state),
+    el("span", { class: "faint" }, engineOf(item), item.node && `, on ${item.node}`),
+    el("span", { class: "size" }, item.size_bytes ? bytes(item.size_bytes) : ""),
+  );
+
+function operations(list, now) {
+  const databases = listDatabases();
+  const box = (each) => {
+    const isRestored = each.state === "succeeded" && each.command.startsWith("swarmctl db restore "),
+      copy = isRestored && databases.find(({ name }) => name === each.subjects[0]);
+    return operationBox(each, now, copy && promoteButton(copy));
+  };
+  return list.length > 0 && el("ul", { "aria-label": "Operations" }, list.map(box));
+}
+
+export function databasesPage(state) {
+  const { problem, engines, readAt } = load(),
+    all = listDatabases(),
+    down = all.filter((each) => each.state === "unavailable");
+  const create =
+    engines &&
+    hasRole("operator") &&
+    button([icon("plus"), "New database"], () => openCreateDialog(engines, state, all, showOperation), {
+      class: "first",
+    });
+  const count = all.length ? pluralize(all.length, "database") : readAt && !problem ? "No databases yet" : "Databases",
+    heading = down.length ? `${down.map((each) => each.name).join(", ")} unavailable` : count;
+  return [
+    title(down.length ? "bad" : "", heading, "PostgreSQL and Valkey, which swarmbus runs and backs up.", create),
+    problem && el("p", { class: "none", role: "alert" }, `The state of the databases is unknown: ${problem}`),
+    operations(listOperations(), state.now),
+    el(
+      "ul",
+      { class: "group alone", id: "database-list" },
+      all.map((each) => databaseRow(each, state.now)),
+    ),
+  ];
+}
+
+// -- Panel
+
+function memberRow({ slot, role, node, lag_bytes: lag = null }) {
+  const lagText = role === "standby" ? `lag ${lag === null ? "unknown" : bytes(lag)}` : "";
+  return el(
+    "li",
+    { class: "row run" },
+    statusIcon(MEMBER_STATUSES[role] ?? "wait", ""),
+    el("b", {}, node || `member ${slot}`),
+    el("span", {}, role),
+    el("span", { class: "faint" }, lagText),
+  );
+}
+
+function members({ replication, definition, state }) {
+  if (!replication)
+    return definition.is_highly_available && section("Members", el("p", { class: "none" }, capitalize(state)));
+  const { writes, survives_failure: survives, reason } = replication;
+  return section(
+    "Members",
+    el("ul", {}, replication.members.map(memberRow)),
+    propertyList(["Writes", writes], ["Survives a failure", reason ? `${survives}: ${reason}` : survives]),
+  );
+}
+
+function backups(item, now) {
+  const { definition, archive_node: node, archive_size_bytes: size, tested_at: tested, copied_at: copied } = item;
+  if (definition.is_preview) return section("Backups", el("p", { class: "none" }, "A preview has no backups."));
+  const periods = item.restorable.map((period) =>
+    wholeSeconds(period)
+      .map((each) => formatMoment(each))
+      .join(" to "),
+  );
+  const untested = item.is_archive_report_stale ? "unknown" : "none yet";
+  const archive = [
+    ["Restorable", periods.length ? [periods, el("small", {}, ZONE)] : describeMissingPeriods(item)],
+    ["History", pluralize(definition.history_days ?? latest.history_days, "day")],
+    ["Archive", node ? `on ${node}${size ? `, ${bytes(size)}` : ""}` : "unknown"],
+    ["Restore test", tested ? `passed ${ago(now - tested)}` : untested],
+  ];
+  return section(
+    "Backups",
+    propertyList(
+      ...(isPostgres(item) ? archive : []),
+      ["Remote copy", definition.remote_backup?.to],
+      ["Last copy", copied ? ago(now - copied) : !isPostgres(item) && "none"],
+    ),
+  );
+}
+
+function details(item, state) {
+  const { name, definition, connections = null, warnings } = item;
+  const serviceLink = (target, label = target) => {
+    const found = state.services.find((each) => each.name === target);
+    return found ? el("div", {}, el("a", { href: address("service", found.id) }, label)) : label === target && target;
+  };
+  const own = listOperations().filter((each) => each.state !== "succeeded" && each.subjects.includes(name));
+  const warning = (text) => el("li", {}, withInlineCode(text));
+  return [
+    operations(own, state.now),
+    warnings.length > 0 &&
+      el("section", { class: "reasons warn", "aria-label": "Warnings" }, el("ul", {}, warnings.map(warning))),
+    propertyList(
+      ["Engine", engineOf(item)],
+      ["Size", sizeOf(item)],
+      ["Connections", connections === null ? "unknown" : `${connections} of ${item.connections_max}`],
+      ["Node", item.node],
+      ["Stack", definition.stack],
+      ["Attached to", item.attached.length ? item.attached.map((each) => serviceLink(each)) : "nothing"],
+      ["Public port", definition.is_public && `${definition.port}, without verified TLS`],
+      ["Server", serviceLink(name, "View tasks and logs")],
+    ),
+    members(item),
+    backups(item, state.now),
+  ];
+}
+
+export const database = {
+  find: (_state, name) => listDatabases().find((each) => each.name === name),
+  parentPage: () => "databases",
+  status: (item) => [statusOf(item), item.isStale ? "Unknown: these details are outdated" : capitalize(item.state)],
+  actions: (item, { now }) => [
+    canRestore(item) &&
+      button("Restore…", () => openRestoreDialog(item, listDatabases, now, showOperation), { class: "first" }),
+    canUse(item) && item.state === "ready" && button("Show URL", () => showUrl(item)),
+    promoteButton(item),
+  ],
+  views: () => ({ "": "Overview" }),
+  liveViews: { "": details },
+};
