@@ -175,7 +175,7 @@ function members({ replication, definition, state }) {
   return section(
     "Members",
     el("ul", {}, replication.members.map(memberRow)),
-    propertyList(["Writes", writes], ["Survives a failure", reason ? `${survives}: ${reason}` : survives]),
+    propertyList(["Writes", writes], ["Survives failure", reason ? `${survives}: ${reason}` : survives]),
   );
 }
 

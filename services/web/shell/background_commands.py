@@ -55,7 +55,7 @@ class CommandState(StrEnum):
     SUCCEEDED = "succeeded"
     FAILED = "failed"
     INTERRUPTED = "interrupted"
-    """The command ended without a result. What it started in the cluster may continue."""
+    """The command ended without a result. Its work in the cluster may continue."""
 
 
 _STATES: Final = {0: CommandState.SUCCEEDED, **dict.fromkeys(CUT_SHORT_EXIT_CODES, CommandState.INTERRUPTED)}
@@ -155,7 +155,7 @@ class BackgroundCommands:
         finally:
             slot.close()
             run.state, run.result, run.ended_at = state, result, self._clock.wall()
-            self._forget_old_runs(run.caller)
+            self._remove_old_runs(run.caller)
 
     async def _run_process(self, run: _Run) -> CommandResult:
         process = await self._start_process(run.request.arguments + (("--force",) if run.request.skips_prompt else ()))
@@ -172,7 +172,7 @@ class BackgroundCommands:
         finally:
             await _stop(process)
 
-    def _forget_old_runs(self, caller: CallerInfo) -> None:
+    def _remove_old_runs(self, caller: CallerInfo) -> None:
         finished = sorted((x for x in self._runs.values() if x.ended_at), key=lambda each: each.ended_at)
         surplus = [each for each in finished if each.belongs_to(caller)][:-FINISHED_MAX]
         for run in (*surplus, *(each for each in finished if each.ended_at < self._clock.wall() - KEEP_S)):

@@ -44,7 +44,7 @@ SHOP = DatabaseStatus(
 RUNNING = {"id": "a", "title": "Create shop", "command": "swarmctl db create shop", "subjects": ["shop"], "by": ""}
 
 
-def test_what_server_no_longer_reports_becomes_unknown(browser: Browser, tmp_path: Path) -> None:
+def test_unreported_state_and_outcome_become_unknown(browser: Browser, tmp_path: Path) -> None:
     operation = {**RUNNING, "state": "running", "started_at": time.time(), "ended_at": 0, "progress": "", "result": ""}
     reply: dict[str, Any] = {"databases": [msgspec.to_builtins(SHOP)], "operations": [operation], "history_days": 7}
     with serve_dashboard(tmp_path) as dashboard, closing(opened(browser, dashboard.address, size=PHONE)) as page:
