@@ -28,6 +28,7 @@ from swarmbus.kit.model.specs import (
     ServiceSpec,
     TaskSpec,
 )
+from swarmbus.kit.model.states import BalanceAlgorithm
 from swarmbus.kit.model.task_declarations import declare_system_task
 from swarmbus.kit.model.validation.validate_ingress import check_hostname, is_ip_address
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
@@ -101,7 +102,14 @@ def build_dashboard_spec(name: str, site: Site, cluster_id: str, others: Iterabl
         head_timeout_s=limits.head_timeout_s,
         response_headers=(f"{CLUSTER_HEADER}: {derive_cluster_marker(cluster_id)}",),
     )
-    ingress = IngressConfig(http=http, tls_auto=site.is_automatic, tls_secret=site.secret, allow=_ALL_NETWORKS)
+    # Keep a client on one task, because only that task has its terminal tickets and its running commands.
+    ingress = IngressConfig(
+        algorithm=BalanceAlgorithm.MAGLEV,
+        http=http,
+        tls_auto=site.is_automatic,
+        tls_secret=site.secret,
+        allow=_ALL_NETWORKS,
+    )
     ingress = replace(ingress, **{field: getattr(peer, field) for field in SHARED_PORT_FIELDS})
     # Disable isolation, because the task connects to its node's control socket.
     container = ContainerSpec(command=(*SERVE_COMMAND, "{{.Task.Port}}"), isolation="none")
