@@ -5,6 +5,7 @@ from __future__ import annotations
 import platform
 import socket
 import struct
+import sys
 from contextlib import suppress
 from pathlib import Path
 
@@ -15,7 +16,7 @@ _ESTABLISHED = "01"
 
 def can_find_peer_uid() -> bool:
     """Return whether this system lists the sockets of browsers. Under WSL, the browser runs on Windows."""
-    return _TABLES[0][0].exists() and "microsoft" not in platform.release().lower()
+    return sys.platform == "linux" and _TABLES[0][0].exists() and "microsoft" not in platform.release().lower()
 
 
 def find_peer_uid(peer: tuple[str, int], local: tuple[str, int]) -> int | None:

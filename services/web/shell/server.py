@@ -159,7 +159,6 @@ def _build_host_routes(context: HandlerContext, swarm: SwarmHandlers) -> tuple[t
 
 def _create_auth_middleware(context: HandlerContext) -> Middleware:
     failures, next_log_at = 0, -math.inf
-    is_local = context.listener_kind is ListenerKind.LOCAL
 
     def log_failed_sign_in(request: web.Request) -> None:
         nonlocal failures, next_log_at
@@ -176,8 +175,7 @@ def _create_auth_middleware(context: HandlerContext) -> Middleware:
             try:
                 await context.authenticate(request)
             finally:
-                # A local listener logs to the user's terminal, where a tab of an earlier run would be noise.
-                if "Authorization" in request.headers and context.get_caller(request) is None and not is_local:
+                if "Authorization" in request.headers and context.get_caller(request) is None:
                     log_failed_sign_in(request)
             if request.method not in READS:
                 context.require_write_access(request)

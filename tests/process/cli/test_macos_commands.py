@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 import urllib.request
 from pathlib import Path
 
 import pytest
 
+from tests.process.dashboard_access.test_local_dashboard import IDLE, post
 from tests.support.hosts.macos_client import SWARMCTL, MacClient
 from tests.support.hosts.ssh_machine import MISSING, SshMachine
 from tests.support.nodes.swarm import Swarm
@@ -43,3 +45,27 @@ def test_swarmctl_deploys_reads_logs_execs_and_forwards_port_on_macos(
                     assert response.read() == b"hello"
             finally:
                 forwarder.terminate()
+
+
+@pytest.mark.timeout(300)
+def test_dashboard_deploys_over_ssh_and_keeps_link_out_of_arguments_on_macos(tmp_path: Path) -> None:
+    with Swarm(tmp_path) as swarm, SshMachine(tmp_path / "m1", "m1") as machine:
+        node, mac, opened = swarm.start("n1"), MacClient(tmp_path, machine.bin), tmp_path / "opened"
+        (machine.bin / "open").write_text(f'#!/bin/sh\necho "$1" > {opened}.new && mv {opened}.new {opened}\n')
+        (machine.bin / "open").chmod(0o755)
+        mac.swarmctl("context", "add", "home", f"ssh://m1{node.control_socket}")
+        environment = {name: value for name, value in mac.environment.items() if not name.startswith("SUDO_")}
+        environment["BROWSER"] = "open"
+        command = (*SWARMCTL, "-s", "home", "dashboard")
+        with subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL) as dashboard:
+            try:
+                wait_until(opened.exists, "the browser starts")
+                page = Path(opened.read_text().strip().removeprefix("file://"))
+                origin, code = page.read_text().split("url=")[1].split('"')[0].split("/#/login/")
+                token = json.loads(post(f"{origin}/ui/login", {"code": code})[1])["token"]
+                status, text = post(f"{origin}/ui/stack/deploy", {"stack": "shop", "file": IDLE}, token)
+                assert status == 200, text
+                assert "shop_web" in node.swarmctl("service", "ls")
+            finally:
+                dashboard.terminate()
+        assert (dashboard.returncode, page.exists()) == (0, False)

@@ -8,6 +8,7 @@ from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser, UsageError
 from swarmbus.features.dashboard_access.cli import publish, sessions
+from swarmbus.kit.runtime import log
 
 PORT_MAX = 65535
 
@@ -37,6 +38,7 @@ async def _serve(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.kit.bus.ports import parse_address  # noqa: PLC0415
     from swarmbus.web.shell.standalone import serve_behind_edge  # noqa: PLC0415
 
+    log.set_up("dashboard", "info")
     async with serve_behind_edge(context.client.socket, parse_address(flags.listen, path="--listen"), flags.host):
         await wait_for_stop_signal()
 

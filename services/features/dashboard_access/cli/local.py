@@ -14,6 +14,7 @@ from tempfile import TemporaryDirectory
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.features.dashboard_access.cli.browser import select_browser, start_browser, write_redirect_page
 from swarmbus.kit.model.security.users import TOKEN_BYTES
+from swarmbus.kit.runtime import log
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.web.core.local_sessions import LocalSessions
 from swarmbus.web.shell.peer_users import can_find_peer_uid
@@ -24,6 +25,7 @@ _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 async def run_local_dashboard(context: Context, port: int, *, opens_browser: bool) -> None:
     await context.client.clusters.get(stale=True)  # Fail here if the node is a worker.
+    log.set_up("dashboard", "error")  # The page reports rejected requests and lost connections.
     output, sessions = context.output, LocalSessions()
     users = list_trusted_uids(os.geteuid(), os.environ) if can_find_peer_uid() else None
     async with serve_locally(context.client.socket, port, sessions, users) as bound_port:
