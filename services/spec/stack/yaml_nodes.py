@@ -6,7 +6,7 @@ Scalars are read as written (``yes`` remains the string ``yes``), and variables 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from io import StringIO
 from typing import TYPE_CHECKING, TypeVar
 
@@ -26,6 +26,8 @@ ValueT = TypeVar("ValueT")
 DEPTH_MAX = 50
 VALUES_MAX = 1_000_000
 """The maximum number of values in a file after aliases are expanded."""
+WRITTEN_LENGTH_MAX = 256 << 10
+"""The maximum length of a file for ``parse_written_nodes``, which uses the slow parser."""
 RESET, OVERRIDE = "!reset", "!override"
 """Compose's merge tags. ``!reset`` removes a value, and ``!override`` replaces it without merging."""
 UnsetVariables = dict[str, str]
@@ -274,6 +276,77 @@ def parse_yaml(content: str, name: str) -> yaml.Node:
     finally:
         loader.dispose()
     return node
+
+
+class WrittenNode:
+    """A YAML node with its position in the text, for edits that retain the rest. An alias is a node of its own."""
+
+    def __init__(self, start: int, end: int) -> None:
+        self.start, self.end = start, end
+        self.text = ""
+        self.children: list[WrittenNode] = []
+        self.target: WrittenNode | None = None
+        """The node that an alias refers to."""
+        self.is_mapping = self.is_flow = False
+        self.entries: dict[str, WrittenNode] = {}
+        """A mapping's values by key, including those that it merges."""
+
+    @property
+    def resolved(self) -> WrittenNode:
+        return self.target or self
+
+    @property
+    def pairs(self) -> list[tuple[WrittenNode, WrittenNode]]:
+        """A mapping's own keys and values."""
+        return list(zip(self.children[::2], self.children[1::2], strict=True)) if self.is_mapping else []
+
+
+def parse_written_nodes(content: str) -> list[WrittenNode]:
+    """Return the root node of each document. Raises InvalidArgument for invalid, very large, or very deep YAML."""
+    if len(content) > WRITTEN_LENGTH_MAX:
+        raise InvalidArgument(f"the file is longer than {WRITTEN_LENGTH_MAX} characters")
+    parents, anchors, budget = [WrittenNode(0, 0)], dict[str, WrittenNode](), VALUES_MAX
+    try:
+        for event in yaml.parse(content, yaml.SafeLoader):  # The C parser's positions depend on its version.
+            if isinstance(event, yaml.CollectionEndEvent):
+                budget -= _collect_entries(parents.pop(), budget)
+            elif isinstance(event, yaml.NodeEvent) and event.start_mark and event.end_mark:
+                node = WrittenNode(event.start_mark.index, event.end_mark.index)
+                parents[-1].children.append(node)
+                if isinstance(event, yaml.AliasEvent):
+                    node.target = anchors.get(event.anchor or "")
+                elif event.anchor:
+                    anchors[event.anchor] = node
+                if isinstance(event, yaml.ScalarEvent):
+                    node.text = event.value
+                elif isinstance(event, yaml.CollectionStartEvent):
+                    node.is_mapping, node.is_flow = isinstance(event, yaml.MappingStartEvent), bool(event.flow_style)
+                    parents.append(node)
+            if len(parents) > DEPTH_MAX:
+                raise InvalidArgument(f"the file is nested deeper than {DEPTH_MAX} levels")
+    except yaml.YAMLError as error:
+        raise InvalidArgument(f"the file is not valid YAML: {error}") from None
+    return parents[0].children
+
+
+def _collect_entries(node: WrittenNode, budget: int) -> int:
+    """Set the entries of a complete node, and return the number of merged values, which must fit in ``budget``."""
+    count = 0
+    for key, value in node.pairs:
+        if key.text != "<<":
+            node.entries[key.resolved.text] = value
+            continue
+        for source in [value] if value.resolved.is_mapping else value.resolved.children:
+            count += len(node.entries) + len(source.resolved.entries)
+            if count > budget:
+                raise InvalidArgument(f"the file merges more than {VALUES_MAX} values")
+            node.entries = {**source.resolved.entries, **node.entries}
+    return count
+
+
+def list_optional_variables(text: str) -> Iterator[str]:
+    """Yield the name of each variable that has a default or an alternative value, so that it may be unset."""
+    return (match["name"] for match in _VARIABLE.finditer(text) if (match["how"] or "").endswith(("-", "+")))
 
 
 def _suggest_yaml_fix(lines: str) -> str:
