@@ -11,7 +11,15 @@ from swarmbus.features.releases import messages as releases
 from swarmbus.features.releases.records import Release, ReleasePlan
 from swarmbus.kit.errors import InvalidArgument
 
-_OPTIONAL_FIELDS: Final = ("is_path_chosen", "is_detached", "backups", "pruned", "public_hosts", "hint_scope")
+_OPTIONAL_FIELDS: Final = (
+    "is_path_chosen",
+    "is_detached",
+    "backups",
+    "pruned",
+    "public_hosts",
+    "hint_scope",
+    "follows",
+)
 """The fields of a plan that a 0.3.0 leader rejects as unknown. The release works without them, as it did then."""
 
 

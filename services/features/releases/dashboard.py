@@ -1,21 +1,95 @@
-"""Serves the dashboard's releases, and runs its stack operations by calling ``swarmctl``."""
+"""Serves the dashboard's releases, and runs its stack operations by calling ``swarmctl``.
+
+A preview returns ``follows`` and ``running``, which identify the state that it is based on. A change that repeats them
+is rejected if that state is out of date.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import hashlib
+from collections.abc import Sequence
+from typing import Final, TypeVar
 
+import msgspec
 from aiohttp import web
 
+from swarmbus.features.releases.core.changes import list_changes
+from swarmbus.features.releases.core.editable_file import find_defaulted_variables, set_images
 from swarmbus.features.releases.dashboard_variables import VariableHandlers
-from swarmbus.features.releases.records import find_current_release
-from swarmbus.kit.errors import Unimplemented
+from swarmbus.features.releases.records import Release, ReleaseState, check_is_latest, find_current_release
+from swarmbus.features.releases.workflows.stack import change_text
+from swarmbus.kit.errors import Conflict, Unimplemented
+from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import format_actor
+from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.syntax.image_names import format_image
+from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 from swarmbus.kit.runtime.tasks import TaskOwner
-from swarmbus.spec.json import BadRequest, read_object_strictly
+from swarmbus.spec.json import BadRequest, Json, read_object_strictly
 from swarmbus.web.shell.commands import validate_name
 from swarmbus.web.shell.context import HandlerContext, json_response, read_json_body
 from swarmbus.web.shell.leader_reads import read_from_leader
 from swarmbus.web.shell.web_part import Route, WebPart
+
+_TARGET_STATES: Final = frozenset({ReleaseState.SUCCEEDED, ReleaseState.SUPERSEDED})
+
+
+class _StackRequest(Value, frozen=True, kw_only=True):
+    stack: str = ""
+    prune: bool = False
+    drop_settings: bool = False
+    follows: int | None = None
+    running: str | None = None
+
+    @property
+    def flags(self) -> tuple[str, ...]:
+        flags = {
+            "--prune": self.prune,
+            "--drop-settings": self.drop_settings,
+            f"--follows={self.follows}": self.follows is not None,
+        }
+        return tuple(flag for flag, is_set in flags.items() if is_set)
+
+
+class _DeployRequest(_StackRequest, frozen=True, kw_only=True):
+    file: str = ""
+    keep_images: bool = False
+    """Whether a service keeps its digest if the file doesn't change its tag."""
+
+    @property
+    def arguments(self) -> tuple[str, ...]:
+        images = ("--resolve-image=changed",) if self.keep_images else ()
+        return ("--no-environment", "--compose-file", "-", *self.flags, *images, self.stack)
+
+
+class _RollbackRequest(_StackRequest, frozen=True, kw_only=True):
+    to: int
+    restore_volumes: bool = False
+
+    @property
+    def arguments(self) -> tuple[str, ...]:
+        return (f"--to={self.to}", *self.flags, *(("--restore-volumes",) if self.restore_volumes else ()), self.stack)
+
+
+RequestT = TypeVar("RequestT", bound=_StackRequest)
+
+
+async def _parse_request(request: web.Request, kind: type[RequestT]) -> RequestT:
+    body = await read_json_body(request)
+    try:
+        parsed = msgspec.convert({key: body[key] for key in kind.__struct_fields__ if key in body}, kind)
+    except msgspec.ValidationError as error:
+        raise BadRequest(f"the request is not valid: {error}") from None
+    validate_name(parsed.stack, "stack")
+    return parsed
+
+
+def _hash_versions(services: Sequence[Service]) -> str:
+    versions = sorted((each.id, each.spec_version, each.spec.task.container.image) for each in services)
+    return hashlib.sha256(msgspec.msgpack.encode(versions)).hexdigest()
 
 
 class StackHandlers:
@@ -34,21 +108,27 @@ class StackHandlers:
             history = ()
         names = {node.id: node.name for node in await client.nodes.list(stale=True)}
         current = find_current_release(history)
-        return json_response(
-            [
-                {
-                    "id": each.id,
-                    "number": each.number,
-                    "at": each.started_at,
-                    "by": format_actor(each.by, names),
-                    "source": each.source,
-                    "state": each.state,
-                    "failed_services": each.failed_services,
-                    "is_current": each is current,
-                }
-                for each in reversed(history)
-            ]
-        )
+        images = {each.name: each.spec.task.container.image for each in await self._list_services(stack, stale=True)}
+        # The current release is a target only after a manual change of an image.
+        is_running = current is not None and all(images.get(name) == image for name, image in current.images.items())
+        rows = [
+            {
+                "id": each.id,
+                "number": each.number,
+                "at": each.started_at,
+                "by": format_actor(each.by, names),
+                "source": each.source,
+                "state": each.state,
+                "failed_services": each.failed_services,
+                "is_current": each is current,
+                "is_target": each.can_restore and each.state in _TARGET_STATES and not (each is current and is_running),
+                "summary": change_text.summarize_changes(changes, stack),
+                "changes": [change_text.describe_change(change, stack) for change in changes or ()],
+                "images": {name: format_image(image) for name, image in each.images.items() if image},
+            }
+            for each, changes in zip(history, list_changes(history), strict=True)
+        ]
+        return json_response(rows[::-1])
 
     async def get_release(self, request: web.Request) -> web.StreamResponse:
         """Return a release's errors and stack file. The leader omits what the user may not read."""
@@ -59,17 +139,49 @@ class StackHandlers:
         file = {"file": reply.plan.file, "built": reply.plan.built, "untrusted_author": reply.untrusted_author}
         return json_response({"errors": errors, **file})
 
+    async def get_editable_file(self, request: web.Request) -> web.StreamResponse:
+        """Return a release's stack file with the running images or, with ``?images=recorded``, with its own."""
+        self._context.require_write_access(request, "releases of a stack")
+        stack = request.match_info["ref"]
+        reply = await self._context.client.releases.get(stack, int(request.match_info["number"]))
+        assert reply.plan is not None, "a release that is read by its number has a plan"
+        specs = reply.plan.specs
+        if request.query.get("images") != "recorded":
+            specs |= {each.name: each.spec for each in await self._list_services(stack)}
+        by_key = {name.removeprefix(f"{stack}_"): spec for name, spec in specs.items()}
+        file, unset = await asyncio.to_thread(set_images, reply.plan.file, by_key)
+        return json_response(
+            {
+                "file": file,
+                "has_new_images": file != reply.plan.file,
+                "unset_images": unset,
+                "built": reply.plan.built,
+                "untrusted_author": reply.untrusted_author,
+            }
+        )
+
     async def preview_deploy(self, request: web.Request) -> web.StreamResponse:
         """Return the changes that deploying a file would make, without applying them."""
-        return await self._context.run_command(request, *await self._parse_request(request, "plan"))
+        wanted = await _parse_request(request, _DeployRequest)
+        preview = await self._preview(request, wanted, ("plan", *wanted.arguments), wanted.file)
+        return json_response({**preview, "defaults": await asyncio.to_thread(find_defaulted_variables, wanted.file)})
 
     async def deploy(self, request: web.Request) -> web.StreamResponse:
-        """Deploy a stack file, and return when its services are changed. Its release then shows the outcome.
+        """Deploy a stack file, and return when its services are changed. Its release then shows the outcome."""
+        wanted = await _parse_request(request, _DeployRequest)
+        return await self._start_release(request, wanted, ("deploy", *wanted.arguments), wanted.file)
 
-        The deployment completes even if the user leaves the dashboard.
-        """
-        arguments, file = await self._parse_request(request, "deploy", "--detach", "--keep-order")
-        return await asyncio.shield(self._owner.spawn("deploy", self._context.run_command(request, arguments, file)))
+    async def preview_rollback(self, request: web.Request) -> web.StreamResponse:
+        """Return the changes and the warnings of a rollback, without applying it."""
+        wanted = await self._parse_rollback(request)
+        return json_response(await self._preview(request, wanted, ("rollback", "--dry-run", *wanted.arguments)))
+
+    async def roll_back(self, request: web.Request) -> web.StreamResponse:
+        """Start a previewed rollback. Its release then shows the outcome."""
+        wanted = await self._parse_rollback(request)
+        if wanted.follows is None or wanted.running is None:
+            raise BadRequest("a rollback requires the fields follows and running from its preview")
+        return await self._start_release(request, wanted, ("rollback", *wanted.arguments))
 
     async def remove(self, request: web.Request) -> web.StreamResponse:
         """Remove a stack and its objects."""
@@ -77,18 +189,69 @@ class StackHandlers:
             arguments = ("stack", "rm", validate_name(body.get_str("stack"), "stack"))
         return await asyncio.shield(self._owner.spawn("remove", self._context.run_command(request, arguments)))
 
-    async def _parse_request(self, request: web.Request, *subcommand: str) -> tuple[tuple[str, ...], str]:
-        """Return the command's arguments and the stack file for its standard input."""
-        body = await read_json_body(request)
-        name, file = body.get("stack", ""), body.get("file", "")
-        flags = {"--prune": body.get("prune", False), "--drop-settings": body.get("drop_settings", False)}
-        if not (isinstance(name, str) and isinstance(file, str) and all(isinstance(on, bool) for on in flags.values())):
-            raise BadRequest(
-                "the request fields stack and file must be strings, and prune and drop_settings must be true or false"
+    async def _parse_rollback(self, request: web.Request) -> _RollbackRequest:
+        self._context.require_write_access(request)
+        wanted = await _parse_request(request, _RollbackRequest)
+        if not 0 < wanted.to < 10**9:
+            raise BadRequest("the request field to must be the number of a release")
+        # The command would read the number of a release that no longer exists as an image's tag.
+        await self._context.client.releases.get(wanted.stack, wanted.to)
+        return wanted
+
+    async def _preview(
+        self, request: web.Request, wanted: _StackRequest, command: tuple[str, ...], file: str = ""
+    ) -> Json:
+        self._context.require_write_access(request)
+        # Read the state first, so that a change during the preview makes the preview out of date.
+        history, services = await self._list_history(wanted.stack), await self._list_services(wanted.stack)
+        if history is not None:
+            check_is_latest(wanted.follows, history)
+        context, arguments = self._context, ("stack", *command, "--for-dashboard")
+        output = await context.commands.run(context.client, context.require_caller(request), arguments, file)
+        notes, _, result = output.rpartition("\n")
+        preview = msgspec.json.decode(result, type=change_text.Preview)
+        images = [
+            {
+                "service": each.service.removeprefix(f"{wanted.stack}_"),
+                "text": change_text.format_image_change(each.old, each.new),
+                "earlier_release": change_text.find_earlier_release(each, history or ()),
+            }
+            for each in preview.images
+        ]
+        return {
+            "said": "\n".join((notes, *preview.lines)).strip(),
+            "notes": notes.splitlines(),
+            "lines": preview.lines,
+            "images": images,
+            "has_changes": preview.has_changes,
+            "follows": None if history is None else history[-1].number if history else 0,
+            "running": _hash_versions(services),
+        }
+
+    async def _start_release(
+        self, request: web.Request, wanted: _StackRequest, command: tuple[str, ...], file: str = ""
+    ) -> web.StreamResponse:
+        """Run a command that starts a release. It completes even if the user leaves the dashboard."""
+        self._context.require_write_access(request)
+        if wanted.follows is not None and (history := await self._list_history(wanted.stack)) is not None:
+            check_is_latest(wanted.follows, history)
+        if wanted.running is not None and wanted.running != _hash_versions(await self._list_services(wanted.stack)):
+            raise Conflict(
+                f"a service of stack {wanted.stack} has changed since the preview: preview the changes again"
             )
-        validate_name(name, "stack")
-        more = (flag for flag, is_set in flags.items() if is_set)
-        return ("stack", *subcommand, "--no-environment", "--compose-file", "-", *more, name), file
+        running = self._context.run_command(request, ("stack", *command, "--detach", "--keep-order"), file)
+        return await asyncio.shield(self._owner.spawn(command[0], running))
+
+    async def _list_history(self, stack: str) -> Sequence[Release] | None:
+        """Return None if the cluster records no releases."""
+        try:
+            return await self._context.client.releases.list(stack)
+        except Unimplemented:
+            return None
+
+    async def _list_services(self, stack: str, *, stale: bool = False) -> list[Service]:
+        services = await self._context.client.services.list(Filters(labels={STACK_LABEL: stack}), stale=stale)
+        return [each for each in services if not is_one_off(each.spec)]
 
 
 def _create_routes(context: HandlerContext, owner: TaskOwner) -> tuple[Route, ...]:
@@ -96,6 +259,9 @@ def _create_routes(context: HandlerContext, owner: TaskOwner) -> tuple[Route, ..
     return (
         ("GET", "/ui/releases/{ref}", handlers.list_releases),
         ("GET", "/ui/releases/{ref}/{number:[0-9]{1,9}}", handlers.get_release),
+        ("GET", "/ui/releases/{ref}/{number:[0-9]{1,9}}/file", handlers.get_editable_file),
+        ("POST", "/ui/stack/plan-rollback", handlers.preview_rollback),
+        ("POST", "/ui/stack/rollback", handlers.roll_back),
         ("POST", "/ui/stack/plan", handlers.preview_deploy),
         ("POST", "/ui/stack/deploy", handlers.deploy),
         ("POST", "/ui/stack/remove", handlers.remove),

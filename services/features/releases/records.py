@@ -164,6 +164,8 @@ class ReleasePlan(Value, frozen=True, kw_only=True):
     public_hosts: dict[NodeId, str] = {}
     """The hosts at which the user reaches some nodes. The addresses of the release have them instead of the nodes' own."""
     hint_scope: HintScope = HintScope()
+    follows: int | None = None
+    """If set, the plan is rejected unless this is the number of the stack's latest release, or 0 if it has none."""
 
     @property
     def has_chosen_path(self) -> bool:
@@ -247,6 +249,18 @@ class ReleaseStatus(Value, frozen=True, kw_only=True):
     """The processes in ``was_down`` that failed in every earlier release, and so have no version to roll back to."""
 
 
+class ReleaseChange(Value, frozen=True, kw_only=True):
+    """The changes of a release to one service or, without a service, to the stack."""
+
+    service: str = ""
+    verb: PlanAction = PlanAction.UPDATE
+    old_image: str = ""
+    image: str = ""
+    """The new image. Both images are empty if the service keeps its image."""
+    settings: tuple[str, ...] = ()
+    """Names the other changes, without their values."""
+
+
 class Release(Value, frozen=True, kw_only=True):
     """The summary of a release, which every user of its stack may see."""
 
@@ -274,6 +288,8 @@ class Release(Value, frozen=True, kw_only=True):
     """When each user's deployment was last rejected or superseded. A control socket's name is empty."""
     rejection_counts: dict[str, int] = {}
     """How many rollbacks each user in ``rejections`` may send as a reaction, because pipelines can share a user."""
+    changes: tuple[ReleaseChange, ...] | None = None
+    """None if the release recorded existing services, or if an earlier version recorded it."""
 
 
 class Authorship(Value, frozen=True, kw_only=True):
@@ -366,6 +382,16 @@ def find_current_release(history: Sequence[Release]) -> Release | None:
     """Return the release that is in effect: the last one that describes the whole stack and wasn't rolled back."""
     full = (each for each in reversed(history) if not each.is_partial)
     return next((each for each in full if each.state is not ReleaseState.ROLLED_BACK), None)
+
+
+def check_is_latest(number: int | None, history: Sequence[Release]) -> None:
+    """Raise Conflict unless ``number`` is None or that of the latest release. 0 stands for no release."""
+    if number is None or number == (history[-1].number if history else 0):
+        return
+    event = (
+        f"release {history[-1].number} of stack {history[-1].stack} was started" if history else "the stack was removed"
+    )
+    raise Conflict(f"{event} in the meantime, so nothing was deployed: review the stack's releases, and start again")
 
 
 def describe_lost_access(release: Release) -> str:

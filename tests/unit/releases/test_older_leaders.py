@@ -20,6 +20,7 @@ FIELDS_OF_0_3_0 = (
 OlderPlan = msgspec.defstruct("OlderPlan", [(name, object, None) for name in FIELDS_OF_0_3_0])
 OlderRequest = msgspec.defstruct("StartReleaseRequest", [("plan", OlderPlan)])
 NEWER_VALUES = {
+    "follows": 3,
     "is_path_chosen": True,
     "is_detached": True,
     "backups": b"settings",

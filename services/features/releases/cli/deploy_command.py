@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import argparse
+import json
 from collections.abc import Callable, Sequence
 
+import msgspec
 from msgspec.structs import replace
 
 from swarmbus.cli.formatting import waiting
 from swarmbus.cli.formatting.json_view import to_json
-from swarmbus.cli.formatting.output import CommandOutput
+from swarmbus.cli.formatting.output import CommandOutput, replace_control_chars
 from swarmbus.cli.formatting.progress import TerminalDisplay, create_progress_display
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.error_mapping import exit_code_for_error
@@ -23,9 +25,11 @@ from swarmbus.features.releases.workflows.rollout.settings_check import has_djan
 from swarmbus.features.releases.workflows.stack.apply import (
     with_failed_jobs,
 )
+from swarmbus.features.releases.workflows.stack.change_text import build_preview
 from swarmbus.features.releases.workflows.stack.deployment import Deployment
 from swarmbus.features.releases.workflows.stack.options import DeployOptions, parse_check_path, parse_failure_action
 from swarmbus.features.releases.workflows.stack.plan import (
+    DeploymentPlan,
     format_plan,
 )
 from swarmbus.features.releases.workflows.stack.planner import plan_stack
@@ -113,6 +117,16 @@ async def report_settings(deployment: Deployment, stack: str) -> None:
         note(line)
 
 
+def print_plan(context: Context, flags: argparse.Namespace, plan: DeploymentPlan, lines: Sequence[str]) -> None:
+    """Print the text of a plan or, for the dashboard, a ``Preview`` on one line."""
+    if getattr(flags, "for_dashboard", False):
+        formatted = (replace_control_chars(context.output.shorten(line, context.output.out)) for line in lines)
+        context.output.print_line(json.dumps(msgspec.to_builtins(build_preview(plan, formatted))))
+        return
+    for line in lines:
+        context.output.print_message(line)
+
+
 async def show_plan(
     context: Context,
     flags: argparse.Namespace,
@@ -136,7 +150,8 @@ async def show_plan(
     plan = replace(await with_failed_jobs(context, plan), provided=(*setup, *plan.provided))
     if flags.format == "markdown" and not flags.json:
         context.output.print_lines(format_plan_as_markdown(plan))
+    elif flags.json or flags.format:
+        context.output.print_line(to_json(plan))
     else:
-        for line in [to_json(plan)] if flags.json or flags.format else format_plan(plan):
-            context.output.print_message(line)
+        print_plan(context, flags, plan, format_plan(plan))
     return CommandExitCode.CHANGES if flags.exit_code and not plan.has_no_changes else CommandExitCode.OK

@@ -9,14 +9,16 @@ from swarmbus.cli.formatting.listing import show_list
 from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.parser import CommandParser, add_list_output_flags
+from swarmbus.features.releases.core.changes import list_changes
 from swarmbus.features.releases.records import Release
 from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
+from swarmbus.features.releases.workflows.stack.change_text import describe_change, summarize_changes
 from swarmbus.kit.errors import InvalidArgument, NotFound, Unimplemented
 from swarmbus.kit.model.ids import format_actor
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.syntax.value_parsing import parse_int
 
-HEADER = ("RELEASE", "STARTED", "BY", "SOURCE", "OUTCOME")
+HEADER = ("RELEASE", "STARTED", "BY", "SOURCE", "OUTCOME", "CHANGES")
 
 
 def add_history_arguments(parser: CommandParser) -> None:
@@ -45,8 +47,9 @@ async def show_stack_history(context: Context, flags: argparse.Namespace) -> Non
             format_actor(each.by, nodes),
             each.source,
             _format_outcome(each),
+            summarize_changes(changes, each.stack, is_whole=flags.no_trunc),
         )
-        for each in releases
+        for each, changes in zip(releases, list_changes(releases), strict=True)
     ]
     show_list(context, flags, releases, HEADER, rows)
 
@@ -67,6 +70,7 @@ async def _show_release(context: Context, flags: argparse.Namespace) -> None:
     lines = [f"release {release.number} of {release.stack}: {_format_outcome(release)}"]
     lines += [f"started {format_timestamp(release.started_at)} by {by}, from {release.source}"]
     lines += [f"  {name}: {image or 'no image'}" for name, image in release.images.items()]
+    lines += [f"changed {describe_change(each, release.stack)}" for each in release.changes or ()]
     lines += [line for error in reply.errors for line in (error.message, *error.notes)]
     lines += [f"warning: {each}" for each in reply.warnings]
     if file and reply.untrusted_author:

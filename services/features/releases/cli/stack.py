@@ -130,6 +130,7 @@ def _add_stack_option_arguments(parser: CommandParser) -> None:
     add_image_arguments(parser)
     add_ttl_flag(parser)
     add_drop_settings_flag(parser)
+    _add_dashboard_flags(parser)
     parser.add_argument("--name", metavar="NAME", help="name of the stack (alternative to the STACK argument)")
     parser.add_argument(
         "stack", nargs="?", default="", metavar="STACK", help="name of the stack (default: from the file)"
@@ -154,10 +155,20 @@ def add_drop_settings_flag(parser: CommandParser) -> None:
     )
 
 
+def _add_dashboard_flags(parser: CommandParser) -> None:
+    """Add the flags that only the dashboard uses. See ``print_plan`` and ``DeployOptions.follows``."""
+    add_boolean_flag(parser, "--for-dashboard", help=argparse.SUPPRESS)
+    parser.add_argument("--follows", type=int, help=argparse.SUPPRESS)
+
+
+def _add_keep_order_flag(parser: CommandParser) -> None:
+    add_boolean_flag(parser, "--keep-order", help="with --detach, still change services only after their jobs succeed")
+
+
 def _add_deploy_arguments(parser: CommandParser) -> None:
     _add_stack_option_arguments(parser)
     add_deploy_wait_flags(parser)
-    add_boolean_flag(parser, "--keep-order", help="with --detach, still change services only after their jobs succeed")
+    _add_keep_order_flag(parser)
     add_boolean_flag(parser, "--dry-run", help="show what would change, as stack plan does, without deploying")
     parser.declare_ignored("--detach", "--quiet", "--timeout", "--stable", "--failure-action", with_flag="--dry-run")
     parser.set_defaults(exit_code=False, format=None, json=False)  # Only `stack plan` has these flags.
@@ -274,6 +285,7 @@ def _build_deploy_options(flags: argparse.Namespace) -> DeployOptions:
         drops_settings=flags.drop_settings,
         with_registry_auth=flags.with_registry_auth,
         resolve_image=parse_image_resolve_mode(flags, "always"),
+        follows=flags.follows,
     )
 
 
@@ -299,19 +311,32 @@ def _add_rollback_arguments(parser: CommandParser) -> None:
     add_restore_volumes_flag(parser)
     add_drop_settings_flag(parser)
     add_deploy_wait_flags(parser, is_app=True)
+    _add_keep_order_flag(parser)
+    add_boolean_flag(parser, "--dry-run", help="show the changes and warnings without rolling back")
+    parser.declare_ignored("--detach", "--quiet", "--timeout", "--stable", "--failure-action", with_flag="--dry-run")
+    _add_dashboard_flags(parser)
 
 
 async def _roll_back_stack(context: Context, flags: argparse.Namespace) -> CommandExitCode:
-    from swarmbus.features.releases.cli.deploy_command import create_deployment, report_deployment  # noqa: PLC0415 - loaded only to plan or deploy
+    from swarmbus.features.releases.cli.deploy_command import create_deployment, print_plan, report_deployment  # noqa: PLC0415 - loaded only to plan or deploy
+    from swarmbus.features.releases.workflows.stack.plan import format_plan  # noqa: PLC0415 - loaded only to plan or deploy
     from swarmbus.features.releases.workflows.stack.rollback import roll_back_stack  # noqa: PLC0415 - loaded only to plan or deploy
 
     if flags.to == "":
         raise InvalidArgument.at("--to", "requires a release", hint="omit it to restore the previous release")
     options = DeployOptions(
-        prune=flags.prune, drops_settings=flags.drop_settings, restores_volumes=flags.restore_volumes
+        prune=flags.prune,
+        drops_settings=flags.drop_settings,
+        restores_volumes=flags.restore_volumes,
+        keeps_order=flags.keep_order,
+        follows=flags.follows,
     )
     deployment = create_deployment(context, flags, options, is_app=True)
-    await roll_back_stack(deployment, flags.stack, flags.to or "")
+    plan = await roll_back_stack(deployment, flags.stack, flags.to or "", is_dry_run=flags.dry_run)
+    if flags.dry_run:
+        lines = ["nothing to do"] if plan.has_no_changes else format_plan(replace(plan, effects=None))
+        print_plan(context, flags, plan, lines)
+        return CommandExitCode.OK
     return await report_deployment(deployment, flags.stack, context.output.print_line)
 
 

@@ -18,6 +18,7 @@ from swarmbus.dispatcher.core.control.results import RequestResult, derive_objec
 from swarmbus.dispatcher.core.permissions.dropped_grants import list_unused_grants, revoke_stack_grants
 from swarmbus.dispatcher.core.permissions.protection import Protection
 from swarmbus.features.releases.core import rollback_targets
+from swarmbus.features.releases.core.changes import summarize_plan
 from swarmbus.features.releases.core.plan_validation import (
     TEXT_LENGTH_MAX,
     check_stack_access,
@@ -38,11 +39,13 @@ from swarmbus.features.releases.records import (
     RELEASE_KIND_SPEC,
     RELEASES_MAX,
     Release,
+    ReleaseChange,
     ReleaseError,
     ReleasePlan,
     ReleaseRecord,
     ReleaseState,
     ReleaseStatus,
+    check_is_latest,
     concurrent_change_error,
     decode_releases,
     describe_lost_access,
@@ -118,6 +121,7 @@ def start_release(
         return RequestResult(obj=known)
     validate_plan(state, plan, operator)
     earlier = list_records(state, plan.stack)
+    check_is_latest(plan.follows, [each.release for each in earlier])
     if operator is None and plan.is_rollback:  # Operators must not be able to delay an admin's rollback.
         _check_steps_are_applied(plan, [each for each in earlier if not _is_run_by_operator(each)], now)
     else:
@@ -132,7 +136,7 @@ def start_release(
         last, own = earlier[-1].release, {} if plan.is_rollback else {"" if user is None else user.name: 0}
         release = _with_rejections(release, last.rejections, last.rejection_counts | own, now)
     user_key = b"" if user is None else user.public_key
-    record = _build_record(state, plan, release, user_key)
+    record = _build_record(state, plan, replace(release, changes=_summarize(state, plan)), user_key)
     if _measure(record) > _RECORD_BYTES_MAX:
         raise InvalidArgument.at("plan", f"is larger than {PACKED_PLAN_BYTES_MAX} bytes after compression")
     created = []
@@ -150,6 +154,10 @@ def start_release(
     if state.find_id_by_name(Table.EXTENSION, RELEASE_KIND) is None:
         ops.insert(0, create(Extension(id=_EXTENSION_ID, spec=RELEASE_KIND_SPEC)))
     return RequestResult(ops=tuple(ops), obj=resources[-1])
+
+
+def _summarize(state: StoreState, plan: ReleasePlan) -> tuple[ReleaseChange, ...]:
+    return summarize_plan(plan, {x.name: x.spec for x in rollback_targets.list_stack_services(state, plan.stack)})
 
 
 def _get_next_number(earlier: Sequence[ReleaseRecord]) -> int:
@@ -207,7 +215,8 @@ def _build_baseline(
     if (found := rollback_targets.plan_baseline(state, plan, earlier, operator, now)) is None:
         return None
     seen, outcome = found
-    release = replace(new.release, id=ResourceId(derive_object_id("baseline", new.release.id, "")), by="swarmbus")
+    baseline_id = ResourceId(derive_object_id("baseline", new.release.id, ""))
+    release = replace(new.release, id=baseline_id, by="swarmbus", changes=None)
     status = ReleaseStatus(state=outcome, applied=len(seen.steps))
     record = with_status(_build_record(state, seen, release, new.user_key), status, now)
     configs = {each.config_id for spec in seen.specs.values() for each in spec.task.container.configs}

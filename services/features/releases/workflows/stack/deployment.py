@@ -20,6 +20,7 @@ from swarmbus.features.releases.records import (
     ReleaseState,
     ReleaseStatus,
     ReleaseStep,
+    check_is_latest,
     pack_plan,
 )
 from swarmbus.features.releases.workflows.rollout.backup_steps import apply_backup_jobs, encode_backups
@@ -140,7 +141,7 @@ class Deployment:
         context.output.on_interrupt = "interrupted: no service was changed"
         file, end, planner = await prepare_deployment(context, file, self.options)
         await warn_about_files(context, file.builds, is_app=app is not None)
-        await self._check_data_sources(file)
+        await self._check_preconditions(file)
         existing, scope = planner.snapshot.service_specs, app.hint_scope if app else None
         async with package_apps(
             context, file.builds, file.services, existing.values(), planner.snapshot.variables, scope
@@ -203,7 +204,14 @@ class Deployment:
         payloads = (replace(each, verb="leave") if (each.noun, each.name) in left else each for each in plan.payloads)
         return replace(plan, payloads=tuple(payloads))
 
-    async def _check_data_sources(self, file: StackFile) -> None:
+    async def check_is_current(self, stack: str) -> None:
+        """Raise Conflict if the options expect another latest release. The leader checks that again."""
+        if self.options.follows is not None:
+            with suppress(Unimplemented):
+                check_is_latest(self.options.follows, await self.context.client.releases.list(stack))
+
+    async def _check_preconditions(self, file: StackFile) -> None:
+        await self.check_is_current(file.name)
         await check_volume_trust(self.context, file, is_confirmed=self.options.drops_settings)
         await check_excluded_data(self.context, file, may_drop=self.options.drops_settings)
 
@@ -270,7 +278,7 @@ class Deployment:
 
     def _with_options(self, plan: ReleasePlan, release_job: str) -> ReleasePlan:
         options, steps = self.options, plan.steps
-        if options.wait:
+        if options.wait or (options.keeps_order and plan.is_rollback):
             count = sum(1 for _ in takewhile(lambda step: step.spec is None, reversed(steps)))
             plan = replace(plan, steps=steps[: len(steps) - count], removals=steps[len(steps) - count :])
         elif not plan.is_app and not options.keeps_order:
@@ -287,6 +295,7 @@ class Deployment:
             idle_s=options.idle_s,
             watch_s=options.watch_s,
             quiet=options.quiet,
+            follows=options.follows,
             is_detached=not (options.wait or options.keeps_order or plan.is_app),
         )
 

@@ -69,6 +69,8 @@ class DeployOptions(Value, frozen=True, kw_only=True):
     idle_s: float = IDLE_S
     quiet: bool = False
     """Whether to omit the plan's notices, such as warnings about volume data."""
+    follows: int | None = None
+    """If set, the deployment is rejected unless this is the number of the stack's latest release."""
 
 
 def check_stack_name(name: str, option: str) -> None:

@@ -54,24 +54,29 @@ from swarmbus.operations.context import Context
 from swarmbus.spec.stack.file import StackFile
 
 
-async def roll_back_stack(deployment: Deployment, stack: str, to: str = "", *, is_app: bool = False) -> DeploymentPlan:
-    """Restore the previous release, or the one with the number or version ``to``, and return the changes."""
+async def roll_back_stack(
+    deployment: Deployment, stack: str, to: str = "", *, is_app: bool = False, is_dry_run: bool = False
+) -> DeploymentPlan:
+    """Restore the previous release, or the one with the number or version ``to``, and return the changes.
+
+    A dry run prints the same warnings, and changes nothing.
+    """
     context = deployment.context
     context.output.on_interrupt = "interrupted: no service was changed"
+    await deployment.check_is_current(stack)
     services = await list_stack_services(context, stack, with_retained=True)
     existing = [each for each in services if not is_retained(each.spec.annotations)]
     history: Sequence[records.Release] = ()
     with suppress(Unimplemented):
         history = await context.client.releases.list(stack)
     if not existing and not (history and history[-1].state is records.ReleaseState.FAILED):
-        if services:
-            raise FailedPrecondition(f"stack {stack} has only retained services, which a rollback never changes")
-        raise NotFound(f"there is no stack {stack!r}")
+        only_retained = f"stack {stack} has only retained services, which a rollback never changes"
+        raise FailedPrecondition(only_retained) if services else NotFound(f"there is no stack {stack!r}")
     search = TargetSearch(context, history, existing, {each.name for each in services if each not in existing})
     if not to and await search.follows_rejection():
-        await context.client.releases.report_rejection(stack, is_handled=True)
-        reason = "your last deployment was rejected or superseded"
-        return _skip(deployment, stack, reason, _format_repeat_hint(stack))
+        if not is_dry_run:
+            await context.client.releases.report_rejection(stack, is_handled=True)
+        return _skip(deployment, stack, "your last deployment was rejected or superseded", _format_repeat_hint(stack))
     found = await (search.find_named(to) if to else search.find_previous())
     if found is None:
         release = records.ReleasePlan(stack=stack, source="rollback")
@@ -92,18 +97,34 @@ async def roll_back_stack(deployment: Deployment, stack: str, to: str = "", *, i
     plan = await admit_plan(
         context.client, DeploymentPlan(stack=stack, steps=steps), StackFile(name=stack, services=()), None
     )
-    for notice in await fetch_volume_notices(context.client, plan.steps):
-        context.output.print_to_stderr(notice)
-    for canceled in await search.list_canceled({step.name: step.spec for step in steps if step.spec is not None}):
-        context.output.print_to_stderr(
-            f"warning: {stack}: this rollback cancels release {canceled}, which is in progress"
-        )
+    await _report_side_effects(context, plan, search)
     built = tuple(step.name for step in steps if step.spec is not None and is_app_process(step.spec))
     release = replace(release, steps=to_release_steps(plan.steps))
     replaced = select_replaced(await search_services(context, existing), release.steps)
-    await save_databases(context, stack, replaced, may_drop=deployment.options.drops_settings)
-    await deployment.release(replace(release, built=built, is_app=is_app, is_rollback=True))
+    await save_databases(context, stack, replaced, may_drop=deployment.options.drops_settings, is_dry_run=is_dry_run)
+    if not is_dry_run:
+        await deployment.release(replace(release, built=built, is_app=is_app, is_rollback=True))
+    elif found is not None:
+        await _warn_about_author(context, stack, found.number)
     return plan
+
+
+async def _warn_about_author(context: Context, stack: str, number: int) -> None:
+    """Only the start of a release checks its author's permissions, so a dry run can't report the result."""
+    if author := (await context.client.releases.get(stack, number)).untrusted_author:
+        context.output.print_to_stderr(
+            f"warning: operator {author} may have written release {number}, so the cluster rejects this rollback if "
+            "it makes a change that they may not make"
+        )
+
+
+async def _report_side_effects(context: Context, plan: DeploymentPlan, search: TargetSearch) -> None:
+    for notice in await fetch_volume_notices(context.client, plan.steps):
+        context.output.print_to_stderr(notice)
+    for canceled in await search.list_canceled({step.name: step.spec for step in plan.steps if step.spec is not None}):
+        context.output.print_to_stderr(
+            f"warning: {plan.stack}: this rollback cancels release {canceled}, which is in progress"
+        )
 
 
 def _skip(deployment: Deployment, stack: str, reason: str, hint: str) -> DeploymentPlan:

@@ -75,6 +75,7 @@ async def save_databases(
     carried: Sequence[str] = (),
     may_drop: bool | None = None,
     can_store: bool = True,
+    is_dry_run: bool = False,
 ) -> None:
     """Save the databases of tasks that are about to be replaced. Raises FailedPrecondition, unless ``may_drop`` is set.
 
@@ -91,7 +92,7 @@ async def save_databases(
         print_warning(
             context, [each for each, _ in lost], "a new task starts without that data", "such data from now on"
         )
-    if (await fetch_variables(context.client, app)).values.get(DISABLE_COPY) == "1":
+    if is_dry_run or (await fetch_variables(context.client, app)).values.get(DISABLE_COPY) == "1":
         return
     can_store = can_store and not _is_on_node()
     for database, task in endangered:
