@@ -5,6 +5,7 @@ import { stackField } from "./fields.js";
 import { title } from "./lists.js";
 import { runAction, toast } from "./dialogs.js";
 import { loadDeployedFile } from "./releases.js";
+import { checkbox, imageChanges, listConfirmations, notes } from "./stack_preview.js";
 import { serviceForm } from "./service_form.js";
 import { request, hasRole, scopedName, stack } from "./api.js";
 
@@ -92,16 +93,36 @@ volumes:
   ],
 };
 
+// Returns the number of the stack's latest release, if the editor shows a recorded file.
 async function openDeployedFile({ name, release }, editor, origin) {
   editor.readOnly = true;
   const failed = (error) => ({ note: `The deployed file could not be loaded: ${error.message}` });
-  const { file = "", note, warnings = [] } = await loadDeployedFile(name, release).catch(failed);
+  const { file = "", note, warnings = [], follows } = await loadDeployedFile(name, release).catch(failed);
   editor.readOnly = false;
-  if (editor.value) return; // the user has uploaded a file in the meantime
+  if (editor.value) return undefined; // the user has uploaded a file in the meantime
   editor.value = file;
   origin.replaceChildren(
     el("p", { class: "faint" }, note),
     ...warnings.map((text) => el("p", { class: "warn" }, withInlineCode(text))),
+  );
+  return follows;
+}
+
+// Returns the elements of a preview. The button is enabled once every confirmation is checked.
+function previewBody(preview, isExisting, deployButton) {
+  const texts = isExisting || preview.follows ? listConfirmations(preview) : [],
+    inputs = texts.map(() => el("input", { type: "checkbox" }));
+  const update = () => {
+    deployButton.disabled = inputs.some((input) => !input.checked);
+  };
+  update();
+  return el(
+    "div",
+    { class: "effects", onchange: update },
+    imageChanges(preview),
+    notes(preview.notes),
+    el("pre", {}, preview.lines.join("\n")),
+    texts.map((text, at) => checkbox(inputs[at], text)),
   );
 }
 
@@ -123,17 +144,22 @@ function stackFile(existing) {
   const editor = el("textarea", text),
     prune = el("input", { type: "checkbox", id: "prune" }),
     dropSettings = el("input", { type: "checkbox", id: "drop-settings" }),
+    pull = el("input", { type: "checkbox", id: "pull" }),
     origin = el("div", { id: "origin", class: "effects", role: "status" });
   const fileInput = el("input", { type: "file", accept: ".yaml,.yml", id: "picked" });
   const plan = el("div", { role: "status" }),
     deployButton = el("button", { type: "button", class: "first" }, existing ? "Update" : "Deploy");
   const previewButton = button("Preview changes", () => {}, { id: "look" }),
     hint = "Preview the changes here before you apply them.";
+  // The latest release when the file was loaded, and the state that the preview is based on.
+  let follows, previewed;
   const readForm = () => ({
     stack: name.value.trim(),
     file: editor.value,
     prune: prune.checked,
     drop_settings: dropSettings.checked,
+    keep_images: Boolean(existing) && !pull.checked,
+    follows,
   });
   const resetPreview = () => {
     // Any edit invalidates the preview.
@@ -146,41 +172,47 @@ function stackFile(existing) {
     try {
       await work();
     } catch (error) {
+      resetPreview();
       plan.replaceChildren(el("pre", { class: "bad" }, error.message));
     }
-    previewButton.disabled = deployButton.disabled = false;
+    previewButton.disabled = false;
   };
   previewButton.onclick = () =>
     whileBusy(async () => {
       const snapshot = JSON.stringify(readForm());
       plan.replaceChildren(el("p", { class: "faint" }, "Loading preview…"));
-      const { said: output } = await stack("plan", readForm());
+      const preview = await stack("plan", readForm());
       if (snapshot !== JSON.stringify(readForm())) return resetPreview();
-      plan.replaceChildren(el("pre", {}, output));
+      previewed = { follows: preview.follows, running: preview.running };
+      plan.replaceChildren(previewBody(preview, Boolean(existing), deployButton));
       deployButton.hidden = false;
       previewButton.hidden = true;
-      return deployButton.focus();
+      return (plan.querySelector("input") ?? deployButton).focus();
     });
   deployButton.onclick = () =>
     whileBusy(async () => {
-      await stack("deploy", readForm());
+      await stack("deploy", { ...readForm(), ...previewed });
       toast(`Deploying ${name.value.trim()}`);
       location.hash = `#/stack/${encodeURIComponent(name.value.trim())}/releases`;
     });
   const fill = ([stackName, file]) => {
     if (!existing) name.value = stackName;
     editor.value = file;
+    follows = undefined;
     origin.replaceChildren();
     resetPreview();
   };
-  for (const entry of [name, editor, prune, dropSettings]) entry.oninput = resetPreview;
+  for (const entry of [name, editor, prune, dropSettings, pull]) entry.oninput = resetPreview;
   fileInput.onchange = async () => {
     const [chosen] = fileInput.files;
     if (chosen) fill([chosen.name.replace(/\.ya?ml$/, ""), await chosen.text()]);
     fileInput.value = "";
   };
   resetPreview();
-  if (existing) openDeployedFile(existing, editor, origin);
+  if (existing)
+    openDeployedFile(existing, editor, origin).then((latest) => {
+      follows = latest;
+    });
   const examples = existing
     ? []
     : Object.entries(EXAMPLES).map(([label, example]) => button(label, () => fill(example)));
@@ -202,6 +234,7 @@ function stackFile(existing) {
       el("label", {}, "Compose file", editor),
       existing && el("label", { class: "check" }, prune, "Remove objects that are no longer in the file"),
       existing && el("label", { class: "check" }, dropSettings, "Allow dropping settings (--drop-settings)"),
+      existing && checkbox(pull, "Pull newer images for unchanged tags"),
     ),
     el("aside", { class: "plan", "aria-label": "Preview" }, el("h2", {}, "Preview"), plan, previewButton, deployButton),
   );

@@ -8,7 +8,7 @@ import { propertyList, SHORT_NAME, diagnostics, section, formatTaskAge, tasks } 
 import { meters, nodeStatus, runBars } from "./views.js";
 import { runAction, confirm } from "./dialogs.js";
 import { nodeName } from "./service.js";
-import { releasesTab } from "./releases.js";
+import { releasesTab, rollbackAction } from "./releases.js";
 import { shell } from "./shell.js";
 import { variablesTab } from "./variables.js";
 import * as api from "./api.js";
@@ -51,9 +51,10 @@ export const stack = {
   },
   parentPage: () => "",
   status: stackStatus,
-  actions: ({ name, services }) =>
+  actions: ({ name, services }, state) =>
     services.every(api.canEdit)
       ? [
+          rollbackAction({ name, services }, state),
           el("a", { class: "button", href: `#/new/stack/${encodeURIComponent(name)}` }, "Edit stack"),
           menu(
             "More actions",
@@ -72,7 +73,7 @@ export const stack = {
             ),
           ),
         ]
-      : [],
+      : [rollbackAction({ name, services }, state)],
   views: ({ services }) => ({
     "": "Services",
     logs: "Logs",

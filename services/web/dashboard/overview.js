@@ -26,6 +26,13 @@ const MAX_ISSUES = 6; // more would push the services off the screen
 const MAX_EVENTS = 8;
 const SHORT_NODE_NAME_MAX = 6; // a longer name doesn't fit next to the usage bars
 
+// The leader suggests this command only if it would fix the issue.
+function rollbackLink({ mend }) {
+  const [, stack] = /`swarmctl stack rollback ([\w.-]+)`/.exec(mend) ?? [];
+  const choose = stack && el("a", { class: "button", href: `#/stack/${stack}/releases` }, "Roll back…");
+  return choose && hasRole("operator") && el("div", { class: "do acts" }, choose);
+}
+
 function issueRow(entry, now) {
   const text = `${entry.text}${entry.since ? `; ongoing for ${formatDuration(now - entry.since)}` : ""}`;
   return el(
@@ -46,6 +53,7 @@ function issueRow(entry, now) {
       ),
       entry.words && el("code", { class: "words" }, entry.words.split("\n").at(-1)),
       entry.mend && el("p", { class: "remedy" }, withInlineCode(sentence(entry.mend))),
+      rollbackLink(entry),
     ),
     entry.kind && icon("go"),
   );

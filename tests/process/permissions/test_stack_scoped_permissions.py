@@ -571,6 +571,8 @@ BODIES: dict[str, object] = {
     "/volumes/create": {"Name": "prod_new", "ClusterVolumeSpec": {}},
     "/ui/stack/plan": {"stack": "prod", "file": "services: {db: {image: x}}", "prune": True},
     "/ui/stack/deploy": {"stack": "prod", "file": "services: {db: {image: x}}", "prune": True},
+    "/ui/stack/plan-rollback": {"stack": "prod", "to": 1},
+    "/ui/stack/rollback": {"stack": "prod", "to": 1, "follows": 1, "running": ""},
     "/ui/stack/remove": {"stack": "prod"},
     "/ui/volume/backup": {"volume": f"prod_{MARK}_data", "to": "/nowhere", "schedule": "@daily"},
     "/ui/people": {"name": "eve", "role": "admin", "days": 1},

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
@@ -42,9 +43,14 @@ class Site(NamedTuple):
     address: str
     tokens: dict[str, str]
 
-    def get(self, role: str, path: str) -> tuple[int, str]:
+    def get(self, role: str, path: str, body: object = None) -> tuple[int, str]:
+        """Send a request, which is a POST if it has a body."""
         headers = {"Authorization": f"Bearer {self.tokens[role]}"} if role else {}
-        request = urllib.request.Request(self.address + path, headers=headers)
+        request = urllib.request.Request(
+            self.address + path,
+            None if body is None else json.dumps(body).encode(),
+            {**headers, "Content-Type": "application/json"},
+        )
         try:
             with urllib.request.urlopen(request, timeout=scaled(20)) as response:
                 return response.status, response.read().decode()
@@ -76,6 +82,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         node = swarm.start("alpha", "--listen-http", address)
         with node.client() as client:
             tokens = {role.value: client.users.create(f"an-{role}", role, ttl_s=3600).token for role in UserRole}
+            tokens["other"] = client.users.create("other", UserRole.OPERATOR, ttl_s=3600, stacks=["other"]).token
         found = Site(node, f"http://{address}", tokens)
         wait_until(lambda: all(found.get(role, "/services")[0] == 200 for role in tokens), "the users can sign in")
         yield found
@@ -140,5 +147,83 @@ def test_editor_warns_about_merged_files_and_confirms_dropped_settings(
         expect(page.locator(".plan .bad")).to_contain_text("--drop-settings", timeout=LONG_MS)
         page.get_by_label("--drop-settings").check()
         preview(page)
-        page.get_by_role("button", name="Update").click(timeout=LONG_MS)
+        expect(page.get_by_role("button", name="Update")).to_be_disabled(timeout=LONG_MS)
+        page.get_by_label("Use the default of SECONDS").check()
+        page.get_by_role("button", name="Update").click()
         expect(page.locator("#panel-release-2")).to_contain_text("succeeded", timeout=LONG_MS)
+
+
+def test_editor_starts_from_running_image_and_list_rolls_back(site: Site, browser: Browser, tmp_path: Path) -> None:
+    shop = f"localhost:{free_remote_api().rpartition(':')[2]}/shop"  # No registry responds there.
+    file = f"services:\n  web:\n    image: {shop}:${{TAG:-1}}  # pinned\n    deploy: {{replicas: 0}}\n"
+    site.deploy(tmp_path, "mall", file)
+    site.deploy(
+        tmp_path,
+        "mall",
+        f"{file.replace(':-1', ':-2')}    environment: [MODE=new]\n  api: {{image: {shop}:2, deploy: {{replicas: 0}}}}\n",
+    )
+    site.node.swarmctl("service", "update", "--detach", f"--image={shop}:4@sha256:{'a' * 64}", "mall_web")
+    assert f"{shop}:1 → {shop}:2; added api" in site.node.swarmctl("stack", "history", "--no-trunc", "mall")
+    with site.open(browser, "operator", "new/stack/mall") as page:
+        editor, update = page.get_by_label("Compose file"), page.get_by_role("button", name="Update")
+        expect(editor).to_have_value(re.compile(f"image: {shop}:4  # pinned"))
+        preview(page)
+        expect(page.locator(".plan")).to_contain_text("nothing to do", timeout=LONG_MS)
+        editor.fill(editor.input_value().replace(":4", ":1"))
+        preview(page)
+        expect(page.get_by_label("Image changes")).to_have_text(f"web {shop}:4 → {shop}:1", timeout=LONG_MS)
+        expect(update).to_be_disabled()
+        page.get_by_label("Return web to the image of release 1").check()
+        site.deploy(tmp_path, "mall", file.replace(":-1", ":-5"))
+        update.click()
+        expect(page.locator(".plan .bad")).to_contain_text("was started in the meantime")
+
+        page.goto(f"{site.address}/#/stack/mall/releases")
+        page.locator("#panel-changes-2 summary").click()
+        expect(page.locator("#panel-changes-2")).to_contain_text("variable MODE")
+        page.set_viewport_size({"width": PHONE[0], "height": PHONE[1]})
+        page.locator("#panel-roll-back-1").click()
+        dialog, start = page.locator("#dialog"), page.get_by_role("button", name="Roll back", exact=True)
+        expect(dialog).to_contain_text(f"{shop}:5 → {shop}:1", timeout=LONG_MS)
+        assert dialog.evaluate("(dialog) => dialog.scrollWidth <= dialog.clientWidth")
+        dialog.get_by_label("--prune").check()
+        expect(dialog).to_contain_text("remove service mall_api", timeout=LONG_MS)
+        site.node.swarmctl("service", "update", "--detach", "--env-add=A=b", "mall_web")
+        start.click()
+        expect(dialog).to_contain_text("has changed since the preview")
+        dialog.get_by_role("button", name="Preview again").click()
+        start.click(timeout=LONG_MS)
+        newest = page.locator(".releases > li").first
+        expect(newest).to_contain_text(re.compile("succeeded.*removed api.*rollback to 1"), timeout=LONG_MS)
+
+
+def test_failed_release_is_rolled_back_from_its_issue(site: Site, browser: Browser, tmp_path: Path) -> None:
+    working = FILE.replace("failure_action: rollback", "failure_action: pause")
+    site.deploy(tmp_path, "down", working)
+    (tmp_path / "broken.yaml").write_text(working.replace("exec sleep 1000", "exit 3"))
+    site.node.swarmctl("stack", "deploy", "--detach", f"--compose-file={tmp_path / 'broken.yaml'}", "down")
+    wait_until(
+        lambda: json.loads(site.get("admin", "/ui/releases/down")[1])[0]["state"] == "failed", "the release fails"
+    )
+    body = {"stack": "down", "to": 1}
+    previewed = json.loads(site.get("admin", "/ui/stack/plan-rollback", body)[1])
+    assert site.get("admin", "/ui/stack/rollback", body)[0] == 400
+    body |= {"follows": previewed["follows"], "running": previewed["running"]}
+    for path in "/ui/stack/plan-rollback", "/ui/stack/rollback":
+        assert [site.get(role, path, body)[0] for role in ("", "viewer", "other")] == [403] * 3
+        assert site.get("operator", path, body)[0] == 400  # The service has access to its host.
+        assert [site.get("admin", path, body | x)[0] for x in ({"to": 9}, {"to": "1"}, {"follows": 1})] == [
+            404,
+            400,
+            409,
+        ]
+    assert [site.get(role, "/ui/releases/down/1/file")[0] for role in ("", "viewer", "other")] == [403] * 3
+    assert json.loads(site.get("operator", "/ui/releases/down/1/file")[1])["file"] == ""
+    with site.open(browser, "admin", "") as page:
+        page.locator('.issues a[href="#/stack/down/releases"]').first.click()
+        expect(page.get_by_role("button", name="Roll back to release 1")).to_be_visible()
+        page.get_by_role("button", name="Roll back to release 1").click()
+        expect(page.locator("#dialog")).to_contain_text("All changes", timeout=LONG_MS)
+        page.get_by_role("button", name="Roll back", exact=True).click(timeout=LONG_MS)
+        expect(page.locator("#panel-release-3")).to_contain_text("succeeded", timeout=LONG_MS)
+        expect(page.locator("#roll-back-stack")).to_have_count(0)
