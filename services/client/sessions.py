@@ -41,7 +41,7 @@ class Sessions:
         return token
 
     async def list(self, user: str | None = None) -> tuple[UserSession, ...]:
-        """Return a user's sessions, or by default all that the caller may see."""
+        """Return a user's sessions, or by default every visible session."""
         request = sign_ins.ListSessionsRequest(user=user or "")
         return (await self._connection.call(sign_ins.LIST_SESSIONS, request)).sessions
 

@@ -30,7 +30,7 @@ class SessionToken(Value, frozen=True, kw_only=True):
 
 
 class ListSessionsRequest(Value, frozen=True, kw_only=True):
-    """List a user's sessions. If ``user`` is empty, list all that the caller may see."""
+    """List a user's sessions. If ``user`` is empty, list every visible session."""
 
     user: str = ""
 

@@ -155,7 +155,7 @@ def test_only_admins_manage_other_users_sessions() -> None:
     assert cluster.revoke(Requester(user=replace(BO, role=UserRole.ADMIN)), session_id=token) == [token]
 
 
-def test_oldest_link_and_least_recently_used_session_make_room() -> None:
+def test_oldest_link_and_least_recently_used_session_are_evicted() -> None:
     cluster = Cluster()
     tokens = [cluster.redeem(cluster.link()) for _ in range(SESSIONS_MAX)]
     assert cluster.commit(rules.record_use(cluster.state, tokens[0], cluster.now + 1))

@@ -118,13 +118,13 @@ def redeem_link(view: StoreView, request: RedeemLinkRequest, session_id: str, to
             description=_sanitize(request.description),
             parent_id=link.parent_id,
         )
-        sessions = (*_make_room(record, link.parent_id), StoredSession(digest=hash_token(token), session=session))
+        sessions = (*_evict_session(record, link.parent_id), StoredSession(digest=hash_token(token), session=session))
         return _write(view, replace(record, links=tuple(x for x in record.links if x is not link), sessions=sessions))
     raise Unauthenticated(_INVALID_LINK)
 
 
 def list_sessions(view: StoreView, requester: Requester, name: str, now: float) -> tuple[UserSession, ...]:
-    """Return a user's sessions, or all that the requester may see if ``name`` is empty."""
+    """Return a user's sessions, or every visible session if ``name`` is empty."""
     users = [_find_managed_user(view, requester, name)] if name else _index_users(view).values()
     visible = (user for user in users if requester.may_manage(user.name))
     return tuple(each.session for user in visible for each in _read(view, user, now).sessions)
@@ -192,7 +192,7 @@ def _without_ended(record: SignIns, now: float) -> SignIns:
     return replace(record, links=links, sessions=tuple(sessions))
 
 
-def _make_room(record: SignIns, parent_id: str) -> tuple[StoredSession, ...]:
+def _evict_session(record: SignIns, parent_id: str) -> tuple[StoredSession, ...]:
     """At the limit, drop the least recently used session that no other depends on."""
     if len(record.sessions) < SESSIONS_MAX:
         return record.sessions

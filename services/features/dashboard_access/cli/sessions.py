@@ -118,7 +118,7 @@ async def _revoke_sessions(context: Context, flags: argparse.Namespace) -> Comma
     ended: set[str] = set()
 
     async def revoke(session_id: str) -> None:
-        if session_id in ended:  # It has ended with its parent.
+        if session_id in ended:  # It was revoked with its parent.
             return
         for each in await context.client.sessions.revoke(session_id):
             ended.add(each.id)
