@@ -198,3 +198,7 @@ def test_cleanup_empties_expired_record_and_removes_that_of_former_user() -> Non
     assert [step.removes for step in plan.steps] == [(SIGN_INS.find(view, "bo"),)]
     (step,) = loop.plan(view, ["ana"], plan.wakes["ana"]).steps
     assert decode_sign_ins(step.puts[0]).links == ()
+
+
+def test_token_of_local_dashboard_is_redacted() -> None:
+    assert redact_credentials(f"Bearer SWMLOC-{'ab' * 32}") == "Bearer SWMLOC-[redacted]"

@@ -13,7 +13,7 @@ _USER_CREDENTIAL: Final = "the contents of a credential file"
 _FORMS: Final = (
     ("a join token", r"((?i:SWMTKN)-\d-)[0-9A-Za-z-]{16,}"),
     ("an unlock key", r"((?i:SWMKEY)-\d-)[A-Za-z0-9+/]{8,}=?"),
-    ("a user token", r"((?i:SWMUSR)-)[0-9A-Fa-f]{8,}"),
+    ("a user token", r"((?i:SWMUSR|SWMLOC)-)[0-9A-Fa-f]{8,}"),
     ("a sign-in code", r"((?i:SWMLNK)-)[0-9A-Fa-f]{8,}"),
     ("a private key", r"(-----BEGIN [A-Z0-9 ]{0,30}PRIVATE KEY-----)(?:[A-Za-z0-9+/=\s]|\\n){16,}"),
     # The quotes around the key are optional, because a shell may remove them.
