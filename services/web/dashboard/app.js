@@ -5,7 +5,7 @@ import { create } from "./create.js";
 import { databasesPage } from "./databases.js";
 import { overview } from "./overview.js";
 import * as panel from "./panel.js";
-import { alertsPage, usersPage } from "./users_alerts.js";
+import { accountPage, alertsPage, usersPage } from "./users_alerts.js";
 import { data, jobs, nodes, secretsPage } from "./views.js";
 import { followLink, isLink, promptForCredential, signInPage, signOut } from "./sign_in.js";
 import * as api from "./api.js";
@@ -19,7 +19,9 @@ const PAGES = {
   nodes: ["nodes", "Nodes", nodes],
   alerts: ["bell", "Alerts", alertsPage],
   people: ["people", "Users", usersPage],
+  account: ["people", "", accountPage], // opened from the user menu
 };
+const NAVIGATION = Object.entries(PAGES).filter(([, [, name]]) => name);
 const PRESS_MS = 2000;
 const RETRY_MS = 2000;
 const STREAM_TIMEOUT_MS = 20_000; // the node sends an event every five seconds
@@ -45,7 +47,7 @@ function renderNav(page) {
   };
   patch(
     byId("places"),
-    Object.entries(PAGES).map(([key, [iconName, name]]) =>
+    NAVIGATION.map(([key, [iconName, name]]) =>
       el(
         "a",
         { id: `place-${key}`, href: `#/${key}`, "aria-current": key === page && "page" },
@@ -140,6 +142,11 @@ function renderUserMenu() {
     "div",
     { class: "menu", id: "mine", popover: "auto" },
     el("label", { class: "check" }, slash, "Use / to focus the filter"),
+    me.ends_at > 0 &&
+      button("Your sessions", () => {
+        list.hidePopover();
+        location.hash = "#/account";
+      }),
     api.isSignedIn() && button("Sign out", () => signOut().then(reloadAll)),
   );
   const opener = { type: "button", class: "plain", popovertarget: "mine", id: "who-am-i" };

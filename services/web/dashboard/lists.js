@@ -162,7 +162,7 @@ export function meter(label, share, text, reserved = 0, screenReaderText = "") {
 
 // An overflow menu, which protects rarely used and destructive actions from accidental taps.
 export function menu(label, ...items) {
-  const id = `menu-${label.replace(/\W/g, "")}`;
+  const id = `menu-${label.replace(/\s/g, "")}`;
   const position = (event) => {
     if (event.newState !== "open") return;
     const list = event.target,

@@ -2,9 +2,10 @@
 
 import { button, field, el, withInlineCode } from "./dom.js";
 import { cachedQuery } from "./query_cache.js";
-import { copyBox, requestRender, group, title } from "./lists.js";
+import { copyBox, requestRender, group, menu, title } from "./lists.js";
 import { runAction, confirm, toast } from "./dialogs.js";
 import { request, hasRole, me } from "./api.js";
+import { sessionList, showSignInLink } from "./sessions.js";
 import { ago, pluralize, day, formatDuration } from "./format.js";
 
 const ROLE_DESCRIPTIONS = {
@@ -41,6 +42,70 @@ const submitHandler = (work) => async (event) => {
 
 // -- Users
 
+const userPath = (user) => `/ui/people/${encodeURIComponent(user.name)}`;
+const splitStacks = (text) => text.split(/[\s,]+/).filter(Boolean);
+
+const accessFields = (user) => [
+  field(
+    "Role",
+    el(
+      "select",
+      { name: "role" },
+      Object.entries(ROLE_DESCRIPTIONS).map(([role, text]) => option(role, `${role}: ${text}`, role === user?.role)),
+    ),
+  ),
+  field(
+    "Stacks",
+    el("input", { name: "stacks", autocomplete: "off", placeholder: "all", value: user?.stacks.join(", ") }),
+  ),
+];
+
+const lifetimeField = () =>
+  field(
+    "Expires after",
+    el(
+      "select",
+      { name: "days" },
+      LIFETIMES.map(([text, days]) => option(days, text, days === 90)),
+    ),
+  );
+
+// Shows a confirmation with fields, and passes their values to `work`.
+function confirmWithFields(question, effect, fields, verb, work, successText) {
+  const form = el("form", { onsubmit: (event) => event.preventDefault() }, fields);
+  const action = () => work(Object.fromEntries(new FormData(form))).finally(refresh);
+  confirm(question, [el("p", {}, effect), form], verb, action, successText);
+}
+
+const changeAccess = (user) =>
+  confirmWithFields(
+    `Change access for ${user.name}?`,
+    user.name === me.name
+      ? "This is your own user. Without the admin role, you cannot change it back."
+      : "The change applies immediately. Their credential and sessions stay valid.",
+    accessFields(user),
+    "Change",
+    async ({ role, stacks }) => {
+      await request("POST", userPath(user), { role, stacks: splitStacks(stacks), version: user.version });
+      if (user.name === me.name) location.reload();
+    },
+    `Changed access for ${user.name}`,
+  );
+
+const renewCredential = (user) =>
+  confirmWithFields(
+    `Renew the credential of ${user.name}?`,
+    "Their current credential stops working, and they are signed out everywhere.",
+    lifetimeField(),
+    "Renew",
+    async ({ days }) => {
+      const body = { days: Number(days), version: user.version };
+      const renewed = { name: user.name, ...(await request("POST", `${userPath(user)}/renew`, body)) };
+      // A dialog stays open even if this has signed out the current user.
+      confirm(`Credentials for ${user.name}`, credentialDetails(renewed));
+    },
+  );
+
 function userRow(user, now) {
   const confirmRemoval = () =>
     confirm(
@@ -48,7 +113,7 @@ function userRow(user, now) {
       "Access is revoked immediately on all managers.",
       "Revoke",
       async () => {
-        await request("DELETE", `/ui/people/${encodeURIComponent(user.name)}`);
+        await request("DELETE", userPath(user));
         refresh();
       },
       `Revoked access for ${user.name}`,
@@ -61,12 +126,22 @@ function userRow(user, now) {
     el("b", { class: "name" }, user.name),
     el("span", { class: "faint" }, `${ROLE_DESCRIPTIONS[user.role]}${stackScope(user.stacks)}${seen}`),
     el("span", { class: `when ${isExpired ? "bad" : ""}` }, isExpired ? "expired" : `expires ${day(user.until)}`),
-    button("Revoke…", confirmRemoval, { "aria-label": `Revoke access for ${user.name}` }),
+    el(
+      "span",
+      { class: "both-acts" },
+      menu(
+        `Actions for ${user.name}`,
+        !isExpired && button("Create a sign-in link", () => showSignInLink(user.name)),
+        button("Change access…", () => changeAccess(user)),
+        button("Renew credential…", () => renewCredential(user)),
+        button("Revoke…", confirmRemoval, { "aria-label": `Revoke access for ${user.name}` }),
+      ),
+    ),
   );
 }
 
 const createUser = submitHandler(async ({ name, role, days, stacks }) => {
-  const body = { name, role, days: Number(days), stacks: stacks.split(/[\s,]+/).filter(Boolean) };
+  const body = { name, role, days: Number(days), stacks: splitStacks(stacks) };
   newCredential = { name, ...(await request("POST", "/ui/people", body)) };
 });
 
@@ -75,25 +150,22 @@ const userForm = () =>
     "form",
     { class: "inline", "aria-label": "Add a user", onsubmit: createUser },
     field("Name", el("input", { name: "name", autocomplete: "off", required: true })),
-    field(
-      "Role",
-      el(
-        "select",
-        { name: "role" },
-        Object.entries(ROLE_DESCRIPTIONS).map(([role, text]) => option(role, `${role}: ${text}`)),
-      ),
-    ),
-    field("Stacks", el("input", { name: "stacks", autocomplete: "off", placeholder: "all" })),
-    field(
-      "Expires after",
-      el(
-        "select",
-        { name: "days" },
-        LIFETIMES.map(([text, days]) => option(days, text, days === 90)),
-      ),
-    ),
+    accessFields(),
+    lifetimeField(),
     el("button", { class: "first" }, "Create user"),
   );
+
+const credentialDetails = ({ name, token, credential }) => [
+  el("p", {}, `These are shown only once. Anyone who has them can sign in as ${name}, so share them securely.`),
+  el("p", {}, "Token for the dashboard:"),
+  copyBox(token),
+  el(
+    "p",
+    {},
+    withInlineCode("Credential for the CLI. Save it to a file and run `swarmctl context add NAME --credential FILE`:"),
+  ),
+  copyBox(credential),
+];
 
 const credentialBox = () =>
   newCredential &&
@@ -101,23 +173,7 @@ const credentialBox = () =>
     "section",
     { class: "reasons" },
     el("h3", {}, `Credentials for ${newCredential.name}`),
-    el(
-      "p",
-      {},
-      withInlineCode(
-        `These are shown only once. Anyone who has them can sign in as ${newCredential.name}, so share them securely.`,
-      ),
-    ),
-    el("p", {}, "Token for the dashboard:"),
-    copyBox(newCredential.token),
-    el(
-      "p",
-      {},
-      withInlineCode(
-        "Credential for the CLI. Save it to a file and run `swarmctl context add NAME --credential FILE`:",
-      ),
-    ),
-    copyBox(newCredential.credential),
+    credentialDetails(newCredential),
   );
 
 // -- Alerts
@@ -198,14 +254,18 @@ export function alertsPage() {
   return [title("", "Alerts", subtitle), group("Receivers", "", ...rows), alertForm()];
 }
 
+export function accountPage({ now }) {
+  if (!me.role) return [title("", "You are not signed in", "Sign in to view users.")];
+  const text = `Signed in as ${me.name}, with ${ROLE_DESCRIPTIONS[me.role]}${stackScope(me.stacks)}`;
+  const expiring = me.ends_at ? `Your access expires in ${formatDuration(me.ends_at - now)}.` : "";
+  const subtitle = hasRole("admin") ? expiring : `Only admins can add users. ${expiring}`;
+  if (!me.ends_at) return [title("", text, subtitle)]; // the node token and the control socket have no user
+  const link = button("Sign in on another device", () => showSignInLink(me.name));
+  return [title("", text, subtitle, link), sessionList(now, revision, me.name)];
+}
+
 export function usersPage({ now }) {
-  if (!hasRole("admin")) {
-    const text = me.role
-      ? `Signed in as ${me.name}, with ${ROLE_DESCRIPTIONS[me.role]}${stackScope(me.stacks)}`
-      : "You are not signed in";
-    const expiring = me.ends_at ? ` Your access expires in ${formatDuration(me.ends_at - now)}.` : "";
-    return [title("", text, me.role ? `Only admins can add users.${expiring}` : "Sign in to view users.")];
-  }
+  if (!hasRole("admin")) return accountPage({ now });
   const users = cachedQuery("people", revision, () => request("GET", "/ui/people"));
   if (!users) return [title("", "Users")];
   if (users.loadError) return [title("warn", users.loadError)];
@@ -231,5 +291,6 @@ export function usersPage({ now }) {
     ),
     credentialBox(),
     userForm(),
+    users.length > 0 && sessionList(now, revision),
   ];
 }

@@ -75,6 +75,8 @@ class DashboardHandlers:
             ("POST", "/ui/{noun:secret|config}/{ref}", self.rotate_secret_or_config),
             ("GET", "/ui/people", self._people.list),
             ("POST", "/ui/people", self._people.create),
+            ("POST", "/ui/people/{name}", self._people.update),
+            ("POST", "/ui/people/{name}/renew", self._people.renew),
             ("DELETE", "/ui/people/{name}", self._people.remove),
             *RegistryLoginHandlers(context).routes(),
             ("POST", "/ui/shell", self._terminals.issue_session_ticket),

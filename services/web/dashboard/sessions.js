@@ -1,0 +1,71 @@
+// Sign-in links with their QR codes, and the list of sessions.
+
+import { button, el, svg } from "./dom.js";
+import { cachedQuery } from "./query_cache.js";
+import { copyBox, group, requestRender } from "./lists.js";
+import { confirm, runAction } from "./dialogs.js";
+import { request } from "./api.js";
+import { ago, day } from "./format.js";
+
+const REFRESH_S = 10; // sessions aren't part of the state stream
+let revocations = 0;
+
+// Scanners need dark modules on a light background, so the colors don't follow the theme.
+function qrCode(rows) {
+  const size = rows.length,
+    modules = rows.flatMap((row, y) => row.map((isDark, x) => (isDark ? `M${x} ${y}h1v1h-1z` : "")));
+  return svg(
+    "svg",
+    { class: "qr", viewBox: `0 0 ${size} ${size}`, role: "img", "aria-label": "QR code of the sign-in link" },
+    svg("rect", { width: size, height: size, fill: "white" }),
+    svg("path", { d: modules.join(""), fill: "black" }),
+  );
+}
+
+export const showSignInLink = (user) =>
+  runAction(async () => {
+    const { url, qr } = await request("POST", "/ui/links", { user, origin: location.origin });
+    confirm(`Sign in as ${user}`, [
+      el("p", {}, `Scan the code or open the link within 10 minutes. It works once, so send it only to ${user}.`),
+      qrCode(qr),
+      copyBox(url),
+    ]);
+  });
+
+function sessionRow(session, now, showsUser) {
+  const device = session.description || "Unknown browser";
+  const confirmRevocation = () =>
+    confirm(
+      session.current ? "Sign out this browser?" : `Sign out ${session.user} on this device?`,
+      `${device}. Devices that were signed in from it are signed out too.`,
+      "Sign out",
+      async () => {
+        await request("DELETE", `/ui/sessions/${encodeURIComponent(session.id)}`);
+        revocations += 1;
+        requestRender();
+      },
+      "Signed out",
+    );
+  const details = [
+    showsUser && device,
+    session.current ? "this browser" : `last active ${ago(now - session.used)}`,
+    `expires ${day(session.until)}`,
+  ];
+  return el(
+    "li",
+    { class: "row plainly", id: `session-${session.id}` },
+    el("b", { class: "name" }, showsUser ? session.user : device),
+    el("span", { class: "faint" }, details.filter(Boolean).join(", ")),
+    button("Sign out…", confirmRevocation, { "aria-label": `Sign out ${session.user} on ${device}` }),
+  );
+}
+
+// Lists one user's sessions, or everyone's. `revision` changes when a change to a user may have revoked sessions.
+export function sessionList(now, revision, user = "") {
+  const path = `/ui/sessions?user=${encodeURIComponent(user)}`;
+  const version = `${revision} ${revocations} ${Math.floor(now / REFRESH_S)}`;
+  const sessions = cachedQuery(path, version, () => request("GET", path));
+  if (!sessions) return null;
+  const none = el("li", { class: "none" }, sessions.loadError ?? "No browser is signed in with a link.");
+  return group("Sessions", "", sessions.length ? sessions.map((each) => sessionRow(each, now, !user)) : none);
+}
