@@ -27,8 +27,7 @@ LOCAL_HOST = "127.0.0.1"
 async def serve_behind_edge(control_socket: str, address: HostPort, host_name: str) -> AsyncIterator[None]:
     """Serve plain HTTP at ``address`` for the edge, which terminates TLS for ``host_name``, until the block exits.
 
-    ``control_socket`` is a manager's socket. To run this as a task, use the internal command
-    ``swarmctl dashboard serve --socket PATH --listen HOST:PORT HOST_NAME``.
+    ``control_socket`` is a manager's socket.
 
     A request whose Host header isn't ``host_name`` gets status 403, except for ``GET /_ping``, which a health check can
     use. Only that path, the static files, and ``/ui/login`` need no user's session or token.

@@ -8,7 +8,6 @@ from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser, UsageError
 from swarmbus.features.dashboard_access.cli import publish, sessions
-from swarmbus.kit.runtime import log
 
 PORT_MAX = 65535
 
@@ -28,30 +27,8 @@ async def _open(context: Context, flags: argparse.Namespace) -> None:
     await run_local_dashboard(context, flags.port, opens_browser=not flags.no_browser)
 
 
-def _add_serve_arguments(parser: CommandParser) -> None:
-    parser.add_argument("host", metavar="HOST", help="published host name")
-    parser.add_argument("--listen", required=True, metavar="HOST:PORT", help="address that the edge connects to")
-
-
-async def _serve(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.features.dashboard_access.cli.local import wait_for_stop_signal  # noqa: PLC0415 - the web server is slow to import
-    from swarmbus.kit.bus.ports import parse_address  # noqa: PLC0415
-    from swarmbus.web.shell.standalone import serve_behind_edge  # noqa: PLC0415
-
-    log.set_up("dashboard", "info")
-    async with serve_behind_edge(context.client.socket, parse_address(flags.listen, path="--listen"), flags.host):
-        await wait_for_stop_signal()
-
-
 COMMANDS = (
     Command(name="dashboard", summary="open the dashboard in a browser", arguments=_add_open_arguments, run=_open),
     *publish.COMMANDS,
     *sessions.COMMANDS,
-    Command(
-        name="serve",
-        summary="serve the published dashboard behind the cluster's edge",
-        arguments=_add_serve_arguments,
-        run=_serve,
-        is_internal=True,
-    ),
 )

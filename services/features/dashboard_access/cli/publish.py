@@ -2,6 +2,120 @@
 
 from __future__ import annotations
 
-from swarmbus.cli.framework.command_registry import Command
+import argparse
+import sys
+from pathlib import Path
+from typing import Final
 
-COMMANDS: tuple[Command, ...] = ()
+from swarmbus.cli.framework.command_context import Context
+from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.parser import CommandParser, UsageError
+from swarmbus.client import parsing
+from swarmbus.features.dashboard_access.core.service import HTTPS_PORT, Site, parse_host
+from swarmbus.features.dashboard_access.workflows.publish import publish_dashboard, require_admin, unpublish_dashboard
+from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.model.cluster_specs import AcmeConfig
+from swarmbus.kit.model.validation.validate import PORT_MAX
+from swarmbus.kit.runtime.text_files import read_input_line
+
+LETS_ENCRYPT: Final = "https://acme-v02.api.letsencrypt.org/directory"
+
+
+def _add_publish_arguments(parser: CommandParser) -> None:
+    parser.add_argument("host", metavar="HOST", help="DNS name that points to the cluster and that no service uses")
+    parser.add_argument(
+        "--acme-contact",
+        metavar="EMAIL",
+        help="contact address, if the cluster has no ACME server yet; by setting it, you agree to the server's terms "
+        "of service",
+    )
+    parser.add_argument(
+        "--acme-directory", metavar="URL", help="ACME server, if the cluster has none yet (default: Let's Encrypt)"
+    )
+    parser.add_argument(
+        "--certificate", metavar="SECRET", help="secret with your own certificate chain and key, instead of ACME"
+    )
+    parser.add_argument("--port", type=int, default=HTTPS_PORT, metavar="PORT", help="HTTPS port (default 443)")
+    parser.add_argument("--timeout", default="2m", metavar="DURATION", help="stop waiting after this time (default 2m)")
+    parser.declare_ignored("--acme-contact", "--acme-directory", with_flag="--certificate")
+
+
+async def _publish(context: Context, flags: argparse.Namespace) -> None:
+    if not 0 < flags.port <= PORT_MAX:
+        raise UsageError(f"--port must be between 1 and {PORT_MAX} (got {flags.port})")
+    site = Site(parse_host(flags.host), flags.port, flags.certificate or "", is_automatic=not flags.certificate)
+    timeout_s = parsing.parse_duration_s(flags.timeout, "--timeout")
+    await require_admin(context)
+    acme = await _choose_acme_server(context, flags) if site.is_automatic else None
+    await publish_dashboard(context, site, acme, timeout_s)
+    output = context.output
+    output.print_line(site.url)
+    output.print_to_stderr("The dashboard is published. To sign in, create a user and then a sign-in link:")
+    output.print_to_stderr("  swarmctl user create NAME --role admin --output NAME.credential")
+    output.print_to_stderr("  swarmctl dashboard link NAME")
+
+
+async def _choose_acme_server(context: Context, flags: argparse.Namespace) -> AcmeConfig | None:
+    """Return the ACME server to configure, or None if the cluster has one. Every service uses it, so it's never replaced."""
+    current = (await context.client.clusters.get()).spec.acme
+    directory = flags.acme_directory or current.directory or LETS_ENCRYPT
+    contact = flags.acme_contact or ""
+    if current.directory and current.contact:
+        if (directory, contact or current.contact) != (current.directory, current.contact):
+            flag = "--acme-contact" if directory == current.directory else "--acme-directory"
+            hint = f"omit it, or change the setting for all services with `swarmctl cluster update {flag}`"
+            raise InvalidArgument.at(flag, "differs from the cluster's ACME settings", hint=hint)
+        return None
+    terms = "the terms of service of " + ("Let's Encrypt" if directory == LETS_ENCRYPT else "the ACME server")
+    if contact:
+        context.output.print_to_stderr(f"using {directory} for certificates, which accepts {terms}")
+    elif sys.stdin.isatty():
+        context.output.err.write(f"Email address for certificates (by entering it, you accept {terms}): ")
+        context.output.err.flush()
+        contact = read_input_line().strip()
+    if not contact:
+        hint = f"add --acme-contact EMAIL, which accepts {terms}, or use --certificate SECRET"
+        raise InvalidArgument.at("--acme-contact", "is required, because the cluster has no ACME server", hint=hint)
+    return AcmeConfig(directory=directory, contact=contact)
+
+
+async def _unpublish(context: Context, flags: argparse.Namespace) -> None:
+    await require_admin(context)
+    if (ended := await unpublish_dashboard(context)) is None:
+        context.output.print_to_stderr("The dashboard is not published.")
+        return
+    context.output.print_to_stderr(f"Removed the dashboard, and ended {ended} session{'' if ended == 1 else 's'}.")
+    context.output.print_to_stderr(
+        "Any service can now use its hostname. If someone signed in there with a pasted credential, run "
+        "`swarmctl user renew NAME`."
+    )
+
+
+def _add_serve_arguments(parser: CommandParser) -> None:
+    parser.add_argument("host", metavar="HOST", help="published host name")
+    parser.add_argument("port", type=int, metavar="PORT", help="port on 127.0.0.1 for requests from the gateway")
+
+
+async def _serve(context: Context, flags: argparse.Namespace) -> None:
+    from swarmbus.features.dashboard_access.cli.system_task import serve_until_node_stops  # noqa: PLC0415 - the web server is slow to import
+
+    await serve_until_node_stops(flags.host, flags.port, Path.cwd())
+
+
+COMMANDS = (
+    Command(
+        name="publish",
+        summary="serve the dashboard at https://HOST, with an automatic certificate",
+        arguments=_add_publish_arguments,
+        run=_publish,
+    ),
+    Command(name="unpublish", summary="remove the published dashboard, and end all sessions", run=_unpublish),
+    Command(
+        name="serve",
+        summary="run a manager's task of the published dashboard",
+        arguments=_add_serve_arguments,
+        run=_serve,
+        needs_node=False,
+        is_internal=True,
+    ),
+)

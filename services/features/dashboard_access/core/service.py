@@ -112,7 +112,7 @@ def build_dashboard_spec(name: str, site: Site, cluster_id: str, others: Iterabl
     )
     ingress = replace(ingress, **{field: getattr(peer, field) for field in SHARED_PORT_FIELDS})
     # Disable isolation, because the task connects to its node's control socket.
-    container = ContainerSpec(command=(*SERVE_COMMAND, "{{.Task.Port}}"), isolation="none")
+    container = ContainerSpec(command=(*SERVE_COMMAND, site.host, "{{.Task.Port}}"), isolation="none")
     spec = ServiceSpec(
         annotations=Annotations(name=name),
         mode=Global(),
