@@ -10,6 +10,12 @@ import pytest
 from swarmbus.cli.formatting.output import CommandOutput, TableCell, format_table_lines
 from swarmbus.cli.formatting.table_layout import measure_width
 from swarmbus.dispatcher.shell.requests import describe_caller
+from swarmbus.features.releases.workflows.stack.plan import (
+    IMAGE,
+    FieldDifference,
+    format_short_difference,
+    format_whole_difference,
+)
 from swarmbus.kit.bus.call_types import Caller
 from swarmbus.kit.bus.peer_accounts import describe_account
 from swarmbus.kit.model.ids import NodeId, format_actor
@@ -133,3 +139,10 @@ def test_dashboard_state_has_short_messages_and_whole_ids() -> None:
     row = {"id": ID, "why": f"cannot pull shop:4@{OLD}"}
     state = shorten_state_messages({"needs": [], "nodes": [], "services": [row], "tasks": []})
     assert state["services"] == [{"id": ID, "why": "cannot pull shop:4"}]
+
+
+def test_plan_shows_tags_of_long_image_names() -> None:
+    name = "registry.example/" + "team/" * 12 + "shop"
+    change = FieldDifference(field=IMAGE, old=f"{name}:4@{OLD}", new=f"{name}:1@{NEW}")
+    assert format_short_difference(change, {}) == f"{IMAGE}: {name}:4 → {name}:1"
+    assert format_whole_difference(change, {}) == f"{IMAGE}: {change.old} → {change.new}"

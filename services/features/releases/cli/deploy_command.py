@@ -30,7 +30,11 @@ from swarmbus.features.releases.workflows.stack.deployment import Deployment
 from swarmbus.features.releases.workflows.stack.options import DeployOptions, parse_check_path, parse_failure_action
 from swarmbus.features.releases.workflows.stack.plan import (
     DeploymentPlan,
+    DifferenceFormatter,
+    format_field_difference,
     format_plan,
+    format_short_difference,
+    format_whole_difference,
 )
 from swarmbus.features.releases.workflows.stack.planner import plan_stack
 from swarmbus.kit.errors import (
@@ -117,6 +121,12 @@ async def report_settings(deployment: Deployment, stack: str) -> None:
         note(line)
 
 
+def choose_difference_formatter(context: Context) -> DifferenceFormatter:
+    if context.output.should_shorten(context.output.out):
+        return format_short_difference
+    return format_whole_difference if context.output.is_exact else format_field_difference
+
+
 def print_plan(context: Context, flags: argparse.Namespace, plan: DeploymentPlan, lines: Sequence[str]) -> None:
     """Print the text of a plan or, for the dashboard, a ``Preview`` on one line."""
     if getattr(flags, "for_dashboard", False):
@@ -153,5 +163,5 @@ async def show_plan(
     elif flags.json or flags.format:
         context.output.print_line(to_json(plan))
     else:
-        print_plan(context, flags, plan, format_plan(plan))
+        print_plan(context, flags, plan, format_plan(plan, choose_difference_formatter(context)))
     return CommandExitCode.CHANGES if flags.exit_code and not plan.has_no_changes else CommandExitCode.OK

@@ -15,6 +15,7 @@ from swarmbus.features.releases.workflows.rollout.steps import list_stack_servic
 from swarmbus.features.releases.workflows.stack.change_text import describe_change, summarize_changes
 from swarmbus.kit.errors import InvalidArgument, NotFound, Unimplemented
 from swarmbus.kit.model.ids import format_actor
+from swarmbus.kit.model.syntax.image_names import format_image
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.syntax.value_parsing import parse_int
 
@@ -69,7 +70,8 @@ async def _show_release(context: Context, flags: argparse.Namespace) -> None:
     by = format_actor(release.by, await context.fetch_node_names())
     lines = [f"release {release.number} of {release.stack}: {_format_outcome(release)}"]
     lines += [f"started {format_timestamp(release.started_at)} by {by}, from {release.source}"]
-    lines += [f"  {name}: {image or 'no image'}" for name, image in release.images.items()]
+    describe_image = format_image if context.output.should_shorten(context.output.out) else str
+    lines += [f"  {name}: {describe_image(image) or 'no image'}" for name, image in release.images.items()]
     lines += [f"changed {describe_change(each, release.stack)}" for each in release.changes or ()]
     lines += [line for error in reply.errors for line in (error.message, *error.notes)]
     lines += [f"warning: {each}" for each in reply.warnings]

@@ -28,6 +28,7 @@ from swarmbus.cli.framework.parser import (
 )
 from swarmbus.cli.subcommands.image_resolution import add_image_arguments, parse_image_resolve_mode
 from swarmbus.cli.subcommands.service import add_restore_volumes_flag, print_service_tasks, print_services
+from swarmbus.features.releases.cli.deploy_command import choose_difference_formatter
 from swarmbus.features.releases.cli.history import add_history_arguments, show_stack_history
 from swarmbus.features.releases.workflows.rollout.cleanup import remove_stack_resource
 from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
@@ -334,7 +335,8 @@ async def _roll_back_stack(context: Context, flags: argparse.Namespace) -> Comma
     deployment = create_deployment(context, flags, options, is_app=True)
     plan = await roll_back_stack(deployment, flags.stack, flags.to or "", is_dry_run=flags.dry_run)
     if flags.dry_run:
-        lines = ["nothing to do"] if plan.has_no_changes else format_plan(replace(plan, effects=None))
+        formatter = choose_difference_formatter(context)
+        lines = ["nothing to do"] if plan.has_no_changes else format_plan(replace(plan, effects=None), formatter)
         print_plan(context, flags, plan, lines)
         return CommandExitCode.OK
     return await report_deployment(deployment, flags.stack, context.output.print_line)

@@ -44,7 +44,12 @@ from swarmbus.features.releases.workflows.stack.drift import find_manual_changes
 from swarmbus.features.releases.workflows.stack.options import DEFAULT_PATH, DeployOptions
 from swarmbus.features.releases.workflows.stack.order import find_release_job
 from swarmbus.features.releases.workflows.stack.outcome import describe_failed_release
-from swarmbus.features.releases.workflows.stack.plan import DeploymentPlan, ServiceStep, manual_change_lines
+from swarmbus.features.releases.workflows.stack.plan import (
+    DeploymentPlan,
+    ServiceStep,
+    format_short_difference,
+    manual_change_lines,
+)
 from swarmbus.features.releases.workflows.stack.planner import prepare_deployment
 from swarmbus.features.releases.workflows.stack.saved_databases import save_databases, select_replaced
 from swarmbus.features.releases.workflows.stack.ttl import record_expiry
@@ -394,7 +399,8 @@ class Deployment:
         if not self.options.quiet:
             for notice in plan.notices:
                 note(notice)
-        for line in manual_change_lines(replace(plan, by_hand=await find_manual_changes(self.context, plan))):
+        plan = replace(plan, by_hand=await find_manual_changes(self.context, plan))
+        for line in manual_change_lines(plan, format_short_difference):
             note(f"warning: {line[2:]}")
 
 

@@ -43,6 +43,7 @@ from swarmbus.kit.model.stacks import DEPLOYED_LABEL, STACK_LABEL
 from swarmbus.kit.model.states import UpdateOrder
 from swarmbus.kit.model.status.health_summary import format_count
 from swarmbus.kit.model.syntax.flatten import flatten_json, to_json_value
+from swarmbus.kit.model.syntax.image_names import format_image
 from swarmbus.kit.model.syntax.scaling_syntax import format_canary_steps, format_replica_range, format_target
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.value import Value
@@ -333,6 +334,21 @@ DifferenceFormatter = Callable[[FieldDifference, Mapping[str, int]], str]
 
 def format_field_difference(difference: FieldDifference, versions: Mapping[str, int]) -> str:
     return f"{difference.field.replace(VERIFY_FIELD_PREFIX, 'x-verify.')}: {_format_change(difference, versions)}"
+
+
+def format_short_difference(difference: FieldDifference, versions: Mapping[str, int]) -> str:
+    """Like ``format_field_difference``, but show an image by its name and tag, which are never cut."""
+    if difference.field != IMAGE:
+        return format_field_difference(difference, versions)
+    images = (difference.old or "nothing", difference.new or "nothing")
+    return f"{IMAGE}: {' → '.join(format_image(each, *images) for each in images)}"
+
+
+def format_whole_difference(difference: FieldDifference, versions: Mapping[str, int]) -> str:
+    """Like ``format_field_difference``, but show an image with its whole digest."""
+    if difference.field != IMAGE:
+        return format_field_difference(difference, versions)
+    return f"{IMAGE}: {difference.old or 'nothing'} → {difference.new or 'nothing'}"
 
 
 def format_plan(plan: DeploymentPlan, format_difference: DifferenceFormatter = format_field_difference) -> list[str]:
