@@ -108,8 +108,8 @@ export function promptForCredential(onSignedIn) {
 }
 
 export async function signOut() {
-  const hasEnded = await api.signOut();
+  const isRevoked = await api.signOut();
   linkError = null;
   await api.loadCurrentUser().catch(() => {}); // fails on a listener that rejects anonymous requests
-  toast(hasEnded ? "Signed out" : "Signed out of this browser, but the session could not be revoked");
+  toast(isRevoked ? "Signed out" : "Signed out of this browser, but the session could not be revoked");
 }

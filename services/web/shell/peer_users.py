@@ -32,5 +32,5 @@ def find_peer_uid(peer: tuple[str, int], local: tuple[str, int]) -> int | None:
 
 
 def _format_endpoint(prefix: bytes, endpoint: tuple[str, int]) -> str:
-    words = struct.iter_unpack("=I", prefix + socket.inet_aton(endpoint[0]))
-    return "".join(f"{word:08X}" for (word,) in words) + f":{endpoint[1]:04X}"
+    groups = struct.iter_unpack("=I", prefix + socket.inet_aton(endpoint[0]))
+    return "".join(f"{group:08X}" for (group,) in groups) + f":{endpoint[1]:04X}"

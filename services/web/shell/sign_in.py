@@ -43,7 +43,7 @@ class SignInHandlers:
         self._checks = asyncio.Semaphore(CONCURRENT_CHECKS_MAX)
 
     async def describe(self, request: web.Request) -> web.StreamResponse:
-        """Return what the sign-in page must offer."""
+        """Return the ways to sign in that the page offers."""
         context = self._context
         return json_response({"is_local": context.local_sessions is not None, "has_node_token": bool(context.token)})
 

@@ -19,6 +19,7 @@ import pytest
 from playwright.sync_api import Browser, Page, expect
 
 from swarmbus.client.credential import Credential, save_credential
+from swarmbus.features.dashboard_access.cli.browser import write_redirect_page
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.web.shell.sign_in import ATTEMPTS_PER_ADDRESS_MAX
 from tests.support.clients.page_browser import CHROMIUM, PHONE, WAIT_MS
@@ -105,7 +106,7 @@ def test_dashboard_command_signs_browser_in_until_it_stops(site: Site, page: Pag
         wait_until(launched.exists, "the browser starts")
         link = launched.read_text().strip()
         origin = link.partition("#")[0]
-        page.goto(link)
+        page.goto(write_redirect_page(tmp_path, link))  # Other systems than Linux open the link this way.
         expect(page.locator("#who-am-i")).to_have_text("admin")
         assert page.url == f"{origin}#/"
         second = page.context.new_page()
@@ -162,6 +163,7 @@ def test_link_starts_session_that_replaces_another_only_after_confirmation(site:
         expect(page.locator("#who-am-i")).to_have_text("bob")
         admin.sessions.revoke_all("bob")
         expect(page.locator("h1")).to_have_text("Your session has ended")
+        expect(page.locator("#sign")).to_be_visible()
         page.goto(admin.sessions.create_link("bob").build_url(site.address))
         page.locator("#who-am-i").click()
         page.get_by_role("button", name="Sign out").click()
