@@ -52,6 +52,7 @@ nav:
           - guides/nodes.md
           - guides/upgrade.md
           - guides/backup-restore.md
+          - guides/dashboard.md
           - guides/monitoring.md
           - guides/alerts.md
           - guides/logs.md
