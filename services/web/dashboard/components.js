@@ -35,6 +35,17 @@ export function diffList(list, emptyText) {
   );
 }
 
+// Returns the elements that show the effects, warnings, and changed fields of a change that isn't applied yet.
+export const renderPreview = ({ effects, warnings, changes }) => [
+  el(
+    "ul",
+    { class: "effects" },
+    effects.map((effect) => el("li", {}, effect)),
+  ),
+  ...warnings.map((warning) => el("p", { class: "warn" }, withInlineCode(warning))),
+  ...(changes.length ? [diffList(changes, "")] : []),
+];
+
 // -- Tasks
 
 export const formatTaskAge = (task, now) =>

@@ -9,6 +9,7 @@ import { meters, nodeStatus, runBars } from "./views.js";
 import { runAction, confirm } from "./dialogs.js";
 import { nodeName } from "./service.js";
 import { releasesTab, rollbackAction } from "./releases.js";
+import { labelsTab } from "./node_labels.js";
 import { shell } from "./shell.js";
 import { variablesTab } from "./variables.js";
 import * as api from "./api.js";
@@ -152,7 +153,8 @@ export const node = {
   parentPage: () => "nodes",
   status: (item, { now: at }) => [isNodeInactive(item) ? "done" : item.standing, nodeStatus(item, at)],
   actions: nodeActions,
-  views: () => ({ "": "Status" }),
+  views: () => ({ "": "Status", ...(hasRole("admin") ? { labels: "Labels" } : {}) }),
+  staticViews: { labels: labelsTab },
   liveViews: {
     "": (item, state) => {
       const nodeTasks = state.tasks.filter((entry) => entry.wanted && entry.node === item.id);

@@ -44,7 +44,7 @@ export function checkboxGroup(label, name, items, chosen) {
   );
 }
 
-// A list of repeatable two-field rows, for variables, volumes, or ports.
+// A list of repeatable rows, such as variables, volumes, or ports.
 export function pairs(label, addLabel, row, initial) {
   const list = el("div", { class: "pairs" }, initial.map(row));
   const add = () => {
@@ -61,7 +61,7 @@ export function pairs(label, addLabel, row, initial) {
   );
 }
 
-const readRows = (form, name) =>
+export const readRows = (form, name) =>
   [...form.querySelectorAll(`.pairs > [data-of=${name}]`)].map((row) => [
     row,
     ...[...row.querySelectorAll("input, textarea")].map((input) => input.value),
@@ -84,12 +84,13 @@ export const variable = (line = "") => {
   );
   row.lastChild.value = value;
   row.line = line;
+  row.shown = [row.firstChild.value, row.lastChild.value]; // inputs normalize line breaks
   return row;
 };
 export const variables = (form) =>
   readRows(form, "variable").flatMap(([row, key, value]) => {
     if (!key.trim()) return [];
-    const [, oldKey, oldValue] = /^([^=]*)=?([^]*)$/.exec(row.line);
+    const [oldKey, oldValue] = row.shown;
     return key === oldKey && value === oldValue ? [row.line] : [`${key.trim()}=${value}`];
   });
 

@@ -1,6 +1,8 @@
 // The form that creates or edits a service. The node computes the preview, and only the previewed spec is submitted.
 
-import { AUTO, DAYS, fileOf, NONE, FREQUENCIES, readScalingLabels, specOf } from "./service_spec.js";
+import { AUTO, DAYS, NONE, FREQUENCIES, keepUnedited, readScalingLabels, specOf } from "./service_spec.js";
+import { fileOf } from "./service_stack_file.js";
+import { findCheckProblem, readTaskSettings, taskSettingsSections } from "./task_settings.js";
 import { field, el, withInlineCode } from "./dom.js";
 import {
   radioGroup,
@@ -22,11 +24,12 @@ import {
   showWhen,
 } from "./fields.js";
 import { address } from "./lists.js";
-import { diffList } from "./components.js";
+import { renderPreview } from "./components.js";
 import { toast } from "./dialogs.js";
 import { joinCommand } from "./shellwords.js";
 import * as api from "./api.js";
 
+const DATABASE_LABEL = "swarmbus.database.name";
 const DEBOUNCE_MS = 350; // delay between the last keystroke and the preview request
 
 // -- Form fields
@@ -97,12 +100,15 @@ function readScaling(form, { sizing, min, max, delay, canary }) {
   return { targets: list, delay: delay.trim(), canary: canary.trim() };
 }
 
-function formSections(existing, spec, state, networks) {
+function formSections(existing, spec, state, { networks, nodes }) {
   const container = spec?.TaskTemplate.ContainerSpec ?? {},
     isNative = Boolean(spec) && !container.Image;
   const args = [...(container.Command ?? []), ...(container.Args ?? [])],
     schedule = spec?.Mode.ReplicatedJob?.Schedule;
   const names = (noun) => (container[`${noun}s`] ?? []).map((entry) => entry[`${noun}Name`]);
+  // A service can use a secret or config that isn't listed for this user.
+  const choices = (noun, listed) =>
+    [...new Set([...listed.map(({ name }) => name), ...names(noun)])].map((name) => ({ name }));
   const certificateOptions = [
     [AUTO, "Automatic (ACME)"],
     ...state.secrets.map(({ name }) => [name, `From secret ${name}`]),
@@ -223,13 +229,13 @@ function formSections(existing, spec, state, networks) {
     ),
     fieldset(
       "Configuration and storage",
-      checkboxGroup("Secrets", "secret", state.secrets, names("Secret")),
-      checkboxGroup("Configs", "config", state.configs, names("Config")),
+      checkboxGroup("Secrets", "secret", choices("Secret", state.secrets), names("Secret")),
+      checkboxGroup("Configs", "config", choices("Config", state.configs), names("Config")),
       pairs(
         "Volumes (persistent storage)",
         "Add a volume",
         mount,
-        (container.Mounts ?? []).filter((entry) => entry.Type === "volume"),
+        (container.Mounts ?? []).filter((entry) => entry.Type === "volume" && entry.Source),
       ),
       el(
         "datalist",
@@ -238,6 +244,7 @@ function formSections(existing, spec, state, networks) {
       ),
       pairs("Environment", "Add a variable", variable, container.Env ?? []),
     ),
+    taskSettingsSections(spec, isNative, nodes),
   ];
 }
 
@@ -251,6 +258,7 @@ function read(form, existing, spec) {
   return {
     ...formValues,
     ...(life === "always" && readScaling(form, formValues)),
+    ...readTaskSettings(form, formValues),
     life,
     wasAutoscaled: Boolean(existing?.scaling),
     what: isNative ? "program" : "image",
@@ -284,36 +292,33 @@ function updateVisibility(form) {
 
 // -- Preview
 
-function renderPreview({ effects, warnings, changes: list }, isNew) {
-  return [
-    el(
-      "ul",
-      { class: "effects" },
-      effects.map((effect) => el("li", {}, effect)),
-    ),
-    warnings.map((warning) => el("p", { class: "warn" }, withInlineCode(warning))),
-    !isNew && list.length > 0 && diffList(list, ""),
-  ];
-}
-
-function buildForm(existing, service, state, networks) {
+function buildForm(existing, service, state, choices) {
   const spec = service?.Spec,
     what = { id: existing?.id ?? "", version: service?.Version.Index };
   const plan = el("div", { role: "status" }),
     problem = el("p", { class: "bad", role: "alert" }),
     stackFile = el("pre");
   const submitButton = el("button", { class: "first", form: "ask", disabled: true }, existing ? "Update" : "Deploy");
-  const form = el("form", { class: "ask", id: "ask", novalidate: true }, formSections(existing, spec, state, networks));
+  const form = el("form", { class: "ask", id: "ask", novalidate: true }, formSections(existing, spec, state, choices));
+  const initial = existing && read(form, existing, spec),
+    unedited = existing && specOf(initial, spec, state);
   let timer = 0,
     pendingSpec = "",
     previewedSpec = "";
 
+  const buildSpec = (formValues) => {
+    const { Test: test } = formValues.health;
+    const checkProblem = String(test) !== String(initial?.health.Test) && findCheckProblem(test);
+    if (checkProblem) throw new Error(checkProblem);
+    const edited = specOf(formValues, spec, state);
+    return existing ? keepUnedited(spec, unedited, edited) : edited;
+  };
   const loadPreview = async () => {
     const at = pendingSpec;
     try {
       const response = await api.plan(what, JSON.parse(at));
       if (at !== pendingSpec) return;
-      plan.replaceChildren(...renderPreview(response, !existing).flat().filter(Boolean));
+      plan.replaceChildren(...renderPreview(existing ? response : { ...response, changes: [] }));
       submitButton.disabled = Boolean(existing) && !response.changes.length;
       previewedSpec = at;
     } catch (error) {
@@ -327,8 +332,8 @@ function buildForm(existing, service, state, networks) {
     try {
       const formValues = read(form, existing, spec),
         missingText = missingFieldMessage(formValues);
-      stackFile.textContent = fileOf(formValues);
-      const now = missingText ? "" : JSON.stringify(specOf(formValues, spec, state));
+      if (!existing) stackFile.textContent = fileOf(formValues);
+      const now = missingText ? "" : JSON.stringify(buildSpec(formValues));
       if (now === pendingSpec && now) return;
       pendingSpec = now;
       submitButton.disabled = true;
@@ -381,6 +386,19 @@ function buildForm(existing, service, state, networks) {
   ];
 }
 
+// A managed database generates its services from its definition, so a direct change would be rejected or replaced.
+const databaseNotice = (name) =>
+  el(
+    "div",
+    { class: "ask" },
+    el(
+      "p",
+      {},
+      withInlineCode("This service is part of a managed database. To change its settings, use `swarmctl db update`."),
+    ),
+    el("p", {}, el("a", { class: "button", href: address("database", name) }, `Open database ${name}`)),
+  );
+
 export function serviceForm(existing, state) {
   const container = el("div", { class: "both" });
   setTimeout(() => {
@@ -391,9 +409,13 @@ export function serviceForm(existing, state) {
   const networks = api
     .request("GET", "/networks")
     .then((all) => all.filter(({ Scope: scope, Ingress: isIngress }) => scope === "swarm" && !isIngress));
-  Promise.all([existing && api.service(existing.id), networks]).then(
-    ([service, all]) => container.replaceChildren(...buildForm(existing, service, state, all).filter(Boolean)),
-    (error) => container.replaceChildren(el("p", { class: "bad" }, error.message)),
-  );
+  const nodes = api.request("GET", "/nodes").catch(() => []); // only for suggestions
+  Promise.all([existing && api.service(existing.id), networks, nodes])
+    .then(([service, networks, nodes]) => {
+      const database = service?.Spec.Labels?.[DATABASE_LABEL];
+      return database ? [databaseNotice(database)] : buildForm(existing, service, state, { networks, nodes });
+    })
+    .catch((error) => [el("p", { class: "bad" }, error.message)])
+    .then((parts) => container.replaceChildren(...parts));
   return container;
 }

@@ -1,4 +1,4 @@
-// Converts the service form's values to a Docker service spec or a stack file.
+// Converts the service form's values to a Docker service spec.
 
 import { splitCommand } from "./shellwords.js";
 import { AUTOSCALE_LABEL, scopedName } from "./api.js";
@@ -8,7 +8,7 @@ export const AUTO = "auto",
   NONE = "none";
 const LABEL = "swarmbus.ingress.";
 const CANARY_LABEL = "swarmbus.update.canary";
-const DEFAULT_TARGET_PORT = 80; // used if the form has no target port
+export const DEFAULT_TARGET_PORT = 80; // used if the form has no target port
 
 // -- Job schedules
 
@@ -48,29 +48,40 @@ function endpointSettings(form, labels) {
   };
 }
 
-const references = (names, old, noun, known) =>
-  names.map(
-    (name) =>
-      old.find((entry) => entry[`${noun}Name`] === name) ?? {
-        [`${noun}ID`]: known.find((entry) => entry.name === name)?.id ?? "",
-        [`${noun}Name`]: name,
-        File: { Name: name, UID: "0", GID: "0", Mode: 0o444 },
-      },
-  );
+// Existing references keep their order and targets. A service can have several references to one object.
+const references = (names, old, noun, known) => [
+  ...old.filter((entry) => names.includes(entry[`${noun}Name`])),
+  ...names
+    .filter((name) => !old.some((entry) => entry[`${noun}Name`] === name))
+    .map((name) => ({
+      [`${noun}ID`]: known.find((entry) => entry.name === name)?.id ?? "",
+      [`${noun}Name`]: name,
+      File: { Name: name, UID: "0", GID: "0", Mode: 0o444 },
+    })),
+];
 
+// The form shows only named volumes. A volume whose path changes keeps its options.
 function mergeMounts(wanted, old) {
-  const others = old.filter((mount) => mount.Type !== "volume");
-  return [
-    ...others,
-    ...wanted.map(
-      ({ name, path }) =>
-        old.find((entry) => entry.Type === "volume" && entry.Source === name && entry.Target === path) ?? {
-          Type: "volume",
-          Source: name,
-          Target: path,
-        },
-    ),
-  ];
+  const isShown = (mount) => mount.Type === "volume" && mount.Source;
+  const mounts = wanted.map(({ name, path }) => {
+    const named = old.filter((mount) => isShown(mount) && mount.Source === name);
+    const base = named.find((mount) => mount.Target === path) ?? named[0];
+    return { ...base, Type: "volume", Source: name, Target: path };
+  });
+  return [...old.flatMap((mount) => (isShown(mount) ? mounts.splice(0, 1) : [mount])), ...mounts];
+}
+
+function applyTaskSettings({ limits, reservations, health, placement }, template) {
+  const { Resources: resources = {}, ContainerSpec: container } = template;
+  template.Resources = {
+    ...resources,
+    Limits: { ...resources.Limits, ...limits },
+    Reservations: { ...resources.Reservations, ...reservations },
+  };
+  template.Placement = { ...template.Placement, ...placement };
+  const check = { ...container.Healthcheck, ...health };
+  const isSet = check.Test?.length || Object.entries(health).some(([key, value]) => key !== "Test" && value);
+  container.Healthcheck = isSet ? check : undefined;
 }
 
 function commandFields(form, container, isNative) {
@@ -151,83 +162,20 @@ export function specOf(form, old, { secrets, configs }) {
     Configs: references(form.configs, container.Configs ?? [], "Config", configs),
     Mounts: mergeMounts(form.volumes, container.Mounts ?? []),
   });
+  applyTaskSettings(form, template);
   if (ports) Object.assign(spec, { Labels: labels, EndpointSpec: { ...spec.EndpointSpec, Ports: ports } });
   spec.Mode = mode(form, old?.Mode);
   if (spec.Mode.Replicated) spec.Labels = applyScalingLabels(form, spec.Labels);
   return spec;
 }
 
-// -- Equivalent stack file
-
-const isPlainScalar = (value) =>
-  /^[\w./:@-]+$/.test(value) && !/^(\d[\d.:]*|true|false|null|yes|no|on|off)$/i.test(value);
-const quoted = (value) => (isPlainScalar(value) ? value : JSON.stringify(value));
-const list = (values) => `[${values.map(quoted).join(", ")}]`;
-
-function published(form) {
-  if (form.reach === "port")
-    return [
-      "    ports:",
-      ...form.ports.map((entry) => `      - "${entry.published || 0}:${entry.inside || DEFAULT_TARGET_PORT}"`),
-    ];
-  if (form.reach !== "site") return [];
-  const tls = { [AUTO]: ", tls: auto", [NONE]: "" }[form.certificate] ?? `, tls-secret: ${quoted(form.certificate)}`;
-  const outside = form.certificate === NONE ? 80 : 443;
-  return [
-    "    ports:",
-    `      - target: ${form.inside || DEFAULT_TARGET_PORT}`,
-    `        published: ${outside}`,
-    `        x-ingress: {host: ${quoted(form.host || "…")}${tls}}`,
-  ];
-}
-
-function replicaLines({ sizing, tasks, min, max, targets, delay }) {
-  if (sizing !== "auto") return tasks === 1 ? [] : [`      replicas: ${tasks}`];
-  const pairs = targets.map(({ name, value }) => `${quoted(name)}: ${/^[\d.]+$/.test(value) ? value : quoted(value)}`);
-  return [
-    "      x-autoscale:",
-    `        min: ${min}`,
-    `        max: ${max}`,
-    ...(pairs.length ? [`        target: {${pairs.join(", ")}}`] : []),
-    ...(delay ? [`        scale_down_delay: ${quoted(delay)}`] : []),
-  ];
-}
-
-function deployLines(form) {
-  if (form.life === "always") {
-    const canary = form.canary ? [`      update_config: {x-canary: ${quoted(form.canary)}}`] : [];
-    const lines = [...replicaLines(form), ...canary];
-    return lines.length ? ["    deploy:", ...lines] : [];
-  }
-  const when = form.life === "often" ? [`      x-schedule: {cron: "${cronOf(form)}", time_zone: ${ZONE}}`] : [];
-  return ["    deploy:", "      mode: replicated-job", ...when];
-}
-
-const external = (noun, names) =>
-  names.length ? [`${noun}:`, ...names.map((name) => `  ${quoted(name)}: {external: true}`)] : [];
-
-export function fileOf(form) {
-  const isNative = form.what === "program",
-    command = splitCommand(form.command, isNative),
-    { env, secrets, configs, volumes } = form;
-  return [
-    "services:",
-    `  ${form.name || "web"}:`,
-    isNative ? "    x-driver: process" : `    image: ${quoted(form.image || "…")}`,
-    ...(command.length ? [`    command: ${list(command)}`] : []),
-    ...published(form),
-    ...(env.length ? ["    environment:", ...env.map((line) => `      - ${quoted(line)}`)] : []),
-    ...(secrets.length ? [`    secrets: ${list(secrets)}`] : []),
-    ...(configs.length ? [`    configs: ${list(configs)}`] : []),
-    ...(volumes.length
-      ? ["    volumes:", ...volumes.map(({ name, path }) => `      - ${quoted(`${name}:${path}`)}`)]
-      : []),
-    ...deployLines(form),
-    ...external("secrets", secrets),
-    ...external("configs", configs),
-    ...external(
-      "volumes",
-      volumes.map(({ name }) => name),
-    ),
-  ].join("\n");
+// Returns `old` with only the differences between `unedited` and `edited`, which are the specs for the form as it
+// opened and as it is now. So a value that the form can't show exactly changes only if the user edits it.
+export function keepUnedited(old, unedited, edited) {
+  if (JSON.stringify(unedited) === JSON.stringify(edited)) return old;
+  if (![old, unedited, edited].every((value) => value && typeof value === "object" && !Array.isArray(value)))
+    return edited;
+  return Object.fromEntries(
+    Object.keys({ ...old, ...edited }).map((key) => [key, keepUnedited(old[key], unedited[key], edited[key])]),
+  );
 }

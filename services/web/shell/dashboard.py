@@ -21,12 +21,14 @@ from swarmbus.kit.model.status.display_text import format_status_message
 from swarmbus.kit.model.validation.validate import validate_service_spec
 from swarmbus.spec.docker.from_docker import parse_service_spec
 from swarmbus.spec.json import BadRequest, Json, read_object_strictly
+from swarmbus.web.core.deployed_services import list_revert_warnings
 from swarmbus.web.core.issues import format_issues
 from swarmbus.web.core.spec_changes import build_spec_history, describe_change_effects, diff_service_specs
 from swarmbus.web.core.times import sanitize_timestamp
 from swarmbus.web.shell.context import HandlerContext, get_by_ref, json_response, read_json_body
 from swarmbus.web.shell.dashboard_stream import stream_dashboard_state
 from swarmbus.web.shell.leader_reads import read_from_leader
+from swarmbus.web.shell.placement_previews import PlacementPreviews
 from swarmbus.web.shell.registry_logins import RegistryLoginHandlers
 from swarmbus.web.shell.service_panel import ServicePanelHandlers
 from swarmbus.web.shell.services import ServiceHandlers
@@ -55,6 +57,7 @@ class DashboardHandlers:
         They are separate so that no user sees another's measurements.
         """
         self._panel = ServicePanelHandlers(context)
+        self._placement = PlacementPreviews(context)
         self._people = UserHandlers(context)
         self._terminals = TerminalHandlers(context, streams)
 
@@ -72,6 +75,7 @@ class DashboardHandlers:
             ("GET", "/ui/metrics/{ref}", self._panel.get_chart_data),
             ("POST", "/ui/service/{ref}/{verb:promote|promote-fully|abort}", self._panel.control_update),
             ("POST", "/ui/plan", self.preview_service_change),
+            ("POST", "/ui/node/{ref}/plan", self._placement.preview_node_labels),
             ("POST", "/ui/{noun:secret|config}/{ref}", self.rotate_secret_or_config),
             ("GET", "/ui/people", self._people.list),
             ("POST", "/ui/people", self._people.create),
@@ -187,6 +191,8 @@ class DashboardHandlers:
                 "effects": describe_change_effects(service, spec),
                 "warnings": (
                     *await self._services.get_compatibility_warnings(spec),
+                    *await self._placement.list_service_warnings(request, service, spec),
+                    *list_revert_warnings(old, spec),
                     *await self._missing_acme_warnings(spec),
                 ),
             }

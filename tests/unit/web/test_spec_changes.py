@@ -76,7 +76,10 @@ def test_spec_diff_lists_only_changed_fields(new: ServiceSpec, changes: list[tup
         (replace(OLD, mode=Replicated(replicas=5)), "Starts 2 tasks. No other tasks are affected."),
         (replace(OLD, mode=Replicated(replicas=2)), "Stops 1 task. No other tasks are affected."),
         (replace(with_container(image="web:2"), mode=Replicated(replicas=4)), f"Starts 1 task. Replaces {REPLACED}"),
-        (with_task(placement=Placement(constraints=("node.role==worker",))), "No tasks are restarted."),
+        (
+            with_task(placement=Placement(constraints=("node.role==worker",))),
+            "Replaces only the tasks on nodes that don't satisfy the new constraints.",
+        ),
         (
             replace(with_container(image="x"), update=UpdateConfig(parallelism=0, order=UpdateOrder.START_FIRST)),
             "Replaces 3 tasks, all at once; each new task starts before the old one stops. If new tasks fail, the update"
