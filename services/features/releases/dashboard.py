@@ -19,7 +19,7 @@ from swarmbus.features.releases.core.editable_file import find_defaulted_variabl
 from swarmbus.features.releases.dashboard_variables import VariableHandlers
 from swarmbus.features.releases.records import Release, ReleaseState, check_is_latest, find_current_release
 from swarmbus.features.releases.workflows.stack import change_text
-from swarmbus.kit.errors import Conflict, Unimplemented
+from swarmbus.kit.errors import Conflict, FailedPrecondition, Unimplemented
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import format_actor
 from swarmbus.kit.model.objects import Service
@@ -85,6 +85,13 @@ async def _parse_request(request: web.Request, kind: type[RequestT]) -> RequestT
         raise BadRequest(f"the request is not valid: {error}") from None
     validate_name(parsed.stack, "stack")
     return parsed
+
+
+def _check_follows(wanted: _StackRequest, history: Sequence[Release]) -> None:
+    try:
+        check_is_latest(wanted.follows, history)
+    except Conflict as error:  # The response to a Conflict has Docker's fixed text, which doesn't name the cause.
+        raise FailedPrecondition(error.message) from None
 
 
 def _hash_versions(services: Sequence[Service]) -> str:
@@ -205,7 +212,7 @@ class StackHandlers:
         # Read the state first, so that a change during the preview makes the preview out of date.
         history, services = await self._list_history(wanted.stack), await self._list_services(wanted.stack)
         if history is not None:
-            check_is_latest(wanted.follows, history)
+            _check_follows(wanted, history)
         context, arguments = self._context, ("stack", *command, "--for-dashboard")
         output = await context.commands.run(context.client, context.require_caller(request), arguments, file)
         notes, _, result = output.rpartition("\n")
@@ -234,9 +241,9 @@ class StackHandlers:
         """Run a command that starts a release. It completes even if the user leaves the dashboard."""
         self._context.require_write_access(request)
         if wanted.follows is not None and (history := await self._list_history(wanted.stack)) is not None:
-            check_is_latest(wanted.follows, history)
+            _check_follows(wanted, history)
         if wanted.running is not None and wanted.running != _hash_versions(await self._list_services(wanted.stack)):
-            raise Conflict(
+            raise FailedPrecondition(
                 f"a service of stack {wanted.stack} has changed since the preview: preview the changes again"
             )
         running = self._context.run_command(request, ("stack", *command, "--detach", "--keep-order"), file)
