@@ -15,7 +15,7 @@ const OUTCOMES = { succeeded: "good", superseded: "done", failed: "bad", "rolled
 const canRollBack = (services) => services.some(api.canEdit);
 
 function changeDetails({ number, summary, changes, images }) {
-  const runs = Object.entries(images).map(([service, image]) => `${service} runs ${image}`);
+  const runs = Object.entries(images).map(([service, image]) => `Image of ${service}: ${image}`);
   const list = (lines, attributes) =>
     lines.length > 0 &&
     el(

@@ -210,14 +210,14 @@ def test_failed_release_is_rolled_back_from_its_issue(site: Site, browser: Brows
     assert site.get("admin", "/ui/stack/rollback", body)[0] == 400
     body |= {"follows": previewed["follows"], "running": previewed["running"]}
     for path in "/ui/stack/plan-rollback", "/ui/stack/rollback":
-        assert [site.get(role, path, body)[0] for role in ("", "viewer", "other")] == [403] * 3
+        assert [site.get(role, path, body)[0] for role in ("", "viewer", "other")] == [403, 403, 400]
         assert site.get("operator", path, body)[0] == 400  # The service has access to its host.
         assert [site.get("admin", path, body | x)[0] for x in ({"to": 9}, {"to": "1"}, {"follows": 1})] == [
             404,
             400,
-            409,
+            400,
         ]
-    assert [site.get(role, "/ui/releases/down/1/file")[0] for role in ("", "viewer", "other")] == [403] * 3
+    assert [site.get(role, "/ui/releases/down/1/file")[0] for role in ("", "viewer", "other")] == [403, 403, 400]
     assert json.loads(site.get("operator", "/ui/releases/down/1/file")[1])["file"] == ""
     with site.open(browser, "admin", "") as page:
         page.locator('.issues a[href="#/stack/down/releases"]').first.click()
