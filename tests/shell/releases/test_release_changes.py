@@ -37,7 +37,7 @@ def test_summary_names_changes_without_values(run: Any) -> None:
         history = await blog.client.releases.list("blog")
         assert [summarize_changes(each, "blog", is_whole=True) for each in list_changes(history)] == [
             "added web (shop:1); added old (redis:7)",
-            "shop:1 → shop:2; removed old; replicas 1 → 2; variable KEY; command",
+            "shop:1 → shop:2; removed old; replicas 1 → 2; changed variable KEY; changed command",
             "no changes",
         ]
         assert summarize_changes(history[1].changes, "blog").endswith("replicas 1 → 2; 2 more")
@@ -56,7 +56,7 @@ def test_summary_is_bounded_and_names_application_variables() -> None:
     steps = tuple(ReleaseStep(verb=PlanAction.CREATE, name=f"s{number}", spec=spec) for number in range(500))
     assert len(summarize_plan(ReleasePlan(stack="blog", steps=steps), {})) == CHANGES_MAX + 1
     plan = ReleasePlan(stack="blog", previous_variables=VariableChanges(values={"B": "hunter2", "A": None}))
-    assert summarize_changes(summarize_plan(plan, {}), "blog") == "variables A, B"
+    assert summarize_changes(summarize_plan(plan, {}), "blog") == "changed variables A, B"
 
 
 def test_same_tag_is_distinguished_by_digest() -> None:

@@ -26,7 +26,7 @@ def summarize_plan(plan: ReleasePlan, current: Mapping[str, ServiceSpec]) -> tup
     """Return a plan's changes. ``current`` has the stored specs, because a plan's old specs aren't trusted."""
     if plan.previous_variables is not None:
         names = [name for name in plan.previous_variables.values if not name.startswith(REQUEST_MARK)]
-        return (ReleaseChange(settings=(_format_names("variable", names) if names else "attachments",)),)
+        return (ReleaseChange(settings=(_format_names("variable", names) if names else "changed attachments",)),)
     found = (_compare(step.name, current.get(step.name), step.spec) for step in plan.all_steps)
     changes = sorted(filter(None, found), key=lambda each: not (each.old_image and each.image))
     if more := len(changes[CHANGES_MAX:]):
@@ -53,7 +53,7 @@ def _list_settings(old: ServiceSpec, new: ServiceSpec) -> Iterator[str]:
         if isinstance(old.mode, Replicated) and isinstance(new.mode, Replicated):
             yield f"replicas {old.mode.replicas} → {new.mode.replicas}"
         else:
-            yield "mode"
+            yield "changed mode"
     before, after = (dict(line.partition("=")[::2] for line in x.task.container.env) for x in (old, new))
     if names := [name for name in before.keys() | after.keys() if before.get(name) != after.get(name)]:
         yield _format_names("variable", names)
@@ -70,7 +70,7 @@ def _list_changed_fields(old: Struct, new: Struct, *, is_new_image: bool) -> Ite
         if field in _SECTIONS:
             yield from _list_changed_fields(one, other, is_new_image=is_new_image)
         elif not (field == "placement" and is_new_image and one.constraints == other.constraints):  # Its platforms.
-            yield _SETTING_NAMES.get(field, field.replace("_", " "))
+            yield f"changed {_SETTING_NAMES.get(field, field.replace('_', ' '))}"
 
 
 def _without_bookkeeping(labels: Mapping[str, str]) -> dict[str, str]:
@@ -79,7 +79,7 @@ def _without_bookkeeping(labels: Mapping[str, str]) -> dict[str, str]:
 
 
 def _format_names(noun: str, names: Sequence[str]) -> str:
-    return f"{noun}{'s' if len(names) > 1 else ''} {_join(names)}"
+    return f"changed {noun}{'s' if len(names) > 1 else ''} {_join(names)}"
 
 
 def _join(names: Iterable[str]) -> str:
