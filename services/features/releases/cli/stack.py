@@ -28,7 +28,6 @@ from swarmbus.cli.framework.parser import (
 )
 from swarmbus.cli.subcommands.image_resolution import add_image_arguments, parse_image_resolve_mode
 from swarmbus.cli.subcommands.service import add_restore_volumes_flag, print_service_tasks, print_services
-from swarmbus.features.releases.cli.deploy_command import choose_difference_formatter
 from swarmbus.features.releases.cli.history import add_history_arguments, show_stack_history
 from swarmbus.features.releases.workflows.rollout.cleanup import remove_stack_resource
 from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
@@ -319,7 +318,12 @@ def _add_rollback_arguments(parser: CommandParser) -> None:
 
 
 async def _roll_back_stack(context: Context, flags: argparse.Namespace) -> CommandExitCode:
-    from swarmbus.features.releases.cli.deploy_command import create_deployment, print_plan, report_deployment  # noqa: PLC0415 - loaded only to plan or deploy
+    from swarmbus.features.releases.cli.deploy_command import (  # noqa: PLC0415 - loaded only to plan or deploy
+        choose_difference_formatter,
+        create_deployment,
+        print_plan,
+        report_deployment,
+    )
     from swarmbus.features.releases.workflows.stack.plan import format_plan  # noqa: PLC0415 - loaded only to plan or deploy
     from swarmbus.features.releases.workflows.stack.rollback import roll_back_stack  # noqa: PLC0415 - loaded only to plan or deploy
 
