@@ -149,10 +149,9 @@ class BackgroundCommands:
             result = f"the dashboard stopped waiting after {TIMEOUT_S / 3600:g} hours"
         except (OSError, msgspec.DecodeError) as error:
             self._log.error("dashboard command crashed", command=run.request.command_line, cause=str(error))
-        except asyncio.CancelledError:
-            self._log.warning("operation interrupted; to finish it, run its command", command=run.request.command_line)
-            raise
         finally:
+            if state is CommandState.INTERRUPTED:
+                self._log.warning("operation interrupted; run it again to finish", command=run.request.command_line)
             slot.close()
             run.state, run.result, run.ended_at = state, result, self._clock.wall()
             self._remove_old_runs(run.caller)
