@@ -17,6 +17,7 @@ from swarmbus.features.databases.core.member_record import (
     MemberNote,
     encode,
 )
+from swarmbus.features.databases.core.task_output import parse_connections
 from swarmbus.features.databases.programs.member.processes import find_postgres_processes
 from swarmbus.features.databases.programs.server.postgres_setup import build_verifier
 from swarmbus.features.databases.records import EmptyOrigin
@@ -72,6 +73,7 @@ def test_programs_run_only_on_primary_and_switch_over(members: DatabaseMembers) 
     primary, standby, target = members.settle()
     write(primary, "before the switchover")
     assert primary.run_program("position").strip()
+    assert parse_connections(primary.facts["connections"]) != (None, None)
     for program in ("sql", "position", "export", "import", "switch-over"):
         assert "is not the primary" in standby.fail_program(program)[1]
     assert "the slot must be 1 to 3" in primary.fail_program("switch-over", "4")[1]

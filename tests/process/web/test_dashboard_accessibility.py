@@ -118,7 +118,7 @@ def addresses(dashboard: Dashboard) -> Iterator[str]:
     """Yield the address of every view."""
     state = dashboard.web.server.state
     task = next(iter(state.tasks_of_service(dashboard.service("web").id)))
-    yield from ("", "jobs", "data", "secrets", "nodes", "alerts", "people")
+    yield from ("", "jobs", "databases", "data", "secrets", "nodes", "alerts", "people")
     yield from ("new", "new/stack", "new/secret", "new/config")
     yield from (f"service/{dashboard.service('web').id}{view}" for view in ("", "/logs", "/versions", "/settings"))
     yield from (f"new/service/{dashboard.service('cache').id}", f"service/{dashboard.service('report').id}")

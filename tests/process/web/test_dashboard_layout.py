@@ -68,7 +68,7 @@ def build_state_with_long_text() -> dict[str, Any]:
 def test_long_names_and_messages_stay_inside_their_columns(browser: Browser) -> None:
     with served({"/ui/pictures": build_state_with_long_text()}) as address:
         page = opened(browser, address)
-        for tab in ("", "jobs", "data", "secrets", "nodes", "alerts"):
+        for tab in ("", "jobs", "databases", "data", "secrets", "nodes", "alerts"):
             page.locator(f"#place-{tab}").click()
             expect(page.locator(f"#place-{tab}")).to_have_attribute("aria-current", "page")
             for width, height in (PHONE, (900, 700), DESKTOP):
