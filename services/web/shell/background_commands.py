@@ -151,7 +151,7 @@ class BackgroundCommands:
             self._log.error("dashboard command crashed", command=run.request.command_line, cause=str(error))
         finally:
             if state is CommandState.INTERRUPTED:
-                self._log.warning("operation interrupted; run it again to finish", command=run.request.command_line)
+                self._log.error("operation interrupted; run it again to finish", command=run.request.command_line)
             slot.close()
             run.state, run.result, run.ended_at = state, result, self._clock.wall()
             self._remove_old_runs(run.caller)
