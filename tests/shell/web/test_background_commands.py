@@ -21,6 +21,7 @@ from swarmbus.web.shell import background_commands
 from swarmbus.web.shell.background_commands import BackgroundCommands, CommandRequest
 from tests.support.fakes.clock_and_ids import SeededIds
 from tests.support.running import run_async
+from tests.support.waiting import scaled
 
 OLGA = CallerInfo(name="olga", role=UserRole.OPERATOR, public_key=b"olga's key")
 ADMIN = CallerInfo()
@@ -50,7 +51,7 @@ class Server:
 
     async def finish(self, script: str) -> Json:
         self.start(script)
-        await self.owner.wait(60)
+        await self.owner.wait(scaled(60))
         return self.commands.list(OLGA)[0]
 
 
