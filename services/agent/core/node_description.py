@@ -11,7 +11,7 @@ from swarmbus import VERSION
 from swarmbus.kit.errors import Problem, reject
 from swarmbus.kit.model.networking.engine_names import GLIBC_LABEL, normalize_architecture
 from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
-from swarmbus.kit.model.networking.port_policies import FIREWALL_PLUGIN, TASK_OPTIONS_PLUGIN
+from swarmbus.kit.model.networking.port_policies import FIREWALL_PLUGIN, TASK_OPTIONS_PLUGIN, TASK_SOCKET_PLUGIN
 from swarmbus.kit.model.networking.subnets import to_subnet_plugins
 from swarmbus.kit.model.objects import EngineDescription, NodeDescription
 from swarmbus.kit.model.specs import GenericResource, Platform, Resources
@@ -83,7 +83,7 @@ def describe_node(
     if has_full_disk:
         plugins.append(DISK_FULL_PLUGIN)
     plugins += (RESTORE_TEST_PLUGIN, TASK_OPTIONS_PLUGIN, PRIVILEGED_PLUGIN, SECRET_VARIABLES_PLUGIN, LEASE_PLUGIN)
-    plugins += firewall_report
+    plugins += (TASK_SOCKET_PLUGIN, *firewall_report)
     return NodeDescription(
         hostname=host.hostname,
         platform=get_host_platform(host),

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from swarmbus.gateway.core.http.policy_settings import HttpPolicySettings
 from swarmbus.gateway.core.load_balancing.traffic_counters import TrafficSample
 
-VERSION = 25
+VERSION = 26
 BUILD = crc32(f"{VERSION} {os.path.basename(os.path.abspath(f'{__file__}/../../../..'))}".encode())
 """Identifies the release, based on the directory that the node stores it in (``supervisor/release_snapshot.py``).
 
@@ -47,6 +47,8 @@ class BackendEndpoint(NamedTuple):
     options_index: int = 0
     is_node_down: bool = False
     is_standby: bool = False
+    socket_name: str = ""
+    """The Unix socket next to plane.sock that replaces a local task's address and port, if any."""
 
 
 class PortSettings(NamedTuple):

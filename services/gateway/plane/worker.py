@@ -222,7 +222,8 @@ class DataPlaneWorker:
             for key in gone:
                 self._loop.run_catching_errors(ports.unroute, key)
             for route in table.routes:
-                targets = [_build_backend_target(end, route.settings) for end in route.endpoints]
+                run_dir = os.path.dirname(self._path)
+                targets = [_build_backend_target(end, route.settings, run_dir) for end in route.endpoints]
                 self._loop.run_catching_errors(ports.route, route.key, targets, route.settings, route.scaling)
         if table.full or table.removed_nodes:
             for transport in (self._connections.mesh, self._connections.namespaces):
@@ -392,7 +393,7 @@ class DataPlaneWorker:
             self._loop.stop()
 
 
-def _build_backend_target(end: BackendEndpoint, settings: PortSettings) -> BackendTarget:
+def _build_backend_target(end: BackendEndpoint, settings: PortSettings, run_dir: str = "") -> BackendTarget:
     return BackendTarget(
         end.task_id,
         end.addr,
@@ -403,6 +404,7 @@ def _build_backend_target(end: BackendEndpoint, settings: PortSettings) -> Backe
         node_id=end.node_id,
         via=end.via,
         loopback=end.loopback,
+        socket_path=end.socket_name and os.path.join(run_dir, end.socket_name),
         forwarded_port=end.entrance,
         is_canary=end.is_canary,
         is_node_down=end.is_node_down,

@@ -9,7 +9,7 @@ from swarmbus.gateway.core.http.policy_settings import HttpPolicySettings
 from swarmbus.gateway.plane import messages
 from swarmbus.kit.messages.routes import Backend, Route
 from swarmbus.kit.model.networking.ingress import WEBSOCKET, is_tls, list_hostnames
-from swarmbus.kit.model.networking.port_policies import parse_forward_auth
+from swarmbus.kit.model.networking.port_policies import format_task_socket_name, parse_forward_auth
 from swarmbus.kit.model.networking.route_costs import TASK_PORTS
 from swarmbus.kit.model.specs import HttpConfig
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
@@ -57,7 +57,8 @@ def to_data_plane_route(route: Route, node_id: str, workers: int) -> messages.Po
             h2c=http.h2c,
             compress=http.compress,
         )
-    endpoints = [end for backend in route.backends if (end := _build_backend_endpoint(backend, node_id)) is not None]
+    build_endpoint = _build_socket_endpoint if ingress.task_socket else _build_backend_endpoint
+    endpoints = [end for backend in route.backends if (end := build_endpoint(backend, node_id)) is not None]
     scaling = messages.RouteScaling(
         service_id=route.service_id,
         hold_s=route.hold_s,
@@ -123,6 +124,14 @@ def find_task_with_port(routes: Collection[Route], published: Route, node_id: st
                 if (backend.node_id, backend.port) == (node_id, published.published_port):
                     return backend.task_id
     return ""
+
+
+def _build_socket_endpoint(backend: Backend, node_id: str) -> messages.BackendEndpoint | None:
+    """Return an endpoint that leads only to the task's Unix socket, or to the gateway on the task's node."""
+    end = _build_backend_endpoint(backend, node_id)
+    if end is None or not (end.local or end.via):
+        return None
+    return end._replace(loopback="", entrance="", socket_name=format_task_socket_name(end.port) if end.local else "")
 
 
 def _build_backend_endpoint(backend: Backend, node_id: str) -> messages.BackendEndpoint | None:

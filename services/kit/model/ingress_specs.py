@@ -133,3 +133,9 @@ class IngressConfig(Value, frozen=True, kw_only=True):
     """The networks that clients must connect from. Empty means all networks."""
     slot: int = 0
     """The only slot that the port leads to, even while its task is starting or stopping. 0 means all slots."""
+    task_socket: bool = False
+    """Whether each task listens on a Unix socket in its node's private directory, which no other user can bind.
+
+    In a route, the leader sets it only for a system task with exclusive hostnames, regardless of the spec. The spec has
+    it so that managers of earlier releases, which would route to a TCP port, can't store the service.
+    """

@@ -39,7 +39,10 @@ class SystemTask(Value, frozen=True, kw_only=True):
     IS_TEMPORARY: ClassVar[bool] = False
     """Whether the service exists for only one operation, so that a cluster restore must not run it again."""
     HAS_EXCLUSIVE_HOSTNAMES: ClassVar[bool] = False
-    """Whether an operator's routes must not overlap the service's hostnames, not even with a wildcard."""
+    """Whether an operator's routes must not overlap the service's hostnames, not even with a wildcard.
+
+    No other process may receive their requests either, so the tasks listen as ``IngressConfig.task_socket`` describes.
+    """
 
     @property
     def own_volume(self) -> VolumeKey | None:

@@ -24,7 +24,9 @@ from swarmbus.kit.model.networking.port_policies import (
 )
 from swarmbus.kit.model.objects import Config, Secret, Service, SpecVersion
 from swarmbus.kit.model.specs import HttpConfig, PortConfig, ServiceSpec
+from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_code
+from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.state.view import StoreView
 
 _NO_HTTP = HttpConfig()
@@ -68,6 +70,15 @@ def get_served_port(service: Service, port: PortConfig) -> PortConfig:
         return current
     before = effective_port(port, previous.annotations.labels)
     return before if set(list_access_controls(before.ingress)) - set(list_access_controls(current.ingress)) else current
+
+
+def with_task_socket(service: Service, port: PortConfig) -> PortConfig:
+    """Return a port with the ``task_socket`` that the service's kind requires, which no update can set or remove."""
+    kind = classify_system_task(service.spec)
+    is_required = kind is not None and kind.HAS_EXCLUSIVE_HOSTNAMES and port.protocol is Protocol.TCP
+    if port.ingress.task_socket == is_required:
+        return port
+    return replace(port, ingress=replace(port.ingress, task_socket=is_required))
 
 
 def may_change_access(old: Service | None, new: Service) -> bool:

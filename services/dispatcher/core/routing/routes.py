@@ -36,6 +36,7 @@ from swarmbus.dispatcher.core.routing.route_policies import (
     is_route_using,
     read_current_data,
     with_policy_data,
+    with_task_socket,
 )
 from swarmbus.dispatcher.core.routing.single_backends import has_process, list_single_backend
 from swarmbus.dispatcher.core.sessions.pacing import ACKS_PER_S, LARGE_CLUSTER_NODES
@@ -53,7 +54,12 @@ from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.networking.ingress import (
     get_wake_timeout_s,
 )
-from swarmbus.kit.model.networking.port_policies import get_task_options, is_restricted, list_required_options
+from swarmbus.kit.model.networking.port_policies import (
+    TASK_SOCKET_PLUGIN,
+    get_task_options,
+    is_restricted,
+    list_required_options,
+)
 from swarmbus.kit.model.networking.route_costs import MESH_PORT, PROXY_LABELS, TASK_PORTS
 from swarmbus.kit.model.specs import IngressConfig, PortConfig
 from swarmbus.kit.model.states import NodeState, Protocol, PublishMode, TaskState
@@ -338,6 +344,7 @@ class RouteTableBuilder:
         ports = [get_served_port(service, port) for port in service.endpoint.ports if _is_ingress_port(port)]
         if not ports:
             return
+        ports = [with_task_socket(service, port) for port in ports]
         tasks = [task for task in view.tasks_of_service(service.id).values() if task.status.state is TaskState.RUNNING]
         tasks.sort(key=lambda task: (task.slot, task.id))
         canary_tasks = find_canary_tasks(view, service, tasks)
@@ -433,6 +440,8 @@ class RouteTableBuilder:
             name = None if port.ingress.slot else port.name or None
             reported = ports.get((target, port.protocol, name)) or ports.get((target, port.protocol, ""))
             if node is None or reported is None:
+                continue
+            if port.ingress.task_socket and not _supports_task_socket(node):
                 continue
             needs_gateway = is_port_restricted or _is_on_own_network(task, reported)
             is_private = self._ingress_config.encrypted or needs_gateway
@@ -597,7 +606,12 @@ def _service_fields_for_routes(service: object) -> object:
 def _node_fields_for_backends(node: objects.Node) -> object:
     """Return the node fields that the routes to its tasks depend on."""
     state = node.status.state
-    return node.status.addr, state is NodeState.DISCONNECTED, state is NodeState.DOWN, node.spec
+    is_disconnected, is_down = state is NodeState.DISCONNECTED, state is NodeState.DOWN
+    return node.status.addr, is_disconnected, is_down, node.spec, _supports_task_socket(node)
+
+
+def _supports_task_socket(node: objects.Node) -> bool:
+    return TASK_SOCKET_PLUGIN in node.description.engine.plugins
 
 
 def _drain_disconnected_backends(view: StoreView, backends: Sequence[Backend]) -> tuple[Backend, ...]:

@@ -120,6 +120,7 @@ class BackendTarget:
         "response_latency",
         "route_key",
         "since",
+        "socket_path",
         "strikes",
         "task_id",
         "via",
@@ -138,6 +139,7 @@ class BackendTarget:
         node_id: str = "",
         via: str = "",
         loopback: str = "",
+        socket_path: str = "",
         forwarded_port: str = "",
         is_canary: bool = False,
         is_node_down: bool = False,
@@ -151,8 +153,7 @@ class BackendTarget:
         self.port_key = self.route_key = ""
         """The published port, ``port/protocol``, and the key of the task's route. They differ on a shared port."""
         self.draining, self.is_standby, self.weight = draining, is_standby, weight
-        self.local = local
-        self.node_id = node_id
+        self.local, self.node_id = local, node_id
         self.via = via
         """The ``host:port`` of the gateway that relays to the task on its node.
 
@@ -163,6 +164,8 @@ class BackendTarget:
 
         Empty if a process other than the task could be listening on that address.
         """
+        self.socket_path = socket_path
+        """The Unix socket of a local task. If it is set, ``addr`` and ``port`` are never dialed."""
         self.forwarded_port = forwarded_port
         """The forwarded ``host:port`` that reaches the task from this node's network namespace.
 
@@ -182,8 +185,7 @@ class BackendTarget:
         """The number of open connections or, on an HTTP port, of requests in progress."""
         self.idle: dict[Any, float] = {}
         """The pooled HTTP connections, oldest first, each with the time when it became idle."""
-        self.connections = self.failures = self.ejections = 0
-        self.bytes_in = self.bytes_out = 0
+        self.connections = self.failures = self.ejections = self.bytes_in = self.bytes_out = 0
         self.connect_latency = LatencyHistogram()
         """The time to establish a connection to the task."""
         self.response_latency = LatencyHistogram()
@@ -260,6 +262,7 @@ class BackendPool:
             if known is not None and (known.addr, known.port, known.via) == (target.addr, target.port, target.via):
                 known.draining, known.weight, known.local = target.draining, target.weight, target.local
                 known.is_canary, known.options = target.is_canary, target.options
+                known.socket_path = target.socket_path
                 known.is_node_down, known.is_standby = target.is_node_down, target.is_standby
                 if known.forwarded_port != target.forwarded_port:
                     known.forwarded_port, known.forwarded_port_after = target.forwarded_port, 0.0

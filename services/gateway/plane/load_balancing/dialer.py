@@ -9,6 +9,7 @@ Invariants:
   released.
 - The dialer makes at most ``ATTEMPTS_MAX`` attempts before it queues or drops the client. Each attempt finishes within
   ``CONNECT_TIMEOUT_S``.
+- A task with a Unix socket is never dialed over TCP, where another user could listen.
 - A task that timed out is retried if there is no other task.
 - A client is dropped only if no task is about to become available.
 """
@@ -30,7 +31,7 @@ from swarmbus.gateway.plane.mesh.connector import ACCEPTED, RelayHeader, encode_
 from swarmbus.gateway.plane.transport.framed_tls import FramedTlsSocket
 from swarmbus.gateway.plane.transport.loop import BOTH_ON_EDGE, GONE, WRITE
 from swarmbus.gateway.plane.transport.relay import READ_OR_GONE
-from swarmbus.gateway.plane.transport.sockets import bind_transparent, new_socket, set_nodelay
+from swarmbus.gateway.plane.transport.sockets import bind_transparent, new_socket, new_unix_socket, set_nodelay
 
 ATTEMPTS_MAX = 3
 OWN_ADDRESS_S = 30.0
@@ -219,6 +220,12 @@ class BackendDialer(ABC):
             self._on_attempt_failed(timed_out=True)
 
     def _connect(self, target: BackendTarget) -> None:
+        if target.socket_path:
+            self._is_transparent = self._via_namespace = False
+            self._upstream = unix = new_unix_socket()
+            unix.connect(target.socket_path)
+            self._watch_connecting_socket(unix)
+            return
         if target.forwarded_port and not (target.options or self.published.settings).transparent:
             upstream = self._connections.namespaces.connect_to_task(target)
             if upstream is not None:
@@ -382,7 +389,8 @@ class BackendDialer(ABC):
             return f"no task is reachable through its node's gateway at {target.via}"
         return (
             f"no task responds: {'timed out connecting to' if timed_out else 'nothing is listening on'} "
-            f"{target.addr}:{target.port}{', or its node is rejecting connections' if target.via else ''}"
+            f"{target.socket_path or f'{target.addr}:{target.port}'}"
+            f"{', or its node is rejecting connections' if target.via else ''}"
         )
 
     def _release_target(self) -> None:

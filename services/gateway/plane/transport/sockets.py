@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 import struct
-from typing import Protocol
+from typing import Any, Protocol
 
 from swarmbus.gateway.core.load_balancing.load_balancer import BackendTarget
 
@@ -29,6 +29,26 @@ class LightweightSocket(socket.socket):
     __slots__ = ()
     __init__ = socket.SocketType.__init__
     close = socket.SocketType.close
+
+
+class UnixTaskSocket(LightweightSocket):
+    """A connection to a task's Unix socket. It ignores TCP options and reads them as zeros, so callers needn't check."""
+
+    __slots__ = ()
+
+    def setsockopt(self, level: int, *arguments: Any) -> None:
+        if level != socket.IPPROTO_TCP:
+            super().setsockopt(level, *arguments)
+
+    def getsockopt(self, level: int, option: int, *size: int) -> Any:
+        if level != socket.IPPROTO_TCP:
+            return super().getsockopt(level, option, *size)
+        return bytes(*size) if size else 0
+
+
+def new_unix_socket() -> socket.socket:
+    sock: socket.socket = UnixTaskSocket(socket.AF_UNIX, _NONBLOCKING)
+    return sock
 
 
 def new_socket(host: str) -> socket.socket:

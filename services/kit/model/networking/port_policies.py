@@ -18,6 +18,8 @@ FIREWALL_PLUGIN = "Firewall/task-ports"
 """The engine plugin that a node reports if it blocks direct connections to the ports of its tasks."""
 TASK_OPTIONS_PLUGIN = "Gateway/task-options"
 """The engine plugin that a node reports if its gateway supports ``Route.task_options``."""
+TASK_SOCKET_PLUGIN = "Gateway/task-socket"
+"""The engine plugin that a node reports if its gateway supports ``IngressConfig.task_socket``."""
 PAYLOAD_BYTES_MAX = 64 << 10
 """The maximum size of an error page or an htpasswd file. The route table has a copy for each port."""
 BCRYPT_COST_MAX = 14
@@ -139,7 +141,12 @@ def format_access_options(ingress: IngressConfig) -> dict[str, str]:
 
 def is_restricted(ingress: IngressConfig) -> bool:
     """Return whether a direct connection to a port's tasks would admit clients that the port doesn't."""
-    return bool(ingress.addresses or list_access_controls(ingress))
+    return bool(ingress.addresses or ingress.task_socket or list_access_controls(ingress))
+
+
+def format_task_socket_name(port: int) -> str:
+    """Return the name of the socket that replaces a task's assigned port. It is in the node's ``run`` directory."""
+    return f"task-{port}.sock"
 
 
 def find_bypass_warnings(specs: Iterable[ServiceSpec], nodes: Iterable[Node]) -> Iterator[str]:
