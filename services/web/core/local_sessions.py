@@ -35,5 +35,8 @@ class LocalSessions:
     def is_valid(self, token: str) -> bool:
         return token.isascii() and hash_token(token) in self._tokens
 
+    def has_ended(self, digest: bytes) -> bool:
+        return digest not in self._tokens
+
     def revoke(self, token: str) -> None:
         self._tokens = [each for each in self._tokens if each != hash_token(token)]

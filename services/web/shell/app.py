@@ -150,7 +150,7 @@ class WebApp:
                 return await self._listen(runner, address, tls)
 
     async def _listen(self, runner: web.AppRunner, address: HostPort, tls: ssl.SSLContext | None) -> None:
-        self._listeners.append(await listen_on_tcp(runner, address, tls, self._unauthenticated, self._owner))
+        self._listeners.append(await start_listener(runner, address, tls, self._unauthenticated, self._owner))
         self._log.info("listening for HTTP", addr=str(address), tls=tls is not None)
 
     async def _create_app_runner(self, kind: ListenerKind, token: str = "") -> web.AppRunner:
@@ -184,9 +184,9 @@ async def start_runner(context: HandlerContext) -> web.AppRunner:
     return runner
 
 
-async def listen_on_tcp(
+async def start_listener(
     runner: web.AppRunner,
-    address: HostPort,
+    address: HostPort | socket.socket,
     tls: ssl.SSLContext | None,
     unauthenticated: PendingConnections | None,
     owner: TaskOwner,
@@ -203,6 +203,8 @@ async def listen_on_tcp(
             error.__traceback__ = None  # Break a reference cycle that holds asyncio's 256 KiB TLS buffer.
 
     handover = _SocketHandover(lambda connection: owner.spawn("handshake", serve(connection)))
+    if isinstance(address, socket.socket):
+        return await loop.create_server(lambda: handover, sock=address)
     return await loop.create_server(lambda: handover, address.host, address.port)
 
 

@@ -57,6 +57,7 @@ HEADERS = {
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "no-referrer",
 }
+UNAVAILABLE = "The cluster is unavailable. Try again in a moment."
 HSTS_S = 30 * 86400
 SIGN_IN_LOG_INTERVAL_S = 10.0
 LOG = Log("http")
@@ -191,7 +192,7 @@ def _create_auth_middleware(context: HandlerContext) -> Middleware:
                 await authorize(request)
             response = await handler(request)
         except SwarmError as error:
-            status, text = errors.to_http_error(await _as_docker_error(context, error))
+            status, text = errors.to_http_error(await _as_public_error(context, request, error))
             LOG.debug("HTTP request rejected", method=request.method, path=request.path, status=status, cause=text)
             response = json_response({"message": text}, status=status)
         except web.HTTPException as error:
@@ -199,6 +200,17 @@ def _create_auth_middleware(context: HandlerContext) -> Middleware:
         return await encode_response(response)
 
     return authorize_and_handle
+
+
+async def _as_public_error(context: HandlerContext, request: web.Request, error: SwarmError) -> SwarmError:
+    """Return the error that a caller may see. An outage's details name managers, so they need a sign-in."""
+    is_on_host = context.listener_kind in {ListenerKind.SOCKET, ListenerKind.LOOPBACK}
+    is_known = context.get_caller(request) is not None or context.get_local_session(request)
+    if is_on_host or is_known:
+        return await _as_docker_error(context, error)
+    if isinstance(error, FailedPrecondition) and not context.is_manager:
+        return WrongNodeStateError("this node is a worker: sign in on a manager")
+    return WrongNodeStateError(UNAVAILABLE) if isinstance(error, Unavailable | DeadlineExceeded) else error
 
 
 async def _as_docker_error(context: HandlerContext, error: SwarmError) -> SwarmError:

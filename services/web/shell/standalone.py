@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
+from pathlib import Path
 
 from swarmbus.client.client import Client
+from swarmbus.kit.bus.local_socket import ClaimedSocket
 from swarmbus.kit.bus.ports import HostPort
 from swarmbus.kit.bus.zmq_descriptors import PendingConnections
 from swarmbus.kit.errors import FailedPrecondition
@@ -16,7 +19,7 @@ from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.web.core.local_sessions import LocalSessions
-from swarmbus.web.shell.app import UNAUTHENTICATED_MAX, listen_on_tcp, start_runner
+from swarmbus.web.shell.app import UNAUTHENTICATED_MAX, start_listener, start_runner
 from swarmbus.web.shell.commands import CommandRunner
 from swarmbus.web.shell.context import HandlerContext, ListenerKind
 
@@ -24,8 +27,8 @@ LOCAL_HOST = "127.0.0.1"
 
 
 @asynccontextmanager
-async def serve_behind_edge(control_socket: str, address: HostPort, host_name: str) -> AsyncIterator[None]:
-    """Serve plain HTTP at ``address`` for the edge, which terminates TLS for ``host_name``, until the block exits.
+async def serve_behind_edge(control_socket: str, path: Path, host_name: str) -> AsyncIterator[None]:
+    """Serve plain HTTP on a Unix socket for the edge, which terminates TLS for ``host_name``, until the block exits.
 
     ``control_socket`` is a manager's socket.
 
@@ -45,8 +48,9 @@ async def serve_behind_edge(control_socket: str, address: HostPort, host_name: s
             host_name=host_name.lower(),
             unauthenticated=pending,
         )
-        async with _serve(context, address):
-            yield
+        with closing(ClaimedSocket(str(path), mode=0o600)) as claimed:
+            async with _serve(context, claimed.socket):
+                yield
     pending.clear()
 
 
@@ -73,12 +77,12 @@ async def serve_locally(
 
 
 @asynccontextmanager
-async def _serve(context: HandlerContext, address: HostPort) -> AsyncIterator[asyncio.Server]:
+async def _serve(context: HandlerContext, address: HostPort | socket.socket) -> AsyncIterator[asyncio.Server]:
     runner = await start_runner(context)
     try:
         async with TaskOwner("connections") as owner:
             try:
-                listener = await listen_on_tcp(runner, address, None, context.unauthenticated, owner)
+                listener = await start_listener(runner, address, None, context.unauthenticated, owner)
             except OSError as error:
                 raise FailedPrecondition(f"cannot listen on {address}: {os.strerror(error.errno or 0)}") from None
             with closing(listener):

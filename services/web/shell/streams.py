@@ -58,7 +58,9 @@ class StreamHandlers:
         task = asyncio.current_task()
         assert task is not None, "a request is a task"
         self._tasks.add(task)
-        access = self.owner.spawn("access", self._close_when_access_ends(request)) if IN_NAME_OF.get() else None
+        watch = self._close_at_local_sign_out if self._context.get_local_session(request) else None
+        watch = watch or (self._close_when_access_ends if IN_NAME_OF.get() else None)
+        access = None if watch is None else self.owner.spawn("access", watch(request))
         try:
             with self._anonymous.hold("" if self._context.get_caller(request) is None else None):
                 yield
@@ -74,6 +76,16 @@ class StreamHandlers:
             self._tasks.discard(task)
             if access is not None:
                 access.cancel()
+
+    async def _close_at_local_sign_out(self, request: web.Request) -> None:
+        """Close the stream's connection when its local session ends. The cluster doesn't know that session."""
+        session = self._context.get_local_session(request)
+        while True:
+            await asyncio.sleep(ACCESS_CHECK_S)
+            if self._context.has_local_session_ended(session):
+                break
+        if request.transport is not None:
+            request.transport.abort()
 
     async def _close_when_access_ends(self, request: web.Request) -> None:
         """Close the stream's connection if its user loses access or gets other permissions.

@@ -50,6 +50,7 @@ class _TerminalSessionTicket(Struct, frozen=True):
     caller: CallerInfo
     in_name_of: bytes
     """The user who requested the ticket. The terminal runs with that user's permissions."""
+    local_session: bytes
 
 
 class TerminalHandlers:
@@ -70,14 +71,20 @@ class TerminalHandlers:
         if not is_within_share(owners.count(caller.name), len(owners), TICKETS_MAX):
             raise ResourceExhausted("too many terminals are being opened: try again in half a minute")
         ticket = self._context.ids.generate_secret("ticket", TICKET_BYTES).hex()
-        self._tickets[ticket] = _TerminalSessionTicket(task.id, now + TICKET_S, caller, IN_NAME_OF.get())
+        session = self._context.get_local_session(request)
+        self._tickets[ticket] = _TerminalSessionTicket(task.id, now + TICKET_S, caller, IN_NAME_OF.get(), session)
         return json_response({"ticket": ticket}, status=201)
 
     async def open(self, request: web.Request) -> web.StreamResponse:
         ticket = self._tickets.pop(request.match_info["ticket"], None)
-        if ticket is None or ticket.until <= self._context.clock.monotonic():
+        if (
+            ticket is None
+            or ticket.until <= self._context.clock.monotonic()
+            or self._context.has_local_session_ended(ticket.local_session)
+        ):
             raise NotFound("the terminal session's ticket does not exist or has expired: request a new one")
         IN_NAME_OF.set(ticket.in_name_of)
+        self._context.set_local_session(request, ticket.local_session)
         self._context.set_caller(request, ticket.caller)
         terminal = web.WebSocketResponse(heartbeat=HEARTBEAT_S)
         async with self._streams.open(request, terminal):

@@ -2,29 +2,39 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
+import select
 import socket
 from collections.abc import Iterator
-from contextlib import AsyncExitStack, closing
-from http.client import HTTPConnection
+from contextlib import AsyncExitStack, ExitStack, closing
+from http.client import HTTPConnection, IncompleteRead
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest.mock import AsyncMock, Mock
 
 import pytest
+from msgspec.structs import replace
 
-from swarmbus.client.blocking import LoopThread
-from swarmbus.kit.bus.ports import HostPort
-from swarmbus.kit.errors import FailedPrecondition
+from swarmbus import service_spec
+from swarmbus.client.blocking import BlockingClient, LoopThread
+from swarmbus.kit.errors import FailedPrecondition, Unavailable
+from swarmbus.kit.model.objects import ManagerStatus
+from swarmbus.kit.model.states import Reachability
 from swarmbus.kit.runtime.clock import SystemClock
-from swarmbus.kit.state.transaction import create
+from swarmbus.kit.state.transaction import build_update_op, create
 from swarmbus.web.core.local_sessions import LocalSessions
+from swarmbus.web.shell.context import ListenerKind
 from swarmbus.web.shell.peer_users import find_peer_uid
+from swarmbus.web.shell.server import UNAVAILABLE, _as_public_error
 from swarmbus.web.shell.standalone import serve_behind_edge, serve_locally
+from swarmbus.web.shell.terminals import TerminalHandlers
 from tests.shell.web.test_signed_in_users import RECORD, TOKEN, UNKNOWN_TOKEN, USER_EXTENSION
 from tests.shell.web.test_uploaded_stack_files import EVERY_PATH, PATH_KEYS
 from tests.support.components.web_harness import WebHarness
-from tests.support.hosts.ports import free_port
+from tests.support.fakes.control_server import ControlServer
+from tests.support.running import run_async
 from tests.support.waiting import scaled
 
 HOST = "dashboard.example.org"
@@ -42,7 +52,7 @@ class Server:
 
     def __init__(self, node: WebHarness) -> None:
         self.sessions = LocalSessions()
-        self.port = 0
+        self.node, self.port = node, 0
         self._socket, self._thread, self._stack = str(node.directory / "control.sock"), LoopThread(), AsyncExitStack()
         self._headers = {"Content-Type": "application/json"}
 
@@ -53,10 +63,13 @@ class Server:
         self._connect()
 
     def start_behind_edge(self) -> None:
-        self.port, self._headers["Host"] = free_port(), HOST
-        server = serve_behind_edge(self._socket, HostPort("127.0.0.1", self.port), HOST)
-        self._thread.run(self._stack.enter_async_context(server))
+        path, self._headers["Host"] = self.node.directory / "task.sock", HOST
+        self._thread.run(self._stack.enter_async_context(serve_behind_edge(self._socket, path, HOST)))
+        assert path.stat().st_mode & 0o777 == 0o600
         self._connect()
+        self._connection.sock = socket.socket(socket.AF_UNIX)
+        self._connection.sock.settimeout(scaled(30))
+        self._connection.sock.connect(str(path))
 
     def _connect(self) -> None:
         self._connection = self._stack.enter_context(closing(HTTPConnection("127.0.0.1", self.port, scaled(30))))
@@ -189,3 +202,68 @@ def test_edge_serves_only_published_name_and_health_check(server: Server) -> Non
     assert server.send("GET", "/ui/me", TOKEN, Origin="https://shop.example.org").status == 403
     assert server.send("POST", "/ui/login", "", {"code": "x"}, Content_Type="text/plain").status == 400
     assert server.send("GET", "/_ping", Host="127.0.0.1")[:2] == (200, "OK")
+
+
+def test_edge_hides_managers_from_anonymous_caller_without_quorum(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def lose_quorum(control: ControlServer) -> None:
+        beta = next(node for node in control.state.nodes.values() if node.description.hostname == "beta")
+        lost = replace(beta, manager_status=ManagerStatus(reachability=Reachability.UNREACHABLE))
+        control.commit(build_update_op(lost))
+        control.has_leader = False
+
+    monkeypatch.setattr("swarmbus.client.sessions.Sessions.redeem", AsyncMock(side_effect=Unavailable("beta is down")))
+    server.start_behind_edge()
+    server.node.call(lose_quorum)
+    assert server.send("POST", "/ui/login", body={"code": "0" * 64})[:2] == (503, {"message": UNAVAILABLE})
+
+
+def test_worker_hides_managers_from_anonymous_caller_on_tls_listener() -> None:
+    context = Mock(listener_kind=ListenerKind.CERTIFICATE, is_manager=False)
+    context.get_caller.return_value, context.get_local_session.return_value = None, b""
+    error = run_async(_as_public_error(context, Mock(), FailedPrecondition("use the manager at 192.0.2.1")))
+    assert str(error) == "this node is a worker: sign in on a manager"
+
+
+def create_task(server: Server) -> str:
+    with BlockingClient(server.node.directory / "control.sock") as client:
+        client.services.create(service_spec("web", image="web:1"))
+        return client.services.tasks("web")[0].id
+
+
+def test_local_logout_closes_terminal(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(TerminalHandlers, "_run_shell", lambda *_: asyncio.Event().wait())
+    server.start_locally()
+    token = server.sign_in()
+    ticket = server.send("POST", "/ui/shell", token, {"task": create_task(server)}).body["ticket"]
+    handshake = (
+        f"GET /ui/shell/{ticket} HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
+        f"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: {'A' * 22}==\r\n\r\n"
+    )
+    with socket.create_connection(("127.0.0.1", server.port), scaled(5)) as terminal:
+        terminal.sendall(handshake.encode())
+        assert terminal.recv(4096).startswith(b"HTTP/1.1 101")
+        assert server.send("POST", "/ui/logout", token).status == 204
+        assert terminal.recv(1) == b""
+
+
+def test_local_logout_ends_only_its_own_streams_and_tickets(server: Server) -> None:
+    task = create_task(server)
+    server.start_locally()
+    tokens = server.sign_in(), server.sign_in()
+    tickets = [server.send("POST", "/ui/shell", each, {"task": task}).body["ticket"] for each in tokens]
+    with ExitStack() as stack:
+        ended, kept = (
+            stack.enter_context(closing(HTTPConnection("127.0.0.1", server.port, scaled(10)))) for _ in tokens
+        )
+        kept.request("GET", "/events", headers={"Authorization": f"Bearer {tokens[1]}"})
+        assert stack.enter_context(kept.getresponse()).status == 200
+        ended.request("GET", "/events", headers={"Authorization": f"Bearer {tokens[0]}"})
+        stream = stack.enter_context(ended.getresponse())
+        assert server.send("POST", "/ui/logout", tokens[0]).status == 204
+        with pytest.raises((IncompleteRead, ConnectionResetError)):
+            stream.read()
+        assert not select.select([kept.sock], [], [], 0)[0]
+    # A valid ticket fails later, because the request isn't a WebSocket handshake.
+    assert [server.send("GET", f"/ui/shell/{each}").status for each in tickets] == [404, 400]

@@ -93,7 +93,7 @@ async def _unpublish(context: Context, flags: argparse.Namespace) -> None:
 
 def _add_serve_arguments(parser: CommandParser) -> None:
     parser.add_argument("host", metavar="HOST", help="published host name")
-    parser.add_argument("port", type=int, metavar="PORT", help="port on 127.0.0.1 for requests from the gateway")
+    parser.add_argument("port", type=int, metavar="PORT", help="assigned port, which names the socket for the gateway")
 
 
 async def _serve(context: Context, flags: argparse.Namespace) -> None:

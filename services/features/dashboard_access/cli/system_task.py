@@ -7,11 +7,10 @@ from typing import Final
 
 from swarmbus.cli.node.progress import open_cli_message_bus
 from swarmbus.kit.bus.call_types import LocalAddress
-from swarmbus.kit.bus.ports import HostPort
 from swarmbus.kit.messages import supervise
 from swarmbus.kit.messages.method import Empty
+from swarmbus.kit.model.networking.port_policies import format_task_socket_name
 from swarmbus.kit.runtime import log
-from swarmbus.kit.runtime.host.local_address import LOOPBACK
 from swarmbus.web.shell.standalone import serve_behind_edge
 
 _WORK_DIR_DEPTH: Final = 4
@@ -19,7 +18,7 @@ _WORK_DIR_DEPTH: Final = 4
 
 
 async def serve_until_node_stops(host: str, port: int, work_dir: Path) -> None:
-    """Serve the dashboard on loopback, where only this node's gateway sends it requests.
+    """Serve the dashboard on a Unix socket in the node's private directory, for this node's gateway.
 
     The task exits with its node. Gateways then use the other managers, and after an upgrade, the task's replacement
     runs the new release.
@@ -29,5 +28,5 @@ async def serve_until_node_stops(host: str, port: int, work_dir: Path) -> None:
     async with open_cli_message_bus() as bus:
         supervisor = await bus.dial(LocalAddress(path=str(state_dir / "run" / "supervisor.sock")))
         status = await supervisor.call(supervise.STATUS, Empty())
-        async with serve_behind_edge(status.control_socket, HostPort(LOOPBACK, port), host):
+        async with serve_behind_edge(status.control_socket, state_dir / "run" / format_task_socket_name(port), host):
             await supervisor.wait_lost()

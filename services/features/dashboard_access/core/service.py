@@ -109,6 +109,7 @@ def build_dashboard_spec(name: str, site: Site, cluster_id: str, others: Iterabl
         tls_auto=site.is_automatic,
         tls_secret=site.secret,
         allow=_ALL_NETWORKS,
+        task_socket=True,
     )
     ingress = replace(ingress, **{field: getattr(peer, field) for field in SHARED_PORT_FIELDS})
     # Disable isolation, because the task connects to its node's control socket.
