@@ -251,7 +251,7 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
     ),
     "swarmctl dashboard": (
         "swarmctl dashboard",
-        "swarmctl dashboard --no-browser --port 8080",
+        "swarmctl dashboard --no-browser",
     ),
     "swarmctl rebalance": (
         "swarmctl rebalance --dry-run",

@@ -15,7 +15,12 @@ PORT_MAX = 65535
 def _add_open_arguments(parser: CommandParser) -> None:
     parser.add_argument("--no-browser", action="store_true", help="print the sign-in link without opening a browser")
     parser.add_argument(
-        "--port", type=int, default=0, metavar="PORT", help="port to listen on at 127.0.0.1 (default: any free port)"
+        "--port",
+        type=int,
+        default=0,
+        metavar="PORT",
+        help="port to listen on at 127.0.0.1 (default: any free port); on a shared computer, another user who "
+        "served a page on a fixed port can intercept your sign-in",
     )
 
 
