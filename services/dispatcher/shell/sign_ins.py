@@ -48,6 +48,7 @@ class SignInApi:
 
     async def _revoke_sessions(self, context: Context, request: messages.RevokeSessionsRequest) -> messages.SessionList:
         on = self._requests
+        await on.readable(stale=False)  # If nothing seems left to revoke, no write would detect a stale state.
         _, ended = await on.change_with_result(
             context, lambda: rules.revoke_sessions(self._state, self._identify(context), request, on.now())
         )

@@ -13,8 +13,17 @@ GRANTS_KIND: Final = "swarmbus-dropped-grants"
 STARTED_VERSIONS_KIND: Final = "swarmbus-started-versions"
 LEASES_KIND: Final = "swarmbus-leases"
 SIGN_INS_KIND: Final = "swarmbus-sign-ins"
+HOSTNAMES_KIND: Final = "swarmbus-reserved-hostnames"
 LEADER_KINDS: Final = frozenset(
-    {DIRECTORIES_KIND, OPERATOR_VOLUMES_KIND, GRANTS_KIND, STARTED_VERSIONS_KIND, LEASES_KIND, SIGN_INS_KIND}
+    {
+        DIRECTORIES_KIND,
+        OPERATOR_VOLUMES_KIND,
+        GRANTS_KIND,
+        STARTED_VERSIONS_KIND,
+        LEASES_KIND,
+        SIGN_INS_KIND,
+        HOSTNAMES_KIND,
+    }
 )
 """The kinds of the resources that the leader writes automatically, and that can outlast what a user created."""
 

@@ -10,15 +10,19 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.control.backup import objects_to_back_up
 from swarmbus.dispatcher.core.control.results import RequestResult
 from swarmbus.dispatcher.core.permissions import sign_ins as rules
+from swarmbus.dispatcher.core.permissions.reserved_hostnames import ReservedHostnamesLoop, list_reserved_hostnames
 from swarmbus.dispatcher.core.permissions.sign_ins import SIGN_INS, Requester, SignInCleanupLoop
 from swarmbus.dispatcher.core.planning.pending_state import PendingState
+from swarmbus.features.dashboard_access.core.service import SERVICE, Site, build_dashboard_spec
 from swarmbus.kit.errors import FailedPrecondition, NotFound, PermissionDenied, ResourceExhausted, Unauthenticated
 from swarmbus.kit.messages.sign_ins import RedeemLinkRequest, RevokeSessionsRequest
+from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.credential_text import redact_credentials
 from swarmbus.kit.model.security.sign_ins import (
     CODE_PREFIX,
     LINK_TTL_S,
     LINKS_MAX,
+    NEW_LINKS_MAX,
     SESSION_TTL_S,
     SESSIONS_MAX,
     decode_sign_ins,
@@ -170,6 +174,7 @@ def test_chain_of_sessions_is_limited() -> None:
     cluster, by = Cluster(), SOCKET
     for _ in range(SESSIONS_MAX):
         by = cluster.identify(cluster.redeem(cluster.link("ana", by)))
+        cluster.now += LINK_TTL_S
     with pytest.raises(ResourceExhausted):
         cluster.redeem(cluster.link("ana", by))
 
@@ -202,3 +207,39 @@ def test_cleanup_empties_expired_record_and_removes_that_of_former_user() -> Non
 
 def test_token_of_local_dashboard_is_redacted() -> None:
     assert redact_credentials(f"Bearer SWMLOC-{'ab' * 32}") == "Bearer SWMLOC-[redacted]"
+
+
+def test_user_cannot_cause_unlimited_writes() -> None:
+    cluster, ana = Cluster(), Requester(user=ANA)
+    for _ in range(NEW_LINKS_MAX):
+        cluster.redeem(cluster.link("ana", ana))
+        cluster.revoke(ana, user="ana")
+    with pytest.raises(ResourceExhausted, match="too many"):
+        cluster.link("ana", ana)
+    assert not rules.revoke_sessions(cluster.state, ana, RevokeSessionsRequest(user="ana"), cluster.now)[0].ops
+    cluster.link("ana", SOCKET)
+    cluster.now += LINK_TTL_S
+    cluster.link("ana", ana)
+
+
+@pytest.mark.parametrize("hosts", [[], ["new.test"]], ids=["removed", "moved"])
+def test_sessions_end_when_dashboard_leaves_its_hostname(hosts: list[str]) -> None:
+    cluster = Cluster()
+
+    def serve(*names: str) -> None:
+        objects = [each for each in list_objects(cluster.state) if each.id != "dash" and "dash." not in each.id]
+        objects += (Service(id="dash", spec=build_dashboard_spec(SERVICE, Site(x, secret="s"), "c", ())) for x in names)
+        loop = ReservedHostnamesLoop()
+        while steps := loop.plan(view := PendingState(build_state(*objects)), loop.load(view), cluster.now).steps:
+            objects += steps[0].puts
+        cluster.state = build_state(*objects)
+
+    token = cluster.redeem(cluster.link())
+    serve("old.test")
+    assert cluster.list_ids() == [token]
+    serve(*hosts)
+    assert not cluster.list_ids()
+    assert set(list_reserved_hostnames(cluster.state)) == {"old.test", *hosts}
+    token = cluster.redeem(cluster.link())
+    serve(*hosts)
+    assert cluster.list_ids() == [token]

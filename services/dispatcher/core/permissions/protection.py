@@ -11,11 +11,12 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 from functools import cached_property
 
+from swarmbus.dispatcher.core.permissions.reserved_hostnames import list_reserved_hostnames
 from swarmbus.dispatcher.core.permissions.routes import RouteClaims
 from swarmbus.dispatcher.core.stack_history import get_stack_history
 from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.kit.model.ids import ServiceId
-from swarmbus.kit.model.networking.exclusive_hostnames import find_hostname_overlap
+from swarmbus.kit.model.networking.exclusive_hostnames import find_hostname_overlap, find_named_overlap
 from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.security.claims import Claims, MountedVolumes
 from swarmbus.kit.model.security.host_volumes import list_host_volumes
@@ -134,6 +135,10 @@ class Protection:
             if kind and kind.HAS_EXCLUSIVE_HOSTNAMES and (overlap := find_hostname_overlap(claims.ports, ports)):
                 owner = describe_protected_service(claims.spec.annotations.name)
                 return f"a port that {overlap} could take the traffic of {owner}"
+        reserved = list_reserved_hostnames(self._view) if ports else []
+        for port in ports:
+            if overlap := find_named_overlap(reserved, port):
+                return f"a port that {overlap} could impersonate the dashboard, which was published at that hostname"
         return ""
 
 

@@ -29,12 +29,13 @@ from swarmbus.kit.errors import (
 )
 from swarmbus.kit.messages.sign_ins import RedeemLinkRequest, RevokeSessionsRequest
 from swarmbus.kit.model.extensions import SIGN_INS_KIND
-from swarmbus.kit.model.objects import Resource
+from swarmbus.kit.model.objects import Object, Resource
 from swarmbus.kit.model.security.credential_text import redact_credentials
 from swarmbus.kit.model.security.sign_ins import (
     DESCRIPTION_LENGTH_MAX,
     LINK_TTL_S,
     LINKS_MAX,
+    NEW_LINKS_MAX,
     SESSION_TTL_S,
     SESSIONS_MAX,
     LoginLink,
@@ -97,6 +98,11 @@ def create_link(
     if requester.session is not None and user.name == own_name:
         link = replace(link, ends_at=min(link.ends_at, requester.session.ends_at), parent_id=requester.session.id)
     record = _read(view, user, now)
+    if requester.user is not None and requester.user.role is not UserRole.ADMIN:
+        recent = [each for each in record.linked_at if now - each < LINK_TTL_S]
+        if len(recent) >= NEW_LINKS_MAX:
+            raise ResourceExhausted(f"{user.name} has created too many sign-in links: try again in 10 minutes")
+        record = replace(record, linked_at=(*recent, now))
     result = _write(view, replace(record, links=(*record.links, link)[-LINKS_MAX:]))
     return result, LoginLink(code=code, user=user.name, ends_at=link.ends_at)
 
@@ -151,6 +157,13 @@ def record_use(view: StoreView, session_id: str, now: float) -> RequestResult:
     record, used = _read(view, _index_users(view)[session.user], now), replace(session, used_at=now)
     sessions = tuple(replace(x, session=used) if x.session.id == session_id else x for x in record.sessions)
     return _write(view, replace(record, sessions=sessions))
+
+
+def end_all_sessions(view: StoreView) -> list[Object]:
+    """Return the records to write so that no user has a link or a session."""
+    records = filter(None, map(decode_sign_ins, view.resources.values()))
+    emptied = (replace(each, links=(), sessions=()) for each in records if each.links or each.sessions)
+    return [SIGN_INS.build(view, each.user, each)[-1] for each in emptied]
 
 
 def _index_users(view: StoreView) -> dict[str, User]:
@@ -211,6 +224,8 @@ def _sanitize(description: str) -> str:
 
 
 def _write(view: StoreView, record: SignIns) -> RequestResult:
+    if SIGN_INS.read(view, record.user) == record:
+        return RequestResult(obj=SIGN_INS.find(view, record.user))
     *extension, resource = SIGN_INS.build(view, record.user, record)
     write = create if SIGN_INS.find(view, record.user) is None else build_update_op
     return RequestResult(ops=(*map(create, extension), write(resource)), obj=resource)

@@ -81,12 +81,14 @@ async def _choose_acme_server(context: Context, flags: argparse.Namespace) -> Ac
 
 async def _unpublish(context: Context, flags: argparse.Namespace) -> None:
     await require_admin(context)
-    if (ended := await unpublish_dashboard(context)) is None:
-        context.output.print_to_stderr("The dashboard is not published.")
+    was_published, ended = await unpublish_dashboard(context)
+    sessions = f"{ended} session{'' if ended == 1 else 's'}"
+    if not was_published:
+        context.output.print_to_stderr("The dashboard is not published." + (f" Ended {sessions}." if ended else ""))
         return
-    context.output.print_to_stderr(f"Removed the dashboard, and ended {ended} session{'' if ended == 1 else 's'}.")
+    context.output.print_to_stderr(f"Removed the dashboard, and ended {sessions}.")
     context.output.print_to_stderr(
-        "Any service can now use its hostname. If someone signed in there with a pasted credential, run "
+        "Its hostname remains reserved for admins. If someone signed in there with a pasted credential, run "
         "`swarmctl user renew NAME`."
     )
 

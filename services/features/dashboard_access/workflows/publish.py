@@ -104,15 +104,16 @@ async def publish_dashboard(context: Context, site: Site, acme: AcmeConfig | Non
         raise
 
 
-async def unpublish_dashboard(context: Context) -> int | None:
+async def unpublish_dashboard(context: Context) -> tuple[bool, int]:
     """Remove the dashboard and its automatic certificate.
 
-    Returns the number of revoked sessions, or None if the dashboard isn't published.
+    Returns whether it was published, and the number of revoked sessions. They are revoked in either case.
     """
     client = context.client
-    services, ended = list_dashboard_services(await client.services.list()), None
-    if services:
+    services, ended = list_dashboard_services(await client.services.list()), 0
+    with suppress(*(() if services else (Unimplemented,))):  # A cluster that was never upgraded has no sessions.
         ended = await _end_all_sessions(context)
+    if services:
         for service in services:
             with suppress(NotFound):
                 await client.services.remove(service.id)
@@ -121,7 +122,7 @@ async def unpublish_dashboard(context: Context) -> int | None:
         if is_certificate_name(secret.name):
             with suppress(NotFound, FailedPrecondition):  # A remaining certificate is still for admins only.
                 await client.secrets.remove(secret.id)
-    return ended
+    return bool(services), ended
 
 
 def _generate_secret_name() -> str:

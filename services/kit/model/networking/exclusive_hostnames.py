@@ -17,6 +17,17 @@ WEB_PORTS = (80, 443)
 """Browsers treat a hostname on these two ports as one site, and ACME servers validate a hostname on them."""
 
 
+def find_named_overlap(hosts: Iterable[str], port: PortConfig) -> str:
+    """Return how a port serves one of the hostnames by its name or by a wildcard, or ``""``."""
+    names = get_routed_hostnames(port.ingress)
+    for host in sorted(hosts):
+        if host in names:
+            return f"serves {host}"
+        if (pattern := WILDCARD + host.partition(".")[2]) in names:
+            return f"serves {pattern}, which matches {host}"
+    return ""
+
+
 def find_hostname_overlap(owned: Sequence[PortConfig], others: Iterable[PortConfig]) -> str:
     """Return how other ports overlap the hostnames of the owned ones, worded to follow a service's name, or ``""``.
 
@@ -27,11 +38,8 @@ def find_hostname_overlap(owned: Sequence[PortConfig], others: Iterable[PortConf
     numbers = {port.published_port for port in owned}
     for port in others:
         names, number = get_routed_hostnames(port.ingress), port.published_port
-        for host in sorted(hosts):
-            if host in names:
-                return f"serves {host}"
-            if (pattern := WILDCARD + host.partition(".")[2]) in names:
-                return f"serves {pattern}, which matches {host}"
+        if overlap := find_named_overlap(hosts, port):
+            return overlap
         is_overridden = is_port_shareable(port) and number in numbers
         if ANY in names and port.protocol is Protocol.TCP and number in WEB_PORTS and not is_overridden:
             return f"serves every hostname on port {number}"

@@ -23,6 +23,8 @@ LINK_TTL_S = 600.0
 SESSION_TTL_S = 30 * 86400.0
 LINKS_MAX = 10
 """The limit on a user's unused links. A new link replaces the oldest."""
+NEW_LINKS_MAX = 20
+"""The limit on the links that a viewer or an operator creates within ``LINK_TTL_S``, because each is a Raft write."""
 SESSIONS_MAX = 50
 """The limit on a user's sessions. A new session replaces the least recently used one."""
 DESCRIPTION_LENGTH_MAX = 80
@@ -77,6 +79,8 @@ class SignIns(Value, frozen=True, kw_only=True):
     user_key: bytes
     links: tuple[StoredLink, ...] = ()
     sessions: tuple[StoredSession, ...] = ()
+    linked_at: tuple[float, ...] = ()
+    """When the links that count toward ``NEW_LINKS_MAX`` were created, even if they were used or revoked."""
 
     def belongs_to(self, user: User) -> bool:
         return (self.user, self.user_key) == (user.name, user.public_key)

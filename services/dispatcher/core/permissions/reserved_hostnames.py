@@ -1,0 +1,76 @@
+"""Records the hostnames that only a system service may serve, such as the published dashboard's.
+
+Browsers trust such a hostname with their tokens, even after the service is removed or moves to another name.
+
+Invariants:
+
+- A hostname remains reserved for admins until an admin removes its record.
+- All sessions end in the write that records that a hostname is no longer served, because an existing catch-all route
+  now receives its traffic.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from swarmbus.dispatcher.core.permissions.sign_ins import end_all_sessions
+from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
+from swarmbus.dispatcher.core.records import RecordKind
+from swarmbus.kit.model.extensions import HOSTNAMES_KIND
+from swarmbus.kit.model.networking.ingress import ANY, get_routed_hostnames
+from swarmbus.kit.model.networking.served_ports import list_served_ports
+from swarmbus.kit.model.objects import Object, Service
+from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.system_tasks import classify_system_task
+from swarmbus.kit.state.state import ObjectChangeEvent
+from swarmbus.kit.state.tables import Table
+from swarmbus.kit.state.view import StoreView
+
+
+class Reservation(Value, frozen=True, kw_only=True):
+    is_served: bool = False
+
+
+RESERVATIONS: Final = RecordKind(HOSTNAMES_KIND, "hostnames that only admins can route", Reservation)
+
+
+def list_reserved_hostnames(view: StoreView) -> list[str]:
+    return [*filter(None, map(RESERVATIONS.get_key, view.resources.values()))]
+
+
+def _list_exclusive_hostnames(item: Object | None) -> set[str]:
+    if not isinstance(item, Service) or not (kind := classify_system_task(item.spec)):
+        return set()
+    ports = list_served_ports(item.spec) if kind.HAS_EXCLUSIVE_HOSTNAMES else ()
+    return {host for port in ports for host in get_routed_hostnames(port.ingress)} - {ANY}
+
+
+def _list_served_hostnames(view: StoreView) -> set[str]:
+    return {host for each in view.services.values() for host in _list_exclusive_hostnames(each)}
+
+
+class ReservedHostnamesLoop:
+    """Keeps the records current. The work queue has hostnames."""
+
+    name = "reserved-hostnames"
+    tables = frozenset({Table.SERVICE, Table.RESOURCE})
+
+    def load(self, view: PlannerView) -> list[Key]:
+        return [*sorted({*_list_served_hostnames(view), *list_reserved_hostnames(view)})]
+
+    def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
+        if host := RESERVATIONS.get_key(event.object):
+            return (host,)
+        return sorted(_list_exclusive_hostnames(event.object) | _list_exclusive_hostnames(event.old))
+
+    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> ReconcilePlan:
+        served = _list_served_hostnames(view)
+        for index, host in enumerate(map(str, keys)):
+            wanted = Reservation(is_served=host in served)
+            if wanted != (RESERVATIONS.read(view, host) or Reservation()):
+                ended = () if wanted.is_served else end_all_sessions(view)
+                step = AtomicWriteStep(key=host, puts=(*RESERVATIONS.build(view, host, wanted), *ended))
+                # The next step could write the same objects, so it needs a view that includes this one.
+                return ReconcilePlan(steps=[step], wakes=dict.fromkeys(keys[index + 1 :], now))
+        return ReconcilePlan()
