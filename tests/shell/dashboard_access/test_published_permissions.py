@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.permissions.reserved_hostnames import list_reserved_hostnames
 from swarmbus.features.dashboard_access.core.service import (
     SERVICE,
     Site,
@@ -18,16 +19,27 @@ from swarmbus.features.dashboard_access.core.service import (
 )
 from swarmbus.features.dashboard_access.objects import CERTIFICATE_PREFIX
 from swarmbus.kit.errors import InvalidArgument, NotFound, PermissionDenied
-from swarmbus.kit.messages import control, secrets_configs
+from swarmbus.kit.messages import control, extensions, secrets_configs
 from swarmbus.kit.messages.exec import OPEN, ForwardPort, OpenExec, RunCommand
 from swarmbus.kit.model.networking.port_policies import is_restricted
 from swarmbus.kit.model.networking.port_sharing import find_port_sharing_conflict
 from swarmbus.kit.model.networking.served_ports import list_served_ports
 from swarmbus.kit.model.objects import Secret, Service
-from swarmbus.kit.model.security.users import User
-from swarmbus.kit.model.specs import Annotations, FileTarget, SecretReference, SecretSpec, ServiceSpec
+from swarmbus.kit.model.security.users import User, UserRole
+from swarmbus.kit.model.specs import (
+    Annotations,
+    FileTarget,
+    Placement,
+    SecretReference,
+    SecretSpec,
+    ServiceSpec,
+    TaskSpec,
+)
 from swarmbus.kit.model.validation.validate import find_service_errors
+from swarmbus.kit.state.transaction import build_update_op
+from swarmbus.kit.state.transaction import create as create_op
 from tests.support.components.user_requests import OPERATOR, SITE_OPERATOR, build_spec, send
+from tests.support.simulated.convergence import MemorySwarm, a_service_spec
 
 HOST = "dash.example.org"
 SITE = Site(HOST, secret=f"{CERTIFICATE_PREFIX}1")
@@ -128,3 +140,43 @@ def test_spec_is_valid_relayed_over_tls_and_adopts_settings_of_shared_port() -> 
 def test_host_must_be_dns_name(text: str) -> None:
     with pytest.raises(InvalidArgument):
         parse_host(text)
+
+
+def test_hostname_remains_reserved_after_service_is_removed() -> None:
+    swarm = MemorySwarm(0)
+    swarm.write(create_op(DASHBOARD))
+    swarm.settle()
+    swarm.remove_service(SERVICE)
+    swarm.settle()
+    assert list_reserved_hostnames(swarm.state) == [HOST]
+    (record,) = swarm.state.resources.values()
+    (kind,) = swarm.state.extensions.values()
+    for port in (each for each in OVERLAPPING if "example.org" in each.lower()):
+        with pytest.raises(PermissionDenied, match="impersonate"):
+            create(OPERATOR, build_spec("site_web", port), kind, record)
+    for port in (*SEPARATE, "80"):
+        create(OPERATOR, build_spec("site_web", port), kind, record)
+    for method in (extensions.REMOVE_RESOURCE, extensions.REMOVE_EXTENSION):
+        with pytest.raises(PermissionDenied):
+            send(OPERATOR, method, b"", kind, record)
+    admin = replace(OPERATOR, name="root", role=UserRole.ADMIN)
+    ref = extensions.GET_RESOURCE.request(ref=f"swarmbus-reserved-hostnames:{HOST}")
+    found = send(admin, extensions.GET_RESOURCE, ref, kind, record).resource
+    send(admin, extensions.REMOVE_RESOURCE, extensions.RemoveResourceRequest(resource_id=found.id), kind, record)
+
+
+def test_anti_affinity_of_another_service_does_not_block_dashboard() -> None:
+    swarm = MemorySwarm(1)
+    swarm.create_service(
+        a_service_spec("shy", task=TaskSpec(driver="fake", placement=Placement(anti_affinity=(SERVICE,))))
+    )
+    swarm.settle()
+    (node,) = swarm.state.nodes.values()
+    swarm.write(
+        build_update_op(
+            replace(node, description=replace(node.description, drivers=(*node.description.drivers, "process")))
+        )
+    )
+    swarm.create_service(a_service_spec(SERVICE, task=replace(DASHBOARD.spec.task, placement=Placement())))
+    swarm.settle()
+    assert [each.node_id for each in swarm.tasks(SERVICE)] == [node.id]

@@ -25,6 +25,7 @@ from swarmbus.kit.model.workloads.constraints import parse_constraints
 from swarmbus.kit.model.workloads.leases import LEASE_PLUGIN, has_lease
 from swarmbus.kit.model.workloads.runtime_images import RUNTIME_PLUGIN, needs_runtimes
 from swarmbus.kit.model.workloads.spec_features import PRIVILEGED_PLUGIN
+from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 
 FIRST_INTERVAL_S = 1.0
 """The initial interval between updates of the message that explains why a group's tasks are pending.
@@ -202,6 +203,7 @@ def build_scheduling_group(spec: SpecVersion, networks: Mapping[NetworkId, Netwo
         preferences=tuple(preference.descriptor for preference in placement.preferences),
         affinity=placement.affinity,
         anti_affinity=tuple(other for other in placement.anti_affinity if other != name),
+        is_system=classify_system_task(spec.task) is not None,
         priority=placement.priority,
         strategy=placement.strategy,
     )

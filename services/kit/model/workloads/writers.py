@@ -25,6 +25,7 @@ from swarmbus.kit.model.storage.databases import guess_engine, recognize_databas
 from swarmbus.kit.model.storage.local_volumes import DOCKER, get_requested_pinning, get_volume_engine, list_source_names
 from swarmbus.kit.model.storage.mounted_data import locate_data
 from swarmbus.kit.model.syntax.image_names import split_image
+from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 
 Template = ServiceSpec | SpecVersion
 
@@ -167,8 +168,9 @@ def is_same_program(one: Template, other: Template) -> bool:
 
 
 def has_anti_affinity(one: ServiceSpec, other: ServiceSpec) -> bool:
-    """Return whether either service avoids the nodes of the other."""
-    return any(a.annotations.name in b.task.placement.anti_affinity for a, b in ((one, other), (other, one)))
+    """Return whether either service avoids the nodes of the other. A system service ignores others' rules."""
+    pairs = ((one, other), (other, one))
+    return any(a.annotations.name in b.task.placement.anti_affinity and not classify_system_task(a) for a, b in pairs)
 
 
 def is_long_running(spec: ServiceSpec) -> bool:

@@ -120,14 +120,14 @@ def filter_by_cluster_volumes(fleet: NodeIndex, group: SchedulingGroup) -> Bits:
 def filter_by_affinity(fleet: NodeIndex, group: SchedulingGroup) -> Bits:
     """Return the nodes that satisfy the group's affinity and anti-affinity rules.
 
-    Also excludes nodes with a task whose own anti-affinity rule names this service.
+    Also excludes nodes with a task whose own anti-affinity rule names this service, unless it is a system service.
     """
     bits = ALL
     for name in group.affinity:
         bits &= fleet.nodes_running_service(name)
     for name in group.anti_affinity:
         bits &= ~fleet.nodes_running_service(name)
-    if group.name in fleet.anti_affinity_claims:
+    if group.name in fleet.anti_affinity_claims and not group.is_system:
         bits &= ~fleet.anti_affinity_claims.nodes_with_claim(group.name)
     return bits
 

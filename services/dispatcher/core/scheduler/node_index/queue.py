@@ -126,7 +126,8 @@ class SchedulingQueue:
 
 def compute_equivalence_key(fleet: NodeIndex, group: SchedulingGroup) -> GroupClass:
     """Return a key that is equal for groups that currently fit on the same rows."""
-    return (*group.signature, group.name) if group.name in fleet.anti_affinity_claims else group.signature
+    is_restricted = group.name in fleet.anti_affinity_claims and not group.is_system
+    return (*group.signature, group.name) if is_restricted else group.signature
 
 
 def fits_any_node(fleet: NodeIndex, group: SchedulingGroup, rows: Bits) -> bool:

@@ -79,6 +79,8 @@ class SchedulingGroup(Struct, frozen=True, kw_only=True, eq=False, gc=False):
     """Services that must have a task on the node."""
     anti_affinity: tuple[str, ...] = ()
     """Services that must not have a task on the node."""
+    is_system: bool = False
+    """Whether this is a system service, which the anti-affinity rules of other services don't restrict."""
     priority: int = 0
     strategy: PlacementStrategy = PlacementStrategy.SPREAD
     key: GroupKey = (ServiceId(""), 0)
