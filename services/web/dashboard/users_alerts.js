@@ -82,7 +82,7 @@ const changeAccess = (user) =>
     `Change access for ${user.name}?`,
     user.name === me.name
       ? "This is your own user. Without the admin role, you cannot change it back."
-      : "The change applies immediately. Their credential and sessions stay valid.",
+      : "The change applies to every new request. Their credential and sessions stay valid.",
     accessFields(user),
     "Change",
     async ({ role, stacks }) => {
