@@ -2,7 +2,7 @@
 
 Invariants:
 
-- Whatever a stack's operator may do, an operator may do. A viewer changes nothing.
+- Whatever a stack's operator may do, an operator may do. A viewer changes only their own sessions.
 - No accepted write changes a protected object, or an object outside the user's stacks.
 """
 
@@ -22,7 +22,7 @@ from swarmbus.dispatcher.core.permissions.operator_volumes import OPERATOR_VOLUM
 from swarmbus.features.releases.messages import REPORT_REJECTION, START_RELEASE
 from swarmbus.gateway.core.authorization.role_permissions import MINIMUM_ROLE
 from swarmbus.kit.errors import PermissionDenied
-from swarmbus.kit.messages import control
+from swarmbus.kit.messages import control, sign_ins
 from swarmbus.kit.messages.exec import OPEN, ReadFiles, RunCommand
 from swarmbus.kit.messages.registry import METHODS
 from swarmbus.kit.model.objects import (
@@ -72,7 +72,12 @@ from tests.support.simulated.convergence import a_node
 VIEWER = replace(OPERATOR, name="vera", role=UserRole.VIEWER)
 PASSWORDS = b"ada:$2y$05$" + b"a" * 53
 RELEASE_WRITES = (START_RELEASE, REPORT_REJECTION)
-WRITES = [each for each in METHODS if (getattr(each, "is_write", False) or each is OPEN) and each not in RELEASE_WRITES]
+SIGN_IN_WRITES = (sign_ins.CREATE_LINK, sign_ins.REDEEM_LINK, sign_ins.REVOKE_SESSIONS)
+WRITES = [
+    each
+    for each in METHODS
+    if (getattr(each, "is_write", False) or each is OPEN) and each not in (*RELEASE_WRITES, *SIGN_IN_WRITES)
+]
 """A release changes objects only through the other methods, as its user. ``test_release_outcomes.py`` checks that."""
 OPERATOR_WRITES = [each for each in WRITES if MINIMUM_ROLE.get(each.name, UserRole.ADMIN) is not UserRole.ADMIN]
 
@@ -262,6 +267,24 @@ def test_update_of_any_spec_field_changes_no_protected_object_and_no_other_stack
     stored = build_state(*OBJECTS).services[name]
     requests = [control.build_spec_update(stored, spec) for _, spec in changed_fields(stored.spec)]
     assert accepted_min <= count_accepted(control.UPDATE_SERVICE, requests) < len(requests) - 10
+
+
+@pytest.mark.parametrize(
+    ("user", "name"), [*product((VIEWER, OPERATOR, SITE_OPERATOR), ("", VIEWER.name, OPERATOR.name))]
+)
+def test_sign_in_write_changes_only_own_record(user: User, name: str) -> None:
+    async def scenario() -> None:
+        manager = Manager(build_state(*OBJECTS))
+        before = list_objects(manager.state)
+        is_own = name in {"", user.name}
+        assert await manager.is_accepted(user, sign_ins.CREATE_LINK, sign_ins.CreateLinkRequest(user=name)) is is_own
+        revocation = sign_ins.RevokeSessionsRequest(user=name or user.name)
+        assert await manager.is_accepted(user, sign_ins.REVOKE_SESSIONS, revocation) is is_own
+        assert not await manager.is_accepted(user, sign_ins.REDEEM_LINK, sign_ins.RedeemLinkRequest(code="unknown"))
+        changed = {each.id for each in list_objects(manager.state) if each not in before}
+        assert changed == ({"swarmbus-sign-ins", f"swarmbus-sign-ins:{user.name}"} if is_own else set())
+
+    run_async(scenario())
 
 
 def test_new_service_uses_no_protected_volume_and_no_object_of_other_stack() -> None:

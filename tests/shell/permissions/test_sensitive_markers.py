@@ -258,7 +258,7 @@ def build_requests(method: Any, refs: list[str]) -> list[Any]:
         return [control.WatchObjects(since=1.0, with_old=True, follow=False)]
     if "ref" in method.request.__struct_fields__:
         return [method.request(ref=ref) for ref in ("", *refs)]
-    values = {"stack": "shop", "specs": ()}
+    values = {"stack": "shop", "specs": (), "code": "unknown"}
     return [method.request(**{name: values[name] for name in method.request.__struct_fields__ if name in values})]
 
 
