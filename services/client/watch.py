@@ -40,6 +40,8 @@ class ObjectChange(Value, frozen=True, kw_only=True):
     """The time of the transaction, in seconds since the epoch."""
     old: Object | None = None
     """The object before an update, if requested."""
+    account: str = ""
+    """The name of the actor's account on its host, if known. It is only for display."""
 
 
 class Opened(Value, frozen=True, kw_only=True):
@@ -61,6 +63,7 @@ def changes_of(item: control.ObjectEvents) -> tuple[ObjectChange, ...]:
             object=decode_object(Table(event.table), event.object),
             old=decode_object(Table(event.table), event.old) if event.old else None,
             actor=item.actor,
+            account=item.account,
             cause=item.cause,
             at=item.at,
         )

@@ -51,13 +51,14 @@ async def _stream_events(context: Context, flags: argparse.Namespace) -> None:
         tables=tables, services=flags.service, version=version, since=since, follow=not flags.no_follow
     )
     nodes, services = ({}, {}) if flags.json else await _fetch_node_and_service_names(context)
+    for_script = not context.output.out.isatty()
     async with context.until_output_closed(), aclosing(changes):
         async for change in changes:
             _update_name_lookups(change.object, nodes, services)
             context.output.print_message(
                 serialize_json_for_stdout(to_json_value(change))
                 if flags.json
-                else format_event_line(change, nodes, services)
+                else format_event_line(change, nodes, services, for_script=for_script)
             )
             context.output.out.flush()
             if flags.once:
@@ -80,9 +81,11 @@ def _update_name_lookups(changed: Object, nodes: dict[NodeId, str], services: di
         nodes[changed.id] = changed.name
 
 
-def format_event_line(change: ObjectChange, nodes: Mapping[NodeId, str], services: Mapping[ServiceId, str]) -> str:
+def format_event_line(
+    change: ObjectChange, nodes: Mapping[NodeId, str], services: Mapping[ServiceId, str], *, for_script: bool = True
+) -> str:
     """Format an event: version, time, object, action, and resulting state."""
-    changed = change.object
+    changed, actor = change.object, format_actor(change.actor, nodes, change.account, for_script=for_script)
     parts = (
         str(change.version),
         # Prefer the time of the event to the object's update time, which for a removed object is earlier than the
@@ -95,9 +98,7 @@ def format_event_line(change: ObjectChange, nodes: Mapping[NodeId, str], service
         if isinstance(changed, Task) and changed.service_id in services
         else "",
         _format_object_state(changed),
-        f"by {format_actor(change.actor, nodes)}" + (f" ({change.cause})" if change.cause else "")
-        if change.actor
-        else "",
+        f"by {actor}" + (f" ({change.cause})" if change.cause else "") if change.actor else "",
     )
     return replace_control_chars("  ".join(part for part in parts if part))
 

@@ -52,18 +52,26 @@ async def _show_history(context: Context, flags: argparse.Namespace) -> None:
         return
     nodes = await context.fetch_node_names()
     is_short = context.output.should_shorten(context.output.out)
+    for_script = not context.output.out.isatty()
     for step in reply.steps:
-        for line in format_transaction_lines(step, nodes, is_short=is_short, no_trunc=flags.no_trunc):
+        for line in format_transaction_lines(
+            step, nodes, is_short=is_short, no_trunc=flags.no_trunc, for_script=for_script
+        ):
             context.output.print_message(replace_control_chars(line))
     if not reply.steps:
         context.output.print_to_stderr(f"no changes since version {reply.since}, where the audit log starts")
 
 
 def format_transaction_lines(
-    step: ObjectEvents, nodes: Mapping[NodeId, str], *, is_short: bool = False, no_trunc: bool = False
+    step: ObjectEvents,
+    nodes: Mapping[NodeId, str],
+    *,
+    is_short: bool = False,
+    no_trunc: bool = False,
+    for_script: bool = True,
 ) -> Iterator[str]:
     """Yield the lines of one transaction: the time and actor, then each object's changes."""
-    actor = format_actor(step.actor, nodes) or "unknown"
+    actor = format_actor(step.actor, nodes, step.account, for_script=for_script) or "unknown"
     yield f"{step.version}  {format_timestamp(step.at)}  {actor}: {step.cause or 'unknown'}"
     for event in step.events:
         changed_object = _decode_event_object(event, event.object)

@@ -18,6 +18,7 @@ from swarmbus.dispatcher.shell.audit import AuditLogPage, AuditReader
 from swarmbus.dispatcher.shell.stream_signals import StreamSignalGroup
 from swarmbus.kit.errors import FailedPrecondition, Problem, Unavailable, reject
 from swarmbus.kit.messages.control import ObjectEvent, ObjectEvents, WatchObjects
+from swarmbus.kit.model.ids import split_actor
 from swarmbus.kit.model.objects import Extension, Object, Resource, Service, SpecVersion, Task
 from swarmbus.kit.model.objects_part import list_unlisted_kinds
 from swarmbus.kit.state.redaction import without_secrets
@@ -226,7 +227,10 @@ def _is_unlisted(item: Object) -> bool:
 
 def _build_events_message(batch: ChangeBatch, events: tuple[ObjectEvent, ...]) -> ObjectEvents:
     origin = batch.origin
-    return ObjectEvents(version=batch.version, events=events, actor=origin.actor, cause=origin.cause, at=origin.at)
+    actor, account = split_actor(origin.actor)
+    return ObjectEvents(
+        version=batch.version, events=events, actor=actor, account=account, cause=origin.cause, at=origin.at
+    )
 
 
 def _split_message(message: ObjectEvents) -> Sequence[ObjectEvents]:

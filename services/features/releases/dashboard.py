@@ -123,7 +123,7 @@ class StackHandlers:
                 "id": each.id,
                 "number": each.number,
                 "at": each.started_at,
-                "by": format_actor(each.by, names),
+                "by": format_actor(each.by, names, each.account),
                 "source": each.source,
                 "state": each.state,
                 "failed_services": each.failed_services,

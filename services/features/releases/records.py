@@ -290,6 +290,8 @@ class Release(Value, frozen=True, kw_only=True):
     """How many rollbacks each user in ``rejections`` may send as a reaction, because pipelines can share a user."""
     changes: tuple[ReleaseChange, ...] | None = None
     """None if the release recorded existing services, or if an earlier version recorded it."""
+    account: str = ""
+    """The name of the author's account on its host, if known. It is only for display."""
 
 
 class Authorship(Value, frozen=True, kw_only=True):

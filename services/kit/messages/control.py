@@ -327,6 +327,8 @@ class ObjectEvents(Value, frozen=True, kw_only=True):
     """The method that was called, or the control loops that made the change."""
     at: float = 0.0
     """The time of the transaction, by the leader's clock."""
+    account: str = ""
+    """The name of the actor's account on its host, if known. It is only for display."""
 
 
 class VersionReply(Value, frozen=True, kw_only=True):

@@ -7,7 +7,6 @@ from __future__ import annotations
 import fcntl
 import os
 import pty
-import pwd
 import select
 import signal
 import socket
@@ -239,7 +238,7 @@ def test_exec_is_recorded_in_task_history_before_it_runs(node: SwarmNode) -> Non
     with node.client() as client:
         (task,) = client.services.tasks("box")
     output = node.swarmctl("history", task.id)
-    assert f"{pwd.getpwuid(os.getuid()).pw_name} on" in output
+    assert f"user {os.getuid()} on" in output
     assert "exec: runs echo 'for the record'" in output
     assert "secret" not in output
 

@@ -18,7 +18,7 @@ from swarmbus.features.releases.workflows.stack.plan import (
 )
 from swarmbus.kit.bus.call_types import Caller
 from swarmbus.kit.bus.peer_accounts import describe_account
-from swarmbus.kit.model.ids import NodeId, format_actor
+from swarmbus.kit.model.ids import NodeId, format_actor, split_actor
 from swarmbus.kit.model.status.short_references import shorten_references
 from swarmbus.web.core.dashboard_state import shorten_state_messages
 
@@ -120,11 +120,15 @@ def test_names_and_commands_are_not_shortened(text: str) -> None:
         ("uid:1000", "deploy", "deploy on n1"),
         ("uid:1", "", "UID 1 on n1"),
         ("uid:ana", "", "ana"),
+        ("uid:ana", "deploy", "ana"),
+        ("uid:1", "a) on b (c", "a) on b (c on n1"),
     ],
 )
 def test_actor_is_named(addr: str, account: str, expected: str) -> None:
-    actor = describe_caller(Caller(addr=addr, node_id=ID, account=account))
-    assert format_actor(actor, {NodeId(ID): "n1"}) == expected
+    actor, name = split_actor(describe_caller(Caller(addr=addr, node_id=ID, account=account)))
+    assert actor == f"user {addr[4:]} on {ID}"
+    assert format_actor(actor, {NodeId(ID): "n1"}, name) == expected
+    assert format_actor(actor, {NodeId(ID): "n1"}, name, for_script=True) == f"user {addr[4:]} on n1"
 
 
 @pytest.mark.parametrize(("login", "expected"), [("1", "daemon as root"), ("0", "root"), ("4294967295", "root")])

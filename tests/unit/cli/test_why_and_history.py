@@ -50,7 +50,7 @@ def test_history_shows_actor_and_changed_fields() -> None:
         version=7, events=(event,), actor="user 0 on osejb6q1yx8l", cause="control.update_service", at=0.0
     )
     assert list(format_transaction_lines(step, {NodeId("osejb6q1yx8l"): "n1"})) == [
-        "7  -  root on n1: control.update_service",
+        "7  -  user 0 on n1: control.update_service",
         "    update service web",
         "        spec.mode.replicas: 1 → 3",
     ]
@@ -86,4 +86,6 @@ def test_task_event_shows_task_name_and_actor() -> None:
     task = Task(id=TaskId("t"), service_id=ServiceId("s"), spec_version=1, slot=2)
     change = ObjectChange(version=7, action="update", table=Table.TASK, object=task, at=120.0, actor="user 0 on n")
     line = format_event_line(change, {NodeId("n"): "alpha"}, {ServiceId("s"): "web"})
-    assert line.endswith("task  update  t  web.2  new, desired running  by root on alpha")
+    assert line.endswith("task  update  t  web.2  new, desired running  by user 0 on alpha")
+    named = format_event_line(change, {NodeId("n"): "alpha"}, {}, for_script=False)
+    assert named.endswith("by root on alpha")

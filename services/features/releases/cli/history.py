@@ -19,7 +19,7 @@ from swarmbus.kit.model.syntax.image_names import format_image
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.syntax.value_parsing import parse_int
 
-HEADER = ("RELEASE", "STARTED", "BY", "SOURCE", "OUTCOME", "CHANGES")
+HEADER = ("RELEASE", "STARTED", "BY", "SOURCE", "OUTCOME")
 
 
 def add_history_arguments(parser: CommandParser) -> None:
@@ -41,18 +41,21 @@ async def show_stack_history(context: Context, flags: argparse.Namespace) -> Non
         await _show_release(context, flags)
         return
     nodes = await context.fetch_node_names()
-    rows = [
+    for_script = bool(flags.format) or not context.output.out.isatty()
+    rows: list[tuple[str, ...]] = [
         (
             str(each.number),
             format_timestamp(each.started_at),
-            format_actor(each.by, nodes),
+            format_actor(each.by, nodes, each.account, for_script=for_script),
             each.source,
             _format_outcome(each),
-            summarize_changes(changes, each.stack, is_whole=flags.no_trunc),
         )
-        for each, changes in zip(releases, list_changes(releases), strict=True)
+        for each in releases
     ]
-    show_list(context, flags, releases, HEADER, rows)
+    if not for_script:
+        summaries = (summarize_changes(each, flags.stack, is_whole=flags.no_trunc) for each in list_changes(releases))
+        rows = [(*row, summary) for row, summary in zip(rows, summaries, strict=True)]
+    show_list(context, flags, releases, HEADER if for_script else (*HEADER, "CHANGES"), rows)
 
 
 def _format_outcome(release: Release) -> str:
@@ -67,12 +70,14 @@ async def _show_release(context: Context, flags: argparse.Namespace) -> None:
     if flags.json or flags.format:
         context.output.print_line(to_json(reply))
         return
-    by = format_actor(release.by, await context.fetch_node_names())
+    for_script = not context.output.out.isatty()
+    by = format_actor(release.by, await context.fetch_node_names(), release.account, for_script=for_script)
     lines = [f"release {release.number} of {release.stack}: {_format_outcome(release)}"]
     lines += [f"started {format_timestamp(release.started_at)} by {by}, from {release.source}"]
     describe_image = format_image if context.output.should_shorten(context.output.out) else str
     lines += [f"  {name}: {describe_image(image) or 'no image'}" for name, image in release.images.items()]
-    lines += [f"changed {describe_change(each, release.stack)}" for each in release.changes or ()]
+    if not for_script:
+        lines += [f"changed {describe_change(each, release.stack)}" for each in release.changes or ()]
     lines += [line for error in reply.errors for line in (error.message, *error.notes)]
     lines += [f"warning: {each}" for each in reply.warnings]
     if file and reply.untrusted_author:

@@ -66,7 +66,7 @@ from swarmbus.kit.errors import (
     ResourceExhausted,
     Unavailable,
 )
-from swarmbus.kit.model.ids import ExtensionId, ResourceId
+from swarmbus.kit.model.ids import ExtensionId, ResourceId, split_actor
 from swarmbus.kit.model.objects import Extension, Object, Resource, get_stack_name
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.security.users import User, UserRole
@@ -122,16 +122,15 @@ def start_release(
     validate_plan(state, plan, operator)
     earlier = list_records(state, plan.stack)
     check_is_latest(plan.follows, [each.release for each in earlier])
-    if operator is None and plan.is_rollback:  # Operators must not be able to delay an admin's rollback.
-        _check_steps_are_applied(plan, [each for each in earlier if not _is_run_by_operator(each)], now)
-    else:
-        _check_steps_are_applied(plan, earlier, now)
+    is_urgent = operator is None and plan.is_rollback  # Operators must not be able to delay an admin's rollback.
+    _check_steps_are_applied(plan, [each for each in earlier if not (is_urgent and _is_run_by_operator(each))], now)
     _check_plan_is_current(state, plan, earlier)
     if operator is not None:
         _check_may_supersede(state, plan, earlier)
     _check_active_limit(plan, earlier, operator)
     plan = plan if operator is None else without_known_logins(state, plan)
-    release = Release(id=release_id, stack=plan.stack, number=_get_next_number(earlier), by=by, started_at=now)
+    (actor, account), number = split_actor(by), _get_next_number(earlier)
+    release = Release(id=release_id, stack=plan.stack, number=number, by=actor, account=account, started_at=now)
     if earlier:  # Only a user's own new deployment gives that user's next rollback something to undo.
         last, own = earlier[-1].release, {} if plan.is_rollback else {"" if user is None else user.name: 0}
         release = _with_rejections(release, last.rejections, last.rejection_counts | own, now)
@@ -216,7 +215,7 @@ def _build_baseline(
         return None
     seen, outcome = found
     baseline_id = ResourceId(derive_object_id("baseline", new.release.id, ""))
-    release = replace(new.release, id=baseline_id, by="swarmbus", changes=None)
+    release = replace(new.release, id=baseline_id, by="swarmbus", account="", changes=None)
     status = ReleaseStatus(state=outcome, applied=len(seen.steps))
     record = with_status(_build_record(state, seen, release, new.user_key), status, now)
     configs = {each.config_id for spec in seen.specs.values() for each in spec.task.container.configs}

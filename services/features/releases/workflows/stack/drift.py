@@ -89,7 +89,10 @@ def detect_manual_changes(
             outcome = UNDONE
         else:
             outcome = REPLACED
-        yield ManualChange(service=step.name, change=change, by=name_actor_node(by, nodes), at=at, becomes=outcome)
+        account = next((each.account for each in history if (each.actor, each.at) == (by, at)), "")
+        yield ManualChange(
+            service=step.name, change=change, by=name_actor_node(by, nodes), account=account, at=at, becomes=outcome
+        )
 
 
 def _iter_spec_writes(

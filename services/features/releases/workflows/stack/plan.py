@@ -98,6 +98,8 @@ class ManualChange(Value, frozen=True, kw_only=True):
     at: float = 0.0
     """The time of the change, in seconds since the Unix epoch."""
     becomes: str = ""
+    account: str = ""
+    """The name of the author's account on its host, if known. It is only for display."""
 
 
 class TaskImpact(Value, frozen=True, kw_only=True):
@@ -405,7 +407,8 @@ def manual_change_lines(
             yield f"! {each.service} was changed since its last deployment, but the history does not show who changed it"
             continue
         text = format_difference(each.change, plan.versions)
-        by, outcome = format_actor(each.by, {}) or "an unknown user", _OUTCOME_TEXTS.get(each.becomes, each.becomes)
+        by = format_actor(each.by, {}, each.account) or "an unknown user"
+        outcome = _OUTCOME_TEXTS.get(each.becomes, each.becomes)
         yield f"! {each.service} was changed by {by}, {format_timestamp(each.at)}: {text}; this {outcome}"
 
 
