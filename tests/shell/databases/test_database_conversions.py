@@ -215,6 +215,14 @@ def test_upgrade_cannot_be_discarded_after_its_data_has_gained_standbys() -> Non
     assert "db rm" not in describe_unfinished(copy, [MEMBERS])
 
 
+@pytest.mark.parametrize(
+    ("engine", "remedy"), [(Engine.VALKEY, "run it again"), (Engine.POSTGRES, "run `swarmctl db restore old --as new`")]
+)
+def test_unfinished_restore_suggests_command_only_if_it_needs_no_other_flags(engine: Engine, remedy: str) -> None:
+    new = replace(SINGLE, name="new", engine=engine, unfinished=Unfinished(operation=Operation.RESTORE, other="old"))
+    assert describe_unfinished(new, []).endswith(remedy)
+
+
 def test_stack_file_removes_standbys_only_with_explicit_false() -> None:
     declared, database = DeclaredDatabase(engine=Engine.POSTGRES), replace(MEMBERS, declared_as="db")
     assert apply_declaration(database, declared, "db") == database

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import assert_never
 
 from swarmbus.features.databases.core.definitions import has_same_volumes
-from swarmbus.features.databases.records import Database, Operation
+from swarmbus.features.databases.records import Database, Engine, Operation
 
 
 def describe_unfinished(database: Database, databases: Iterable[Database]) -> str:
@@ -17,6 +17,9 @@ def describe_unfinished(database: Database, databases: Iterable[Database]) -> st
         return ""
     other = shlex.quote(pending.other)
     match pending.operation:
+        # Valkey starts over, so it needs flags that the mark doesn't record, such as --from.
+        case Operation.RESTORE | Operation.FORK if database.engine is Engine.VALKEY:
+            return f"{name} is an unfinished {pending.operation} of {other}: if its command has exited, run it again"
         case Operation.RESTORE | Operation.FORK:
             flags = {"--as": name, "--at": pending.at, "--instance": pending.instance}
             given = "".join(f" {flag} {shlex.quote(value)}" for flag, value in flags.items() if value)
