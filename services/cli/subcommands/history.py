@@ -109,7 +109,9 @@ def format_field_changes(event: ObjectEvent, *, is_short: bool = False, no_trunc
 def _shorten_value(path: str, text: str, others: list[str]) -> str:
     if path.endswith("container.image"):
         return format_image(text, *others)
-    return text[:SHORT_ID] if path in {"node_id", "service_id"} else shorten_references(text)
+    if path in {"node_id", "service_id"}:
+        return text[:SHORT_ID]
+    return shorten_references(text) if path.partition(".")[0] in {"reason", "status", "update_status"} else text
 
 
 def _to_display_value(path: str, value: object) -> object:

@@ -112,6 +112,18 @@ def test_names_and_commands_are_not_shortened(text: str) -> None:
 
 
 @pytest.mark.parametrize(
+    "template",
+    ["    last log line of t1: %s", "last log lines: %s", "    %s", "env: A=%s", "db cannot start: %s", "x (got %s)"],
+)
+def test_text_of_users_is_not_shortened(template: str) -> None:
+    text = template % f"task {ID} in container {'c' * 64} read shop:1@{OLD}"
+    output = CommandOutput(out := Terminal(), err := Terminal())
+    output.print_message(text)
+    output.print_to_stderr(text)
+    assert out.getvalue() == err.getvalue() == f"{text}\n"
+
+
+@pytest.mark.parametrize(
     ("addr", "account", "expected"),
     [
         ("uid:0", "", "root on n1"),

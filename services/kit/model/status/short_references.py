@@ -1,6 +1,10 @@
 """Shortens the digests and IDs in a message, for display only. Never store or parse the result.
 
-Invariant: a suggested command is unchanged, so it works when pasted, even after its task has left the store.
+Invariants:
+
+- A suggested command is unchanged, so it works when pasted, even after its task has left the store.
+- A user's own text is unchanged. A message marks such text with an indent of four spaces, or with a label that
+  ``_USER_TEXT_LABEL`` matches. The text extends to the end of the line.
 """
 
 from __future__ import annotations
@@ -13,6 +17,7 @@ SHORT_ID = 12
 LINE_MAX = 10_000
 """A longer line is left unchanged, which bounds the time that untrusted text can take."""
 _COMMAND = re.compile(r"(`[^`]*`|\b(?:swarmctl|supervisor|docker|ssh) [-a-z].*)")
+_USER_TEXT_LABEL = re.compile(r"\blast log lines?(?: of \S+)?: |\bcannot start: |\(got |\w=")
 _IMAGE = re.compile(r"(?<![\w.:/@-])(?:[\w.:/-]+@)?sha256:[0-9a-f]{64}\b")
 _CONTAINER_ID = re.compile(r"(?<=\bcontainer )([0-9a-f]{12})[0-9a-f]{52}\b")
 _OBJECT_ID = re.compile(
@@ -28,6 +33,13 @@ def shorten_references(text: str) -> str:
 
 
 def _shorten_line(line: str) -> str:
+    if line.startswith("    ") and not line.startswith("    last log line of "):
+        return line
+    end = label.end() if (label := _USER_TEXT_LABEL.search(line)) else len(line)
+    return _shorten_own_text(line[:end]) + line[end:]
+
+
+def _shorten_own_text(line: str) -> str:
     images = (*_IMAGE.findall(line), *line.split())
     parts = _COMMAND.split(line)
     for index in range(0, len(parts), 2):
