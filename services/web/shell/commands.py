@@ -22,11 +22,10 @@ from swarmbus.client.client import Client
 from swarmbus.client.connection import IN_NAME_OF, IN_NAME_OF_VARIABLE, ISOLATED_VARIABLE
 from swarmbus.kit.errors import DeadlineExceeded, Internal
 from swarmbus.kit.messages.control import CallerInfo
-from swarmbus.kit.model.security.shared_pool import SharedPool
-from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.runtime.log import Log
 from swarmbus.operations.command_result import CommandResult
 from swarmbus.spec.json import BadRequest
+from swarmbus.web.shell.role_queue import RoleQueue
 
 _COMMAND = "swarmbus.cli.web_command"
 _VARIABLES = (
@@ -36,23 +35,19 @@ _VARIABLES = (
 )
 """The environment variables that swarmctl inherits from the node. None of them are substituted into stack files."""
 TIMEOUT_S = 60.0
-QUEUED_MAX = 8
-"""The number of running and waiting commands that the users of each role share."""
 
 
 class CommandRunner:
     def __init__(self, *, is_isolated: bool = False) -> None:
         """If the runner ``is_isolated``, no stack file has access to this host, whoever the caller is."""
         self._is_isolated = is_isolated
-        self._queues = {role: (SharedPool("dashboard commands", QUEUED_MAX), asyncio.Lock()) for role in UserRole}
+        self._queue = RoleQueue("dashboard commands")
         self._log = Log("web")
 
     async def run(self, client: Client, caller: CallerInfo, arguments: tuple[str, ...], file: str) -> str:
         """Run a command after the earlier ones of the caller's role. ``file`` is its standard input."""
-        pool, lock = self._queues[caller.role]
-        with pool.hold(caller.name):
-            async with lock:
-                return await self._run_swarmctl(client, arguments, file)
+        async with self._queue.take_turn(caller):
+            return await self._run_swarmctl(client, arguments, file)
 
     async def start_swarmctl(self, client: Client, arguments: tuple[str, ...]) -> asyncio.subprocess.Process:
         """Start a command in the caller's name, without any limit. It prints a ``CommandResult``."""
