@@ -20,7 +20,8 @@ from swarmbus.kit.model.specs import Annotations, ConfigSpec, CronSchedule, Repl
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
-from swarmbus.kit.state.transaction import create
+from swarmbus.kit.model.workloads.app_variables import PROGRAM
+from swarmbus.kit.state.transaction import build_update_op, create
 from tests.process.web.test_dashboard_changes import with_address
 from tests.support.clients.page_browser import (
     CHROMIUM,
@@ -84,11 +85,17 @@ def dashboard(tmp_path: Path) -> Iterator[Dashboard]:
             client.configs.create(ConfigSpec(annotations=Annotations(name="site.conf"), data=b"text"))
             job = service_spec("report", image="report:4")
             client.services.create(replace(job, mode=ReplicatedJob(schedule=CronSchedule(cron="30 2 * * *"))))
-            client.services.create(service_spec("shop_db", image="db:1", labels={STACK_LABEL: "shop"}))
+            client.services.create(service_spec("shop_db", image="db:1", labels={STACK_LABEL: "shop", PROGRAM: "shop"}))
             found.web.call(with_address)
             client.users.create("ana", UserRole.VIEWER, ttl_s=86400.0)
             found.web.call(add_issues)
         yield found
+
+
+def without_certificate(server: ControlServer) -> None:
+    """Remove the placeholder that ``with_address`` sets, because the service form's list of nodes parses it."""
+    node = server.state.nodes[server.node]
+    server.commit(build_update_op(replace(node, certificate=replace(node.certificate, certificate=b""))))
 
 
 def add_issues(server: ControlServer) -> None:
@@ -122,6 +129,7 @@ def addresses(dashboard: Dashboard) -> Iterator[str]:
     yield from ("new", "new/stack", "new/secret", "new/config")
     yield from (f"service/{dashboard.service('web').id}{view}" for view in ("", "/logs", "/versions", "/settings"))
     yield from (f"new/service/{dashboard.service('cache').id}", f"service/{dashboard.service('report').id}")
+    yield from ("stack/shop/releases", "stack/shop/variables", "new/stack/shop")
     yield from ("stack/shop", "stack/shop/logs", f"task/{task}", f"node/{dashboard.web.server.node}")
     yield from (
         "secret/db-password",
@@ -134,9 +142,10 @@ def addresses(dashboard: Dashboard) -> Iterator[str]:
 def test_every_view_fits_screen_and_is_accessible(
     dashboard: Dashboard, browser: Browser, size: tuple[int, int], dark: bool
 ) -> None:
+    dashboard.web.call(without_certificate)
     page = opened(browser, dashboard.address, size=size, dark=dark)
     console_messages: list[str] = []
-    page.on("console", lambda message: console_messages.append(message.text))
+    page.on("console", lambda message: console_messages.append(f"{message.text} {message.location}"))
     page.on("pageerror", lambda error: console_messages.append(str(error)))
     sign_in(page)
     wrong: dict[str, Any] = {}

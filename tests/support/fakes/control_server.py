@@ -31,7 +31,7 @@ from swarmbus.kit.errors import (
     Unauthenticated,
     Unavailable,
 )
-from swarmbus.kit.messages import control, diagnosis, idempotency, identity, issues, logs
+from swarmbus.kit.messages import control, diagnosis, idempotency, identity, issues, logs, sign_ins
 from swarmbus.kit.messages import exec as commands
 from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT
 from swarmbus.kit.messages.host_usage import NODE_USAGE, NodeUsageList
@@ -167,6 +167,7 @@ class ControlServer:
         self.register(table, control.REMOVE_TASK, self._remove_task)
         self.register(table, control.VERSION, self._version)
         self.register(table, control.WHOAMI, self._whoami)
+        self.register(table, sign_ins.LIST_SESSIONS, lambda *_: sign_ins.SessionList())
         self.register(
             table,
             idempotency.OUTCOME,
