@@ -15,7 +15,7 @@ import msgspec
 from aiohttp import web
 
 from swarmbus.features.releases.core.changes import list_changes
-from swarmbus.features.releases.core.editable_file import find_defaulted_variables, set_images
+from swarmbus.features.releases.core.editable_file import describe_unreadable, find_defaulted_variables, set_images
 from swarmbus.features.releases.dashboard_variables import VariableHandlers
 from swarmbus.features.releases.records import Release, ReleaseState, check_is_latest, find_current_release
 from swarmbus.features.releases.workflows.stack import change_text
@@ -32,6 +32,7 @@ from swarmbus.spec.json import BadRequest, Json, read_object_strictly
 from swarmbus.web.shell.commands import validate_name
 from swarmbus.web.shell.context import HandlerContext, json_response, read_json_body
 from swarmbus.web.shell.leader_reads import read_from_leader
+from swarmbus.web.shell.role_queue import RoleQueue
 from swarmbus.web.shell.web_part import Route, WebPart
 
 _TARGET_STATES: Final = frozenset({ReleaseState.SUCCEEDED, ReleaseState.SUPERSEDED})
@@ -103,6 +104,7 @@ class StackHandlers:
     def __init__(self, context: HandlerContext, owner: TaskOwner) -> None:
         self._context = context
         self._owner = owner
+        self._parsing = RoleQueue("stack files to read")
 
     async def list_releases(self, request: web.Request) -> web.StreamResponse:
         """Return a stack's releases, newest first. A cluster of an earlier version has none."""
@@ -156,12 +158,15 @@ class StackHandlers:
         if request.query.get("images") != "recorded":
             specs |= {each.name: each.spec for each in await self._list_services(stack)}
         by_key = {name.removeprefix(f"{stack}_"): spec for name, spec in specs.items()}
-        file, unset = await asyncio.to_thread(set_images, reply.plan.file, by_key)
+        caller = self._context.require_caller(request)
+        file, unset = await self._parsing.run_in_thread(caller, set_images, reply.plan.file, by_key)
+        problem = await self._parsing.run_in_thread(caller, describe_unreadable, file) if unset else ""
         return json_response(
             {
                 "file": file,
                 "has_new_images": file != reply.plan.file,
                 "unset_images": unset,
+                "problem": problem,
                 "built": reply.plan.built,
                 "untrusted_author": reply.untrusted_author,
             }
@@ -171,7 +176,9 @@ class StackHandlers:
         """Return the changes that deploying a file would make, without applying them."""
         wanted = await _parse_request(request, _DeployRequest)
         preview = await self._preview(request, wanted, ("plan", *wanted.arguments), wanted.file)
-        return json_response({**preview, "defaults": await asyncio.to_thread(find_defaulted_variables, wanted.file)})
+        caller = self._context.require_caller(request)
+        defaults = await self._parsing.run_in_thread(caller, find_defaulted_variables, wanted.file)
+        return json_response({**preview, "defaults": defaults})
 
     async def deploy(self, request: web.Request) -> web.StreamResponse:
         """Deploy a stack file, and return when its services are changed. Its release then shows the outcome."""
@@ -231,6 +238,8 @@ class StackHandlers:
             "lines": preview.lines,
             "images": images,
             "has_changes": preview.has_changes,
+            # A name without a value takes it from the environment of swarmctl, and this command has none.
+            "dropped_variables": [name for name in preview.removed_variables if name in file],
             "follows": None if history is None else history[-1].number if history else 0,
             "running": _hash_versions(services),
         }

@@ -22,6 +22,7 @@ from swarmbus.spec.json import BadRequest, JsonObjectReader, read_object_strictl
 from swarmbus.spec.stack.variables import parse_literal_env_file
 from swarmbus.web.core.errors import to_http_error
 from swarmbus.web.shell.context import HandlerContext, json_response, read_json_body
+from swarmbus.web.shell.role_queue import RoleQueue
 from swarmbus.web.shell.web_part import Route
 
 PASTED_CHARS_MAX = 64 << 10
@@ -47,6 +48,7 @@ class VariableHandlers:
     def __init__(self, context: HandlerContext, owner: TaskOwner) -> None:
         self._context = context
         self._owner = owner
+        self._parsing = RoleQueue("pasted files to read")
 
     def routes(self) -> tuple[Route, ...]:
         return (
@@ -65,7 +67,7 @@ class VariableHandlers:
 
     async def parse_env_file(self, request: web.Request) -> web.StreamResponse:
         """Return the variables of a pasted file, as ``env set --env-file`` reads them. This host's aren't used."""
-        if self._context.require_caller(request).role is UserRole.VIEWER:
+        if (caller := self._context.require_caller(request)).role is UserRole.VIEWER:
             raise PermissionDenied("viewers cannot change variables")
         with read_object_strictly(await read_json_body(request)) as body:
             text = body.get_str("text")
@@ -74,7 +76,7 @@ class VariableHandlers:
         if max(map(len, text.split("\n"))) > PASTED_LINE_CHARS_MAX:
             raise BadRequest(f"a line is longer than {PASTED_LINE_CHARS_MAX} characters: add that variable separately")
         reading = ErrorCollector()
-        values, warnings = await asyncio.to_thread(parse_literal_env_file, text, ".env", {}, reading)
+        values, warnings = await self._parsing.run_in_thread(caller, parse_literal_env_file, text, ".env", {}, reading)
         reading.raise_if_errors()
         check_variables(values)
         return json_response({"values": values, "warnings": warnings})

@@ -28,6 +28,8 @@ VALUES_MAX = 1_000_000
 """The maximum number of values in a file after aliases are expanded."""
 WRITTEN_LENGTH_MAX = 256 << 10
 """The maximum length of a file for ``parse_written_nodes``, which uses the slow parser."""
+WRITTEN_NODES_MAX = 10_000
+"""The maximum number of keys and values for ``parse_written_nodes``. They determine the parser's time."""
 RESET, OVERRIDE = "!reset", "!override"
 """Compose's merge tags. ``!reset`` removes a value, and ``!override`` replaces it without merging."""
 UnsetVariables = dict[str, str]
@@ -306,11 +308,14 @@ def parse_written_nodes(content: str) -> list[WrittenNode]:
     if len(content) > WRITTEN_LENGTH_MAX:
         raise InvalidArgument(f"the file is longer than {WRITTEN_LENGTH_MAX} characters")
     parents, anchors, budget = [WrittenNode(0, 0)], dict[str, WrittenNode](), VALUES_MAX
+    count = 0
     try:
         for event in yaml.parse(content, yaml.SafeLoader):  # The C parser's positions depend on its version.
             if isinstance(event, yaml.CollectionEndEvent):
                 budget -= _collect_entries(parents.pop(), budget)
             elif isinstance(event, yaml.NodeEvent) and event.start_mark and event.end_mark:
+                if (count := count + 1) > WRITTEN_NODES_MAX:
+                    raise InvalidArgument(f"the file has more than {WRITTEN_NODES_MAX} keys and values")
                 node = WrittenNode(event.start_mark.index, event.end_mark.index)
                 parents[-1].children.append(node)
                 if isinstance(event, yaml.AliasEvent):

@@ -118,6 +118,7 @@ export async function loadDeployedFile(name, wanted) {
     documents.length > 1 &&
       "This release had several files, which are separated by `---`. Merge them, for example with " +
         "`swarmctl stack config`.",
+    images.problem && `The dashboard can't update the images, because ${images.problem}.`,
     images.unset_images.length > 0 &&
       `The file may not have the deployed image of ${images.unset_images.join(", ")}. Check it in the preview.`,
     /\$[{\w]/.test(file.replaceAll("$$", "")) &&

@@ -20,10 +20,11 @@ export const imageChanges = ({ images }) =>
 export const notes = (lines) => lines.filter((line) => line.trim()).map(note);
 
 // Returns the changes that a user must accept one by one, because a file can make them by accident.
-export function listConfirmations({ images, defaults, has_changes: hasChanges }) {
+export function listConfirmations({ images, defaults, dropped_variables: dropped, has_changes: hasChanges }) {
   const returns = images.filter((each) => each.earlier_release);
   return [
     ...returns.map((each) => `Return ${each.service} to the image of release ${each.earlier_release}`),
+    ...dropped.map((name) => `Remove ${name}, because the file doesn't have its value`),
     ...(hasChanges && defaults.length ? [`Use the default of ${defaults.join(", ")}, which may not be what runs now`] : []),
   ];
 }

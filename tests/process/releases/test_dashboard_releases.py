@@ -137,18 +137,20 @@ def test_file_is_shown_only_to_users_who_may_deploy_it(site: Site, browser: Brow
 def test_editor_warns_about_merged_files_and_confirms_dropped_settings(
     site: Site, browser: Browser, tmp_path: Path
 ) -> None:
-    site.deploy(tmp_path, "blog", IDLE, f"services:\n  web:\n{ALLOW}")
+    site.deploy(tmp_path, "blog", IDLE, f"services:\n  web:\n{ALLOW}    environment: [DATABASE_URL=db]\n")
     with site.open(browser, "admin", "new/stack/blog") as page:
         expect(page.locator("#origin .warn")).to_contain_text(["several files", "has variables"])
         preview(page)
         expect(page.locator(".plan .bad")).to_contain_text("document", timeout=LONG_MS)
-        page.get_by_label("Compose file").fill(f"{IDLE}    ports: ['80']\n")
+        page.get_by_label("Compose file").fill(f"{IDLE}    ports: ['80']\n    environment: [DATABASE_URL]\n")
         preview(page)
         expect(page.locator(".plan .bad")).to_contain_text("--drop-settings", timeout=LONG_MS)
         page.get_by_label("--drop-settings").check()
         preview(page)
         expect(page.get_by_role("button", name="Update")).to_be_disabled(timeout=LONG_MS)
         page.get_by_label("Use the default of SECONDS").check()
+        expect(page.get_by_role("button", name="Update")).to_be_disabled()
+        page.get_by_label("Remove DATABASE_URL").check()
         page.get_by_role("button", name="Update").click()
         expect(page.locator("#panel-release-2")).to_contain_text("succeeded", timeout=LONG_MS)
 

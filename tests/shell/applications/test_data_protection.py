@@ -131,8 +131,34 @@ def test_dashboard_writes_no_copy_on_its_node(monkeypatch: pytest.MonkeyPatch, c
     monkeypatch.setenv(IN_NAME_OF_VARIABLE, "")
     assert REPLACEMENTS["deploy"]() == 1
     assert "run it with swarmctl" in capsys.readouterr().err
-    assert deploy(STACK.replace("web:1", "web:2"), "--drop-settings") == 0
+    assert deploy(STACK.replace("web:1", "web:2"), "--drop-settings") == 1
+    assert "--drop-settings" not in capsys.readouterr().err
+    assert main(["env", "set", "--detach", "shop", "DISABLE_DATABASE_COPY=1"]) == 0
+    assert REPLACEMENTS["deploy"]() == 0
     assert not Path("state/swarmbus/saved-databases").exists()
+
+
+@pytest.mark.usefixtures("database")
+@pytest.mark.parametrize("command", [("plan", "-c", "stack.yaml"), ("rollback", "--dry-run", "--to=1")])
+def test_dashboard_preview_rejects_loss_of_database(
+    command: tuple[str, ...], monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
+    Path("stack.yaml").write_text(STACK.replace("web:1", "web:2"))
+    arguments = ["stack", *command, "--drop-settings", "shop"]
+    assert main(arguments) == 0
+    monkeypatch.setenv(IN_NAME_OF_VARIABLE, "")
+    assert main([*arguments, "--for-dashboard"]) == 1
+    assert "run it with swarmctl" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("written", ["[DATABASE_URL, A=1]", "{DATABASE_URL: , A: 1}"])
+def test_dashboard_preview_lists_variable_that_loses_its_value(
+    written: str, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
+    monkeypatch.setenv("DATABASE_URL", "postgres://db")
+    assert deploy(STACK.replace("deploy:", f"environment: {written}, deploy:")) == 0
+    assert main(["stack", "plan", "--no-environment", "-c", "stack.yaml", "--for-dashboard", "shop"]) == 0
+    assert '"removed_variables": ["DATABASE_URL"]' in capsys.readouterr().out
 
 
 @pytest.mark.usefixtures("database")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from swarmbus.features.releases.core.editable_file import find_defaulted_variables, set_images
+from swarmbus.features.releases.core.editable_file import describe_unreadable, find_defaulted_variables, set_images
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, ServiceSpec, TaskSpec
 
 DIGEST = "@sha256:" + "a" * 64
@@ -73,3 +73,11 @@ def test_variables_that_may_be_unset_are_found() -> None:
     file = "# ${COMMENT:-1}\na: ['${LOG:-info}', '$${SHELL:-sh}', '${NEEDED}', '${KEY:?}', '${EXTRA+x}']\n"
     assert find_defaulted_variables(file) == ["EXTRA", "LOG"]
     assert find_defaulted_variables("[ ${LOG-info}") == ["LOG"]
+
+
+def test_file_with_too_many_values_is_unchanged_and_explained() -> None:
+    file = "services: {web: {image: shop:1}}\nx-list: [%s]"
+    assert describe_unreadable(file % "a") == ""
+    large = file % ("a," * 120_000)
+    assert set_images(large, running(web="shop:4")) == (large, ["web"])
+    assert describe_unreadable(large) == "the file has more than 10000 keys and values"

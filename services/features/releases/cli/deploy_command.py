@@ -22,6 +22,8 @@ from swarmbus.features.releases.core.rollout.app_settings import format_reports
 from swarmbus.features.releases.core.rollout.failures import StartupFailed
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.releases.workflows.rollout.settings_check import has_django_server
+from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
+from swarmbus.features.releases.workflows.stack import unsaved_databases
 from swarmbus.features.releases.workflows.stack.apply import (
     with_failed_jobs,
 )
@@ -37,9 +39,11 @@ from swarmbus.features.releases.workflows.stack.plan import (
     format_whole_difference,
 )
 from swarmbus.features.releases.workflows.stack.planner import plan_stack
+from swarmbus.features.releases.workflows.stack.saved_databases import save_databases, select_replaced_by_plan
 from swarmbus.kit.errors import (
     SwarmError,
 )
+from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.status.progress import Progress
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
@@ -149,6 +153,12 @@ async def show_plan(
     from swarmbus.features.releases.cli.markdown import format_plan_as_markdown  # noqa: PLC0415 - needed only to print a deployment plan
 
     file, plan = await plan_stack(context, file, options)
+    if getattr(flags, "for_dashboard", False) and await context.get_role() is not UserRole.VIEWER:
+        found = await unsaved_databases.search_services(context, await list_stack_services(context, file.name))
+        replaced, paths = select_replaced_by_plan(found, plan), file.persistent_paths
+        await save_databases(
+            context, file.name, replaced, carried=paths, may_drop=options.drops_settings, is_dry_run=True
+        )
     if plan.effects is None:
         context.output.print_to_stderr(
             "cannot predict the effect on tasks: you do not have access to the other workloads on the nodes"

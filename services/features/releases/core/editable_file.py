@@ -63,6 +63,15 @@ def set_images(file: str, specs: Mapping[str, ServiceSpec]) -> tuple[str, list[s
     return edited, sorted(name for name, each in services.items() if not each.is_correct)
 
 
+def describe_unreadable(file: str) -> str:
+    """Return why ``set_images`` can't read a file, or an empty string."""
+    try:
+        parse_written_nodes(file)
+    except InvalidArgument as error:
+        return error.message
+    return ""
+
+
 def find_defaulted_variables(file: str) -> list[str]:
     """Return the names of the variables that a deployment without an environment replaces without an error."""
     try:

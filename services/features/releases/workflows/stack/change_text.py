@@ -7,6 +7,7 @@ from typing import Final
 
 from swarmbus.features.releases.records import PlanAction, Release, ReleaseChange
 from swarmbus.features.releases.workflows.stack.plan import DeploymentPlan
+from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.syntax.image_names import format_image, without_digest
 from swarmbus.kit.model.value import Value
 
@@ -25,6 +26,8 @@ class Preview(Value, frozen=True, kw_only=True):
     images: tuple[ImageChange, ...]
     lines: tuple[str, ...]
     has_changes: bool
+    removed_variables: tuple[str, ...]
+    """The names of the environment variables that an updated service loses."""
 
 
 def build_preview(plan: DeploymentPlan, lines: Iterable[str]) -> Preview:
@@ -34,7 +37,22 @@ def build_preview(plan: DeploymentPlan, lines: Iterable[str]) -> Preview:
         if step.old is not None and step.spec is not None
     )
     changed = tuple(each for each in images if each.old != each.new)
-    return Preview(images=changed, lines=tuple(lines), has_changes=not plan.has_no_changes)
+    removed = {
+        name
+        for step in plan.steps
+        if step.old is not None and step.spec is not None
+        for name in _list_variables(step.old) - _list_variables(step.spec)
+    }
+    return Preview(
+        images=changed,
+        lines=tuple(lines),
+        has_changes=not plan.has_no_changes,
+        removed_variables=tuple(sorted(removed)),
+    )
+
+
+def _list_variables(spec: ServiceSpec) -> set[str]:
+    return {entry.partition("=")[0] for entry in spec.task.container.env}
 
 
 def find_earlier_release(change: ImageChange, history: Sequence[Release]) -> int:

@@ -51,7 +51,7 @@ from swarmbus.features.releases.workflows.stack.plan import (
     manual_change_lines,
 )
 from swarmbus.features.releases.workflows.stack.planner import prepare_deployment
-from swarmbus.features.releases.workflows.stack.saved_databases import save_databases, select_replaced
+from swarmbus.features.releases.workflows.stack.saved_databases import save_databases, select_replaced_by_plan
 from swarmbus.features.releases.workflows.stack.ttl import record_expiry
 from swarmbus.features.releases.workflows.stack.volume_trust import check_volume_trust
 from swarmbus.kit.errors import Code, NotFound, SwarmError, Unimplemented
@@ -231,9 +231,7 @@ class Deployment:
         if warning := await check_volume_trust(context, file, is_confirmed=is_confirmed):
             context.output.print_to_stderr(f"warning: {warning}")
         found = await unsaved_databases.search_services(context, services)
-        # A rotation also replaces the tasks of unchanged services.
-        rotates = any(each.verb == "rotate" for each in plan.payloads)
-        replaced = found if rotates else select_replaced(found, to_release_steps(plan.steps))
+        replaced = select_replaced_by_plan(found, plan)
         await save_databases(context, file.name, replaced, carried=file.persistent_paths, may_drop=is_confirmed)
         return found
 

@@ -6,7 +6,8 @@ Invariants:
   Only ``--drop-settings`` and the variable ``DISABLE_DATABASE_COPY`` let the command continue without the copy.
 - An archive appears complete or not at all, only its owner can read it, and it is never overwritten. It is deleted only
   once its database has ``ARCHIVES_MAX`` newer ones.
-- A command that a node runs for the dashboard writes nothing, because a task could fill that node's disk.
+- A command that a node runs for the dashboard writes nothing, because a task could fill that node's disk. There,
+  and in its preview, only the variable lets the command continue, because swarmctl would save a copy.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from typing import TYPE_CHECKING, Final
 from swarmbus.client.connection import IN_NAME_OF, IN_NAME_OF_VARIABLE
 from swarmbus.features.releases.records import PlanAction, ReleaseStep
 from swarmbus.features.releases.workflows.stack.carried_data import COPY_TIMEOUT_S, download_path, format_manual_scripts
+from swarmbus.features.releases.workflows.stack.plan import DeploymentPlan, ServiceStep
 from swarmbus.features.releases.workflows.stack.unsaved_databases import (
     UnsavedDatabase,
     list_running_tasks,
@@ -61,10 +63,18 @@ class _BoundedFile(io.BufferedWriter):
         return super().write(data)
 
 
-def select_replaced(found: Sequence[UnsavedDatabase], steps: Sequence[ReleaseStep]) -> list[UnsavedDatabase]:
+def select_replaced(
+    found: Sequence[UnsavedDatabase], steps: Sequence[ReleaseStep | ServiceStep]
+) -> list[UnsavedDatabase]:
     """Return the databases of the services that the steps change or remove."""
     changed = {each.name for each in steps if each.verb is not PlanAction.LEAVE}
     return [each for each in found if each.service.name in changed]
+
+
+def select_replaced_by_plan(found: Sequence[UnsavedDatabase], plan: DeploymentPlan) -> Sequence[UnsavedDatabase]:
+    """Like ``select_replaced``, but a rotation also replaces the tasks of unchanged services."""
+    rotates = any(each.verb == "rotate" for each in plan.payloads)
+    return found if rotates else select_replaced(found, plan.steps)
 
 
 async def save_databases(
@@ -92,9 +102,10 @@ async def save_databases(
         print_warning(
             context, [each for each, _ in lost], "a new task starts without that data", "such data from now on"
         )
-    if is_dry_run or (await fetch_variables(context.client, app)).values.get(DISABLE_COPY) == "1":
-        return
     can_store = can_store and not _is_on_node()
+    if (is_dry_run and can_store) or (await fetch_variables(context.client, app)).values.get(DISABLE_COPY) == "1":
+        return
+    may_drop = may_drop if can_store else None
     for database, task in endangered:
         subject = f"{database.path} of {database.service.name}"
         try:
