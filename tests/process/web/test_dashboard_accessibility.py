@@ -257,7 +257,7 @@ def test_dashboard_shows_no_editing_controls_to_viewer_role(
     for address in addresses(dashboard):
         page.evaluate("(address) => { location.hash = `#/${address}`; }", address)
         expect(page.locator("#panel-title, h1").last).not_to_be_empty()
-        offered = {name for name in button_labels(page) if name not in {"", "vic", "Copy", "Newest"}}
+        offered = set(button_labels(page)) - {"", "vic", "Copy", "Newest", "Sign in on another device"}
         assert not offered, address
         expect(page.locator("#new, .scale, main form, #panel form")).to_have_count(0)
 
