@@ -18,7 +18,8 @@ REPLICATION_TIMEOUT_S = 3.0
 class Sessions:
     """Signs users in to the dashboard. Available as ``client.sessions``.
 
-    Admins manage every user's sessions. Other users manage only their own.
+    Admins manage every user's sessions. Other users manage only their own. A write whose reply is lost raises an error,
+    because only that reply has the new code or token.
     """
 
     def __init__(self, connection: ControlConnection) -> None:

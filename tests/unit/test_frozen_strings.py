@@ -54,6 +54,7 @@ FROZEN = {
     "^exited before it became healthy: {}$": ["agent/shell/health.py", "agent/drivers/docker/task.py"],
     "^bad: {}$": ["features/volume_backups/workflows/restore_tests.py"],
     "^user {} on {}$": ["dispatcher/shell/requests.py"],
+    "^user {} ({}) on {}$": ["dispatcher/shell/requests.py"],
     "^port {}/{} is already published by service": ["kit/state/transaction_checks.py"],
     "^network {} is used by: ": ["dispatcher/core/control/networks.py"],
     "^is used by {}$": ["dispatcher/core/control/secrets_configs.py"],

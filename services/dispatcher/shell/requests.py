@@ -427,8 +427,10 @@ class RequestProcessor:
 def describe_caller(caller: Caller) -> str:
     """Describe the caller, for the event log."""
     if caller.addr.startswith("uid:"):
-        account = "" if caller.account in {"", "root"} else f" ({caller.account})"
-        return f"user {caller.addr.removeprefix('uid:')}{account} on {caller.node_id or 'this node'}"
+        user, node = caller.addr.removeprefix("uid:"), caller.node_id or "this node"
+        return (
+            f"user {user} on {node}" if caller.account in {"", "root"} else f"user {user} ({caller.account}) on {node}"
+        )
     return f"{caller.role or 'unknown caller'} {caller.node_id}".strip() + (
         f" from {caller.addr}" if caller.addr else ""
     )

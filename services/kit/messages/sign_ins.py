@@ -5,18 +5,19 @@ Admins manage every user's sessions. Other users manage only their own.
 
 from __future__ import annotations
 
+from swarmbus.kit.messages.idempotency import Order
 from swarmbus.kit.messages.method import Empty, declare_user_list, declare_user_write
 from swarmbus.kit.model.security.sign_ins import LoginLink, UserSession
 from swarmbus.kit.model.value import Value
 
 
-class CreateLinkRequest(Value, frozen=True, kw_only=True):
+class CreateLinkRequest(Order, frozen=True, kw_only=True):
     """Create a sign-in link for a user, or for the caller if ``user`` is empty."""
 
     user: str = ""
 
 
-class RedeemLinkRequest(Value, frozen=True, kw_only=True):
+class RedeemLinkRequest(Order, frozen=True, kw_only=True):
     """Use up a link's code, and start a session."""
 
     code: str
@@ -41,14 +42,14 @@ class SessionList(Value, frozen=True, kw_only=True):
     sessions: tuple[UserSession, ...] = ()
 
 
-class RevokeSessionsRequest(Value, frozen=True, kw_only=True):
+class RevokeSessionsRequest(Order, frozen=True, kw_only=True):
     """End a session and those derived from it, or with ``user``, all of a user's sessions and links."""
 
     session_id: str = ""
     user: str = ""
 
 
-class SessionUse(Value, frozen=True, kw_only=True):
+class SessionUse(Order, frozen=True, kw_only=True):
     """A gateway's report that a session is active."""
 
     session_id: str
