@@ -234,7 +234,8 @@ class RuntimeCache:
         if not find_missing_requirement(self._no_sandbox):
             uid = derive_user_id(f"installer of {prefix.name}")
             os.chown(staging, uid, uid)
-            command = (*build_confined_helper_command(uid, staging, visible=(library,)), *command)
+            # An installed node loads this package from its state directory, which the sandbox lacks.
+            command = (*build_confined_helper_command(uid, staging, visible=(library, _INSTALLER)), *command)
         env = {"PATH": SYSTEM_PATH, "PYTHONPATH": str(library.parent), "HOME": str(staging), "TMPDIR": str(staging)}
         env |= {name: os.environ[name] for name in ("LD_LIBRARY_PATH",) if name in os.environ}
         # The installer stops when its input closes, and a sandbox stops with its parent. Neither outlives the agent.
