@@ -44,7 +44,8 @@ class _SharedRoutes:
     def __init__(self, table: RouteTable, node_count: int) -> None:
         self.table = table
         self.node_count = node_count
-        self._serving_nodes = tuple(map(frozenset, {route.nodes for route in table.routes if route.nodes is not None}))
+        limits = {nodes for route in table.routes for nodes in (route.nodes, route.certificate_nodes)}
+        self._serving_nodes = tuple(frozenset(nodes) for nodes in limits if nodes is not None)
         self._variants: dict[object, tuple[RouteTable, ...]] = {}
         self._sizes: dict[bool, int] = {}
         self.queued_groups: set[int | None] = set()

@@ -80,7 +80,7 @@ class Zone:
             service = route.service_name.lower()
             # Omit the task addresses from DNS if the port has access controls, because an external proxy that connected
             # to the tasks directly would bypass those controls. A slot's port has a task in any state.
-            is_hidden = bool(list_access_controls(route.ingress) or route.ingress.slot)
+            is_hidden = bool(list_access_controls(route.ingress) or route.ingress.slot or route.ingress.task_socket)
             backends = [
                 backend for backend in route.backends if not (backend.draining or backend.is_canary or is_hidden)
             ]

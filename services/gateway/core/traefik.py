@@ -254,8 +254,11 @@ def _build_load_balancer_config(wanted: object, ports: Sequence[Route]) -> Tree:
 
 
 def list_discoverable_backends(route: Route) -> Sequence[Backend]:
-    """Return the tasks for external clients. Canary tasks are omitted, because those clients would ignore the share."""
-    backends = () if route.ingress.slot else route.backends
+    """Return the tasks for external clients. Canary tasks are omitted, because those clients would ignore the share.
+
+    A task that listens on a Unix socket is omitted too, because any local user could bind its TCP port.
+    """
+    backends = () if route.ingress.slot or route.ingress.task_socket else route.backends
     return [backend for backend in backends if not (backend.draining or backend.is_canary)]
 
 

@@ -101,6 +101,8 @@ class Route(Value, frozen=True, kw_only=True):
     backends: tuple[Backend, ...] = ()
     certificate: bytes = b""
     """The PEM certificate chain and key, if gateways terminate TLS. It is sent only to nodes that serve the port."""
+    certificate_nodes: tuple[NodeId, ...] | None = None
+    """If set, only these nodes get the certificate. The others reject the route's TLS clients."""
     redirect_port: int = 0
     """If set, the route has no backends, and clients are redirected to this HTTPS port on the same hostname."""
     is_uncertified: bool = False

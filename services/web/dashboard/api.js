@@ -8,7 +8,7 @@ const storedToken = () => sessionStorage.getItem(TOKEN_KEY) ?? localStorage.getI
 const headers = (token = storedToken()) => (token ? { Authorization: `Bearer ${token}` } : {});
 
 // How the dashboard is served. `loadSite` returns whether the server responded.
-export const site = { is_local: false, has_node_token: false };
+export const site = { is_local: false, has_node_token: false, accepts_credential: false };
 export const loadSite = () =>
   request("GET", "/ui/login").then(
     (found) => Boolean(Object.assign(site, found)),

@@ -152,7 +152,7 @@ function renderUserMenu() {
   const opener = { type: "button", class: "plain", popovertarget: "mine", id: "who-am-i" };
   const userButton = me.role
     ? el("button", { ...opener, "aria-label": `${me.name}: user menu` }, icon("people"), el("span", {}, me.name))
-    : !api.site.is_local && button("Sign in", signIn, { class: "first", id: "sign" });
+    : api.site.accepts_credential && button("Sign in", signIn, { class: "first", id: "sign" });
   byId("me").replaceChildren(...[userButton, me.role && list].filter(Boolean));
 }
 

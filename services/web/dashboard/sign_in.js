@@ -7,9 +7,8 @@ import * as api from "./api.js";
 
 const LINK = /^#\/login\/(.*)$/;
 const LOCAL_HINT = "Press Enter in the terminal that runs `swarmctl dashboard`, and open the link that it prints.";
-const LINK_HINT =
-  "Run `swarmctl dashboard link` to get a sign-in link, or ask an admin for one. " +
-  "If you have a credential, select Sign in and paste it.";
+const LINK_HINT = "Run `swarmctl dashboard link` to get a sign-in link, or ask an admin for one.";
+const PASTE_HINT = " If you have a credential, select Sign in and paste it.";
 let linkError = null;
 
 export const isLink = () => LINK.test(location.hash);
@@ -57,7 +56,7 @@ function confirmReplacement() {
 
 export function signInPage() {
   const page = (heading, text) => title("", heading, withInlineCode(text));
-  const hint = api.site.is_local ? LOCAL_HINT : LINK_HINT;
+  const hint = api.site.is_local ? LOCAL_HINT : LINK_HINT + (api.site.accepts_credential ? PASTE_HINT : "");
   if (linkError?.cause === 401) return page("This link has expired or was already used", hint);
   if (linkError) return page("Sign-in failed", `${linkError.message.replace(/[.…]$/, "")}. Open the link again.`);
   return page(api.hasSession() ? "Your session has ended" : "Sign in to view this cluster", hint);

@@ -45,7 +45,15 @@ class SignInHandlers:
     async def describe(self, request: web.Request) -> web.StreamResponse:
         """Return the ways to sign in that the page offers."""
         context = self._context
-        return json_response({"is_local": context.local_sessions is not None, "has_node_token": bool(context.token)})
+        # A published page can outlive its service, and a credential, unlike a session, would still be valid then.
+        is_links_only = context.listener_kind in {ListenerKind.LOCAL, ListenerKind.EDGE}
+        return json_response(
+            {
+                "is_local": context.local_sessions is not None,
+                "has_node_token": bool(context.token),
+                "accepts_credential": not is_links_only,
+            }
+        )
 
     async def log_in(self, request: web.Request) -> web.StreamResponse:
         if request.content_length is None or request.content_length > LOGIN_BYTES_MAX:

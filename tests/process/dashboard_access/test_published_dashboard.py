@@ -61,10 +61,12 @@ def test_published_dashboard_works_from_phone_and_follows_managers(tmp_path: Pat
             node.remote_api, node.wrapper = f"{hosts.address(number)}:4242", hosts.wrapper(number)
             node.start()
         admin = Admin(swarm.nodes["n0"], hosts.wrapper(0), tmp_path / "hosts")
-        _publish(admin, authority.directory, hosts.address(1))
+        admin.node.swarmctl("node", "promote", "n2")
+        wait_until(lambda: "Reachable" in admin.node.swarmctl("node", "ls"), "the second manager can vote")
+        _publish(admin, authority.directory, hosts.address(1), hosts.address(2))
 
         def use_browser() -> None:
-            arguments = ["--no-sandbox", "--no-proxy-server", f"--host-resolver-rules=MAP * {hosts.address(1)}"]
+            arguments = ["--no-sandbox", "--no-proxy-server", f"--host-resolver-rules=MAP * {hosts.address(2)}"]
             with sync_playwright() as playwright:
                 browser = playwright.chromium.launch(executable_path=CHROMIUM, args=arguments)
                 page = _use_dashboard(browser, admin)
@@ -81,12 +83,18 @@ def test_published_dashboard_works_from_phone_and_follows_managers(tmp_path: Pat
         assert "not published" in admin.run("dashboard", "unpublish")
 
 
-def _publish(admin: Admin, directory: str, worker_address: str) -> None:
-    """Publish with the name pointing to a worker, in a cluster that doesn't encrypt other ingress traffic."""
+def _publish(admin: Admin, directory: str, worker_address: str, manager_address: str) -> None:
+    """Publish in a cluster that doesn't encrypt other ingress traffic."""
     admin.node.swarmctl("cluster", "update", "--ingress-encrypted", "false")
     admin.hosts_file.write_text(f"{worker_address} {HOST}\n")
     assert "--acme-contact EMAIL" in admin.run("dashboard", "publish", HOST, code=2)
-    output = admin.run("dashboard", "publish", HOST, "--acme-contact", "ops@example.org", "--acme-directory", directory)
+    publish = ("dashboard", "publish", HOST, "--acme-contact", "ops@example.org", "--acme-directory", directory)
+    assert "resolves to the worker n1" in admin.run(*publish, code=1)
+    admin.hosts_file.write_text(f"{manager_address} {HOST}\n")
+    catch_all = ("--publish", "published=80,target=80,http", "--driver", "fake", "--", "any")
+    admin.node.swarmctl("service", "create", "-d", "--name", "any", *catch_all)
+    assert "--allow-catch-all" in admin.run(*publish, code=1)
+    output = admin.run(*publish, "--allow-catch-all")
     assert output.startswith(f"{URL}\n")
     assert "does not trust the issuer" in output
     assert "swarmctl dashboard link NAME" in output
@@ -155,6 +163,8 @@ def _manage_access(browser: Browser, page: Page, shots: Path) -> None:
     dialog.get_by_role("button", name="Sign out").click()
     expect(page.locator(".row")).to_have_count(1)
     expect(second.locator("#places a")).to_have_count(0)
+    expect(second.locator("#place")).to_contain_text("sign-in link")
+    expect(second.locator("#sign")).to_have_count(0)
     second.close()
 
 
@@ -165,8 +175,8 @@ def _change_managers(page: Page, swarm: Swarm, admin: Admin) -> None:
             tasks = [each for each in client.tasks.list() if each.service_id == service.id]
             return sum(each.status.state is each.desired_state is TaskState.RUNNING for each in tasks)
 
-    assert count_tasks() == 1
-    admin.run("node", "promote", "n1", "n2")
+    assert count_tasks() == 2
+    admin.run("node", "promote", "n1")
     wait_until(lambda: count_tasks() == 3, "every manager serves the dashboard", timeout_s=60)
     wait_until(lambda: admin.node.swarmctl("node", "ls").count("Reachable") == 2, "the new managers can vote")
     admin.node = swarm.nodes["n2"]

@@ -13,6 +13,7 @@ from swarmbus.features.dashboard_access.core.service import (
     Site,
     build_dashboard_spec,
     find_route_conflict,
+    has_catch_all,
     list_dashboard_services,
     parse_host,
     read_site,
@@ -151,10 +152,10 @@ def test_hostname_remains_reserved_after_service_is_removed() -> None:
     assert list_reserved_hostnames(swarm.state) == [HOST]
     (record,) = swarm.state.resources.values()
     (kind,) = swarm.state.extensions.values()
-    for port in (each for each in OVERLAPPING if "example.org" in each.lower()):
+    for port in OVERLAPPING:
         with pytest.raises(PermissionDenied, match="impersonate"):
             create(OPERATOR, build_spec("site_web", port), kind, record)
-    for port in (*SEPARATE, "80"):
+    for port in SEPARATE:
         create(OPERATOR, build_spec("site_web", port), kind, record)
     for method in (extensions.REMOVE_RESOURCE, extensions.REMOVE_EXTENSION):
         with pytest.raises(PermissionDenied):
@@ -180,3 +181,16 @@ def test_anti_affinity_of_another_service_does_not_block_dashboard() -> None:
     swarm.create_service(a_service_spec(SERVICE, task=replace(DASHBOARD.spec.task, placement=Placement())))
     swarm.settle()
     assert [each.node_id for each in swarm.tasks(SERVICE)] == [node.id]
+
+
+def test_catch_alls_that_need_confirmation() -> None:
+    ports = (*SEPARATE, "8443,sni=*", "9443,sni=*")
+    found = [each for each in ports if has_catch_all(build_spec("site_web", each), Site(HOST, 8443))]
+    assert found == ["80,http", "443,sni=*", "8443,sni=*"]
+
+
+def test_operator_cannot_send_own_certificate_of_dashboard_to_workers() -> None:
+    own = Service(id="dash", spec=build_dashboard_spec(SERVICE, Site(HOST, 443, "own", is_automatic=False), "c", ()))
+    secret = Secret(id="own", spec=SecretSpec(annotations=Annotations(name="own"), data=b"key"))
+    with pytest.raises(PermissionDenied):
+        create(OPERATOR, build_spec("site_web", "443,host=a.test,tls-secret=own"), own, secret)

@@ -115,7 +115,11 @@ def test_local_dashboard_accepts_only_its_own_tokens(server: Server) -> None:
 def test_local_code_works_once_and_logout_ends_only_its_token(server: Server) -> None:
     server.start_locally()
     code, other = server.create_code(), server.sign_in()
-    assert server.send("GET", f"/ui/login?code={code}").body == {"is_local": True, "has_node_token": False}
+    assert server.send("GET", f"/ui/login?code={code}").body == {
+        "is_local": True,
+        "has_node_token": False,
+        "accepts_credential": False,
+    }
     token = server.send("POST", "/ui/login", body={"code": code}).body["token"]
     assert server.send("POST", "/ui/login", body={"code": code}).status == 401
     assert server.send("POST", "/ui/logout", token).status == 204

@@ -10,7 +10,11 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.control.backup import objects_to_back_up
 from swarmbus.dispatcher.core.control.results import RequestResult
 from swarmbus.dispatcher.core.permissions import sign_ins as rules
-from swarmbus.dispatcher.core.permissions.reserved_hostnames import ReservedHostnamesLoop, list_reserved_hostnames
+from swarmbus.dispatcher.core.permissions.reserved_hostnames import (
+    ReservedHostnamesLoop,
+    list_reserved_hostnames,
+    read_reserved_ports,
+)
 from swarmbus.dispatcher.core.permissions.sign_ins import SIGN_INS, Requester, SignInCleanupLoop
 from swarmbus.dispatcher.core.planning.pending_state import PendingState
 from swarmbus.features.dashboard_access.core.service import SERVICE, Site, build_dashboard_spec
@@ -243,3 +247,16 @@ def test_sessions_end_when_dashboard_leaves_its_hostname(hosts: list[str]) -> No
     token = cluster.redeem(cluster.link())
     serve(*hosts)
     assert cluster.list_ids() == [token]
+
+
+def test_sessions_end_when_dashboard_leaves_its_port() -> None:
+    cluster = Cluster()
+    for port, is_automatic, survives in ((8443, True, True), (8443, False, True), (9443, False, False)):
+        token = cluster.redeem(cluster.link())
+        spec = build_dashboard_spec(SERVICE, Site("old.test", port, "s", is_automatic), "c", ())
+        objects = [*list_objects(cluster.state), Service(id="dash", spec=spec)]
+        loop, view = ReservedHostnamesLoop(), PendingState(build_state(*objects))
+        objects += (each for step in loop.plan(view, loop.load(view), cluster.now).steps for each in step.puts)
+        cluster.state = build_state(*(each for each in objects if each.id != "dash"))
+        assert (token in cluster.list_ids()) == survives
+    assert read_reserved_ports(cluster.state) == {"old.test": {80, 443, 8443, 9443}}

@@ -21,6 +21,7 @@ from swarmbus.dispatcher.core.health.suspects import (
 )
 from swarmbus.dispatcher.core.metrics.traffic import POINT_S, ServerErrors
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
+from swarmbus.dispatcher.core.routing.reserved_routes import RESERVED_ID_PREFIX
 from swarmbus.dispatcher.core.routing.route_policies import find_login_route_key, read_password_hashes
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.routes import PortProblem
@@ -86,6 +87,8 @@ def diagnose_published_ports(
 def diagnose_node_gateway(view: PlannerView, node: Node, problems: Sequence[PortProblem]) -> Iterator[Issue]:
     name = node.name or node.id
     for problem in problems:
+        if problem.service_id.startswith(RESERVED_ID_PREFIX):
+            continue  # Such a route is meant to reject its clients.
         service = view.services.get(ServiceId(problem.service_id))
         about = f"node {name}" if service is None else f"service {service.name}"
         yield _build_port_finding(about, problem.port, name, problem.cause)

@@ -332,6 +332,8 @@ class PermissionCheck:
                 continue
             elif reference.kind == "secret" and not reference.option and name.lower() in protection.access_secrets:
                 yield f"secret {name} controls the access to a service that only admins can change"
+            elif reference.kind == "secret" and name.lower() in protection.exclusive_certificates:
+                yield f"secret {name} is the dashboard's certificate"
             elif reference.option == "forward-auth":
                 login = self._state.find_service_by_name(name)
                 if login is not None and protection.find_privilege(login):

@@ -11,12 +11,13 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 from functools import cached_property
 
-from swarmbus.dispatcher.core.permissions.reserved_hostnames import list_reserved_hostnames
+from swarmbus.dispatcher.core.permissions.reserved_hostnames import read_reserved_ports
 from swarmbus.dispatcher.core.permissions.routes import RouteClaims
 from swarmbus.dispatcher.core.stack_history import get_stack_history
 from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.networking.exclusive_hostnames import find_hostname_overlap, find_named_overlap
+from swarmbus.kit.model.networking.port_sharing import is_port_shareable
 from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.security.claims import Claims, MountedVolumes
 from swarmbus.kit.model.security.host_volumes import list_host_volumes
@@ -24,7 +25,7 @@ from swarmbus.kit.model.security.system_secrets import find_system_secrets
 from swarmbus.kit.model.security.users import UserRole, decode_user
 from swarmbus.kit.model.specs import Mount, PortConfig, ServiceSpec
 from swarmbus.kit.model.stacks import matches_any_stack
-from swarmbus.kit.model.states import MountType, TaskState
+from swarmbus.kit.model.states import MountType, Protocol, TaskState
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_engine, list_volume_sources
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.state.transaction_checks import current_and_rollback_specs
@@ -120,6 +121,13 @@ class Protection:
         return {used.name.lower() for name, used in uses if used.kind == "secret" and (used.option or name in logins)}
 
     @cached_property
+    def exclusive_certificates(self) -> set[str]:
+        """The lowercase names of the certificates of exclusive hostnames, which only managers may get."""
+        kinds = ((claims, classify_system_task(claims.spec)) for claims in self._claims)
+        ports = (port for claims, kind in kinds if kind and kind.HAS_EXCLUSIVE_HOSTNAMES for port in claims.ports)
+        return {port.ingress.tls_secret.lower() for port in ports}
+
+    @cached_property
     def volumes(self) -> MountedVolumes:
         return MountedVolumes(self._claims)
 
@@ -135,10 +143,17 @@ class Protection:
             if kind and kind.HAS_EXCLUSIVE_HOSTNAMES and (overlap := find_hostname_overlap(claims.ports, ports)):
                 owner = describe_protected_service(claims.spec.annotations.name)
                 return f"a port that {overlap} could take the traffic of {owner}"
-        reserved = list_reserved_hostnames(self._view) if ports else []
+        reserved = read_reserved_ports(self._view) if ports else {}
         for port in ports:
             if overlap := find_named_overlap(reserved, port):
                 return f"a port that {overlap} could impersonate the dashboard, which was published at that hostname"
+            # Gateways keep reserved hostnames from a catch-all route, but only on a port that they route by name.
+            is_raw = port.protocol is Protocol.TCP and not is_port_shareable(port)
+            if is_raw and any(port.published_port in numbers for numbers in reserved.values()):
+                return (
+                    f"a port that serves every hostname on port {port.published_port} could impersonate the "
+                    "dashboard, which was published there; use an ingress port with the option http, host, or sni"
+                )
         return ""
 
 

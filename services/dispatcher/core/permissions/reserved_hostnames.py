@@ -5,8 +5,8 @@ Browsers trust such a hostname with their tokens, even after the service is remo
 Invariants:
 
 - A hostname remains reserved for admins until an admin removes its record.
-- All sessions end in the write that records that a hostname is no longer served, because an existing catch-all route
-  now receives its traffic.
+- All sessions end in the write that records that a hostname is no longer served on a port, because browsers still
+  send their tokens there.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from swarmbus.dispatcher.core.permissions.sign_ins import end_all_sessions
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.records import RecordKind
 from swarmbus.kit.model.extensions import HOSTNAMES_KIND
+from swarmbus.kit.model.networking.exclusive_hostnames import WEB_PORTS
 from swarmbus.kit.model.networking.ingress import ANY, get_routed_hostnames
 from swarmbus.kit.model.networking.served_ports import list_served_ports
 from swarmbus.kit.model.objects import Object, Service
@@ -30,6 +31,9 @@ from swarmbus.kit.state.view import StoreView
 
 class Reservation(Value, frozen=True, kw_only=True):
     is_served: bool = False
+    ports: tuple[int, ...] = ()
+    """The ports that serve the hostname."""
+    former_ports: tuple[int, ...] = ()
 
 
 RESERVATIONS: Final = RecordKind(HOSTNAMES_KIND, "hostnames that only admins can route", Reservation)
@@ -39,15 +43,23 @@ def list_reserved_hostnames(view: StoreView) -> list[str]:
     return [*filter(None, map(RESERVATIONS.get_key, view.resources.values()))]
 
 
-def _list_exclusive_hostnames(item: Object | None) -> set[str]:
+def read_reserved_ports(view: StoreView) -> dict[str, frozenset[int]]:
+    """Return the ports on which a service could impersonate each reserved hostname, or get a certificate for it."""
+    records = {host: RESERVATIONS.read(view, host) or Reservation() for host in list_reserved_hostnames(view)}
+    return {host: frozenset((*WEB_PORTS, *each.ports, *each.former_ports)) - {0} for host, each in records.items()}
+
+
+def _list_origins(item: Object | None) -> set[tuple[str, int]]:
+    """Return a service's exclusive hostnames with their ports, except for the port that only redirects."""
     if not isinstance(item, Service) or not (kind := classify_system_task(item.spec)):
         return set()
     ports = list_served_ports(item.spec) if kind.HAS_EXCLUSIVE_HOSTNAMES else ()
-    return {host for port in ports for host in get_routed_hostnames(port.ingress)} - {ANY}
+    own = (port for port in ports if port.target_port)
+    return {(host, port.published_port) for port in own for host in get_routed_hostnames(port.ingress) - {ANY}}
 
 
-def _list_served_hostnames(view: StoreView) -> set[str]:
-    return {host for each in view.services.values() for host in _list_exclusive_hostnames(each)}
+def _list_served_origins(view: StoreView) -> set[tuple[str, int]]:
+    return {origin for each in view.services.values() for origin in _list_origins(each)}
 
 
 class ReservedHostnamesLoop:
@@ -57,19 +69,22 @@ class ReservedHostnamesLoop:
     tables = frozenset({Table.SERVICE, Table.RESOURCE})
 
     def load(self, view: PlannerView) -> list[Key]:
-        return [*sorted({*_list_served_hostnames(view), *list_reserved_hostnames(view)})]
+        return [*sorted({*dict(_list_served_origins(view)), *list_reserved_hostnames(view)})]
 
     def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         if host := RESERVATIONS.get_key(event.object):
             return (host,)
-        return sorted(_list_exclusive_hostnames(event.object) | _list_exclusive_hostnames(event.old))
+        return sorted({host for host, _ in _list_origins(event.object) | _list_origins(event.old)})
 
     def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> ReconcilePlan:
-        served = _list_served_hostnames(view)
+        served = _list_served_origins(view)
         for index, host in enumerate(map(str, keys)):
-            wanted = Reservation(is_served=host in served)
-            if wanted != (RESERVATIONS.read(view, host) or Reservation()):
-                ended = () if wanted.is_served else end_all_sessions(view)
+            old = RESERVATIONS.read(view, host) or Reservation()
+            ports = {number for name, number in served if name == host}
+            former = tuple(sorted({*old.ports, *old.former_ports} - ports))
+            wanted = Reservation(is_served=bool(ports), ports=tuple(sorted(ports)), former_ports=former)
+            if wanted != old:
+                ended = () if ports and ports.issuperset(old.ports) else end_all_sessions(view)
                 step = AtomicWriteStep(key=host, puts=(*RESERVATIONS.build(view, host, wanted), *ended))
                 # The next step could write the same objects, so it needs a view that includes this one.
                 return ReconcilePlan(steps=[step], wakes=dict.fromkeys(keys[index + 1 :], now))

@@ -83,6 +83,7 @@ def _build_https_redirect_route(route: Route, http: HttpConfig, peer: Route) -> 
         nodes=peer.nodes,
         backends=(),
         certificate=b"",
+        certificate_nodes=None,
         password_hashes={},
         stack="",
         forward_auth_route="",

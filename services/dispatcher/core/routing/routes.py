@@ -23,11 +23,13 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.leases.stored import get_leased_service_id
+from swarmbus.dispatcher.core.permissions.reserved_hostnames import RESERVATIONS, read_reserved_ports
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, run_to_completion
 from swarmbus.dispatcher.core.routing.acme_routes import build_port_80_routes
 from swarmbus.dispatcher.core.routing.addresses import is_routable_address
 from swarmbus.dispatcher.core.routing.canary_traffic import CanaryTasks, find_canary_tasks
 from swarmbus.dispatcher.core.routing.forwarded_ports import get_forwarded_port, overlay_namespace_address
+from swarmbus.dispatcher.core.routing.reserved_routes import build_reserved_routes
 from swarmbus.dispatcher.core.routing.route_policies import (
     find_version_port,
     find_version_spec,
@@ -72,6 +74,7 @@ from swarmbus.kit.state.view import StoreView
 
 _encode = msgspec.msgpack.Encoder().encode
 _ReportedPorts = dict[tuple[int, str, str | None], objects.PortStatus]
+_MANAGERS = ("node.role==manager",)
 WEIGHT_MAX = 1000.0
 BACKENDS_MAX = 1000
 """The maximum number of backends per table entry. Larger routes are split, if the reader supports that."""
@@ -94,10 +97,12 @@ class RouteTableBuilder:
         """Build the first table. With ``is_deferred``, the caller must do that with ``prepare`` and ``refresh``."""
         self._routes: dict[str, Route] = {}
         self._fronts: Mapping[str, Route] = {}
-        """The port 80 routes for ACME challenges and HTTPS redirects.
+        """The port 80 routes for ACME challenges and HTTPS redirects, and the routes of reserved hostnames.
 
         Their keys never collide with those of other routes.
         """
+        self._reserved: Mapping[str, frozenset[int]] = {}
+        self._are_reservations_stale = True
         self._challenges: dict[str, str] = {}
         self._of_service: dict[ServiceId, tuple[str, ...]] = {}
         self._dependent: dict[ServiceId, None] = {}
@@ -130,7 +135,7 @@ class RouteTableBuilder:
 
     @property
     def is_stale(self) -> bool:
-        return bool(self._stale or self._prepared) or self._is_cluster_stale
+        return bool(self._stale or self._prepared) or self._is_cluster_stale or self._are_reservations_stale
 
     def on_store_event(self, view: StoreView, event: ObjectChangeEvent) -> None:
         if self._prepared:
@@ -151,6 +156,8 @@ class RouteTableBuilder:
         elif isinstance(obj, objects.Secret | objects.Config):
             self._mark_dependent_services_stale(obj)
             self._stale |= dict.fromkeys(self._omitted)  # They may fit with a smaller version.
+        elif RESERVATIONS.get_key(obj):
+            self._are_reservations_stale = True
         elif isinstance(obj, objects.Cluster):
             self._is_cluster_stale = self.is_urgent = True
             if self._ingress_config != _cluster_ingress_config(view):
@@ -199,7 +206,8 @@ class RouteTableBuilder:
         challenges = _get_acme_challenge_responses(view)
         new_challenges = challenges if challenges != self._challenges else None
         revoked = self._get_revocations_if_changed(view)
-        if not changed and not removed_keys and not revoked and new_challenges is None:
+        has_new_fronts = self._refresh_reservations(view) or bool(changed or removed_keys)
+        if not has_new_fronts and not revoked and new_challenges is None:
             return None
         for key in removed_keys:
             self._routes.pop(key, None)
@@ -207,7 +215,7 @@ class RouteTableBuilder:
         backends = (each for route in changed.values() for each in route.backends)
         self.nodes_with_new_backends = {each.node_id for each in backends if each.task_id not in known}
         self._routes |= changed
-        fronts = build_port_80_routes(self._routes.values()) if changed or removed_keys else self._fronts
+        fronts = self._build_fronts() if has_new_fronts else self._fronts
         changed |= {key: front for key, front in fronts.items() if self._fronts.get(key) != front}
         removed_keys = [key for key in (*removed_keys, *self._fronts) if key not in self._routes and key not in fronts]
         self._fronts, self._challenges = fronts, challenges
@@ -221,6 +229,17 @@ class RouteTableBuilder:
             removed_nodes=_revoked_node_ids(revoked),
             answers=new_challenges,
         )
+
+    def _refresh_reservations(self, view: StoreView) -> bool:
+        """Return whether the reserved hostnames have changed."""
+        before = self._reserved
+        if self._are_reservations_stale:
+            self._reserved, self._are_reservations_stale = read_reserved_ports(view), False
+        return self._reserved != before
+
+    def _build_fronts(self) -> Mapping[str, Route]:
+        fronts = build_port_80_routes(self._routes.values())
+        return {**fronts, **build_reserved_routes(self._reserved, chain(self._routes.values(), fronts.values()))}
 
     def _select_routes_that_fit(
         self, view: StoreView, built: dict[ServiceId, tuple[Route, ...]]
@@ -332,7 +351,7 @@ class RouteTableBuilder:
             self._mark_node_services_stale(view, node.id)
         if not isinstance(old, objects.Node) or _node_fields_for_constraints(old) != _node_fields_for_constraints(node):
             for service_id, keys in self._of_service.items():
-                if any(key in self._routes and self._routes[key].nodes is not None for key in keys):
+                if any(key in self._routes and _depends_on_nodes(self._routes[key]) for key in keys):
                     self._stale[service_id] = None
 
     def _build_service_routes(
@@ -388,6 +407,8 @@ class RouteTableBuilder:
                 nodes=find_nodes(port.ingress.nodes) if port.ingress.nodes else None,
                 backends=_drain_disconnected_backends(view, backends),
                 certificate=read_current_data(view.secrets, port.ingress.tls_secret),
+                # The key of a system service's port decrypts the tokens of admins.
+                certificate_nodes=find_nodes(_MANAGERS) if port.ingress.task_socket else None,
                 is_watched=autoscale is not None or canary is not None,
                 hold_s=get_wake_timeout_s(port.ingress) if autoscale and not autoscale.min_replicas else 0.0,
                 is_asleep=is_asleep(service),
@@ -509,6 +530,10 @@ def _select_omitted_services(view: StoreView, sizes: Mapping[ServiceId, int]) ->
     return omitted
 
 
+def _depends_on_nodes(route: Route) -> bool:
+    return route.nodes is not None or route.certificate_nodes is not None
+
+
 def _route_config_size(route: Route) -> int:
     """Return a route's size without its backends. Its settings count twice if it also has a port 80 redirect."""
     return len(_encode(replace(route, backends=()))) + (len(_encode(route.ingress)) if route.ingress.tls_auto else 0)
@@ -545,9 +570,11 @@ def filter_table_for_node(
             route = replace(route, backends=backends, canary_version=0, canary_percent=0.0)
         if (route.certificate or route.password_hashes) and route.nodes is not None and node not in route.nodes:
             route = replace(route, certificate=b"", password_hashes={})
+        if route.certificate_nodes is not None and node not in route.certificate_nodes:
+            route = replace(route, certificate=b"")
         return route
 
-    if has_policies and reports_traffic and all(route.nodes is None for route in table.routes):
+    if has_policies and reports_traffic and not any(map(_depends_on_nodes, table.routes)):
         return table
     routes = tuple(map(filter_route, table.routes))
     return table if routes == table.routes else replace(table, routes=routes)

@@ -22,7 +22,7 @@ LETS_ENCRYPT: Final = "https://acme-v02.api.letsencrypt.org/directory"
 
 
 def _add_publish_arguments(parser: CommandParser) -> None:
-    parser.add_argument("host", metavar="HOST", help="DNS name that points to the cluster and that no service uses")
+    parser.add_argument("host", metavar="HOST", help="DNS name that points to managers only, and that no service uses")
     parser.add_argument(
         "--acme-contact",
         metavar="EMAIL",
@@ -36,6 +36,9 @@ def _add_publish_arguments(parser: CommandParser) -> None:
         "--certificate", metavar="SECRET", help="secret with your own certificate chain and key, instead of ACME"
     )
     parser.add_argument("--port", type=int, default=HTTPS_PORT, metavar="PORT", help="HTTPS port (default 443)")
+    parser.add_argument(
+        "--allow-catch-all", action="store_true", help="publish even if a service's catch-all route could serve HOST"
+    )
     parser.add_argument("--timeout", default="2m", metavar="DURATION", help="stop waiting after this time (default 2m)")
     parser.declare_ignored("--acme-contact", "--acme-directory", with_flag="--certificate")
 
@@ -47,7 +50,7 @@ async def _publish(context: Context, flags: argparse.Namespace) -> None:
     timeout_s = parsing.parse_duration_s(flags.timeout, "--timeout")
     await require_admin(context)
     acme = await _choose_acme_server(context, flags) if site.is_automatic else None
-    await publish_dashboard(context, site, acme, timeout_s)
+    await publish_dashboard(context, site, acme, timeout_s, allows_catch_all=flags.allow_catch_all)
     output = context.output
     output.print_line(site.url)
     output.print_to_stderr("The dashboard is published. To sign in, create a user and then a sign-in link:")
@@ -87,10 +90,7 @@ async def _unpublish(context: Context, flags: argparse.Namespace) -> None:
         context.output.print_to_stderr("The dashboard is not published." + (f" Ended {sessions}." if ended else ""))
         return
     context.output.print_to_stderr(f"Removed the dashboard, and ended {sessions}.")
-    context.output.print_to_stderr(
-        "Its hostname remains reserved for admins. If someone signed in there with a pasted credential, run "
-        "`swarmctl user renew NAME`."
-    )
+    context.output.print_to_stderr("Its hostname remains reserved for admins.")
 
 
 def _add_serve_arguments(parser: CommandParser) -> None:

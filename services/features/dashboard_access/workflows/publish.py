@@ -23,11 +23,13 @@ from swarmbus.features.dashboard_access.core.service import (
     build_dashboard_spec,
     derive_cluster_marker,
     find_route_conflict,
+    find_worker_at,
+    has_catch_all,
     list_dashboard_services,
     read_site,
 )
 from swarmbus.features.dashboard_access.objects import CERTIFICATE_PREFIX, is_certificate_name
-from swarmbus.features.dashboard_access.workflows.site_check import check_site
+from swarmbus.features.dashboard_access.workflows.site_check import check_site, resolve_addresses
 from swarmbus.kit.errors import (
     DeadlineExceeded,
     FailedPrecondition,
@@ -37,6 +39,7 @@ from swarmbus.kit.errors import (
     Unimplemented,
 )
 from swarmbus.kit.model.cluster_specs import AcmeConfig, ClusterSpec
+from swarmbus.kit.model.networking.served_ports import list_served_ports
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
@@ -58,16 +61,15 @@ async def require_admin(context: Context) -> None:
         raise PermissionDenied("only admins can publish or unpublish the dashboard")
 
 
-async def publish_dashboard(context: Context, site: Site, acme: AcmeConfig | None, timeout_s: float) -> None:
+async def publish_dashboard(
+    context: Context, site: Site, acme: AcmeConfig | None, timeout_s: float, *, allows_catch_all: bool = False
+) -> None:
     """Create or update the dashboard's service, and return once it serves the page. Raises a SwarmError.
 
     ``acme`` has the directory and the contact to configure first.
     """
     client = context.client
-    try:
-        await client.sessions.list()
-    except Unimplemented:
-        raise FailedPrecondition("a manager runs an older release: upgrade every manager, and try again") from None
+    await _require_sessions(context)
     cluster, services = await client.clusters.get(), await client.services.list()
     existing = next(iter(list_dashboard_services(services)), None)
     current = None if existing is None else read_site(existing.spec)
@@ -76,13 +78,15 @@ async def publish_dashboard(context: Context, site: Site, acme: AcmeConfig | Non
         error.add_note("run `swarmctl dashboard unpublish` first, which signs everyone out")
         raise error
     if site.is_automatic:
-        is_reused = current is not None and current.is_automatic
-        site = site._replace(secret=current.secret if current and is_reused else _generate_secret_name())
+        site = site._replace(secret=current.secret if current and current.is_automatic else _generate_secret_name())
     others = _list_other_services(services)
     name = choose_unused_service_name(services, SERVICE) if existing is None else existing.name
     spec = build_dashboard_spec(name, site, cluster.id, others)
     _check_routes(site, spec, others)
     await _check_key_is_private(context, site, others)
+    await _check_name_avoids_workers(context, site)
+    if current is None and not allows_catch_all:
+        await _check_catch_alls(context, site, others)
     if acme is not None:
         await client.clusters.update(cluster.id, lambda old: _with_acme_server(old, acme))
     if existing is None:
@@ -125,6 +129,13 @@ async def unpublish_dashboard(context: Context) -> tuple[bool, int]:
     return bool(services), ended
 
 
+async def _require_sessions(context: Context) -> None:
+    try:
+        await context.client.sessions.list()
+    except Unimplemented:
+        raise FailedPrecondition("a manager runs an older release: upgrade every manager, and try again") from None
+
+
 def _generate_secret_name() -> str:
     return CERTIFICATE_PREFIX + secrets.token_hex(8)
 
@@ -145,8 +156,28 @@ def _check_routes(site: Site, spec: ServiceSpec, others: Sequence[Service]) -> N
         raise error
 
 
+async def _check_catch_alls(context: Context, site: Site, others: Sequence[Service]) -> None:
+    specs = [each.spec for each in others if has_catch_all(each.spec, site)]
+    admin_only = await fetch_admin_only(context, specs)
+    if name := next((each.annotations.name for each in specs if not admin_only.describe(each)), ""):
+        error = FailedPrecondition(
+            f"service {name} serves every hostname, so it could have obtained a certificate for {site.host}, or left "
+            "scripts in browsers that read sign-in links"
+        )
+        error.add_note("if you trust everyone who can change that service, add --allow-catch-all")
+        raise error
+
+
+async def _check_name_avoids_workers(context: Context, site: Site) -> None:
+    addresses = await asyncio.to_thread(resolve_addresses, site.host)
+    if worker := find_worker_at(addresses, await context.client.nodes.list()):
+        error = FailedPrecondition(f"{site.host} resolves to the worker {worker.name}, which could impersonate it")
+        error.add_note(f"point the DNS record of {site.host} to managers only")
+        raise error
+
+
 async def _check_key_is_private(context: Context, site: Site, others: Sequence[Service]) -> None:
-    """Raise FailedPrecondition if a service that operators can enter has the certificate's key as a file."""
+    """Raise FailedPrecondition if another service gives the certificate's key to operators or workers."""
     readers = [
         each.spec
         for each in others
@@ -155,6 +186,12 @@ async def _check_key_is_private(context: Context, site: Site, others: Sequence[S
     admin_only = await fetch_admin_only(context, readers)
     if name := next((each.annotations.name for each in readers if not admin_only.describe(each)), ""):
         raise FailedPrecondition(f"operators can read secret {site.secret} in service {name}: use another certificate")
+    for service in others:
+        served = {port.ingress.tls_secret.lower() for port in list_served_ports(service.spec)}
+        if service.spec in readers or site.secret.lower() in served:
+            raise FailedPrecondition(
+                f"workers can get secret {site.secret} through service {service.name}: use another certificate"
+            )
 
 
 async def _end_all_sessions(context: Context) -> int:
@@ -202,7 +239,7 @@ async def _wait_for_certificate(context: Context, site: Site, deadline: float) -
         if left_s <= 0 or (problem and orders[0].not_before - now > left_s):
             reason = problem or "the ACME server has not issued it yet"
             error = FailedPrecondition(f"there is no certificate for {site.host}: {reason}")
-            error.add_note(f"point the DNS record of {site.host} to a node, and open its ports 80 and 443")
+            error.add_note(f"point the DNS record of {site.host} to managers only, and open their ports 80 and 443")
             raise error
         await asyncio.sleep(POLL_INTERVAL_S)
 

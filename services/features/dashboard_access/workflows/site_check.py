@@ -25,7 +25,7 @@ class SiteCheck(NamedTuple):
 
 def check_site(site: Site, marker: str) -> SiteCheck:
     """Return the reason that a site doesn't serve this cluster's dashboard, if there is one. Blocks."""
-    dns_hint = f"point the DNS record of {site.host} to a node of this cluster"
+    dns_hint = f"point the DNS record of {site.host} to this cluster's managers only"
     tls, is_trusted = ssl.create_default_context(), True
     try:
         try:
@@ -48,6 +48,14 @@ def check_site(site: Site, marker: str) -> SiteCheck:
     if status != HTTPStatus.OK:
         return SiteCheck(f"{site.url} responds with status {status}")
     return SiteCheck(is_trusted=is_trusted)
+
+
+def resolve_addresses(host: str) -> set[str]:
+    """Return a name's addresses, or none if this host can't resolve it. Blocks."""
+    try:
+        return {str(each[4][0]) for each in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)}
+    except OSError:
+        return set()
 
 
 def _request_page(site: Site, tls: ssl.SSLContext) -> tuple[int, str]:
