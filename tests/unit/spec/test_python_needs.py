@@ -537,3 +537,9 @@ def test_only_repeatable_function_of_main_block_creates_tables(
     if migration:
         subprocess.run((sys.executable, *shlex.split(migration.command)[1:]), cwd=tmp_path, check=True)
         assert (tmp_path / "notes.db").stat().st_size
+
+
+def test_example_whose_driver_reads_the_address_needs_no_override() -> None:
+    needs = detect_needs(Path(__file__).parents[3] / "examples/django", {"web": "gunicorn mysite.wsgi"}, {})
+    assert [each.name for each in needs.variables] == ["SECRET_KEY", "ALLOWED_HOSTS"]
+    assert needs.databases[0].variables.keys() == {"PGHOST", "PGPORT", "PGUSER", "PGPASSWORD", "PGDATABASE"}

@@ -42,6 +42,8 @@ _TRIAL_FIELDS: Final = {
     "name": "trial",
 }
 _ADDRESS: Final = "://{user}:{password}@{host}:{port}/{name}"
+_LIBPQ_VARIABLES: Final = {"PGHOST": "{host}", "PGPORT": "{port}", "PGUSER": "{user}", "PGPASSWORD": "{password}"}
+"""The variables from which PostgreSQL's driver reads what the settings omit."""
 _DJANGO_FIELDS: Final = {
     "HOST": "{host}",
     "PORT": "{port}",
@@ -147,6 +149,9 @@ def _map_django_variables(program: Program, env: Mapping[str, str], kind: Databa
         trial = _evaluate_attached(program, {**env, **selector}, kind) if selector else run
         database = trial.settings.get("DATABASES", NONE).get("default")
         variables = _map_fields({key: database.get(key) for key in _DJANGO_FIELDS})
+        host = database.get("HOST")
+        if kind is DatabaseKind.POSTGRES and "PGDATABASE" in variables and host.is_known and not host.data:
+            variables = _LIBPQ_VARIABLES | variables
         if _has_engine(database, kind) and {"{url}", "{host}"} & set(variables.values()):
             variables = _add_conditions(program, {**env, **selector}, trial, kind, variables)
             return variables | {name: "{url}" if "://" in text else text for name, text in selector.items()}
