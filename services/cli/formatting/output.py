@@ -195,6 +195,7 @@ def format_table_lines(
             for index, column in table.columns.items()
         ]
         lines.append((" " * table.gap).join(parts).rstrip())
+        lines += table.details.get(number, ())
     return [*lines, "", *table.notes] if table.notes else lines
 
 

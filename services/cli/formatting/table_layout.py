@@ -1,22 +1,26 @@
 """Fits a table's text to a terminal. Does no I/O.
 
 Invariants: no name or ID is cut, and a message that doesn't fit in its cell is printed whole below the table.
+If the columns are still too wide, the cells of some are printed whole below their rows.
 """
 
 from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from types import MappingProxyType
 from typing import NamedTuple
 
 GAP = 3
 """The number of spaces between columns."""
 _MESSAGE_HEADINGS = frozenset({"ERROR", "ISSUE", "WHY"})
-_STATUS_HEADINGS = frozenset({"STATE", "OUTCOME", "RESTORABLE", "BACKUPS", "LAST BACKUP", "RESTORE TEST"})
+_STATUS_HEADINGS = frozenset({"STATE", "OUTCOME", "BACKUPS", "LAST BACKUP", "RESTORE TEST"})
 """The columns that usually have a few words, but can have an error."""
 _COMMAND_HEADING = "RUNS"
 """A column whose long commands are cut without a note, as they are on a pipe."""
+_DETAIL_HEADINGS = ("CHANGES", "RUNS", "SOURCE", "PORTS", "BACKUPS", "STANDBYS", "BY")
+"""The columns that can move below their rows, in the order in which they do."""
 _TEXT_WIDTH_MIN = 20
 """The least width of a status or command. A narrower message cell has only the number of its note."""
 _SHORT_HEADINGS = {"DESIRED STATE": "DESIRED", "MANAGER STATUS": "MANAGER", "CERTIFICATE": "CERT"}
@@ -29,6 +33,8 @@ class FittedTable(NamedTuple):
     gap: int
     notes: list[str]
     """The lines to print below the table."""
+    details: Mapping[int, Sequence[str]] = MappingProxyType({})
+    """The lines to print below a row, by its number."""
 
 
 def measure_width(text: str) -> int:
@@ -54,6 +60,7 @@ def fit_table(rows: Sequence[Sequence[str]], width: int) -> FittedTable:
         if any(cells)
     }
     gap = GAP - 1
+    details = _move_details(columns, width, gap)
     limits = _choose_widths(columns, width - gap * (len(columns) - 1))
     numbers: dict[str, int] = {}
     for row in range(1, len(rows)):
@@ -67,7 +74,20 @@ def fit_table(rows: Sequence[Sequence[str]], width: int) -> FittedTable:
                 mark = f"[{numbers.setdefault(text, len(numbers) + 1)}]"
                 column[row] = f"{_cut(text, limit - len(mark) - 1)} {mark}" if limit >= _TEXT_WIDTH_MIN else mark
     notes = [line for text, number in numbers.items() for line in _wrap(f"[{number}]", text, width)]
-    return FittedTable(columns, gap, notes)
+    return FittedTable(columns, gap, notes, details)
+
+
+def _move_details(columns: dict[int, list[str]], width: int, gap: int) -> dict[int, list[str]]:
+    """Remove columns until the others can fit, and return their cells as lines for each row."""
+    details: dict[int, list[str]] = {}
+    positions = {column[0]: index for index, column in columns.items() if index}
+    for heading in (each for each in _DETAIL_HEADINGS if each in positions):
+        if sum(_find_least_width(each) + gap for each in columns.values()) - gap <= width:
+            break
+        for row, text in enumerate(columns.pop(positions[heading])):
+            if row and text not in {"", "-"}:
+                details.setdefault(row, []).extend(_wrap(f"  {heading.lower()}:", text, width))
+    return details
 
 
 def _choose_widths(columns: dict[int, list[str]], available: int) -> dict[int, int]:

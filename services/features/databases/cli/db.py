@@ -234,7 +234,9 @@ async def _list_databases(context: Context, flags: argparse.Namespace) -> None:
         now = await fetch_cluster_time(context)
         context.output.table(*output.build_table(statuses, now))
         context.output.flush()
-        context.output.print_warnings(replace_control_chars(text) for each in statuses for text in each.warnings)
+        is_short = context.output.should_shorten(context.output.out) and context.output.err.isatty()
+        warnings = output.merge_warnings(statuses) if is_short else (x for each in statuses for x in each.warnings)
+        context.output.print_warnings(map(replace_control_chars, warnings))
 
 
 def _add_inspect_arguments(parser: CommandParser) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from typing import Final
 
@@ -24,6 +25,17 @@ def build_table(statuses: Sequence[DatabaseStatus], now: float) -> tuple[tuple[s
         return HEADER, [build_row(each, now) for each in statuses]
     rows = [(*build_row(each, now), *_summarize_replication(each.replication)) for each in statuses]
     return (*HEADER, "STANDBYS", "SURVIVES FAILURE"), [*rows]
+
+
+def merge_warnings(statuses: Sequence[DatabaseStatus]) -> Iterator[str]:
+    """Yield the warnings, and only once those that differ in nothing but the database's name."""
+    groups: dict[str, dict[str, str]] = {}
+    for status in statuses:
+        name = re.compile(rf"(?<![\w-])(?<!swarmctl ){re.escape(status.name)}(?![\w-])")
+        for text in status.warnings:
+            groups.setdefault(name.sub("NAME", text), {})[status.name] = text
+    for shared, texts in groups.items():
+        yield from [f"for each of {', '.join(texts)}: {shared}"] if len(texts) > 1 else texts.values()
 
 
 def _summarize_replication(replication: Replication | None) -> Row:
