@@ -15,7 +15,12 @@ import msgspec
 from aiohttp import web
 
 from swarmbus.features.releases.core.changes import list_changes
-from swarmbus.features.releases.core.editable_file import describe_unreadable, find_defaulted_variables, set_images
+from swarmbus.features.releases.core.editable_file import (
+    describe_unreadable,
+    find_defaulted_variables,
+    list_replaced_variables,
+    set_images,
+)
 from swarmbus.features.releases.dashboard_variables import VariableHandlers
 from swarmbus.features.releases.records import Release, ReleaseState, check_is_latest, find_current_release
 from swarmbus.features.releases.workflows.stack import change_text
@@ -160,11 +165,13 @@ class StackHandlers:
         by_key = {name.removeprefix(f"{stack}_"): spec for name, spec in specs.items()}
         caller = self._context.require_caller(request)
         file, unset = await self._parsing.run_in_thread(caller, set_images, reply.plan.file, by_key)
+        replaced = await self._parsing.run_in_thread(caller, list_replaced_variables, reply.plan.file, file, by_key)
         problem = await self._parsing.run_in_thread(caller, describe_unreadable, file) if unset else ""
         return json_response(
             {
                 "file": file,
                 "has_new_images": file != reply.plan.file,
+                "replaced_variables": replaced,
                 "unset_images": unset,
                 "problem": problem,
                 "built": reply.plan.built,

@@ -9,7 +9,10 @@ import pytest
 
 from swarmbus.cli.formatting.output import CommandOutput, TableCell, format_table_lines
 from swarmbus.cli.formatting.table_layout import measure_width
+from swarmbus.cli.formatting.tables import SERVICE_HEADER, TASK_HEADER
 from swarmbus.dispatcher.shell.requests import describe_caller
+from swarmbus.features.databases.cli import output as database_output
+from swarmbus.features.releases.cli import history
 from swarmbus.features.releases.workflows.stack.plan import (
     IMAGE,
     FieldDifference,
@@ -50,7 +53,8 @@ def test_table_never_cuts_names_or_suggested_commands() -> None:
     )
     rows = [(name, image, f"it failed: run {command} again")]
     lines = format_table_lines(("NAME", "RUNS", "ISSUE"), rows, width=40)
-    assert lines[1].split() == [name, image, "[1]"]
+    assert lines[1].split() == [name, "[1]"]
+    assert lines[2] == f"  runs: {image}"
     assert command in map(str.strip, lines)
 
 
@@ -162,3 +166,57 @@ def test_plan_shows_tags_of_long_image_names() -> None:
     change = FieldDifference(field=IMAGE, old=f"{name}:4@{OLD}", new=f"{name}:1@{NEW}")
     assert format_short_difference(change, {}) == f"{IMAGE}: {name}:4 → {name}:1"
     assert format_whole_difference(change, {}) == f"{IMAGE}: {change.old} → {change.new}"
+
+
+BUILT = "swarmbus.internal/apps/notes/source:20240131-120000-0123456789ab"
+
+
+@pytest.mark.parametrize("width", [80, 100])
+@pytest.mark.parametrize(
+    ("header", "row"),
+    [
+        (SERVICE_HEADER, (ID[:12], "notes_release", "replicated-job", "0/1 (1/1 completed)", BUILT, "*:8000->80/tcp")),
+        (
+            TASK_HEADER,
+            (ID[:12], "notes_db-archiver.1", "server-1", "Running", "Running 12m ago", "", "20001->5432/tcp"),
+        ),
+        (
+            (*history.HEADER, "CHANGES"),
+            (
+                "2",
+                "2024-01-31 12:00:00 UTC",
+                "ana as root on server-1",
+                "directory /home/ana/notes",
+                "succeeded",
+                f"{BUILT} → {BUILT}",
+            ),
+        ),
+        (
+            database_output.HEADER,
+            (
+                "notes_db-restored",
+                "postgres:18.1",
+                "server-1",
+                "ready",
+                "7.5MiB",
+                "12m ago to 10s ago",
+                "server-1 (same node)",
+            ),
+        ),
+    ],
+)
+def test_wide_table_fits_without_losing_a_word(width: int, header: tuple[str, ...], row: tuple[str, ...]) -> None:
+    lines = format_table_lines(header, [row], width=width)
+    assert max(map(measure_width, lines)) <= width
+    assert set(" ".join(row).split()) <= set(" ".join(lines).split())
+    assert len(format_table_lines(header, [row])) == 2
+
+
+def test_restorable_period_stays_in_its_row() -> None:
+    row = ("notes", "postgres:18", "n1", "ready", "7MiB", "12m ago to 10s ago, and 1 earlier", "n1 (same node)")
+    assert row[5] in format_table_lines(database_output.HEADER, [row], width=80)[1]
+
+
+def test_plan_shows_memory_with_its_unit() -> None:
+    change = FieldDifference(field="task.resources.limits.memory_bytes", old=64 << 20, new=0)
+    assert format_short_difference(change, {}) == "task.resources.limits.memory: 64MiB → nothing"

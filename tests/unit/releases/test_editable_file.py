@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from swarmbus.features.releases.core.editable_file import describe_unreadable, find_defaulted_variables, set_images
+from swarmbus.features.releases.core.editable_file import (
+    describe_unreadable,
+    find_defaulted_variables,
+    list_replaced_variables,
+    set_images,
+)
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, ServiceSpec, TaskSpec
 
 DIGEST = "@sha256:" + "a" * 64
@@ -81,3 +86,9 @@ def test_file_with_too_many_values_is_unchanged_and_explained() -> None:
     large = file % ("a," * 120_000)
     assert set_images(large, running(web="shop:4")) == (large, ["web"])
     assert describe_unreadable(large) == "the file has more than 10000 keys and values"
+
+
+def test_replaced_variables_are_listed() -> None:
+    file = "services:\n  web:\n    image: hello:${TAG:-1}\n  job:\n    image: job:1\n"
+    specs = running(web="hello:2", job="job:2")
+    assert list_replaced_variables(file, set_images(file, specs)[0], specs) == [("hello:${TAG:-1}", "hello:2")]

@@ -125,8 +125,8 @@ async def report_settings(deployment: Deployment, stack: str) -> None:
         note(line)
 
 
-def choose_difference_formatter(context: Context) -> DifferenceFormatter:
-    if context.output.should_shorten(context.output.out):
+def choose_difference_formatter(context: Context, flags: argparse.Namespace) -> DifferenceFormatter:
+    if getattr(flags, "for_dashboard", False) or context.output.should_shorten(context.output.out):
         return format_short_difference
     return format_whole_difference if context.output.is_exact else format_field_difference
 
@@ -173,5 +173,5 @@ async def show_plan(
     elif flags.json or flags.format:
         context.output.print_line(to_json(plan))
     else:
-        print_plan(context, flags, plan, format_plan(plan, choose_difference_formatter(context)))
+        print_plan(context, flags, plan, format_plan(plan, choose_difference_formatter(context, flags)))
     return CommandExitCode.CHANGES if flags.exit_code and not plan.has_no_changes else CommandExitCode.OK

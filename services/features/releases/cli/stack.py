@@ -339,7 +339,7 @@ async def _roll_back_stack(context: Context, flags: argparse.Namespace) -> Comma
     deployment = create_deployment(context, flags, options, is_app=True)
     plan = await roll_back_stack(deployment, flags.stack, flags.to or "", is_dry_run=flags.dry_run)
     if flags.dry_run:
-        formatter = choose_difference_formatter(context)
+        formatter = choose_difference_formatter(context, flags)
         lines = ["nothing to do"] if plan.has_no_changes else format_plan(replace(plan, effects=None), formatter)
         print_plan(context, flags, plan, lines)
         return CommandExitCode.OK

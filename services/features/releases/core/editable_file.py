@@ -17,6 +17,7 @@ from swarmbus.spec.stack.yaml_nodes import WrittenNode, list_optional_variables,
 
 _PASSES: Final = 3
 """An edit to an anchored value also changes the services that refer to it, which the next pass corrects."""
+_TEXT_LENGTH_MAX: Final = 400
 _PROPERTIES: Final = re.compile(r"(?:[&!]\S*\s+(?:#.*\n\s*)*)*")
 _PLAIN_IMAGE: Final = re.compile(r"[A-Za-z0-9][\w./:@-]*\w")
 
@@ -61,6 +62,16 @@ def set_images(file: str, specs: Mapping[str, ServiceSpec]) -> tuple[str, list[s
     except InvalidArgument:
         return file, sorted(specs)
     return edited, sorted(name for name, each in services.items() if not each.is_correct)
+
+
+def list_replaced_variables(file: str, edited: str, specs: Mapping[str, ServiceSpec]) -> list[tuple[str, str]]:
+    """Return each image with a variable that ``set_images`` has replaced, and the image that took its place."""
+    if file == edited:
+        return []
+    before, after = _find_services(file, specs), _find_services(edited, specs)
+    images = ((each.image, after[name].image) for name, each in before.items() if name in after)
+    texts = ((old.text, new.text) for old, new in images if old and new and old.text != new.text)
+    return sorted({(old[:_TEXT_LENGTH_MAX], new[:_TEXT_LENGTH_MAX]) for old, new in texts if "$" in old})
 
 
 def describe_unreadable(file: str) -> str:

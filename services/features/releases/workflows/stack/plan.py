@@ -45,7 +45,7 @@ from swarmbus.kit.model.status.health_summary import format_count
 from swarmbus.kit.model.syntax.flatten import flatten_json, to_json_value
 from swarmbus.kit.model.syntax.image_names import format_image
 from swarmbus.kit.model.syntax.scaling_syntax import format_canary_steps, format_replica_range, format_target
-from swarmbus.kit.model.syntax.time_format import format_timestamp
+from swarmbus.kit.model.syntax.time_format import format_size, format_timestamp
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.isolation import with_default_isolation
 from swarmbus.kit.model.workloads.scaling import get_active_autoscale, get_desired_replicas
@@ -339,7 +339,10 @@ def format_field_difference(difference: FieldDifference, versions: Mapping[str, 
 
 
 def format_short_difference(difference: FieldDifference, versions: Mapping[str, int]) -> str:
-    """Like ``format_field_difference``, but show an image by its name and tag, which are never cut."""
+    """Like ``format_field_difference``, but show a size with its unit, and an image by its whole name and tag."""
+    if difference.field.endswith(".memory_bytes"):
+        sizes = (format_size(each) if each else "nothing" for each in (difference.old, difference.new))
+        return f"{difference.field.removesuffix('_bytes')}: {' → '.join(sizes)}"
     if difference.field != IMAGE:
         return format_field_difference(difference, versions)
     images = (difference.old or "nothing", difference.new or "nothing")
