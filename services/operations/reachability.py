@@ -52,23 +52,35 @@ async def find_public_hosts(context: Context, specs: Iterable[ServiceSpec]) -> d
     Behind NAT, a node doesn't know that address. It is the host of the connection in use, or of a remembered ssh login.
     """
     constraints = {port.ingress.nodes for spec in specs for port in get_effective_ports(spec)}
-    remote, hosts = context.client.remote, dict[NodeId, str]()
-    if not constraints or not (context.ssh_targets or remote):
-        return hosts
+    if not constraints or not (context.ssh_targets or context.client.remote):
+        return {}
     from swarmbus.operations.ssh.known_nodes import load_known_nodes  # noqa: PLC0415 - loaded only for remote clusters
 
+    hosts: dict[NodeId, str] = {}
     with suppress(SwarmError):
-        connected = (await context.client.version()).node_id
-        if remote is not None:
-            hosts[connected] = parse_address(remote.through).host
-        elif connected in context.ssh_targets and not (await fetch_gateway_status(context.client)).has_one_address:
-            hosts[connected] = await _resolve_ssh_target(context.ssh_targets[connected])
+        hosts = await _find_connected_host(context)
         if selective := sorted(filter(None, constraints))[: PUBLIC_HOSTS_MAX - 1]:
             nodes, logins = await context.client.nodes.list(stale=True), load_known_nodes().logins
             for node in filter(None, (choose_node(nodes, each, hosts) for each in selective)):
                 if node.id not in hosts and node.id in logins:
                     hosts[node.id] = await _resolve_ssh_target(logins[node.id].target)
     return {node_id: host for node_id, host in hosts.items() if is_public_host(host)}
+
+
+async def find_public_host(context: Context) -> str:
+    """Return the host at which the user reaches the connected node, or an empty string to use the node's address."""
+    with suppress(SwarmError):
+        return next(filter(is_public_host, (await _find_connected_host(context)).values()), "")
+    return ""
+
+
+async def _find_connected_host(context: Context) -> dict[NodeId, str]:
+    connected = (await context.client.version()).node_id
+    if (remote := context.client.remote) is not None:
+        return {connected: parse_address(remote.through).host}
+    if connected in context.ssh_targets and not (await fetch_gateway_status(context.client)).has_one_address:
+        return {connected: await _resolve_ssh_target(context.ssh_targets[connected])}
+    return {}
 
 
 async def _resolve_ssh_target(target: str) -> str:

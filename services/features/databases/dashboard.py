@@ -31,7 +31,11 @@ class DatabaseHandlers:
     def __init__(self, context: HandlerContext, owner: TaskOwner) -> None:
         self._context = context
         self._commands = BackgroundCommands(
-            partial(context.commands.start_swarmctl, context.client), owner, context.clock, context.ids
+            partial(context.commands.start_swarmctl, context.client),
+            owner,
+            context.clock,
+            context.ids,
+            context.running_operations,
         )
 
     def _create_workflow_context(self) -> Context:

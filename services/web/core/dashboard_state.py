@@ -16,6 +16,7 @@ from swarmbus.kit.messages.control import ServiceStatus
 from swarmbus.kit.model.ids import NodeId, ServiceId, SpecVersionId, build_spec_version_id
 from swarmbus.kit.model.networking.ingress import effective_port
 from swarmbus.kit.model.objects import Node, Service, SpecVersion, Task
+from swarmbus.kit.model.published_addresses import list_published_addresses
 from swarmbus.kit.model.security.host_access import service_host_access
 from swarmbus.kit.model.specs import GlobalJob, PortConfig, ReplicatedJob, Resources
 from swarmbus.kit.model.stacks import STACK_LABEL
@@ -103,6 +104,8 @@ def build_dashboard_state(
             for service in owners.values()
         ),
     }
+    for each in parts["services"]:
+        each["links"] = _list_port_links(owners[each["id"]], all_nodes)
     reach = {each["id"]: each["reach"] for each in parts["services"]}
     for task, each in zip(visible, rows, strict=True):
         each["reach"] = reach.get(task.service_id, "")
@@ -269,6 +272,15 @@ def _build_http_port_urls(ports: Iterable[PortConfig], labels: Mapping[str, str]
             path = next(iter(ingress.http.paths), "/")
             found[str(port.published_port)] = f"{'https' if ingress.tls_secret else 'http'}://{host}{path}"
     return found
+
+
+def _list_port_links(service: Service, nodes: Sequence[Node]) -> Json:
+    """Return the host that swarmctl prints for each port that a browser on another computer can open."""
+    return {
+        str(each.port.published_port): {"host": each.host, "is_on_every_node": each.is_on_every_node}
+        for each in list_published_addresses(service, nodes)
+        if each.is_http and not each.is_local
+    }
 
 
 def _task_to_json(

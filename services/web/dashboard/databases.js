@@ -8,13 +8,15 @@ import { confirm, runAction } from "./dialogs.js";
 import { formatEngine, formatMoment, wholeSeconds } from "./database_dialogs.js";
 import { openCreateDialog, openPromoteDialog, openRestoreDialog } from "./database_dialogs.js";
 import { listOperations, operationBox, recordOperations } from "./operations.js";
-import { request, hasRole, me } from "./api.js";
+import { request, hasRole, me, STOPPED } from "./api.js";
 import { ago, bytes, capitalize, pluralize, ZONE } from "./format.js";
 
 const POLL_MS = 4000;
 const STALE_MS = 30_000;
 const STATUSES = { ready: "good", unavailable: "bad", stopped: "done", unknown: "warn" }; // others are in progress
 const MEMBER_STATUSES = { primary: "good", standby: "good", down: "bad", unknown: "warn" };
+const ADMIN_ONLY = "Only admins can restore this database or view its URL, because it isn't confined.";
+const ADMIN_RESTORES = "Only admins can restore a Valkey database.";
 
 // -- Polling: one request at a time, and only while a visible page renders databases
 
@@ -26,7 +28,7 @@ let round = 0,
 async function fetchDatabases() {
   const { name } = me;
   const reply = await request("GET", "/ui/databases").catch((error) => ({ problem: error.message }));
-  if (name === me.name) recordOperations(reply.operations ?? []);
+  if (name === me.name) recordOperations(reply.operations ?? [], reply.problem === STOPPED);
   clearTimeout(timer);
   timer = setTimeout(refresh, POLL_MS);
   // After a failure, the last known databases stay in the list.
@@ -214,6 +216,8 @@ function details(item, state) {
   const warning = (text) => el("li", {}, withInlineCode(text));
   return [
     operations(own, state.now),
+    hasRole("operator") && !canUse(item) && el("p", { class: "faint" }, ADMIN_ONLY),
+    canUse(item) && mayHaveBackups(item) && !canRestore(item) && el("p", { class: "faint" }, ADMIN_RESTORES),
     warnings.length > 0 &&
       el("section", { class: "reasons warn", "aria-label": "Warnings" }, el("ul", {}, warnings.map(warning))),
     propertyList(

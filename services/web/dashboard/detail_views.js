@@ -154,7 +154,7 @@ export const node = {
   status: (item, { now: at }) => [isNodeInactive(item) ? "done" : item.standing, nodeStatus(item, at)],
   actions: nodeActions,
   views: () => ({ "": "Status", ...(hasRole("admin") ? { labels: "Labels" } : {}) }),
-  staticViews: { labels: labelsTab },
+  staticViews: { labels: (item) => (hasRole("admin") ? labelsTab(item) : null) },
   liveViews: {
     "": (item, state) => {
       const nodeTasks = state.tasks.filter((entry) => entry.wanted && entry.node === item.id);

@@ -44,7 +44,10 @@ export function formatRelativeTime(seconds, now) {
 }
 
 export const endSentence = (text) => (/[.!?…]$/.test(text) ? text : `${text}.`);
-export const capitalize = (text) => `${text.charAt(0).toUpperCase()}${text.slice(1)}`;
+// A first word such as shop_web or web.1 is a name, which keeps its case.
+const STARTS_WITH_NAME = /^[\w-]*(_|\d|[./]\w)/;
+export const capitalize = (text) =>
+  STARTS_WITH_NAME.test(text) ? text : `${text.charAt(0).toUpperCase()}${text.slice(1)}`;
 export const sentence = (text) => `${capitalize(text)}${/[.!?…`]$/.test(text) ? "" : "."}`;
 
 export const ZONE = Intl.DateTimeFormat().resolvedOptions().timeZone || "UTC";

@@ -107,11 +107,22 @@ const CERTIFICATE_LABELS = {
   wait: "certificate is pending",
 };
 
-function website(address, published, certificate) {
+// Returns the host for a port without a host name. This page's own host is a node's, unless it is the user's computer.
+// With HTTPS, the page's host name has HSTS, so the browser would refuse plain HTTP on each of its ports.
+function chooseHost({ host, is_on_every_node: isOnEveryNode }) {
+  const { hostname, protocol } = location,
+    isLoopback = /^(localhost|127\.[\d.]+|\[::1\])$/.test(hostname),
+    hasHsts = protocol === "https:" && !/^([\d.]+|\[.*\])$/.test(hostname);
+  if (isOnEveryNode && !isLoopback && !hasHsts) return hostname;
+  const chosen = (isOnEveryNode && me.public_host) || host;
+  return chosen.includes(":") ? `[${chosen}]` : chosen;
+}
+
+function website(address, published, nodeHost, certificate) {
   const [, scheme, host, path] = /^(https?):\/\/([^/]*)(.*)$/.exec(address),
     defaultPort = { http: 80, https: 443 }[scheme];
   const port = defaultPort === published ? "" : `:${published}`;
-  const href = `${scheme}://${host || location.hostname || "localhost"}${port}${path}`;
+  const href = `${scheme}://${host || nodeHost}${port}${path}`;
   const text = host ? `${host}${port}${path === "/" ? "" : path}` : `port ${published}`;
   const tlsStatus = scheme === "https" ? (certificate?.standing ?? "good") : "";
   const label = tlsStatus && `${text}, ${CERTIFICATE_LABELS[tlsStatus]}`;
@@ -131,13 +142,16 @@ export function certificateOf({ certificate }, { certificates }) {
 }
 
 export function endpoints(item, state) {
-  const { ports, websites } = item;
+  const { ports, websites, links } = item;
   return ports
     .filter(([published]) => published)
     .flatMap(([published, , protocol]) => {
       const text = `port ${published}${protocol === "tcp" ? "" : `/${protocol}`}`;
-      if (protocol !== "tcp") return [el("span", { class: "site" }, text), " "];
-      return [website(websites[published] ?? "http:///", published, certificateOf(item, state)), " "];
+      const address = websites[published] ?? "http:///",
+        host = links[published] ? chooseHost(links[published]) : "";
+      const hasHost = !address.includes(":///") || (host && !host.includes("*"));
+      if (protocol !== "tcp" || !hasHost) return [el("span", { class: "site" }, text), " "];
+      return [website(address, published, host, certificateOf(item, state)), " "];
     });
 }
 

@@ -4,7 +4,7 @@
 
 import { button, el, statusIcon, withInlineCode } from "./dom.js";
 import { copyBox, requestRender } from "./lists.js";
-import { me } from "./api.js";
+import { me, site } from "./api.js";
 import { ago, formatDuration } from "./format.js";
 
 const UNREPORTED_S = 30;
@@ -20,11 +20,14 @@ const STATES = {
 const ADVICE = {
   interrupted: "No data is lost, and the cluster may have continued the work. To finish it, run this command:",
   unknown:
-    "The dashboard's server no longer reports this operation, and may have restarted. No data is lost. " +
+    "The dashboard's server no longer reports this operation, and may have stopped. No data is lost. " +
     "Check the result below. If the work is unfinished, run this command:",
 };
+const CONTINUES = "It continues if you close this page.";
+const CONTINUES_LOCALLY = "You can close this page, but keep `swarmctl dashboard` running.";
 let memory = null,
-  checkedAt = 0;
+  checkedAt = 0,
+  isServerStopped = false;
 
 const storageKey = () => `swarmbus-operations ${me.name}`;
 
@@ -43,15 +46,16 @@ function save() {
   localStorage.setItem(key, JSON.stringify({ running: stored, dismissed: dismissed.slice(-DISMISSED_MAX) }));
 }
 
-export function recordOperations(reported) {
+export function recordOperations(reported, isStopped = false) {
   const { known, dismissed } = recall();
+  isServerStopped = isStopped;
   checkedAt = Date.now() / 1000;
   for (const each of reported) if (!dismissed.includes(each.id)) known.set(each.id, { ...each, seenAt: checkedAt });
   save();
 }
 
 export function listOperations() {
-  const isLost = (each) => each.state === "running" && checkedAt - each.seenAt > UNREPORTED_S;
+  const isLost = (each) => each.state === "running" && (isServerStopped || checkedAt - each.seenAt > UNREPORTED_S);
   return [...recall().known.values()]
     .map((each) => (isLost(each) ? { ...each, state: "unknown" } : each))
     .toSorted((a, b) => b.started_at - a.started_at);
@@ -82,7 +86,7 @@ export function operationBox(operation, now, ...actions) {
     state === "succeeded"
       ? [warnings.map(warning), el("details", {}, el("summary", {}, "Output"), el("pre", {}, output))]
       : output && el("pre", {}, output),
-    isRunning && el("p", { class: "faint" }, "It continues if you close this page."),
+    isRunning && el("p", { class: "faint" }, withInlineCode(site.is_local ? CONTINUES_LOCALLY : CONTINUES)),
     ADVICE[state] && [el("p", {}, ADVICE[state]), copyBox(command)],
     !isRunning &&
       el(

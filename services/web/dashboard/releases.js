@@ -8,6 +8,8 @@ import { formatRelativeTime } from "./format.js";
 import { openRollback } from "./rollback.js";
 
 const REFRESH_S = 3;
+const ERROR_LINES_MAX = 3;
+const ERROR_LENGTH_MAX = 200;
 // A release in any other state is still active.
 const OUTCOMES = { succeeded: "good", superseded: "done", failed: "bad", "rolled back": "bad" };
 
@@ -31,6 +33,15 @@ function changeDetails({ number, summary, changes, images }) {
     list(changes, {}),
     list(runs, { class: "faint" }),
   );
+}
+
+// A long error, such as one with a traceback, is collapsed to its first line.
+function releaseError(error, id, status) {
+  const text = el("pre", { class: `reasons ${status === "done" ? "" : "bad"}` }, error),
+    lines = error.split("\n");
+  if (lines.length <= ERROR_LINES_MAX && error.length <= ERROR_LENGTH_MAX) return text;
+  const summary = lines[0].length > ERROR_LENGTH_MAX ? `${lines[0].slice(0, ERROR_LENGTH_MAX)}…` : lines[0];
+  return el("details", { id }, el("summary", {}, summary), text);
 }
 
 function releaseItem(entry, { name, services }, state) {
@@ -63,7 +74,7 @@ function releaseItem(entry, { name, services }, state) {
         pending.map((each) => row(each, state)),
       ),
     details?.loadError && el("div", { class: "faint" }, details.loadError),
-    (details?.errors ?? []).map((error) => el("pre", { class: `reasons ${status === "done" ? "" : "bad"}` }, error)),
+    (details?.errors ?? []).map((error, at) => releaseError(error, `error-${number}-${at}`, status)),
     isEditable &&
       el("a", { class: "button", href: `#/new/stack/${encodeURIComponent(name)}/${number}` }, "Edit this file"),
     entry.is_target &&
@@ -118,6 +129,9 @@ export async function loadDeployedFile(name, wanted) {
     documents.length > 1 &&
       "This release had several files, which are separated by `---`. Merge them, for example with " +
         "`swarmctl stack config`.",
+    ...images.replaced_variables.map(
+      ([written, image]) => `\`${written}\` was replaced with \`${image}\`. Your own file still has the variable.`,
+    ),
     images.problem && `The dashboard can't update the images, because ${images.problem}.`,
     images.unset_images.length > 0 &&
       `The file may not have the deployed image of ${images.unset_images.join(", ")}. Check it in the preview.`,

@@ -2,7 +2,7 @@
 
 import { button, byId, el } from "./dom.js";
 import { confirm, toast } from "./dialogs.js";
-import { stack } from "./api.js";
+import { releases, stack } from "./api.js";
 import { checkbox, imageChanges, notes } from "./stack_preview.js";
 
 // An option is offered once the command's output has named its flag.
@@ -11,6 +11,16 @@ const OPTIONS = [
   ["drop_settings", "--drop-settings", "Allow dropping settings"],
   ["restore_volumes", "--restore-volumes", "Return to the volumes of that release"],
 ];
+const POLL_MS = 1500;
+// A release in any other state is still active.
+const OUTCOMES = {
+  succeeded: "succeeded",
+  failed: "failed",
+  "rolled back": "failed and was undone",
+  superseded: "was superseded by another change",
+};
+// The release checks this later, and the dashboard then lists a finding as an issue.
+const UNCHECKED = "warning: debug mode was not checked yet";
 const UNCHANGED = "Database migrations aren't undone. Data, secrets, and `swarmctl env` variables stay as they are.";
 
 function previewBody(preview) {
@@ -29,12 +39,26 @@ function previewBody(preview) {
   ];
 }
 
+// Puts the outcome of a release in the title of the dialog that has `body`, while that is open.
+async function followRelease(name, number, body) {
+  const history = await releases(name).catch(() => []);
+  if (!body.isConnected || !byId("dialog").open) return;
+  const outcome = OUTCOMES[history.find((each) => each.number === number)?.state];
+  if (outcome) byId("dialog-title").textContent = `The rollback of ${name} ${outcome}`;
+  else setTimeout(followRelease, POLL_MS, name, number, body);
+}
+
 // Shows what the rollback reported beyond its preview, such as the copy of a database.
 function reportStart(name, preview, output) {
-  const added = output.split("\n").filter((line) => /^(warning:|saved) /.test(line) && !preview.notes.includes(line));
+  const isNew = (line) => !preview.notes.includes(line) && !line.startsWith(UNCHECKED),
+    added = output.split("\n").filter((line) => /^(warning:|saved) /.test(line) && isNew(line));
   location.hash = `#/stack/${encodeURIComponent(name)}/releases`;
-  if (added.length) confirm(`Rolling back ${name}`, notes(added));
-  else toast(`Rolling back ${name}`);
+  if (!added.length) return toast(`Rolling back ${name}`);
+  const number = preview.follows + 1,
+    body = el("div", {}, notes([...added, `The list of releases has the details, under release ${number}.`]));
+  confirm(`Rolling back ${name}…`, body);
+  byId("dialog-title").setAttribute("aria-live", "polite");
+  followRelease(name, number, body);
 }
 
 export function openRollback(name, number) {

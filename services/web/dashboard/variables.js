@@ -4,7 +4,7 @@
 import { button, el, field, patch, statusIcon } from "./dom.js";
 import { section } from "./components.js";
 import { formDialog, messageLines } from "./form_dialog.js";
-import { canEdit, request } from "./api.js";
+import { canEdit, hasRole, request } from "./api.js";
 import { pluralize } from "./format.js";
 
 const POLL_MS = 1500;
@@ -226,6 +226,9 @@ function listContent(tab) {
           tool(`Review ${pluralize(edits.size, "change")}…`, () => review(tab), { class: "first" }),
         ],
       ),
+    !tab.canEdit &&
+      hasRole("operator") &&
+      el("p", { class: "faint" }, "Only admins can change these variables, because the application has an admin-only service."),
     list.outdated.length > 0 &&
       !isReleasing(tab) &&
       messageLines(`Until the next \`swarmctl deploy\`, these processes have other variables: ${list.outdated.join(", ")}`, {

@@ -109,7 +109,16 @@ class _Run:
 
 
 class BackgroundCommands:
-    def __init__(self, start_process: StartProcess, owner: TaskOwner, clock: Clock, ids: IdSource) -> None:
+    def __init__(
+        self,
+        start_process: StartProcess,
+        owner: TaskOwner,
+        clock: Clock,
+        ids: IdSource,
+        running: list[str] | None = None,
+    ) -> None:
+        """``running`` receives the title of each command for as long as it runs."""
+        self._running = [] if running is None else running
         self._start_process = start_process
         self._owner = owner
         self._clock = clock
@@ -127,6 +136,8 @@ class BackgroundCommands:
                     raise FailedPrecondition(f"another operation on {name} is still running: wait for it to finish")
         slot = ExitStack()
         slot.enter_context(self._pools[caller.role].hold(caller.name))
+        self._running.append(request.title)
+        slot.callback(self._running.remove, request.title)
         run = _Run(id=self._ids.new("operation"), request=request, caller=caller, started_at=self._clock.wall())
         self._runs[run.id] = run
         self._owner.spawn("background command", self._run(run, slot))

@@ -38,9 +38,10 @@ TIMEOUT_S = 60.0
 
 
 class CommandRunner:
-    def __init__(self, *, is_isolated: bool = False) -> None:
+    def __init__(self, *, is_isolated: bool = False, ignores_terminal: bool = False) -> None:
         """If the runner ``is_isolated``, no stack file has access to this host, whoever the caller is."""
         self._is_isolated = is_isolated
+        self._ignores_terminal = ignores_terminal  # If set, Ctrl+C reaches only the server, which stops its commands.
         self._queue = RoleQueue("dashboard commands")
         self._log = Log("web")
 
@@ -56,6 +57,7 @@ class CommandRunner:
             *arguments,
             env={name: os.environ[name] for name in _VARIABLES if name in os.environ}
             | {IN_NAME_OF_VARIABLE: IN_NAME_OF.get().hex(), ISOLATED_VARIABLE: "1" if self._is_isolated else ""},
+            start_new_session=self._ignores_terminal,
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,

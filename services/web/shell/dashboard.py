@@ -108,9 +108,9 @@ class DashboardHandlers:
         caller = self._context.get_caller(request)
         if caller is None:
             return json_response({"name": "", "role": "", "stacks": [], "ends_at": 0})
-        return json_response(
-            {"name": caller.name, "role": caller.role, "stacks": caller.stacks, "ends_at": caller.ends_at}
-        )
+        user = {"name": caller.name, "role": caller.role, "stacks": caller.stacks, "ends_at": caller.ends_at}
+        host = self._context.public_host
+        return json_response({**user, "public_host": host} if host else user)
 
     async def why(self, request: web.Request) -> web.StreamResponse:
         client, ref = self._context.client, request.match_info["ref"]

@@ -56,7 +56,13 @@ async def serve_behind_edge(control_socket: str, path: Path, host_name: str) -> 
 
 @asynccontextmanager
 async def serve_locally(
-    control_socket: str, port: int, sessions: LocalSessions, users: frozenset[int] | None
+    control_socket: str,
+    port: int,
+    sessions: LocalSessions,
+    users: frozenset[int] | None,
+    *,
+    public_host: str = "",
+    running_operations: list[str] | None = None,
 ) -> AsyncIterator[int]:
     """Serve on loopback with the permissions of a socket or credential file, and yield the port.
 
@@ -67,8 +73,10 @@ async def serve_locally(
             client=client,
             clock=SystemClock(),
             ids=SystemIds(),
-            commands=CommandRunner(is_isolated=True),
+            commands=CommandRunner(is_isolated=True, ignores_terminal=True),
             listener_kind=ListenerKind.LOCAL,
+            public_host=public_host,
+            running_operations=[] if running_operations is None else running_operations,
             local_sessions=sessions,
             local_users=users,
         )

@@ -13,7 +13,16 @@ from swarmbus.cli.top.view_model import render_as_plain_text
 from swarmbus.kit.messages.control import ServiceStatus
 from swarmbus.kit.messages.volumes import VolumeProblem
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
-from swarmbus.kit.model.objects import ManagerStatus, Node, NodeStatus, Service, Task, TaskStatus, UpdateStatus
+from swarmbus.kit.model.objects import (
+    Endpoint,
+    ManagerStatus,
+    Node,
+    NodeStatus,
+    Service,
+    Task,
+    TaskStatus,
+    UpdateStatus,
+)
 from swarmbus.kit.model.specs import Annotations, NodeSpec, ReplicatedJob
 from swarmbus.kit.model.states import Availability, NodeState, Reachability, TaskState, UpdateState
 from swarmbus.kit.model.status.health_summary import STEADY_S
@@ -251,3 +260,11 @@ def test_unavailable_volume_is_shown_as_failure_only_when_service_needs_it() -> 
         {"what": "volume old is away", "mend": "look", "waits": False, "volumes": ["old"], "service": ""},
     ]
     assert "old: volume old is away\n  to fix: look" in "\n".join(render_as_plain_text(seen, width=80))
+
+
+def test_only_public_http_ports_get_links() -> None:
+    spec = service_spec("web", image="x", ports=("8000:80", "5432:5432", "published=8001,target=80,address=127.0.0.1"))
+    service = replace(WEB, spec=spec, endpoint=Endpoint(ports=spec.endpoint.ports))
+    node = Node(id=NodeId("n"), status=NodeStatus(state=NodeState.READY, addr="192.0.2.1"))
+    (row,) = build_dashboard_state((node,), (service,), (), (), (), now=NOW)["services"]
+    assert row["links"] == {"8000": {"host": "192.0.2.1", "is_on_every_node": True}}

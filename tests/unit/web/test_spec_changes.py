@@ -17,6 +17,7 @@ from swarmbus.kit.model.specs import (
     CronSchedule,
     EndpointSpec,
     FileTarget,
+    HealthCheck,
     Mount,
     Placement,
     Replicated,
@@ -159,3 +160,10 @@ def test_image_change_shows_tags_without_digests() -> None:
         for tag in "41"
     )
     assert diff_service_specs(old, new) == [{"field": "Image", "before": "shop:4", "after": "shop:1"}]
+
+
+def test_health_check_is_one_value() -> None:
+    old = service_spec("web", image="x")
+    container = replace(old.task.container, health_check=HealthCheck(test=("HTTP", "/")))
+    new = replace(old, task=replace(old.task, container=container))
+    assert {"field": "Health check", "before": "", "after": "HTTP /"} in diff_service_specs(old, new)

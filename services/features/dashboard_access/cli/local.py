@@ -6,7 +6,7 @@ import asyncio
 import os
 import signal
 import socket
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -16,6 +16,7 @@ from swarmbus.features.dashboard_access.cli.browser import select_browser, start
 from swarmbus.kit.model.security.users import TOKEN_BYTES
 from swarmbus.kit.runtime import log
 from swarmbus.kit.runtime.ids import SystemIds
+from swarmbus.operations.reachability import find_public_host
 from swarmbus.web.core.local_sessions import LocalSessions
 from swarmbus.web.shell.peer_users import can_find_peer_uid
 from swarmbus.web.shell.standalone import LOCAL_HOST, serve_locally
@@ -28,7 +29,10 @@ async def run_local_dashboard(context: Context, port: int, *, opens_browser: boo
     log.set_up("dashboard", "error")  # The page reports rejected requests and lost connections.
     output, sessions = context.output, LocalSessions()
     users = list_trusted_uids(os.geteuid(), os.environ) if can_find_peer_uid() else None
-    async with serve_locally(context.client.socket, port, sessions, users) as bound_port:
+    host, running = await find_public_host(context), list[str]()
+    async with serve_locally(
+        context.client.socket, port, sessions, users, public_host=host, running_operations=running
+    ) as bound_port:
 
         def create_link() -> str:
             code = sessions.add_code(SystemIds().generate_secret("code", TOKEN_BYTES), context.clock.wall())
@@ -51,7 +55,7 @@ async def run_local_dashboard(context: Context, port: int, *, opens_browser: boo
             if not is_opened and (opens_browser or "SSH_CONNECTION" in os.environ):
                 output.print_to_stderr(format_tunnel_hint(bound_port, os.environ))
             output.print_to_stderr(f"Press {'Enter for a new link, or ' if reads_terminal else ''}Ctrl+C to stop.")
-            await wait_for_stop_signal()
+            await wait_for_stop_signal(running, output.print_to_stderr)
 
 
 def list_trusted_uids(own: int, environment: Mapping[str, str]) -> frozenset[int]:
@@ -66,12 +70,26 @@ def format_tunnel_hint(port: int, environment: Mapping[str, str]) -> str:
     return f"If your browser is on another computer, first run this there: ssh -N -L {port}:{LOCAL_HOST}:{port} {user}@{host}"
 
 
-async def wait_for_stop_signal() -> None:
-    """Wait for a signal to stop, so that the command closes its ssh connections and removes its files."""
+async def wait_for_stop_signal(running: Sequence[str], warn: Callable[[str], None]) -> None:
+    """Wait for a signal to stop, so that the command closes its ssh connections and removes its files.
+
+    While operations are ``running``, the first Ctrl+C only warns about them.
+    """
     loop, stopped = asyncio.get_running_loop(), asyncio.Event()
     handled = [each for each in _STOP_SIGNALS if signal.getsignal(each) is not signal.SIG_IGN]
+    warned: set[str] = set()
+
+    def stop(number: int) -> None:
+        if number != signal.SIGINT or warned.issuperset(running):
+            stopped.set()
+            return
+        warned.update(running)
+        warn(
+            f"\nwarning: still running: {'; '.join(running)}\nWait for the result, or press Ctrl+C again to interrupt."
+        )
+
     for number in handled:
-        loop.add_signal_handler(number, stopped.set)
+        loop.add_signal_handler(number, stop, number)
     try:
         await stopped.wait()
     finally:
