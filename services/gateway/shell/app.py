@@ -35,6 +35,7 @@ from swarmbus.kit.messages import control, routes
 from swarmbus.kit.messages.control import VersionReply
 from swarmbus.kit.messages.method import PROTOCOL, Empty
 from swarmbus.kit.messages.routes import IngressStatus, Route
+from swarmbus.kit.model.networking.exclusive_hostnames import RESERVED_ID_PREFIX
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -100,13 +101,16 @@ class GatewayApp:
         return plane
 
     def _list_published_routes(self) -> list[Route] | None:
-        """Return the routes of the ports that services publish, excluding ports that only redirect to HTTPS.
+        """Return the routes of the ports that services publish, excluding ports that only redirect or reserve.
 
         Return None until the first route table arrives. An empty list would report that all services are gone.
         """
         if self._ingress.table.epoch is None:
             return None
-        return [route for route in self._ingress.table.routes.values() if not route.redirect_port]
+        routes = self._ingress.table.routes.values()
+        return [
+            each for each in routes if not each.redirect_port and not each.service_id.startswith(RESERVED_ID_PREFIX)
+        ]
 
     def _list_external_ports(self) -> tuple[str, ...]:
         return self._plane.list_external_ports() if isinstance(self._plane, DataPlaneWorkerPool) else ()

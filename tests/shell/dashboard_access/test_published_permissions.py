@@ -189,6 +189,13 @@ def test_catch_alls_that_need_confirmation() -> None:
     assert found == ["80,http", "443,sni=*", "8443,sni=*"]
 
 
+@pytest.mark.parametrize("port", ["80,mode=host,host=a.test", "443,mode=host,sni=a.test"])
+def test_host_mode_port_receives_dashboard_hostname_despite_its_options(port: str) -> None:
+    spec = build_spec("site_web", port)
+    assert has_catch_all(spec, Site(HOST, 8443))
+    assert "every hostname" in find_route_conflict(DASHBOARD.spec, [Service(id="web", spec=spec)])
+
+
 def test_operator_cannot_send_own_certificate_of_dashboard_to_workers() -> None:
     own = Service(id="dash", spec=build_dashboard_spec(SERVICE, Site(HOST, 443, "own", is_automatic=False), "c", ()))
     secret = Secret(id="own", spec=SecretSpec(annotations=Annotations(name="own"), data=b"key"))

@@ -21,11 +21,11 @@ from swarmbus.dispatcher.core.health.suspects import (
 )
 from swarmbus.dispatcher.core.metrics.traffic import POINT_S, ServerErrors
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
-from swarmbus.dispatcher.core.routing.reserved_routes import RESERVED_ID_PREFIX
 from swarmbus.dispatcher.core.routing.route_policies import find_login_route_key, read_password_hashes
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.routes import PortProblem
 from swarmbus.kit.model.ids import NodeId, ServiceId
+from swarmbus.kit.model.networking.exclusive_hostnames import RESERVED_ID_PREFIX
 from swarmbus.kit.model.networking.ingress import effective_port, get_effective_ports
 from swarmbus.kit.model.networking.port_policies import HTPASSWD_HINT, parse_forward_auth
 from swarmbus.kit.model.objects import Node, Service

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from swarmbus.kit.messages.routes import Route
 from swarmbus.kit.model.ids import ServiceId
+from swarmbus.kit.model.networking.exclusive_hostnames import RESERVED_ID_PREFIX
 from swarmbus.kit.model.networking.ingress import (
     ANY,
     WILDCARD,
@@ -26,9 +27,6 @@ from swarmbus.kit.model.networking.ingress import (
 from swarmbus.kit.model.networking.port_sharing import SHARED_PORT_FIELDS
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig
 from swarmbus.kit.model.states import Protocol
-
-RESERVED_ID_PREFIX = "~"
-"""Starts these routes' service IDs. It sorts last, because a gateway takes a port's settings from its first route."""
 
 
 def build_reserved_routes(reserved: Mapping[str, Collection[int]], routes: Iterable[Route]) -> dict[str, Route]:

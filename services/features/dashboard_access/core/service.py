@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from swarmbus.features.dashboard_access.objects import SERVE_COMMAND, PublishedDashboard
 from swarmbus.kit.errors import InvalidArgument, reject
-from swarmbus.kit.model.networking.exclusive_hostnames import WEB_PORTS, find_hostname_overlap
-from swarmbus.kit.model.networking.ingress import ANY, effective_port, get_routed_hostnames, list_hostnames
+from swarmbus.kit.model.networking.exclusive_hostnames import WEB_PORTS, find_hostname_overlap, receives_every_hostname
+from swarmbus.kit.model.networking.ingress import effective_port, list_hostnames
 from swarmbus.kit.model.networking.port_sharing import SHARED_PORT_FIELDS, is_port_shareable
 from swarmbus.kit.model.networking.served_ports import list_served_ports
 from swarmbus.kit.model.objects import Node, Service
@@ -28,7 +28,7 @@ from swarmbus.kit.model.specs import (
     ServiceSpec,
     TaskSpec,
 )
-from swarmbus.kit.model.states import BalanceAlgorithm, Protocol, Role
+from swarmbus.kit.model.states import BalanceAlgorithm, Role
 from swarmbus.kit.model.task_declarations import declare_system_task
 from swarmbus.kit.model.validation.validate_ingress import check_hostname, is_ip_address
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
@@ -136,7 +136,7 @@ def find_route_conflict(spec: ServiceSpec, others: Iterable[Service]) -> str:
 def has_catch_all(spec: ServiceSpec, site: Site) -> bool:
     """Return whether a service can serve a site that isn't published yet, or get a certificate for it."""
     ports = (each for each in list_served_ports(spec) if each.published_port in {*WEB_PORTS, site.port})
-    return any(each.protocol is Protocol.TCP and ANY in get_routed_hostnames(each.ingress) for each in ports)
+    return any(map(receives_every_hostname, ports))
 
 
 def find_worker_at(addresses: Collection[str], nodes: Collection[Node]) -> Node | None:

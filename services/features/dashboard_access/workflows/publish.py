@@ -43,6 +43,7 @@ from swarmbus.kit.model.networking.served_ports import list_served_ports
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.state.transaction_checks import current_and_rollback_specs
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
 from swarmbus.operations.reachability import warn_about_unreachable_ports
@@ -178,19 +179,21 @@ async def _check_name_avoids_workers(context: Context, site: Site) -> None:
 
 async def _check_key_is_private(context: Context, site: Site, others: Sequence[Service]) -> None:
     """Raise FailedPrecondition if another service gives the certificate's key to operators or workers."""
+    specs = [spec for each in others for spec in current_and_rollback_specs(each)]
     readers = [
-        each.spec
-        for each in others
-        if any(used.secret_name.lower() == site.secret.lower() for used in each.spec.task.container.secrets)
+        spec
+        for spec in specs
+        if any(used.secret_name.lower() == site.secret.lower() for used in spec.task.container.secrets)
     ]
     admin_only = await fetch_admin_only(context, readers)
     if name := next((each.annotations.name for each in readers if not admin_only.describe(each)), ""):
         raise FailedPrecondition(f"operators can read secret {site.secret} in service {name}: use another certificate")
-    for service in others:
-        served = {port.ingress.tls_secret.lower() for port in list_served_ports(service.spec)}
-        if service.spec in readers or site.secret.lower() in served:
+    for spec in specs:
+        served = {port.ingress.tls_secret.lower() for port in list_served_ports(spec)}
+        if spec in readers or site.secret.lower() in served:
+            name = spec.annotations.name
             raise FailedPrecondition(
-                f"workers can get secret {site.secret} through service {service.name}: use another certificate"
+                f"workers can get secret {site.secret} through service {name}: use another certificate"
             )
 
 

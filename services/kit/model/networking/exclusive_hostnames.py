@@ -15,6 +15,16 @@ from swarmbus.kit.model.states import Protocol
 
 WEB_PORTS = (80, 443)
 """Browsers treat a hostname on these two ports as one site, and ACME servers validate a hostname on them."""
+RESERVED_ID_PREFIX = "~"
+"""Starts the service IDs of routes that only reserve a hostname.
+
+It sorts last, because a gateway takes a port's settings from its first route.
+"""
+
+
+def receives_every_hostname(port: PortConfig) -> bool:
+    """Return whether a port is a catch-all, or isn't routed by name. Host mode bypasses a port's hostname options."""
+    return port.protocol is Protocol.TCP and (ANY in get_routed_hostnames(port.ingress) or not is_port_shareable(port))
 
 
 def find_named_overlap(hosts: Iterable[str], port: PortConfig) -> str:
@@ -37,10 +47,10 @@ def find_hostname_overlap(owned: Sequence[PortConfig], others: Iterable[PortConf
         return ""
     numbers = {port.published_port for port in owned}
     for port in others:
-        names, number = get_routed_hostnames(port.ingress), port.published_port
+        number = port.published_port
         if overlap := find_named_overlap(hosts, port):
             return overlap
         is_overridden = is_port_shareable(port) and number in numbers
-        if ANY in names and port.protocol is Protocol.TCP and number in WEB_PORTS and not is_overridden:
+        if receives_every_hostname(port) and number in WEB_PORTS and not is_overridden:
             return f"serves every hostname on port {number}"
     return ""
