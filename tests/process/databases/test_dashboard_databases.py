@@ -76,7 +76,9 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         cluster.manager.stop()
         with cluster.manager.start("--listen-http", LISTENER).client() as client:
             tokens = {role.value: client.users.create(f"an-{role}", role, ttl_s=3600).token for role in UserRole}
-            tokens["stranger"] = client.users.create("stranger", UserRole.OPERATOR, ttl_s=3600, stacks=("other",)).token
+            tokens["other_user"] = client.users.create(
+                "other_user", UserRole.OPERATOR, ttl_s=3600, stacks=("other",)
+            ).token
         found = Site(cluster, tokens, Databases(cluster.get_socket()))
         wait_until(lambda: all(found.call(each, "/services")[0] == 200 for each in tokens), "the users can sign in")
         yield found
@@ -108,13 +110,13 @@ def check_permissions(site: Site, at: int) -> None:
     restore = {"name": "copy", "source": "shop", "source_volume": volume, "at": at}
     promote = {"name": "copy", "volume": "", "replace": "shop", "replace_volume": volume, "confirm": "shop"}
     assert site.call("", "/ui/databases")[0] == 403
-    for user, is_visible in (("viewer", True), ("stranger", False), ("admin", True)):
+    for user, is_visible in (("viewer", True), ("other_user", False), ("admin", True)):
         assert ("shop" in [each["name"] for each in site.call(user, "/ui/databases")[1]["databases"]]) is is_visible
     for verb, body in (("create", {"name": "new"}), ("restore", restore), ("promote", promote)):
         for path in (f"/ui/databases/{verb}", f"/ui/databases/{verb}/plan"):
             assert [site.call(user, path, body)[0] for user in ("", "viewer")] == [403, 403], path
-            assert site.call("stranger", path, body)[0] in {400, 404}, path
-    for user, status in (("", 403), ("viewer", 403), ("operator", 403), ("stranger", 404), ("admin", 200)):
+            assert site.call("other_user", path, body)[0] in {400, 404}, path
+    for user, status in (("", 403), ("viewer", 403), ("operator", 403), ("other_user", 404), ("admin", 200)):
         assert site.call(user, "/ui/databases/url", {"name": "shop"})[0] == status, user
     for change, error in (
         ({"source_volume": "replaced"}, "other data than the page showed"),
@@ -202,21 +204,21 @@ def test_database_is_created_and_restored_to_before_deletion(site: Site, browser
 
 def test_creation_outlasts_session_and_is_visible_only_to_its_user_and_admins(site: Site) -> None:
     request = {"name": "other_cache", "engine": "valkey:9", "attach": "other"}
-    assert "no backup until an admin" in site.call("stranger", "/ui/databases/create/plan", request)[1]["warnings"][0]
+    assert "no backup until an admin" in site.call("other_user", "/ui/databases/create/plan", request)[1]["warnings"][0]
     with site.cluster.manager.client() as client:
-        link = client.sessions.create_link("stranger")
-    session = site._replace(tokens={"stranger": site.call("", "/ui/login", {"code": link.code})[1]["token"]})
-    assert session.call("stranger", "/ui/databases/create", request)[0] == 202
-    session.call("stranger", "/ui/logout", {})
-    wait_until(lambda: session.call("stranger", "/ui/databases")[0] == 401, "the session has ended")
+        link = client.sessions.create_link("other_user")
+    session = site._replace(tokens={"other_user": site.call("", "/ui/login", {"code": link.code})[1]["token"]})
+    assert session.call("other_user", "/ui/databases/create", request)[0] == 202
+    session.call("other_user", "/ui/logout", {})
+    wait_until(lambda: session.call("other_user", "/ui/databases")[0] == 401, "the session has ended")
 
     def read(user: str) -> Any:
         return site.call(user, "/ui/databases")[1]
 
-    wait_until(lambda: read("stranger")["operations"][0]["state"] != "running", "the command has ended", 180)
-    assert read("stranger")["operations"][0]["state"] == "succeeded", read("stranger")["operations"]
+    wait_until(lambda: read("other_user")["operations"][0]["state"] != "running", "the command has ended", 180)
+    assert read("other_user")["operations"][0]["state"] == "succeeded", read("other_user")["operations"]
     assert [len(read(user)["operations"]) for user in ("viewer", "operator", "admin")] == [0, 0, 1]
-    wait_until(lambda: read("stranger")["databases"][0].get("connections_max"), "the server has reported", 60)
-    (created,) = read("stranger")["databases"]
+    wait_until(lambda: read("other_user")["databases"][0].get("connections_max"), "the server has reported", 60)
+    (created,) = read("other_user")["databases"]
     assert (created["attached"], created["connections"], created["definition"]["is_confined"]) == (["other"], 0, True)
-    assert site.call("stranger", "/ui/databases/url", {"name": "other_cache"})[1]["url"].startswith("redis://")
+    assert site.call("other_user", "/ui/databases/url", {"name": "other_cache"})[1]["url"].startswith("redis://")
