@@ -1,15 +1,22 @@
 """Compares an HTTP port with HAProxy in HTTP mode, Caddy, and Traefik: CPU time per request, all in one run.
 
-``python -m tests.bench.http_proxy [ROUNDS [CANDIDATE|KIND…]]``. Each proxy has one thread, pools connections to the
-same three web servers, and adds forwarding headers. HTTPS ports route by host name and add HSTS. Requests have a
-browser's headers and 100 different paths, and responses are 1 KiB. The candidates alternate within each round. The
-results are medians of the rounds, and of each round's ratio to HAProxy. Caddy and Traefik are skipped unless they are
-on the PATH.
+``python -m tests.bench.http_proxy [ROUNDS [CANDIDATE|KIND|PROTOCOL|requests=N…]]``. Each proxy has one thread, pools
+connections to the same three web servers, and adds forwarding headers.
+HTTPS ports route by host name and add HSTS. Requests have a browser's headers and 100 different paths. The candidates
+alternate within each round. The results are medians of the rounds, and of each round's ratio to HAProxy. Caddy and
+Traefik are skipped unless they are on the PATH.
 
-Three kinds of requests miss the fast path: a POST with a 256-byte body, a GET with a header that changes with each
-request, and a GET whose response is compressed with gzip (Caddy and Traefik are left out). h2load can't change headers,
-so wrk sends those requests, and only with HTTP/1.1. To measure fewer kinds, name them: ``GET``, ``POST``,
-``changing``, or ``gzip``.
+The kinds of requests are:
+
+- ``GET``: the headers repeat, and the response is 1 KiB.
+- ``POST``: the same, with a 256-byte body.
+- ``changing``: a GET with a header that changes with each request. wrk sends it, and only with HTTP/1.1.
+- ``mix``: a browser's mix. Cookies change, one request in ten is a POST, and responses are 1 to 100 KiB. With HTTP/2,
+  cookies repeat and the POSTs have their own connections, because h2load can't vary its requests.
+- ``gzip``: a GET whose response is compressed. Caddy and Traefik are left out.
+
+For a shorter run, name the kinds and the protocols (``h1``, ``tls``, or ``h2``) to measure. ``requests=N`` sets the
+length of a round, which includes its TLS handshakes.
 
 More candidates run only if they are named, and are also compared with ``swarmbus``: ``remote`` has its tasks on another
 node (both gateways combined, with TLS between them), ``watched`` has its traffic collected every second, ``canary``
@@ -55,6 +62,8 @@ HSTS_S = 31536000
 PATHS = [f"/assets/{number * 2654435761:012x}.svg" for number in range(100)]
 CONTENT = "".join(PATHS).encode()[:1024]
 BODY_BYTES = 256
+MIX_BYTES = {f"/pages{path[7:]}": round(1024 * 100 ** (number * 37 % 100 / 99)) for number, path in enumerate(PATHS)}
+"""The size of each response in the mix. The sizes are spread evenly on a logarithmic scale."""
 BROWSER_HEADERS = (
     'sec-ch-ua-platform: "Linux"',
     "user-agent: Mozilla/5.0 (X11; Linux x86_64) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/156.0.0.0 Safari/537.36",
@@ -74,13 +83,30 @@ PROTOCOLS = {
     "HTTP/1.1, TLS": ("https", "--h1", "-c32"),
     "HTTP/2, TLS": ("https", "-c4", "-m16"),
 }
-GET, POST, CHANGING, GZIP = KINDS = ("GET", "POST", "changing", "gzip")
+PROTOCOL_ARGUMENTS = dict(zip(("h1", "tls", "h2"), PROTOCOLS, strict=True))
+GET, POST, CHANGING, MIX, GZIP = KINDS = ("GET", "POST", "changing", "mix", "gzip")
 PORT_NAMES = ("http", "https", "http_gzip", "https_gzip")
 CHANGING_SCRIPT = """local paths, number = {%s}, 0
 request = function()
   number = number + 1
   wrk.headers["x-request-id"] = string.format("%%016x", number * 2654435761)
   return wrk.format("GET", paths[number %% #paths + 1])
+end
+"""
+MIX_SCRIPT = """local paths, number, body = {%s}, 0, string.rep("x", %d)
+request = function()
+  number = number + 1
+  wrk.headers["cookie"] = string.format("session=%%032x; theme=dark; consent=necessary", number * 2654435761)
+  local path = paths[number %% #paths + 1]
+  if math.random(10) == 1 then return wrk.format("POST", path, nil, body) end
+  return wrk.format("GET", path)
+end
+"""
+STOP_SCRIPT = """local left
+init = function(arguments) left = tonumber(arguments[1]) end
+response = function()
+  left = left - 1
+  if left == 0 then wrk.thread:stop() end
 end
 """
 HAPROXY = """global
@@ -269,8 +295,12 @@ async def run_proxies(work_dir: Path, wanted: Sequence[str]) -> AsyncIterator[li
     (work_dir / "www" / "assets").mkdir(parents=True)
     for path in PATHS:
         (work_dir / "www" / path[1:]).write_bytes(CONTENT)
+    (work_dir / "www" / "pages").mkdir()
+    for path, size in MIX_BYTES.items():
+        (work_dir / "www" / path[1:]).write_bytes((CONTENT * 100)[:size])
     (work_dir / "body").write_bytes(CONTENT[:BODY_BYTES])
-    (work_dir / "changing.lua").write_text(CHANGING_SCRIPT % json.dumps(PATHS)[1:-1])
+    (work_dir / "changing.lua").write_text(CHANGING_SCRIPT % json.dumps(PATHS)[1:-1] + STOP_SCRIPT)
+    (work_dir / "mix.lua").write_text(MIX_SCRIPT % (json.dumps(list(MIX_BYTES))[1:-1], BODY_BYTES) + STOP_SCRIPT)
     work_dir.chmod(0o755)
     pem = web_certificate("localhost")
     (work_dir / "site.pem").write_bytes(pem)
@@ -301,21 +331,33 @@ async def run_client(work_dir: Path, *command: str) -> str:
 
 
 async def send_requests(work_dir: Path, proxy: Proxy, protocol: str, kind: str, requests: int) -> int:
-    """Return the number of requests that were sent, or 0 if any failed. wrk sends requests for one second."""
+    """Return the number of requests that were sent, or 0 if any failed. wrk stops after one second at most."""
     scheme, *options = PROTOCOLS[protocol]
     port = proxy.ports[f"{scheme}_gzip" if kind == GZIP else scheme]
     origin = f"{scheme}://localhost:{port}"
     headers = [f"-H{line.replace(', br, zstd', '') if kind == GZIP else line}" for line in BROWSER_HEADERS]
-    if kind == CHANGING:
-        output = await run_client(work_dir, "wrk", "-t1", "-c32", "-d1s", "-schanging.lua", *headers, origin)
+    if kind in {CHANGING, MIX} and "--h1" in options:
+        command = ("wrk", "-t1", "-c32", "-d1s", f"-s{kind}.lua", *headers, origin, str(requests))
+        output = await run_client(work_dir, *command)
         sent = re.search(r"(\d+) requests in", output)
         return int(sent[1]) if sent and "Non-2xx" not in output and "Socket errors" not in output else 0
-    if kind == POST:
-        options.append("-dbody")
-    urls = (origin + path for path in PATHS)
-    output = await run_client(
-        work_dir, "h2load", f"-n{requests}", *options, f"--connect-to={HOST}:{port}", *headers, *urls
+    options += [
+        f"--connect-to={HOST}:{port}",
+        *headers,
+        *(origin + path for path in (MIX_BYTES if kind == MIX else PATHS)),
+    ]
+    if kind != MIX:
+        return await run_h2load(work_dir, kind, requests, options)
+    posts = requests // 10
+    counts = await asyncio.gather(
+        run_h2load(work_dir, GET, requests - posts, options), run_h2load(work_dir, POST, posts, options)
     )
+    return requests if all(counts) else 0
+
+
+async def run_h2load(work_dir: Path, kind: str, requests: int, options: Sequence[str]) -> int:
+    """Return the number of requests, or 0 if any failed."""
+    output = await run_client(work_dir, "h2load", f"-n{requests}", *(["-dbody"] if kind == POST else []), *options)
     if f"status codes: {requests} 2xx" not in output:
         return 0
     # A worker that has used up its compression budget sends responses uncompressed.
@@ -323,16 +365,16 @@ async def send_requests(work_dir: Path, proxy: Proxy, protocol: str, kind: str, 
     return requests if kind != GZIP or content_bytes < requests * len(CONTENT) * 0.7 else 0
 
 
-async def measure_cpu_us(work_dir: Path, proxy: Proxy, protocol: str, kind: str) -> float:
+async def measure_cpu_us(work_dir: Path, proxy: Proxy, protocol: str, kind: str, requests: int) -> float:
     """Return the CPU time per request."""
     before = proxy.read_cpu_s()
-    requests = await send_requests(work_dir, proxy, protocol, kind, REQUESTS)
+    requests = await send_requests(work_dir, proxy, protocol, kind, requests)
     assert requests, f"{protocol}, {kind}: requests to {proxy.name} failed"
     return (proxy.read_cpu_s() - before) / requests * 1e6
 
 
 async def measure_rounds(
-    work_dir: Path, proxies: Sequence[Proxy], protocol: str, kind: str, rounds: int
+    work_dir: Path, proxies: Sequence[Proxy], protocol: str, kind: str, *, rounds: int, requests: int
 ) -> dict[str, list[float]]:
     """Return the CPU time per request in each round, by candidate."""
     proxies = [proxy for proxy in proxies if kind != GZIP or "http_gzip" in proxy.ports]
@@ -343,7 +385,7 @@ async def measure_rounds(
     results: dict[str, list[float]] = {proxy.name: [] for proxy in proxies}
     for _ in range(rounds):
         for proxy in proxies:
-            results[proxy.name].append(await measure_cpu_us(work_dir, proxy, protocol, kind))
+            results[proxy.name].append(await measure_cpu_us(work_dir, proxy, protocol, kind, requests))
     return results
 
 
@@ -358,15 +400,19 @@ def print_row(title: str, names: Sequence[str], cells: dict[str, str]) -> None:
 
 async def main(rounds: int, arguments: Sequence[str]) -> None:
     kinds = [kind for kind in KINDS if kind in arguments] or KINDS
-    wanted = [name for name in arguments if name not in KINDS]
+    protocols = [protocol for name, protocol in PROTOCOL_ARGUMENTS.items() if name in arguments] or list(PROTOCOLS)
+    requests = next((int(each.partition("=")[2]) for each in arguments if each.startswith("requests=")), REQUESTS)
+    wanted = [name for name in arguments if name not in {*KINDS, *PROTOCOL_ARGUMENTS} and "=" not in name]
     with tempfile.TemporaryDirectory() as directory:
         async with run_proxies(Path(directory), wanted) as proxies:
             names = [proxy.name for proxy in proxies]
             print_row("us per request (ratio)", names, {name: name for name in names})
-            for kind, protocol in itertools.product(kinds, PROTOCOLS):
+            for kind, protocol in itertools.product(kinds, protocols):
                 if kind == CHANGING and "--h1" not in PROTOCOLS[protocol]:
                     continue
-                results = await measure_rounds(Path(directory), proxies, protocol, kind, rounds)
+                results = await measure_rounds(
+                    Path(directory), proxies, protocol, kind, rounds=rounds, requests=requests
+                )
                 cells = {
                     name: f"{statistics.median(times):.0f} ({compute_median_ratio(results, name, 'haproxy'):.2f})"
                     for name, times in results.items()
