@@ -17,9 +17,12 @@ from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.exceptions import H2Error
 from h2.settings import SettingCodes
+from hpack.huffman import HuffmanEncoder
+from hpack.huffman_constants import REQUEST_CODES, REQUEST_CODES_LENGTH
+from hpack.huffman_table import decode_huffman
 
 from swarmbus.gateway.core.http.headers import BadRequest
-from swarmbus.gateway.core.http.hpack import HpackDecoder, HpackError, encode_header_block
+from swarmbus.gateway.core.http.hpack import HpackDecoder, HpackError, _decode_huffman, encode_header_block
 from swarmbus.gateway.core.http.http2_messages import RequestHeadParser
 from swarmbus.gateway.core.http.http2_session import PREFACE, SETTINGS, Http2Error, Http2Session
 from swarmbus.gateway.core.http.messages import MalformedMessage, serialize_request_headers
@@ -262,3 +265,19 @@ def test_each_accepted_http2_request_translates_to_exactly_one_valid_http1_reque
         }, fields
         assert {(b":method", head.method), (b":path", head.target)} <= set(fields)
     assert accepted
+
+
+def test_huffman_decoder_matches_library_on_every_symbol_and_ending() -> None:
+    rng, encoder = Random(SEED), HuffmanEncoder(REQUEST_CODES, REQUEST_CODES_LENGTH)
+    texts = [encoder.encode(b"a" * count + bytes([byte]) + b"/") for byte in range(256) for count in range(8)]
+    texts += [encoder.encode(b"a" * count) + bytes([byte]) for byte in range(256) for count in range(9)]
+    texts += [encoder.encode(b"a" * count) + b"\xff" * extra for count in range(1, 9) for extra in range(6)]
+    texts += [rng.randbytes(rng.choice((2, 3, 20, 2000))) for _ in range(ROUNDS * 20)]
+    for text in texts:
+        try:
+            expected = decode_huffman(text)
+        except hpack.HPACKError:
+            with pytest.raises((HpackError, KeyError)):
+                _decode_huffman(text)
+        else:
+            assert _decode_huffman(text) == expected

@@ -12,6 +12,9 @@ Invariants:
 from __future__ import annotations
 
 import re
+import zlib
+from collections.abc import Callable
+from functools import cache
 from typing import Any
 
 TABLE_BYTES = 4096
@@ -35,7 +38,9 @@ _LINES = [b"", *(b"\r\n%b: %b" % field.partition(b"=")[::2] for field in _STATIC
 _NAMES = {field.partition(b"=")[0]: index for index, field in enumerate(_STATIC, 1)}
 _FIRST_DYNAMIC = len(_LINES)
 _NAME = re.compile(rb":?[!#$%&'*+.^_`|~0-9a-z-]++")
-_VALUE = re.compile(rb"[^\0\r\n]*+")
+_NUL, _CR, _LF = b"\0\r\n"
+_ONE_BYTE_INDEXES = bytes(byte - 128 if 128 < byte < 255 else 0 for byte in range(256))
+"""Translates a byte that is a whole indexed field to its index, and any other byte to 0."""
 _SYMBOLS_BY_BITS = {
     5: b"012aceiost", 6: b" %-./3456789=A_bdfghlmnpru", 7: b":BCDEFGHIJKLMNOPQRSTUVWYjkqvwxyz", 8: b"&*,;XZ",
     10: b'!"()?', 11: b"'+|", 12: b"#>", 13: b"\0$@[]~", 14: b"^}", 15: b"<`{", 19: b"\\\xc3\xd0",
@@ -47,6 +52,9 @@ _SYMBOLS_BY_BITS = {
     28: bytes.fromhex("020304050607080b0c0e0f1011121314151718191a1b1c1d1e1f7fdcf9"), 30: b"\n\r\x16",
 }  # fmt: skip
 """The symbols of the Huffman code by code length. The code is canonical, so the lengths define it (appendix B)."""
+_DEFLATE_BITS_MAX = 15
+_CODE_BITS = bytes(next(bits for bits, group in _SYMBOLS_BY_BITS.items() if byte in group) for byte in range(256))
+_REVERSED_BITS = bytes(int(f"{byte:08b}"[::-1], 2) for byte in range(256))
 
 _HuffmanState = dict[str, Any]
 """Maps a hex digit to the next state and the decoded bytes. A string may end in a state that has the key ""."""
@@ -56,7 +64,8 @@ class HpackError(Exception):
     """A header block is invalid, so the connection's header table can no longer be trusted."""
 
 
-def _build_huffman_decoder() -> _HuffmanState:
+@cache
+def _build_huffman_states() -> _HuffmanState:
     """Return the initial state of a state machine that decodes four bits at a time."""
     symbols, number, previous_bits = {}, 0, 0
     for bits, group in _SYMBOLS_BY_BITS.items():
@@ -80,7 +89,43 @@ def _build_huffman_decoder() -> _HuffmanState:
     return states[""]
 
 
-_HUFFMAN_START = _build_huffman_decoder()
+def _build_inflater_factory() -> Callable[[], zlib._Decompress]:
+    """Return a function that creates a zlib decompressor for the Huffman codes of up to 15 bits.
+
+    DEFLATE also uses canonical codes, so a block header can declare these (RFC 1951, section 3.2.7). They cover all
+    printable ASCII except the backslash. Every longer code starts with 15 ones, which become the end of the block. The
+    block has no codes for repetition, so each byte of output takes at least five bits of input.
+    """
+    lengths = [bits if bits <= _DEFLATE_BITS_MAX else 0 for bits in _CODE_BITS] + [_DEFLATE_BITS_MAX, 0]
+    header = (
+        "1" + "01"  # This is the last block, and it declares its own codes.
+        + "00000" + "00000" + "1111"  # It declares 257 literal codes, 1 distance code, and 19 codes for their lengths.
+        + "000" * 3 + "001" * 16  # Each length from 0 to 15 is written with four bits.
+        + "".join(f"{bits:04b}" for bits in lengths)
+        + "010100"  # A space fills the last byte.
+    )  # fmt: skip
+    inflater = zlib.decompressobj(wbits=-9)
+    inflater.decompress(int(header[::-1], 2).to_bytes(len(header) // 8, "little"))
+    return inflater.copy
+
+
+_create_inflater = _build_inflater_factory()
+
+
+def _decode_huffman(text: bytes) -> bytes:
+    """Raises KeyError or HpackError if the string is invalid."""
+    inflated = _create_inflater().decompress(text.translate(_REVERSED_BITS))
+    padding_bits = 8 * len(text) - sum(inflated.translate(_CODE_BITS))
+    if padding_bits < 8 and not ~text[-1] & ((1 << padding_bits) - 1):
+        return inflated
+    # The string has a longer code, or is invalid.
+    state, decoded = _build_huffman_states(), bytearray()
+    for nibble in text.hex():
+        state, symbol = state[nibble]
+        decoded += symbol
+    if "" not in state:
+        raise HpackError("string has invalid padding")
+    return bytes(decoded)
 
 
 def _decode_integer(block: bytes, offset: int, mask: int) -> tuple[int, int]:
@@ -97,18 +142,10 @@ def _decode_integer(block: bytes, offset: int, mask: int) -> tuple[int, int]:
 
 def _decode_string(block: bytes, offset: int) -> tuple[bytes, int]:
     length, start = _decode_integer(block, offset, 127)
-    text = block[start : start + length]
-    if len(text) < length:
+    end = start + length
+    if end > len(block):
         raise HpackError("string is truncated")
-    if block[offset] < 128:
-        return text, start + length
-    state, decoded = _HUFFMAN_START, bytearray()
-    for nibble in text.hex():
-        state, symbol = state[nibble]
-        decoded += symbol
-    if "" not in state:
-        raise HpackError("string has invalid padding")
-    return bytes(decoded), start + length
+    return _decode_huffman(block[start:end]) if block[offset] > 128 else block[start:end], end
 
 
 class HpackDecoder:
@@ -124,15 +161,15 @@ class HpackDecoder:
 
     def decode(self, block: bytes) -> bytes | None:
         """Return a block's header lines, or None if they exceed the size limit. Raises HpackError."""
-        table, offset, end = self._table, 0, len(block)
+        get_line, offset, end = self._table.__getitem__, 0, len(block)
+        indexes = block.translate(_ONE_BYTE_INDEXES) + b"\0"
         lines: list[bytes] = []
         try:
             while offset < end:
-                byte = block[offset]
-                if 128 < byte < 255:
-                    lines.append(table[byte - 128])
-                    offset += 1
-                elif byte >> 5 == 1:
+                if indexes[offset]:
+                    start, offset = offset, indexes.find(0, offset)
+                    lines += map(get_line, indexes[start:offset])
+                elif block[offset] >> 5 == 1:
                     self._table_bytes_max, offset = _decode_integer(block, offset, 31)
                     if lines or self._table_bytes_max > TABLE_BYTES or offset > _SIZE_UPDATES_BYTES_MAX:
                         raise HpackError("invalid table size update")
@@ -161,9 +198,10 @@ class HpackDecoder:
             name, offset = _decode_string(block, offset)
             name = name if _NAME.fullmatch(name) else bytes(len(name))
         value, offset = _decode_string(block, offset)
-        # RFC 9113 forbids whitespace around a value, but gRPC libraries and websites send it.
-        stripped = value if name.startswith(b":") else value.strip(b" \t")
-        line = b"\r\n%b: %b" % (name, stripped if _VALUE.fullmatch(value) else bytes(len(value)))
+        if _NUL in value or _CR in value or _LF in value:
+            line = b"\r\n%b: %b" % (name, bytes(len(value)))
+        else:  # RFC 9113 forbids whitespace around a value, but gRPC libraries and websites send it.
+            line = b"\r\n%b: %b" % (name, value if name[:1] == b":" else value.strip(b" \t"))
         if byte > 63:
             self._table.insert(_FIRST_DYNAMIC, line)
             self._sizes.insert(0, len(name) + len(value) + 32)
