@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from swarmbus.gateway.core.http import http2_session as h2s
-from swarmbus.gateway.core.load_balancing.load_balancer import RandomSource
+from swarmbus.gateway.core.load_balancing.load_balancer import BackendTarget, RandomSource
 from swarmbus.gateway.core.load_balancing.proxy_protocol import Address
 from swarmbus.gateway.plane.http.http2_flow import start_http2
 from swarmbus.gateway.plane.messages import PortSettings
@@ -30,7 +30,7 @@ class Harness:
         self.loop = EpollEventLoop(SystemClock())
         self.client = client
         self.received = b""
-        table = PublishedPortTable(self.loop, RandomSource(1), 100)
+        table = self.table = PublishedPortTable(self.loop, RandomSource(1), 100)
         for name, paths in (("site", []), ("admin", ["/admin"])):
             # The redirect to HTTPS shows that a request was routed, without the need for a task.
             settings = PortSettings(http_head_bytes_max=4096, paths=paths, https_port=443)
@@ -116,3 +116,29 @@ def test_proxy_stops_reading_requests_while_one_mebibyte_of_output_is_unsent(har
     harness.send(frame(h2s.HEADERS, 5, 99_999, WITHOUT_HOST))
     assert harness.flow.session.last_stream_id == stream_ids[-1]
     harness.receive_until(lambda: harness.flow.session.last_stream_id == 99_999)
+
+
+def test_streams_that_paused_for_full_output_all_finish(harness: Harness) -> None:
+    body, stream_ids = bytes(100_000), range(1, 11, 2)
+    with socket.create_server(("127.0.0.1", 0)) as server, contextlib.ExitStack() as stack:
+        target = BackendTarget("task", *server.getsockname())
+        harness.table.route("80/tcp/site", [target], PortSettings(http_head_bytes_max=4096))
+        harness.send(frame(h2s.SETTINGS, 0, 0, struct.pack("!HI", 4, 1 << 20)))
+        harness.send(frame(h2s.WINDOW_UPDATE, 0, 0, struct.pack("!I", 1 << 20)))
+        harness.send(b"".join(frame(h2s.HEADERS, 5, each, WITHOUT_HOST + b"\x01\x01x") for each in stream_ids))
+        server.settimeout(20)
+        for _ in stream_ids:
+            task = stack.enter_context(server.accept()[0])
+            task.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)
+            task.sendall(b"HTTP/1.1 200 OK\r\ncontent-length: %d\r\n\r\n%b" % (len(body), body))
+        harness.receive_until(lambda: harness.flow._paused)
+        harness.receive_until(lambda: len(harness.flows) == 1 and not harness.flow._client.outbox)
+        harness.send(frame(h2s.PING, 0, 0, b"the end\n"))
+        harness.receive_until(lambda: harness.received.endswith(b"the end\n"))
+        for connection in list(target.idle):
+            harness.table.connections.task_pool.discard(connection)
+        harness.loop.turn(0)
+    frames = [each for each in split_frames(harness.received) if each[0] == h2s.DATA]
+    for stream_id in stream_ids:
+        assert b"".join(payload for _, _, each, payload in frames if each == stream_id) == body
+    assert not harness.flow._paused

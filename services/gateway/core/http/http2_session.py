@@ -365,9 +365,9 @@ class Http2Session:
         stream, length = self.streams.get(stream_id), len(content)
         if stream is None:
             return
-        block = encode_header_block(lines)
         fits = 0 < length <= FRAME_BYTES and length <= stream.send_window and length <= self._send_window
-        if fits and stream.is_remote_closed and not self._block_prefix and len(block) <= FRAME_BYTES:
+        fits = fits and stream.is_remote_closed and not self._block_prefix
+        if fits and len(block := encode_header_block(lines)) <= FRAME_BYTES:
             self._send_window -= length
             self._budget += CREDITS_PER_WRITE
             self.content_bytes_sent += length

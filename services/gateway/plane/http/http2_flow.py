@@ -14,6 +14,7 @@ import socket
 import struct
 from collections.abc import Container
 from functools import partial
+from operator import attrgetter
 
 from swarmbus.gateway.core.http.headers import BadRequest, GatewayResponse
 from swarmbus.gateway.core.http.http2_messages import RequestHeadParser
@@ -87,6 +88,8 @@ class Http2Flow:
         self._streams: dict[int, StreamFlow] = {}
         self._ready: dict[StreamFlow, None] = {}
         """The streams that have work to do."""
+        self._paused: dict[int, StreamFlow] = {}
+        """The streams that stopped reading from their tasks because the output was full."""
         self._dialing: set[StreamFlow] = set()
         """The streams that have a new connection to a task."""
         self._held: dict[StreamFlow, None] = {}
@@ -222,7 +225,14 @@ class Http2Flow:
             self._head_timer.cancel()
             self._head_timer = None
 
-    def is_output_full(self) -> bool:
+    def pause_if_full(self, stream_id: int) -> bool:
+        if not self._is_output_full():
+            return False
+        if stream_id in self._streams:
+            self._paused[stream_id] = self._streams[stream_id]
+        return True
+
+    def _is_output_full(self) -> bool:
         # Check both the outbox and the content that the HTTP/2 session has framed since the last write, which isn't in
         # the outbox yet.
         if self.session.content_bytes_sent - self._progress <= UNSENT_BYTES_MAX >= len(self._client.outbox):
@@ -237,6 +247,8 @@ class Http2Flow:
 
     def _flush(self) -> None:
         """Run the streams that have work, and then send their frames together."""
+        if self._paused and not self._is_output_full():
+            self._resume_paused_streams()
         while self._ready:
             ready, self._ready = self._ready, {}
             for stream in ready:
@@ -253,9 +265,8 @@ class Http2Flow:
             return
         if self._was_full and len(client.outbox) <= UNSENT_BYTES_MAX:
             self._was_full, self._progress = False, session.content_bytes_sent
-            # Streams that have transferred the least go first, so that downloads don't delay small responses.
-            self._ready = dict.fromkeys(sorted(self._streams.values(), key=lambda stream: stream.bytes_transferred))
             self._loop.call_soon(self.on_socket_ready)
+            self.flush_soon()
         if session.finished_early and self._discard_timer is None:
             stream_ids, session.finished_early = session.finished_early, []
             self._discard_timer = self._loop.call_later(DISCARD_S, partial(self._stop_discarding, stream_ids))
@@ -263,6 +274,14 @@ class Http2Flow:
             self._record_uploads()
         if client.outbox or session.blocked or self._is_buffering:
             self._record_buffered_responses(has_progressed=self._progress != progress)
+
+    def _resume_paused_streams(self) -> None:
+        # Streams that have transferred the least go first, so that downloads don't delay small responses.
+        for stream in sorted(self._paused.values(), key=attrgetter("bytes_transferred")):
+            if self._is_output_full():
+                return
+            if self._paused.pop(stream.stream.stream_id, None) is not None:
+                self._loop.run_catching_errors(stream.on_socket_ready)
 
     def _stop_discarding(self, stream_ids: list[int]) -> None:
         self._discard_timer = None
@@ -377,6 +396,8 @@ class Http2Flow:
 
     def on_stream_closed(self, stream: StreamFlow) -> None:
         del self._streams[stream.stream.stream_id]
+        if self._paused:
+            self._paused.pop(stream.stream.stream_id, None)
         self._open_heads_bytes -= stream.head_bytes
         self.published.streams -= 1
         self.idle_since = self._loop.now

@@ -39,8 +39,8 @@ class StreamOwner(Protocol):
 
     session: Http2Session
 
-    def is_output_full(self) -> bool:
-        """Return whether streams must stop reading from tasks. If so, they are resumed when there is space."""
+    def pause_if_full(self, stream_id: int) -> bool:
+        """Return whether a stream must stop reading from its task. If so, it is resumed when there is space."""
 
     def flush_soon(self) -> None:
         """Send the session's output at the end of this event loop iteration."""
@@ -80,7 +80,7 @@ class ClientStream(HttpEndpoint):
         return False
 
     def is_output_full(self) -> bool:
-        return self.stream_id in self._session.blocked or self._owner.is_output_full()
+        return self.stream_id in self._session.blocked or self._owner.pause_if_full(self.stream_id)
 
     def send_response(
         self, response: Response, request: Request, *, closes: bool = False, is_complete: bool = False
@@ -159,10 +159,13 @@ class StreamFlow(HttpProxyFlow):
             self._admit_request(may_use_fast_path=True)
             if self._is_fast:
                 return
-        elif self._is_fast and not self._owner.is_output_full() and self._receive_complete_response():
-            exchanges.state = CLOSED
-            self._owner.on_stream_closed(self)
-            return
+        elif self._is_fast:
+            if self._owner.pause_if_full(self.stream.stream_id):
+                return
+            if self._receive_complete_response():
+                exchanges.state = CLOSED
+                self._owner.on_stream_closed(self)
+                return
         self._relay_or_abort()
 
     def _relay_or_abort(self) -> None:
