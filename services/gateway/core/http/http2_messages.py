@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 
-from swarmbus.gateway.core.http.headers import check_request_target
+from swarmbus.gateway.core.http.headers import BadRequest, check_request_target
 from swarmbus.gateway.core.http.messages import (
     CHUNKED,
     HttpMessageParser,
@@ -79,16 +79,21 @@ class RequestHeadParser:
 
 
 def _parse_fields(authority: bytes | None, lines: bytes) -> ParsedHeaders:
-    if _CONNECTION_SPECIFIC.search(lines) or not are_valid_header_lines(lines):
+    if _CONNECTION_SPECIFIC.search(lines):
         raise MalformedMessage("invalid header field")
-    cookies = _COOKIE.findall(lines)
-    if len(cookies) > 1:  # Join multiple Cookie headers into one for HTTP/1.1 (RFC 9113, section 8.2.3).
-        lines = _COOKIE.sub(b"", lines) + b"\r\ncookie: " + b"; ".join(cookies)
-    if authority is not None and b"\r\nhost: %b\r" % authority not in lines + b"\r":
+    parts = _COOKIE.split(lines)
+    # Join multiple Cookie headers into one for HTTP/1.1 (RFC 9113, section 8.2.3).
+    joined = lines if len(parts) <= 3 else b"%b\r\ncookie: %b" % (b"".join(parts[::2]), b"; ".join(parts[1::2]))
+    if authority is not None and b"\r\nhost: %b\r" % authority not in joined + b"\r":
         # Add a Host header from :authority. If the request already has a different Host header, it then has two, and
         # the parser rejects it.
-        lines += b"\r\nhost: " + authority
-    return parse_request_headers(b"1.1", lines)
+        joined += b"\r\nhost: " + authority
+    try:
+        return parse_request_headers(b"1.1", joined)
+    except BadRequest:
+        if are_valid_header_lines(lines):
+            raise
+        raise MalformedMessage("invalid header field") from None
 
 
 class StreamReader(HttpMessageParser):
