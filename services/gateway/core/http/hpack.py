@@ -141,7 +141,9 @@ def _decode_integer(block: bytes, offset: int, mask: int) -> tuple[int, int]:
 
 
 def _decode_string(block: bytes, offset: int) -> tuple[bytes, int]:
-    length, start = _decode_integer(block, offset, 127)
+    length, start = block[offset] & 127, offset + 1
+    if length == 127:
+        length, start = _decode_integer(block, offset, 127)
     end = start + length
     if end > len(block):
         raise HpackError("string is truncated")

@@ -70,10 +70,12 @@ class ClientStream(HttpEndpoint):
         self._session = owner.session
 
     def read(self) -> bool:
-        self.may_read = self.reader.has_unread
-        if self.may_read:
-            self._session.consume(self.stream_id, self.reader.read())
-        return self.may_read
+        reader = self.reader
+        has_unread = reader.has_unread
+        if has_unread:
+            self._session.consume(self.stream_id, reader.read())
+        self.may_read = bool(reader.received)
+        return has_unread
 
     def flush(self) -> bool:
         """Return False, because the connection writes the frames of all streams together."""
@@ -173,7 +175,9 @@ class StreamFlow(HttpProxyFlow):
         if exchanges.state in TERMINAL_STATES or exchanges.state is ADMITTING:
             return
         super()._relay_or_abort()
-        if exchanges.state is AWAITING_REQUEST:
+        if exchanges.state is AWAITING_REQUEST and exchanges.task is None and self.stream.has_ended_response:
+            self._close_stream()
+        elif exchanges.state is AWAITING_REQUEST:
             self.abort()
         elif self._is_new_connection and exchanges.state is not DIALING and exchanges.state is not AWAITING_RESPONSE:
             self._is_new_connection = False
@@ -209,8 +213,13 @@ class StreamFlow(HttpProxyFlow):
     def _run_client_action(self, action: HttpProxyAction | SwitchProtocolAction) -> None:
         """Close the stream. All client actions of a stream are ways to close it."""
         del action
+        self._close_stream()
+
+    def _close_stream(self) -> None:
         stream, session = self.stream, self._owner.session
+        self._exchanges.state = CLOSED
         if not stream.has_ended_response and stream.stream_id in session.streams:
             session.reset(stream.stream_id, stream.reset_code or INTERNAL_ERROR)
-        session.consume(stream.stream_id, len(stream.reader.received))
+        if stream.reader.received:
+            session.consume(stream.stream_id, len(stream.reader.received))
         self._owner.on_stream_closed(self)
