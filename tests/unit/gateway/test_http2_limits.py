@@ -117,6 +117,24 @@ def test_ambiguous_http2_request_is_rejected(lines: bytes) -> None:
         RequestHeadParser().parse(lines, is_end=True)
 
 
+def test_each_request_gets_only_its_own_cookies() -> None:
+    parser = RequestHeadParser()
+    for lines, expected in (
+        (b"\r\ncookie: a=1\r\nx: y\r\ncookie: b=2", b"\r\nx: y\r\ncookie: a=1; b=2"),
+        (b"\r\nx: y\r\ncookie: c=3", b"\r\nx: y\r\ncookie: c=3"),
+        (b"\r\nx: y", b"\r\nx: y"),
+    ) * 2:
+        assert parser.parse(HEAD + lines, is_end=True).lines == expected
+
+
+@pytest.mark.parametrize("field", [b"cookie: \0", b"cookie: a\vb", b"cookie: a\r\nz: \f", b"z: \0", b"\0: z"])
+def test_invalid_field_is_malformed_although_the_other_fields_are_cached(field: bytes) -> None:
+    parser = RequestHeadParser()
+    parser.parse(HEAD + b"\r\nx: y\r\ncookie: a", is_end=True)
+    with pytest.raises(MalformedMessage):
+        parser.parse(HEAD + b"\r\nx: y\r\n" + field, is_end=True)
+
+
 @pytest.mark.parametrize(("content", "is_end"), [(b"abc", False), (b"a", True)])
 def test_http2_body_must_match_content_length(content: bytes, is_end: bool) -> None:
     with pytest.raises(MalformedMessage):

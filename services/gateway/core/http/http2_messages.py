@@ -39,7 +39,7 @@ _COOKIE = re.compile(rb"\r\ncookie: ([^\r]*+)")
 
 
 class RequestHeadParser:
-    """Parses the requests of one connection. Most differ from a recent request only in their path."""
+    """Parses the requests of one connection. Most differ from a recent request only in their path or cookies."""
 
     __slots__ = ("_cache",)
 
@@ -70,7 +70,17 @@ class RequestHeadParser:
         return tuple.__new__(Request, (method, target, b"2", known, others, length, False, binds_connection))
 
     def _parse_and_cache(self, authority: bytes | None, lines: bytes) -> ParsedHeaders:
-        parsed = _parse_fields(authority, lines)
+        parts = _COOKIE.split(lines)
+        if len(parts) == 1:
+            parsed = _parse_fields(authority, lines)
+        else:
+            # Join the Cookie headers into one for HTTP/1.1 (RFC 9113, section 8.2.3). The gateway doesn't interpret
+            # it, so the other fields are parsed and cached without it.
+            cookie, key = b"\r\ncookie: " + b"; ".join(parts[1::2]), (authority, b"".join(parts[::2]))
+            if not are_valid_header_lines(cookie):
+                raise MalformedMessage("invalid header field")
+            known, others, length, is_last, binds_connection = self._cache.get(key) or self._parse_and_cache(*key)
+            parsed = known, others + cookie, length, is_last, binds_connection
         if len(self._cache) >= CACHED_HEADS_MAX:
             self._cache.clear()
         if len(lines) + len(authority or b"") <= CACHED_HEAD_BYTES_MAX:
@@ -81,15 +91,12 @@ class RequestHeadParser:
 def _parse_fields(authority: bytes | None, lines: bytes) -> ParsedHeaders:
     if _CONNECTION_SPECIFIC.search(lines):
         raise MalformedMessage("invalid header field")
-    parts = _COOKIE.split(lines)
-    # Join multiple Cookie headers into one for HTTP/1.1 (RFC 9113, section 8.2.3).
-    joined = lines if len(parts) <= 3 else b"%b\r\ncookie: %b" % (b"".join(parts[::2]), b"; ".join(parts[1::2]))
-    if authority is not None and b"\r\nhost: %b\r" % authority not in joined + b"\r":
+    if authority is not None and b"\r\nhost: %b\r" % authority not in lines + b"\r":
         # Add a Host header from :authority. If the request already has a different Host header, it then has two, and
         # the parser rejects it.
-        joined += b"\r\nhost: " + authority
+        lines += b"\r\nhost: " + authority
     try:
-        return parse_request_headers(b"1.1", joined)
+        return parse_request_headers(b"1.1", lines)
     except BadRequest:
         if are_valid_header_lines(lines):
             raise
