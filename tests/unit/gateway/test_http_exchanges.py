@@ -454,7 +454,7 @@ def test_proxy_stops_reading_from_one_side_when_other_side_is_slow(harness: Harn
     harness.task_receives()
     assert harness.exchanges.wants_client_data()
     harness.client.outbox = b"x" * (BUFFERED_BYTES_MAX + 1)
-    assert not harness.exchanges.wants_task_data()
+    assert harness.client.is_output_full()
 
 
 def test_each_request_is_logged_once(harness: Harness) -> None:

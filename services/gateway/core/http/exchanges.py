@@ -42,6 +42,7 @@ from swarmbus.gateway.core.http.states import (
     DIALING,
     FORWARDING_RESPONSE,
     LINGERING,
+    POOL_TASK,
     SWITCHED,
     TERMINAL_STATES,
     DialBackendAction,
@@ -211,9 +212,17 @@ class HttpProxyStateMachine:
         return False
 
     def forward_request(
-        self, settings: HttpProxySettings, pool: BackendPool, now: float, first: BackendTarget | None = None
+        self,
+        settings: HttpProxySettings,
+        pool: BackendPool,
+        now: float,
+        first: BackendTarget | None = None,
+        pooled: HttpPeerBuffers | None = None,
     ) -> None:
-        """Forward the request to a task in this pool, preferably to ``first``."""
+        """Forward the request to a task in this pool, preferably to ``first``.
+
+        ``pooled`` is an idle connection to ``first``, for a client without a task connection and a body within the limit.
+        """
         request = self.request
         assert request is not None, "there is a request to admit"
         was_idle = now - self._requested_at > IDLE_REUSE_MAX_S
@@ -223,6 +232,9 @@ class HttpProxyStateMachine:
         self._body_left = settings.http_body_bytes_max or _ANY_LENGTH
         if request.length > self._body_left:
             self.reject(_body_too_large_error())
+        elif pooled is not None:
+            self.task, self.target = pooled, first
+            self._send_request()
         elif not self._is_task_connection_reusable() or first not in {None, self.target}:
             self._queue_dial_action(DialBackendAction(first))
         elif was_idle and not self.is_retryable:
@@ -277,8 +289,8 @@ class HttpProxyStateMachine:
         return error_page(status, b"" if self.admission is None else self.admission.error_page)
 
     def _forward_request_body(self) -> bool:
-        client, reader, request, task = self.client, self.client.reader, self.request, self.task
-        if task is None or request is None:
+        reader, request, task, target = self.client.reader, self.request, self.task, self.target
+        if task is None or target is None or request is None:
             return False
         content = reader.body()
         if content:
@@ -287,9 +299,10 @@ class HttpProxyStateMachine:
                 if self._body_left < 0:
                     raise _body_too_large_error()
             task.send_body(content)
-            self._count_transferred_bytes(len(content), 0)
+            self.moved += len(content)
+            target.bytes_in += len(content)
         elif not reader.is_complete:
-            if client.at_eof:
+            if self.client.at_eof:
                 raise BadRequest(400, "incomplete HTTP request body")
             return False
         self._may_repeat = False
@@ -314,12 +327,12 @@ class HttpProxyStateMachine:
         self.acts.append(dial)
 
     def _send_request(self) -> None:
-        request, task = self.request, self.task
+        request, task, target = self.request, self.task, self.target
         assert request is not None, "there is a request to send"
-        assert task is not None and self.target is not None, "there is a task to send it to"  # noqa: PT018
-        if (options := self.target.options) and self.admission is not None:
+        assert task is not None and target is not None, "there is a task to send it to"  # noqa: PT018
+        if self.admission is not None and (options := target.options):
             request = next((each for key, each in self.admission.by_version if key == options), request)
-        self.meter.record_sent(self.target)
+        self.meter.record_sent(target)
         if self.compression is not None:
             request = self.compression.restore_etags(request)
         upgrade = self._get_allowed_upgrade(request) if b"upgrade" in request.known else b""
@@ -331,18 +344,14 @@ class HttpProxyStateMachine:
             self.acts.append(HttpProxyAction.REQUIRE_RECEIPT)
         if request.binds_connection:
             task.is_shared, task.is_bound = False, True
-        self._count_transferred_bytes(
-            task.send_request(request, self.forwarding.header_lines(request.known), upgrade), 0
-        )
+        size = task.send_request(request, self.forwarding.header_lines(request.known), upgrade)
+        self.moved += size
+        target.bytes_in += size
         self.state = AWAITING_RESPONSE
 
     def _get_allowed_upgrade(self, request: Request) -> bytes:
         taken = [protocol.encode() for protocol in self._settings.upgrades]
         return b"" if request.version == b"1.0" else parse_allowed_upgrades(request.known, taken)
-
-    def wants_task_data(self) -> bool:
-        """Return whether more task data can be processed now."""
-        return not self.client.is_output_full()
 
     def apply_task_data(self, now: float) -> bool:
         """Process the task's buffered data. Return False if more data is needed to continue."""
@@ -386,18 +395,16 @@ class HttpProxyStateMachine:
         """Forward a response that arrived with its entire body and has no connection options."""
         target = self.target
         assert target is not None, "a task has responded"
-        target.response_latency.record(now - self._requested_at)
-        self.meter.record_response(raw_response.startswith(b"5", 9), is_client_error=raw_response.startswith(b"4", 9))
-        self.meter.finish()
-        self._count_transferred_bytes(0, len(raw_response))
+        status = int(raw_response[9:12])
+        self.meter.finish_with_response(target, raw_response[9], now - self._requested_at)
+        self.moved += len(raw_response)
+        target.bytes_out += len(raw_response)
         self.client.send_complete_response(raw_response, self._settings.hsts_s)
         if self._settings.logged_as:
-            self._queue_access_log_entry(
-                int(raw_response[9:12]), len(raw_response) - raw_response.index(b"\r\n\r\n") - 4
-            )
+            self._queue_access_log_entry(status, len(raw_response) - raw_response.index(b"\r\n\r\n") - 4)
         self.request = None
         self.state = AWAITING_REQUEST
-        self._finish_with_task(request, int(raw_response[9:12]))
+        self._finish_with_task(request, status)
 
     def _finish_with_task(self, request: Request, status: int) -> None:
         """After a complete exchange, pool the task connection, keep it for this client, or close it."""
@@ -405,7 +412,7 @@ class HttpProxyStateMachine:
         if task is None or target is None or not self._is_task_connection_reusable():
             self.release_task_connection()
         elif task.is_shared and task.is_clean_after(request, status):
-            self.acts.append(HttpProxyAction.POOL_TASK)
+            self.acts.append(POOL_TASK)
             target.open -= 1
             self.task = self.target = None
         elif task.is_shared or self.state is CLOSING:
@@ -414,7 +421,8 @@ class HttpProxyStateMachine:
     def _start_response(self, response: Response, request: Request, now: float, *, is_complete: bool) -> None:
         client, target = self.client, self.target
         assert target is not None, "a task has responded"
-        response = response._replace(lines=self._rewrite_headers(response.lines))
+        if (lines := self._rewrite_headers(response.lines)) is not response.lines:
+            response = response._replace(lines=lines)
         if self.compression is not None:
             response, self.compressor = self.compression.start_response(response, request)
         self._response = response
@@ -431,7 +439,9 @@ class HttpProxyStateMachine:
         if self.compressor is not None and (content or reader.is_complete):
             content = self.compressor.compress(content, is_end=reader.is_complete)
         if content:
-            self._count_transferred_bytes(0, len(content))
+            assert self.target is not None, "a task has responded"
+            self.moved += len(content)
+            self.target.bytes_out += len(content)
             self._body_bytes += len(content)
             client.send_body(content)
         if reader.is_complete:
@@ -596,12 +606,6 @@ class HttpProxyStateMachine:
     def _queue_access_log_entry(self, status: int, body_bytes: int = 0, *, broke_off: bool = False) -> None:
         task_id = "" if self.target is None else self.target.task_id
         self.acts.append(WriteAccessLogAction(status, task_id, body_bytes, broke_off=broke_off))
-
-    def _count_transferred_bytes(self, bytes_in: int, bytes_out: int) -> None:
-        self.moved += bytes_in + bytes_out
-        if self.target is not None:
-            self.target.bytes_in += bytes_in
-            self.target.bytes_out += bytes_out
 
 
 def _body_too_large_error() -> BadRequest:

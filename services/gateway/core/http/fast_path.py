@@ -60,7 +60,7 @@ class FastPathStateMachine(HttpProxyStateMachine):
         target.open -= 1
         target.bytes_out += len(raw_response)
         self.moved += len(raw_response)
-        self.meter.finish_with_response(target, raw_response[9], now)
+        self.meter.finish_with_response(target, raw_response[9], now - self._requested_at)
         self.client.send_complete_response(raw_response, self._settings.hsts_s)
         self.request = self.task = self.target = None
         self.state = AWAITING_REQUEST

@@ -270,7 +270,7 @@ class Visitor(NamedTuple):
 class ForwardingHeaders:
     """Identifies the visitors on one connection, and builds the forwarding headers that describe them to tasks."""
 
-    __slots__ = ("_cached", "_is_balancer", "_is_proxy", "_peer")
+    __slots__ = ("_cached", "_is_balancer", "_is_proxy", "_peer", "_visitor")
 
     def __init__(
         self,
@@ -291,16 +291,20 @@ class ForwardingHeaders:
         host = f"[{local_address}]:{port}" if ":" in local_address else f"{local_address}:{port}"
         self._peer = Visitor(client, scheme, host.encode(), port)
         """The connection's own hop. Its host is the default for an HTTP/1.0 request that has no Host header."""
+        self._visitor = self._peer
+        """The visitor of the previous request, if the client isn't a proxy."""
         self._is_proxy, self._is_balancer = is_proxy, is_balancer
         self._cached: tuple[KnownHeaders | None, bytes] = None, b""
         """The previous request's headers and the lines built from them. Most clients repeat the same headers."""
 
     def identify(self, known: KnownHeaders) -> Visitor:
         """Return the visitor of the request with these headers."""
-        address, scheme, host, port = self._peer
-        host = known.get(b"host", host)
+        host = known.get(b"host", self._peer.host)
         if self._is_proxy is None:
-            return Visitor(address, scheme, host, port)
+            if host != self._visitor.host:
+                self._visitor = self._peer._replace(host=host)
+            return self._visitor
+        address, scheme, _, port = self._peer
         address = _parse_forwarded_client_ip(known, address, self._is_proxy)
         if reported := _SCHEMES.get(known.get(b"x-forwarded-proto", b"").partition(b",")[0].strip().lower()):
             # The visitor connected to the proxy, so the port of this connection isn't the visitor's.

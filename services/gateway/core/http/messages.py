@@ -33,6 +33,7 @@ from swarmbus.gateway.core.http.headers import (
 )
 
 RESPONSE_HEAD_BYTES_MAX = 1 << 16
+_SLASH = ord("/")
 _CLOSE = b"\r\nconnection: close"
 CHUNKED = -1
 """Special body length: the body uses chunked encoding."""
@@ -49,8 +50,8 @@ _HEADERS = rb"((?>(?:\r\n" + _TOKEN + rb":" + _TEXT + rb")*))"
 
 It uses an atomic group instead of ``*+``, because before Python 3.11.5, ``*+`` on a group matches less than it should.
 """
-_REQUEST_LINE = re.compile(rb"(" + _TOKEN + rb") ([!-~\x80-\xff]++) HTTP/([0-9]\.[0-9])")
-_SIMPLE_GET = re.compile(rb"GET (/[!-~]*+) HTTP/1\.1")
+_REQUEST_LINE = re.compile(rb"(" + _TOKEN + rb") ([!-~\x80-\xff]++) HTTP/(?=([0-9]\.[0-9])\r\n)")
+"""Matches a request line. The match ends before the version."""
 _CONNECTION_AUTH = re.compile(rb"\r\n[Aa](?i:uthorization:[ \t]*+(?:ntlm|negotiate))")
 _REQUEST_HEADERS = re.compile(_HEADERS)
 _RESPONSE = re.compile(rb"HTTP/([0-9]\.[0-9]) ([1-9][0-9]{2})(?: (" + _TEXT + rb"))?" + _HEADERS)
@@ -128,9 +129,9 @@ class HttpMessageParser:
         "_length",
         "_parsed",
         "_previous_head",
-        "_repeated_suffix",
         "_searched",
         "_stage",
+        "_version",
         "data",
         "is_complete",
         "trailers",
@@ -142,8 +143,6 @@ class HttpMessageParser:
         self.is_complete = True
         self.trailers = b""
         """The trailer lines of the last message, without hop-by-hop fields."""
-        self._repeated_suffix = b""
-        """Everything after the request line of the previous request, if that was HTTP/1.1 without a body."""
         self._head_bytes_max = head_bytes_max
         self._has_skipped = False
         self._searched = 0
@@ -152,24 +151,37 @@ class HttpMessageParser:
         self._left = 0
         """The number of bytes remaining in the body or the current chunk."""
         self._stage = _SIZE
-        self._previous_head = b"", b""
-        """The version and headers of the previous request. Most clients repeat the same headers."""
-        self._parsed = _NO_HEADERS
+        self._previous_head = b""
+        """The previous request's head, from its version to its end. Most clients repeat the same headers."""
+        self._version, self._parsed = b"", _NO_HEADERS
         """The parsed form of ``_previous_head``."""
 
     def request(self) -> Request | None:
         """Return the next request, or None if its headers are incomplete. Raises BadRequest."""
-        data, suffix = self.data, self._repeated_suffix
-        if suffix and data.endswith(suffix) and len(data) <= self._head_bytes_max:
-            match = _SIMPLE_GET.fullmatch(data, 0, len(data) - len(suffix))
-            if match is not None:
-                self.data = b""
-                self._searched = 0
-                self._has_skipped = False
-                return tuple.__new__(Request, (b"GET", match[1], b"1.1", *self._parsed))
-        return self._parse_request(data)
+        data = self.data
+        # While the headers arrive in pieces, don't match the request line again for each piece.
+        match = None if self._searched else _REQUEST_LINE.match(data)
+        if match is None or not (self._previous_head and data.startswith(self._previous_head, match.end())):
+            match = self._parse_head(match)
+            if match is None:
+                return None
+            data = self.data
+        end = match.end() + len(self._previous_head)
+        if end - 4 > self._head_bytes_max:
+            raise _build_oversized_head_error(data[: self._head_bytes_max])
+        method, target, _ = match.groups()
+        known, lines, length, is_last, binds_connection = self._parsed
+        if target[0] != _SLASH or method == b"CONNECT":
+            check_request_target(method, target)
+            target, host = to_origin_form(method, target, known.get(b"host"))
+            known = known if host is None else {**known, b"host": host}
+        self._has_skipped = False
+        self._start_body(data[end:], length)
+        return tuple.__new__(Request, (method, target, self._version, known, lines, length, is_last, binds_connection))
 
-    def _parse_request(self, data: bytes) -> Request | None:
+    def _parse_head(self, match: re.Match[bytes] | None) -> re.Match[bytes] | None:
+        """Parse a head into ``_previous_head`` and return its request line, or return None if it is incomplete."""
+        data = self.data
         if data[:2] == b"\r\n" and not self._has_skipped:
             # Skip one empty line, which some old clients send after a request body (RFC 9112, section 2.2).
             self.data = data = data[2:]
@@ -184,28 +196,15 @@ class HttpMessageParser:
                 raise BadRequest(400, "malformed HTTP request")
             self._searched = max(0, len(data) - 3)
             return None
-        self._has_skipped = False
-        end_of_line = data.find(b"\r\n")
-        match = _REQUEST_LINE.fullmatch(data, 0, end_of_line)
+        match = match or _REQUEST_LINE.match(data)
         if match is None:
             raise BadRequest(400, "malformed HTTP request")
-        method, target, version = match.groups()
+        start, version = match.end(), match[3]
         # Treat a higher HTTP/1.x version as 1.1 (RFC 9110, section 2.5).
         version = b"1.1" if b"1.1" < version < b"2" else version
-        raw_head = version, data[end_of_line:end]
-        if raw_head != self._previous_head:
-            self._parsed = parse_request_headers(*raw_head)
-            self._previous_head = raw_head
-            self._repeated_suffix = b""
-        elif version == b"1.1" and not self._parsed[2]:
-            self._repeated_suffix = data[end_of_line : end + 4]
-        known, lines, length, is_last, binds_connection = self._parsed
-        if not target.startswith(b"/") or method == b"CONNECT":
-            check_request_target(method, target)
-            target, host = to_origin_form(method, target, known.get(b"host"))
-            known = known if host is None else {**known, b"host": host}
-        self._start_body(data[end + 4 :], length)
-        return Request(method, target, version, known, lines, length, is_last, binds_connection)
+        self._parsed = parse_request_headers(version, data[start + 3 : end])
+        self._version, self._previous_head = version, data[start : end + 4]
+        return match
 
     def read_passthrough_response(self) -> bytes:
         """Consume and return a response that can be forwarded unchanged. Otherwise, return empty bytes and consume
@@ -249,7 +248,7 @@ class HttpMessageParser:
         length = _response_body_length(method, status, known)
         ends = length == UNTIL_CLOSE or (length == CHUNKED and b"content-length" in known)
         self._start_body(data[rest:], length)
-        return Response(status, reason or b"", known, lines, length, ends or is_last(version, known))
+        return tuple.__new__(Response, (status, reason or b"", known, lines, length, ends or is_last(version, known)))
 
     def body(self) -> bytes:
         """Return the part of the body that has been received. Raises MalformedMessage for invalid data."""
@@ -344,9 +343,8 @@ def _build_oversized_head_error(start: bytes) -> BadRequest:
 def serialize_request_headers(request: Request, forwarding_lines: bytes, upgrade: bytes) -> bytes:
     """Serialize a request's headers for a task, adding ``forwarding_lines`` and the requested ``upgrade``, if any."""
     method, target, _, known, lines, length, _, _ = request
-    return b"%b %b HTTP/1.1%b%b%b\r\n\r\n" % (
-        method, target, lines, forwarding_lines, _build_framing_headers(known, length, chunked=True, upgrade=upgrade),
-    )  # fmt: skip
+    framing = _build_framing_headers(known, length, chunked=True, upgrade=upgrade)
+    return b"".join((method, b" ", target, b" HTTP/1.1", lines, forwarding_lines, framing, b"\r\n\r\n"))
 
 
 def serialize_response_headers(
@@ -413,16 +411,14 @@ def parse_framed_response(method: bytes, status: int, headers: bytes, *, is_end:
 
 def _split_headers(wanted: re.Pattern[bytes], headers: bytes) -> tuple[dict[bytes, bytes], bytes]:
     """Return the headers that match ``wanted`` by name, and the lines of all other headers that may be forwarded."""
-    parts = iter(wanted.split(headers))
+    parts = wanted.split(headers)
     known: dict[bytes, bytes] = {}
-    others = [next(parts)]
-    for name, value, other in zip(parts, parts, parts, strict=True):
-        name, value = name.lower(), value.strip(b" \t")
+    for index in range(1, len(parts), 3):
+        name, value = parts[index].lower(), parts[index + 1].strip(b" \t")
         if name.replace(b"-", b"").isalnum():
             known[name] = known[name] + b", " + value if name in known else value
-        others.append(other)
-    lines = b"".join(others)
-    if hop_by_hop := named_by_connection(known):
+    lines = b"".join(parts[::3])
+    if b"connection" in known and (hop_by_hop := named_by_connection(known)):
         lines = without_headers(lines, hop_by_hop)
     return known, lines
 

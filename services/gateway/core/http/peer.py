@@ -59,7 +59,7 @@ class HttpPeerBuffers:
 
     def send(self, data: bytes) -> None:
         """Queue data for sending."""
-        self.outbox = self.outbox + data if self.outbox else data
+        self.outbox += data
 
     def send_request(self, request: Request, forwarding_lines: bytes, upgrade: bytes) -> int:
         """Queue a request's head, and return its length."""
@@ -67,7 +67,7 @@ class HttpPeerBuffers:
         self._is_chunked = request.length < 0
         if request.length:
             self.has_sent_body = True
-        self.send(head)
+        self.outbox += head
         return len(head)
 
     def send_response(
@@ -93,7 +93,7 @@ class HttpPeerBuffers:
         )
 
     def send_body(self, content: bytes) -> None:
-        self.send(encode_chunk(content) if self._is_chunked else content)
+        self.outbox += encode_chunk(content) if self._is_chunked else content
 
     def end_body(self, trailers: bytes) -> None:
         """End the message. ``trailers`` are header lines, which only a chunked message can have."""

@@ -60,6 +60,9 @@ class HttpProxyAction(IntEnum):
     """Close the connection after the client has finished sending."""
 
 
+POOL_TASK = HttpProxyAction.POOL_TASK
+
+
 class DialBackendAction(NamedTuple):
     """An action: connect to a task for the request, then call ``on_task_connected`` or ``on_task_unavailable``."""
 

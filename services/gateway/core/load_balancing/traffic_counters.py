@@ -155,7 +155,7 @@ class RequestMeter:
         self.reached_task = True
         """Whether the request's latest attempt got as far as a task. If it didn't, an error is the gateway's own."""
 
-    def start(self, traffic: TrafficCounters, *, is_compared: bool = True) -> None:
+    def start(self, traffic: TrafficCounters, is_compared: bool = True) -> None:
         """Count a new request. ``is_compared`` is false if the request selects its own version."""
         self._traffic, self._is_pending, self._is_compared = traffic, True, is_compared
         self.reached_task = False
@@ -166,39 +166,38 @@ class RequestMeter:
     def start_sent(self, traffic: TrafficCounters, target: BackendTarget, now: float) -> None:
         """Perform ``start`` and ``record_sent`` in one call, for the HTTP fast path."""
         self._traffic = traffic
-        self._is_pending = self._is_compared = True
+        self._is_pending = self._is_compared = self.reached_task = True
         self._started_at = now
         traffic.in_flight += 1
         traffic.time_sum -= now
         if traffic.versions is not None:
             self._attempt, self._sent_at = traffic.versions.by_version[target.is_canary], now
 
-    def finish_with_response(self, target: BackendTarget, status_digit: int, now: float) -> None:
-        """Perform ``record_response`` and ``finish``, and record the task's latency, directly after ``start_sent``."""
-        traffic = self._traffic
-        assert traffic is not None, "a request has started"
-        seconds = now - self._started_at
-        bucket = bisect_left(BOUNDS_S, seconds)
+    def finish_with_response(self, target: BackendTarget, status_digit: int, task_s: float) -> None:
+        """Perform ``record_response`` and ``finish`` for a task's complete response, and record the task's latency."""
+        bucket = bisect_left(BOUNDS_S, task_s)
         histogram = target.response_latency
-        histogram.sum_s += seconds
+        histogram.sum_s += task_s
         histogram.counts[BUCKET_BY_REPORTED_BUCKET[bucket]] += 1
-        traffic.responses.latencies[bucket] += 1
-        if status_digit == _SERVER_ERROR_DIGIT:
-            traffic.responses.errors += 1
-        attempt = self._attempt
-        if attempt is not None:
-            attempt.latencies[bucket] += 1
-            attempt.errors += status_digit == _SERVER_ERROR_DIGIT
-            attempt.client_errors += status_digit == _CLIENT_ERROR_DIGIT
-            self._attempt = None
+        traffic, now = self._traffic, self._time.now
+        if traffic is None:
+            return
+        if self._attempt is not None or status_digit == _SERVER_ERROR_DIGIT:
+            self.record_response(
+                status_digit == _SERVER_ERROR_DIGIT, is_client_error=status_digit == _CLIENT_ERROR_DIGIT
+            )
+        elif self._is_pending:  # The request started when it was forwarded, so ``task_s`` is also its latency.
+            traffic.responses.latencies[bucket] += 1
+            self._is_pending = False
         traffic.in_flight -= 1
         traffic.completions += 1
         traffic.time_sum += now
-        self._traffic, self._is_pending = None, False
+        self._traffic = None
 
     def record_sent(self, target: BackendTarget) -> None:
         """Record that the request is sent to a task. A version's latency starts here, so it excludes dialing."""
-        self._attempt = self._find_version_counts(target) if self._is_pending else None
+        has_versions = self._traffic is not None and self._traffic.versions is not None
+        self._attempt = self._find_version_counts(target) if has_versions and self._is_pending else None
         self._sent_at, self.reached_task = self._time.now, True
 
     def record_failed_attempt(self, target: BackendTarget) -> None:

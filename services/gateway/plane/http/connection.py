@@ -24,6 +24,7 @@ from swarmbus.gateway.plane.transport.tls_stream import RECORD_BYTES_MAX, TlsStr
 from swarmbus.kit import portable
 
 FLUSH_THRESHOLD_BYTES = 1 << 16
+"""This much output is sent immediately. Less waits for more data, or for the end of the event loop iteration."""
 _ACK_TIMEOUT_MS = 3000
 """The time in which a healthy host is expected to send a TCP acknowledgment for a request."""
 
@@ -52,10 +53,6 @@ class HttpEndpoint(HttpPeerBuffers, ABC):
     @abstractmethod
     def flush(self) -> bool:
         """Write as much of ``outbox`` as possible. Return True if it was full and now has space. Raises OSError."""
-
-    def should_flush(self) -> bool:
-        """Return whether enough output is buffered to send it now, without waiting to batch it with more data."""
-        return len(self.outbox) >= FLUSH_THRESHOLD_BYTES
 
 
 class HttpConnection(HttpEndpoint):

@@ -17,7 +17,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Container
 from typing import TYPE_CHECKING
 
-from swarmbus.gateway.core.http.exchanges import IDLE_REUSE_MAX_S
+from swarmbus.gateway.core.http.exchanges import IDEMPOTENT_METHODS, IDLE_REUSE_MAX_S
 from swarmbus.gateway.core.http.fast_path import FastPathStateMachine
 from swarmbus.gateway.core.http.headers import (
     GatewayResponse,
@@ -28,6 +28,7 @@ from swarmbus.gateway.core.http.states import (
     ADMITTING,
     CLOSING,
     DIALING,
+    POOL_TASK,
     TERMINAL_STATES,
     DialBackendAction,
     HttpProxyAction,
@@ -46,7 +47,7 @@ from swarmbus.gateway.plane.http.admission import (
 )
 from swarmbus.gateway.plane.http.backend_dialer import DialOptions, HttpBackendDialer
 from swarmbus.gateway.plane.http.client_info import HttpClientInfo
-from swarmbus.gateway.plane.http.connection import HttpEndpoint, TaskConnection
+from swarmbus.gateway.plane.http.connection import FLUSH_THRESHOLD_BYTES, HttpEndpoint, TaskConnection
 from swarmbus.gateway.plane.load_balancing.held_clients import RETRY_AFTER_S
 from swarmbus.gateway.plane.load_balancing.published_port import PublishedPort
 from swarmbus.gateway.plane.load_balancing.task_pool import IDLE_S
@@ -193,36 +194,39 @@ class HttpProxyFlow(ABC):
         """Handle an event on either side."""
 
     def _relay_or_abort(self) -> None:
-        self._is_fast = False
-        try:
-            self._relay_data()
-        except OSError:
-            self.abort()
-
-    def _relay_data(self) -> None:
         """Transfer data between the client and the task, batching the writes.
 
         The number of reads is limited. If more data remains, the transfer continues in the next event loop iteration.
         """
-        client, exchanges = self._client, self._exchanges
-        if exchanges.acts:
-            self._run_actions()
-        for _ in range(READS_PER_TURN):
-            progressed, task = False, self._task
-            if task is not None and (task.may_read or task.reader.data) and exchanges.wants_task_data():
-                progressed = self._receive_from_task(task)
-            if (client.may_read or client.reader.data) and exchanges.wants_client_data():
-                progressed = self._receive_from_client(client) or progressed
-            if exchanges.state in TERMINAL_STATES:
-                return
-            task = self._task
-            if progressed and (client.has_unread_data() or (task is not None and task.has_unread_data())):
-                if client.should_flush() or (task is not None and task.should_flush()):
-                    self._flush()
-            elif not self._flush():
-                return
-        self._flush()
-        self._connections.loop.call_soon(self.on_socket_ready)
+        client, exchanges, reads_left = self._client, self._exchanges, READS_PER_TURN
+        self._is_fast = False
+        try:
+            if exchanges.acts:
+                self._run_actions()
+            while reads_left:
+                reads_left -= 1
+                progressed, task = False, self._task
+                if task is not None and (task.may_read or task.reader.data) and not client.is_output_full():
+                    progressed = self._receive_from_task(task)
+                if (client.may_read or client.reader.data) and exchanges.wants_client_data():
+                    progressed = self._receive_from_client(client) or progressed
+                if exchanges.state in TERMINAL_STATES:
+                    return
+                task = self._task
+                size = len(client.outbox) if task is None else len(client.outbox) + len(task.outbox)
+                if progressed and (client.may_read or client.reader.data or (task and task.has_unread_data())):
+                    if size >= FLUSH_THRESHOLD_BYTES:
+                        self._flush()
+                elif size < FLUSH_THRESHOLD_BYTES and exchanges.state is not CLOSING:
+                    if size:
+                        self._connections.loop.writes.append(self._write_output)
+                    return
+                elif not self._flush():
+                    return
+            self._flush()
+            self._connections.loop.call_soon(self.on_socket_ready)
+        except OSError:
+            self.abort()
 
     def _receive_from_client(self, client: HttpEndpoint) -> bool:
         """Read from the client until the HTTP state machine makes progress, and perform the resulting actions.
@@ -272,7 +276,15 @@ class HttpProxyFlow(ABC):
             self._run_actions()
         return is_unblocked
 
-    # -- the fast path: each step returns False to leave the rest to _relay_data
+    def _write_output(self) -> None:
+        """Write the output of this event loop iteration, unless the connection has been closed or handed off since."""
+        try:
+            if self._exchanges.state not in TERMINAL_STATES and self._flush():
+                self._connections.loop.call_soon(self.on_socket_ready)
+        except OSError:
+            self.abort()
+
+    # -- the fast path: each step returns False to leave the rest to _relay_or_abort
 
     def _send_get(self, request: Request, service: PublishedPort, target: BackendTarget) -> bool:
         """Queue a GET without a body on a pooled connection, if there is one."""
@@ -315,7 +327,7 @@ class HttpProxyFlow(ABC):
             return False
         raw_response = task.reader.read_passthrough_response()
         if not raw_response:
-            # Handle the task's EOF here, because the read above consumed it and ``_relay_data`` wouldn't see it.
+            # Handle the task's EOF here, because the read above consumed it and ``_relay_or_abort`` wouldn't see it.
             if task.at_eof:
                 self._exchanges.apply_task_data(connections.loop.now)
             return False
@@ -354,12 +366,14 @@ class HttpProxyFlow(ABC):
         else:
             self._is_load = True
             self._selected = None
-        if is_simple and may_use_fast_path and service.is_simple and service.policy is None:
+        if not service.is_simple or service.policy is not None:
+            self._apply_route_rules(service, request)
+        elif is_simple and may_use_fast_path:
             target = self._choose_backend(request)
             if target is None or not self._send_get(request, service, target):
                 self._forward_request(target)
         else:
-            self._apply_route_rules(service, request)
+            self._forward_request()
 
     def _apply_route_rules(self, service: PublishedPort, request: Request) -> None:
         exchanges = self._exchanges
@@ -413,7 +427,9 @@ class HttpProxyFlow(ABC):
     def _forward_request(self, first: BackendTarget | None = None) -> None:
         """Count a request that the access controls have admitted, and send it to a task, preferably to ``first``."""
         exchanges, service, now = self._exchanges, self._service, self._connections.loop.now
+        settings = service.settings
         if not self._is_load and service.scaling.is_asleep:
+            exchanges.use_settings(settings)
             exchanges.reject(_build_asleep_response())
             return
         if exchanges.admission is not None:
@@ -425,12 +441,18 @@ class HttpProxyFlow(ABC):
         assert request is not None, "there is a request to forward"
         if first is None and exchanges.target is not None:
             first = self._rebalance_kept_connection(request, exchanges.target)
-        if self._is_load and not 0 < service.settings.http_body_bytes_max < request.length:
-            exchanges.meter.start(service.traffic, is_compared=self._selected is None)
-        self._needs_task_since = now
-        exchanges.compression = self._get_compression().budget if service.settings.compress else None
-        exchanges.forward_request(service.settings, service.pool, now, first)
-        self._restart_idle_timer()
+        self._needs_task_since = self.idle_since = now
+        exchanges.compression = self._get_compression().budget if settings.compress else None
+        if request.length:
+            self._body_client_ip = exchanges.forwarding.identify(request.known).address
+        pooled = None
+        if not 0 < settings.http_body_bytes_max < request.length:
+            if self._is_load:
+                exchanges.meter.start(service.traffic, self._selected is None)
+            if self._task is None and (first := first or self._choose_backend(request)) is not None:
+                pooled = self._take_pooled_connection(request, first)
+        exchanges.forward_request(settings, service.pool, now, first, pooled)
+        self.bytes_at_last_check = exchanges.moved
 
     def _rebalance_kept_connection(self, request: Request, kept: BackendTarget) -> BackendTarget | None:
         """Select the task for a client that has its own connection to ``kept``, or return None for the default."""
@@ -464,7 +486,7 @@ class HttpProxyFlow(ABC):
         acts = self._exchanges.acts
         while acts:
             match acts.pop(0):
-                case HttpProxyAction.POOL_TASK:
+                case action if action is POOL_TASK:  # Every request has this action, and enum lookups are slow.
                     self._pool_task_connection()
                 case HttpProxyAction.CLOSE_TASK:
                     self._close_task_connection()
@@ -505,17 +527,22 @@ class HttpProxyFlow(ABC):
             self._needs_task_since = connections.loop.now
         if target is None or not self._service.pool.is_eligible(target):
             target = self._choose_backend(exchanges.request, action.is_repeat)
-        if has_body := exchanges.request.length:
-            self._body_client_ip = exchanges.forwarding.identify(exchanges.request.known).address
-        if target is not None and not action.is_repeat:
-            task = connections.task_pool.take_reserved(target, self._info, self._body_client_ip) if has_body else None
-            task = task or connections.task_pool.take(target, IDLE_S if exchanges.is_retryable else IDLE_REUSE_MAX_S)
-            if task is not None:
-                target.open += 1
-                task.owner, self._task = self, task
-                exchanges.on_task_connected(task, target)
-                return
-        self._dial_backend(action._replace(first=target))
+        if target is None or action.is_repeat or not (task := self._take_pooled_connection(exchanges.request, target)):
+            self._dial_backend(action._replace(first=target))
+        else:
+            exchanges.on_task_connected(task, target)
+
+    def _take_pooled_connection(self, request: Request, target: BackendTarget) -> TaskConnection | None:
+        pool = self._connections.task_pool
+        task: TaskConnection | None
+        if request.length:
+            task = pool.take_reserved(target, self._info, self._body_client_ip) or pool.take(target, IDLE_REUSE_MAX_S)
+        else:
+            task = pool.take(target, IDLE_S if request.method in IDEMPOTENT_METHODS else IDLE_REUSE_MAX_S)
+        if task is not None:
+            target.open += 1
+            task.owner, self._task = self, task
+        return task
 
     def _dial_backend(self, action: DialBackendAction) -> None:
         options = DialOptions(action.first, self._selected, self._is_load, self._needs_task_since)

@@ -118,14 +118,14 @@ class Http1Flow(HttpProxyFlow):
             or not client.read()
         ):
             return False
-        # Handle the client's EOF here, because the read above consumed it and ``_relay_data`` wouldn't see it.
+        # Handle the client's EOF here, because the read above consumed it and ``_relay_or_abort`` wouldn't see it.
         if client.at_eof:
             exchanges.apply_client_data()
             return False
         try:
             request = client.reader.request()
         except GatewayResponse:
-            # Leave the invalid request to ``_relay_data``. The parser consumed nothing, so it raises the same error
+            # Leave the invalid request to ``_relay_or_abort``. The parser consumed nothing, so it raises the same error
             # there.
             return False
         if request is None:

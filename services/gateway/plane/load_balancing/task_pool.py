@@ -11,7 +11,6 @@ Invariants:
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sized
 from typing import Any, Protocol
 
@@ -54,7 +53,7 @@ class TaskConnectionPool:
         self._targets: set[BackendTarget] = set()
         self._reserved: dict[object, dict[PooledConnection, float]] = {}
         """The connections that are kept for each client, with the time when they became idle."""
-        self._reserved_counts: Counter[BackendTarget] = Counter()
+        self._reserved_counts: dict[BackendTarget, int] = {}
         self._is_sweeping = False
         self.count = 0
 
@@ -74,9 +73,9 @@ class TaskConnectionPool:
         if task.reserved_for is None:
             target.idle[task] = self._loop.now
             self._targets.add(target)
-        elif self._reserved_counts[target] < IDLE_PER_TASK_MAX:
+        elif (count := self._reserved_counts.get(target, 0)) < IDLE_PER_TASK_MAX:
             self._reserved.setdefault(task.reserved_for, {})[task] = self._loop.now
-            self._reserved_counts[target] += 1
+            self._reserved_counts[target] = count + 1
         else:
             task.close()
             return
@@ -114,7 +113,7 @@ class TaskConnectionPool:
 
     def discard_all(self, target: BackendTarget) -> None:
         tasks = list(target.idle)
-        if self._reserved_counts[target]:
+        if self._reserved_counts.get(target):
             tasks += [task for kept in self._reserved.values() for task in kept if task.target is target]
         for task in tasks:
             self.discard(task)
@@ -141,7 +140,7 @@ class TaskConnectionPool:
         oldest = self._loop.now - RESERVED_S
         for task in [task for kept in self._reserved.values() for task, since in kept.items() if since < oldest]:
             self.discard(task)
-        self._reserved_counts = +self._reserved_counts
+        self._reserved_counts = {target: count for target, count in self._reserved_counts.items() if count}
         oldest = self._loop.now - IDLE_S
         for target in self._targets:
             for task in [task for task, since in target.idle.items() if since < oldest]:
