@@ -11,7 +11,6 @@ from swarmbus.client.clusters import DEFAULT
 from swarmbus.client.credential import Credential
 from swarmbus.client.loop_thread import LoopThread as LoopThread
 from swarmbus.client.remote_api import RemoteApi
-from swarmbus.client.waiting import IDLE_S
 from swarmbus.client.watch import ObjectChange
 from swarmbus.features.alerts.records import WAIT_S, Alert, AlertFormat
 from swarmbus.features.releases import messages as releases
@@ -57,7 +56,7 @@ from swarmbus.kit.model.security.stored_logins import RegistryLogin
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import ConfigSpec, NetworkSpec, NodeSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.states import Availability, LogStream
-from swarmbus.kit.model.status.progress import Progress
+from swarmbus.kit.model.status.progress import IDLE_S, Progress
 from swarmbus.kit.model.storage.volumes import VolumeSpec
 
 class BlockingBackups:

@@ -9,8 +9,6 @@ from typing import TYPE_CHECKING, Self
 
 from msgspec.structs import replace
 
-from swarmbus.client import failure_details, log_lines
-from swarmbus.client import watch as feed
 from swarmbus.client.api_part import ApiPart, import_attribute
 from swarmbus.client.connection import ControlConnection, WithoutLeader
 from swarmbus.client.socket import control_socket
@@ -18,8 +16,7 @@ from swarmbus.kit.bus.api import Bus
 from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.features import load_parts
-from swarmbus.kit.messages import control, diagnosis, logs
-from swarmbus.kit.messages import rebalance as moves
+from swarmbus.kit.messages import control
 from swarmbus.kit.messages.method import USER, Empty
 from swarmbus.kit.model.states import LogStream
 from swarmbus.kit.model.status.legacy_text import is_final_text
@@ -50,6 +47,8 @@ if TYPE_CHECKING:
     from swarmbus.client.watch import ObjectChange, Watcher
     from swarmbus.features.alerts.client import Alerts
     from swarmbus.features.releases.client import Releases
+    from swarmbus.kit.messages import diagnosis
+    from swarmbus.kit.messages import rebalance as moves
     from swarmbus.kit.messages.logs import LogBatch, LogLine
     from swarmbus.kit.messages.routes import IngressStatus
     from swarmbus.kit.model.ids import ServiceId
@@ -190,12 +189,16 @@ class Client:
         >>> for finding in (await swarm.why("web")).findings:  # doctest: +SKIP
         ...     print(finding.about, "waits for", finding.waits_for)
         """
+        from swarmbus.kit.messages import diagnosis  # noqa: PLC0415 - slow to import
+
         reply = await self._connection.call(diagnosis.WHY, diagnosis.WhyRequest(ref=ref, stale=stale))
         findings = (replace(each, is_final=each.is_final or is_final_text(each.waits_for)) for each in reply.findings)
         return replace(reply, findings=tuple(findings))
 
     async def last_log_lines(self, task: str, lines: int = 3) -> tuple[str, ...]:
         """Return a task's last log lines, or an empty tuple if its node doesn't respond quickly."""
+        from swarmbus.client import failure_details  # noqa: PLC0415 - slow to import
+
         return await failure_details.last_log_lines(self._connection, task, lines)
 
     @old_names(at_once="parallelism")
@@ -206,12 +209,16 @@ class Client:
         >>> for move in (await swarm.rebalance("web")).moves:  # doctest: +SKIP
         ...     print(move.service_name, move.slot, move.source_name, "->", move.target_name)
         """
+        from swarmbus.kit.messages import rebalance as moves  # noqa: PLC0415 - slow to import
+
         request = moves.RebalanceRequest(services=services, plan=plan, at_once=parallelism)
         return await self._connection.call(moves.REBALANCE, request)
 
     @old_names(most="limit")
     async def history(self, ref: str, *, related: bool = False, limit: int = 200) -> diagnosis.HistoryReply:
         """Return an object's retained change history. ``related`` includes the tasks of a service or node."""
+        from swarmbus.kit.messages import diagnosis  # noqa: PLC0415 - slow to import
+
         return await self._connection.call(
             diagnosis.HISTORY, diagnosis.HistoryRequest(ref=ref, related=related, most=limit)
         )
@@ -235,6 +242,8 @@ class Client:
         >>> async for change in swarm.watch(tables=["task"]):  # doctest: +SKIP
         ...     print(change.action, change.object.id)
         """
+        from swarmbus.client import watch as feed  # noqa: PLC0415 - slow to import
+
         service_ids = tuple([(await self.services.get(ref)).id for ref in services])
         request = control.WatchObjects(
             tables=tuple(tables),
@@ -304,6 +313,9 @@ class Client:
         include_removed: bool = False,
     ) -> AsyncGenerator[LogBatch, None]:
         """Yield batches of log lines as they arrive. ``missing`` lists the nodes that didn't respond."""
+        from swarmbus.client import log_lines  # noqa: PLC0415 - slow to import
+        from swarmbus.kit.messages import logs  # noqa: PLC0415 - slow to import
+
         service_ids: list[ServiceId] = []
         unknown: dict[str, NotFound] = {}
         for ref in services:
@@ -349,6 +361,8 @@ def watch_transactions(client: Client, request: control.WatchObjects) -> AsyncGe
 
     The first item is empty. It signals that the watch is established, and that no later change is missed.
     """
+    from swarmbus.client import watch as feed  # noqa: PLC0415 - slow to import
+
     return feed.watch_transactions(client._connection, request)
 
 
@@ -358,6 +372,8 @@ def watcher(client: Client, *, tables: Iterable[str] = ()) -> Watcher:
     The watcher first yields OPENED. From then on it delivers every change. If it yields OPENED again, changes may have
     been missed.
     """
+    from swarmbus.client import watch as feed  # noqa: PLC0415 - slow to import
+
     return feed.Watcher(client._connection, control.WatchObjects(tables=tuple(tables)))
 
 

@@ -18,7 +18,6 @@ from typing import Generic, TypeVar, cast
 
 from msgspec import Struct
 
-from swarmbus.client import watch
 from swarmbus.client.connection import ControlConnection, OrderT, RetryBudget
 from swarmbus.kit.errors import Conflict, NotFound, SwarmError, with_maybe_executed
 from swarmbus.kit.messages.control import GetRequest, WatchObjects
@@ -90,6 +89,8 @@ class Kind(Struct, Generic[ObjectT, ReplyT], frozen=True):
 
         Raises NotFound if the transaction is too old to be available.
         """
+        from swarmbus.client import watch  # noqa: PLC0415 - slow to import
+
         request = WatchObjects(version=version - 1, ids=(object_id,))
         async with asyncio.timeout(retry_budget.left_s), aclosing(watch.watch(self.connection, request)) as changes:
             change = await anext(changes)

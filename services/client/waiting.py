@@ -21,16 +21,11 @@ from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import BAD, STEADY_S
 from swarmbus.kit.model.status.issues import Issue
-from swarmbus.kit.model.status.progress import Progress, Stage
+from swarmbus.kit.model.status.progress import IDLE_S, Progress, Stage
 from swarmbus.kit.runtime.clock import Clock
 
 DIAGNOSE_AFTER_S = 2.0
 """After this long without progress, the client queries the cluster for the cause."""
-IDLE_S = 60.0
-"""How long a service can make no progress for lack of a suitable node before waiting for it fails.
-
-This gives new nodes time to join, and other tasks time to free capacity.
-"""
 ACCESS_CHANGE_S = 360.0
 """This is longer than the leader of the largest cluster waits for gateways that don't respond."""
 UNAVAILABLE_S = STEADY_S + 5.0

@@ -20,7 +20,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.client.client import Client
-from swarmbus.client.waiting import IDLE_S, build_timeout_error, build_wait_error
+from swarmbus.client.waiting import build_timeout_error, build_wait_error
 from swarmbus.features.databases.core import definitions, specs
 from swarmbus.features.databases.core.concurrent_changes import merge_settings
 from swarmbus.features.databases.core.definitions import get_archiver_name, has_archiver, is_member, read_database
@@ -65,7 +65,7 @@ from swarmbus.kit.model.objects import Network, Secret, Service, Task, get_stack
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Replicated, SecretSpec, ServiceSpec
 from swarmbus.kit.model.states import NodeState, TaskState, UpdateState
-from swarmbus.kit.model.status.progress import Progress, Stage
+from swarmbus.kit.model.status.progress import IDLE_S, Progress, Stage
 from swarmbus.kit.model.status.volume_availability import describe_unavailability
 from swarmbus.kit.model.storage.local_volumes import NODE_ENGINE_NAME, VolumeKey
 from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN, CONFINEMENT_REQUIREMENTS, is_confined

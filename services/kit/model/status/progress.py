@@ -8,6 +8,12 @@ from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.value import Value
 
+IDLE_S = 60.0
+"""How long a service can make no progress for lack of a suitable node before waiting for it fails.
+
+This gives new nodes time to join, and other tasks time to free capacity.
+"""
+
 
 class Stage(StrEnum):
     """A stage in a service's convergence."""

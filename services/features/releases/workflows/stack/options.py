@@ -12,11 +12,11 @@ from typing import IO, Final
 from msgspec.structs import replace
 
 from swarmbus.client.connection import is_isolated_from_host
-from swarmbus.client.waiting import IDLE_S
 from swarmbus.kit.errors import (
     InvalidArgument,
     PermissionDenied,
 )
+from swarmbus.kit.model.status.progress import IDLE_S
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.text_files import decode_text
 from swarmbus.operations.context import Context
