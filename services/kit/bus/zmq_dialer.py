@@ -19,7 +19,6 @@ from swarmbus.kit.bus.call_types import Caller, Limits, RemoteAddress
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.handshake import negotiate_limits, read_welcome
 from swarmbus.kit.bus.local_connect import connect, is_uid_allowed
-from swarmbus.kit.bus.ports import format_address
 from swarmbus.kit.bus.requests import resolve_future
 from swarmbus.kit.bus.zmq_descriptors import peer_uid
 from swarmbus.kit.bus.zmq_socket import (
@@ -199,6 +198,8 @@ async def dial_remote(
     clock: Clock,
 ) -> Connection:
     """Connect to a manager with CURVE. Tries each IP address of the host once."""
+    from swarmbus.kit.bus.ports import format_address  # noqa: PLC0415 - a local connection doesn't need ipaddress
+
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout_s
     server_key = identity.key_in(address.certificate)

@@ -10,7 +10,6 @@ happens outside a read.
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import struct
 from collections.abc import Callable, Mapping
 from itertools import count
@@ -204,6 +203,8 @@ async def resolve_host(host: str, port: int, timeout_s: float = RESOLVE_TIMEOUT_
 
     Names are resolved here because libzmq would resolve them in its I/O thread, which would block all other traffic.
     """
+    import ipaddress  # noqa: PLC0415 - a local connection doesn't need it
+
     try:
         return [str(ipaddress.ip_address(host))]
     except ValueError:

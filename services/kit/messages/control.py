@@ -4,8 +4,6 @@ Reads are linearizable unless the request sets ``stale``. In that case, the rece
 of the store, even without a quorum. After a restart, it first waits until that copy is reasonably up to date.
 """
 
-from __future__ import annotations
-
 from swarmbus.kit.messages.idempotency import Order
 from swarmbus.kit.messages.method import (
     MANAGERS,
@@ -26,7 +24,6 @@ from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import NodeSpec, ServiceSpec
 from swarmbus.kit.model.states import Membership, Role, TaskState
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.model.workloads.spec_features import PORT_POLICIES, list_removed_features
 
 
 class Filters(Value, frozen=True, kw_only=True):
@@ -207,6 +204,8 @@ class UpdateServiceRequest(Order, frozen=True, kw_only=True):
 
 def build_spec_update(service: Service, spec: ServiceSpec) -> UpdateServiceRequest:
     """Return the request that replaces a service's spec. It has no field that the service's managers don't know."""
+    from swarmbus.kit.model.workloads.spec_features import PORT_POLICIES, list_removed_features  # noqa: PLC0415 - slow to import
+
     removed = list_removed_features(service.spec, spec)
     return UpdateServiceRequest(
         service_id=service.id,

@@ -1,7 +1,5 @@
 """The options of a published port that gateways implement. SwarmKit has no equivalent."""
 
-from __future__ import annotations
-
 from swarmbus.kit.model.states import BalanceAlgorithm, DataPlane, ProxyVersion
 from swarmbus.kit.model.value import Value
 

@@ -4,8 +4,6 @@ Each field has one writer. The dispatcher writes ``Task.desired_state``. ``Task.
 to the state ASSIGNED, and by the agent from the state ACCEPTED on. Only the store sets ``meta``.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from swarmbus.kit.model.cluster_specs import AcmeConfig, ClusterSpec

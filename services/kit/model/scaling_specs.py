@@ -1,7 +1,5 @@
 """Specs and statuses of autoscaling and canary releases. SwarmKit has no equivalent."""
 
-from __future__ import annotations
-
 from swarmbus.kit.model.value import Value
 
 METRIC_LABEL = "swarmbus.metric."

@@ -3,8 +3,6 @@
 Durations are in seconds (``_s``), sizes in bytes (``_bytes``), and CPU amounts in billionths of a core (``nano_cpus``).
 """
 
-from __future__ import annotations
-
 from swarmbus.kit.model.ids import ConfigId, NetworkId, SecretId
 from swarmbus.kit.model.ingress_specs import HttpConfig as HttpConfig
 from swarmbus.kit.model.ingress_specs import IngressConfig as IngressConfig
@@ -85,6 +83,13 @@ class SpreadPreference(Value, frozen=True, kw_only=True):
     descriptor: str
 
 
+class Platform(Value, frozen=True, kw_only=True):
+    """CPU architecture and operating system. An empty field matches anything."""
+
+    architecture: str = ""
+    os: str = ""
+
+
 class Placement(Value, frozen=True, kw_only=True):
     """The rules for which nodes can run a service's tasks."""
 
@@ -104,13 +109,6 @@ class Placement(Value, frozen=True, kw_only=True):
     """
     priority: int = 0
     """Tasks with a higher priority are placed first, and can preempt lower ones if the cluster allows it."""
-
-
-class Platform(Value, frozen=True, kw_only=True):
-    """CPU architecture and operating system. An empty field matches anything."""
-
-    architecture: str = ""
-    os: str = ""
 
 
 class Mount(Value, frozen=True, kw_only=True):

@@ -10,8 +10,6 @@ Invariants:
 - Every field has a type and size limit here, so malformed data never reaches the code that handles frames.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta, Struct

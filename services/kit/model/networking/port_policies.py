@@ -5,7 +5,6 @@ Invariant: a port with an access control is reachable only through a gateway tha
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
@@ -13,6 +12,7 @@ from swarmbus.kit.model.networking.ingress import COOKIE, HEADER_OPTIONS, LABELS
 from swarmbus.kit.model.objects import Node, Service
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig, PortConfig, ServiceSpec
 from swarmbus.kit.model.states import Protocol, PublishMode
+from swarmbus.kit.model.syntax.lazy_pattern import compile_lazily
 
 FIREWALL_PLUGIN = "Firewall/task-ports"
 """The engine plugin that a node reports if it blocks direct connections to the ports of its tasks."""
@@ -38,8 +38,10 @@ _POLICY_FIELDS = (
     "redirect_from", "request_headers", "response_headers", "sticky_cookie", "strip_prefix", "trusted_proxies",
 )  # fmt: skip
 _NO_HTTP = HttpConfig()
-_FORWARD_AUTH = re.compile(r"([a-zA-Z0-9][a-zA-Z0-9_.-]*):([a-zA-Z0-9][a-zA-Z0-9_.-]*)(/[!-~]*)?")
-_HTPASSWD_LINE = re.compile(r"([^\x00-\x20:\x7f][^\x00-\x1f:\x7f]*):(\$2[aby]\$([0-9]{2})\$[./A-Za-z0-9]{53})(?::.*)?")
+_FORWARD_AUTH = compile_lazily(r"([a-zA-Z0-9][a-zA-Z0-9_.-]*):([a-zA-Z0-9][a-zA-Z0-9_.-]*)(/[!-~]*)?")
+_HTPASSWD_LINE = compile_lazily(
+    r"([^\x00-\x20:\x7f][^\x00-\x1f:\x7f]*):(\$2[aby]\$([0-9]{2})\$[./A-Za-z0-9]{53})(?::.*)?"
+)
 
 
 class ForwardAuthTarget(NamedTuple):

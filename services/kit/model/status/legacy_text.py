@@ -11,6 +11,7 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import cache
 from typing import Final
 
 from msgspec.structs import asdict, replace
@@ -19,6 +20,7 @@ from swarmbus.kit.errors import ErrorReason, SwarmError
 from swarmbus.kit.model.objects import NO_DISK_SPACE_MESSAGE, NodeStatus, Task, TaskStatus, UpdateStatus
 from swarmbus.kit.model.states import NodeState, TaskState, UpdateState
 from swarmbus.kit.model.status.reasons import NO_REASON, Reason, ReasonCode, UpdateReason
+from swarmbus.kit.model.syntax.lazy_pattern import compile_lazily
 
 # -- tasks and nodes
 
@@ -52,26 +54,24 @@ _NODE_MESSAGES = {
     ReasonCode.DUPLICATE_IDENTITY: "two machines have the identity of this node: {detail}",
 }
 _FORMATS = _ERRORS | _WAITS | _SHUTDOWNS | _NODE_MESSAGES
-_OPTIONAL_DETAIL = re.compile(r"(: \{detail\}| \(\{detail\}\))$")
+_OPTIONAL_DETAIL = compile_lazily(r"(: \{detail\}| \(\{detail\}\))$")
 """Matches the end of a format that is omitted if there is no detail."""
 _FIELD_PATTERNS = {"exit_code": r"\d{1,10}", "subject": r"\S+"}
 _TASK_PREFIX: Final = "task: "
 _BEFORE_HEALTHY: Final = "exited before it became healthy: "
-_STARTED = re.compile(r"started(?:, (image ([0-9a-f]{12})\b)?(.*))?", re.DOTALL)
+_STARTED = compile_lazily(r"started(?:, (image ([0-9a-f]{12})\b)?(.*))?", re.DOTALL)
 _ROUTINE_MESSAGES = frozenset(
     {"", "created", PENDING, "scheduler assigned task to node", "accepted", "preparing", "prepared", "starting"}
 )
 
 
+@cache
 def _compile_format(template: str) -> re.Pattern[str]:
     """Return a pattern that matches the text of a format, with a named group for each field."""
     required, *optional = _OPTIONAL_DETAIL.split(template.removeprefix(_TASK_PREFIX))
     pattern = f"{re.escape(required)}(?:{re.escape(''.join(optional))})?"
     pattern = re.sub(r"\\{(\w+)\\}", lambda field: f"(?P<{field[1]}>{_FIELD_PATTERNS.get(field[1], '.*')})", pattern)
     return re.compile(pattern, re.DOTALL)
-
-
-_PATTERNS = {code: _compile_format(template) for code, template in _FORMATS.items()}
 
 
 def format_reason(reason: Reason) -> str:
@@ -86,7 +86,7 @@ def format_reason(reason: Reason) -> str:
 def _parse_reason(text: str, formats: dict[ReasonCode, str], default: ReasonCode) -> Reason:
     """Return the reason for the first format that matches, or else a ``default`` reason with the text as its detail."""
     for code in formats:
-        if (found := _PATTERNS[code].fullmatch(text)) is not None:
+        if (found := _compile_format(_FORMATS[code]).fullmatch(text)) is not None:
             fields = found.groupdict("")
             with suppress(ValueError):
                 return Reason(
@@ -147,7 +147,7 @@ def get_node_reason(status: NodeStatus) -> Reason:
 
 # -- probe output
 
-_PROBE_OUTPUT = re.compile(r"(exit code (?:-?\d+|None)(?=: )|healthy: (?:HTTP \d{3}|received)(?= )).*", re.DOTALL)
+_PROBE_OUTPUT = compile_lazily(r"(exit code (?:-?\d+|None)(?=: )|healthy: (?:HTTP \d{3}|received)(?= )).*", re.DOTALL)
 """Matches the result of a health check or metric command. Its output has no delimiter, so the match has all the rest."""
 
 
@@ -180,10 +180,10 @@ _OUTCOMES = {
     UpdateState.ROLLBACK_COMPLETED: "rollback completed, ",
 }
 """The text that precedes the failure of an update in each state."""
-_CANARY_NOTE = re.compile(f"; ((?:{CANARY_FAILED}|{INCONCLUSIVE}|{NOT_COMPARED}).*)", re.DOTALL)
-_FAILED_TASK = re.compile(rf"{_TASK_FAILED}(\w+)(?: \((.*?)\))?(?:: (.*))?", re.DOTALL)
-_FAILED_CANARY = re.compile(f"after ({CANARY_FAILED}.*)", re.DOTALL)
-_FAILED_ROTATION = re.compile(r"because (service \S+ failed to start with .*)", re.DOTALL)
+_CANARY_NOTE = compile_lazily(f"; ((?:{CANARY_FAILED}|{INCONCLUSIVE}|{NOT_COMPARED}).*)", re.DOTALL)
+_FAILED_TASK = compile_lazily(rf"{_TASK_FAILED}(\w+)(?: \((.*?)\))?(?:: (.*))?", re.DOTALL)
+_FAILED_CANARY = compile_lazily(f"after ({CANARY_FAILED}.*)", re.DOTALL)
+_FAILED_ROTATION = compile_lazily(r"because (service \S+ failed to start with .*)", re.DOTALL)
 
 
 def format_update_failure(reason: UpdateReason) -> str:
@@ -258,8 +258,8 @@ def parse_restore_test_failure(result: str) -> str:
 # -- errors
 
 _ERROR_MESSAGES = {
-    ErrorReason.TIMED_OUT: re.compile(r"\S*\.\S* took too long$"),
-    ErrorReason.DUPLICATE_IDENTITY: re.compile(_NODE_MESSAGES[ReasonCode.DUPLICATE_IDENTITY].partition(":")[0]),
+    ErrorReason.TIMED_OUT: compile_lazily(r"\S*\.\S* took too long$"),
+    ErrorReason.DUPLICATE_IDENTITY: compile_lazily(_NODE_MESSAGES[ReasonCode.DUPLICATE_IDENTITY].partition(":")[0]),
 }
 
 

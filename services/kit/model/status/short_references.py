@@ -12,18 +12,19 @@ from __future__ import annotations
 import re
 
 from swarmbus.kit.model.syntax.image_names import format_image
+from swarmbus.kit.model.syntax.lazy_pattern import compile_lazily
 
 SHORT_ID = 12
 LINE_MAX = 10_000
 """A longer line is left unchanged, which bounds the time that untrusted text can take."""
-_COMMAND = re.compile(r"(`[^`]*`|\b(?:swarmctl|supervisor|docker|ssh) [-a-z].*)")
-_USER_TEXT_LABEL = re.compile(r"\blast log lines?(?: of \S+)?: |\bcannot start: |\(got |\w=")
-_IMAGE = re.compile(r"(?<![\w.:/@-])(?:[\w.:/-]+@)?sha256:[0-9a-f]{64}\b")
-_CONTAINER_ID = re.compile(r"(?<=\bcontainer )([0-9a-f]{12})[0-9a-f]{52}\b")
-_OBJECT_ID = re.compile(
+_COMMAND = compile_lazily(r"(`[^`]*`|\b(?:swarmctl|supervisor|docker|ssh) [-a-z].*)")
+_USER_TEXT_LABEL = compile_lazily(r"\blast log lines?(?: of \S+)?: |\bcannot start: |\(got |\w=")
+_IMAGE = compile_lazily(r"(?<![\w.:/@-])(?:[\w.:/-]+@)?sha256:[0-9a-f]{64}\b")
+_CONTAINER_ID = compile_lazily(r"(?<=\bcontainer )([0-9a-f]{12})[0-9a-f]{52}\b")
+_OBJECT_ID = compile_lazily(
     r"\b(?P<noun>task|node|line of) (?:(?P<slot>[\w-]+\.\d+)\.)?(?P<id>[0-9a-z]{25})(?![\w-]|\.\w)",
 )
-_SCATTERED_DIGITS = re.compile(r"\d[a-z]+\d")
+_SCATTERED_DIGITS = compile_lazily(r"\d[a-z]+\d")
 """Distinguishes a random ID from a name of the same length. The few IDs that don't match stay whole."""
 
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import re
 from typing import Final
+
+from swarmbus.kit.model.syntax.lazy_pattern import compile_lazily
 
 HOSTNAME_MAX: Final = 64
 """The kernel's limit on hostname length."""
 _ID: Final = "i" * 25
-_FIELD: Final = re.compile(r"\{\{-?\s*(\.[\w.]+)\s*-?\}\}")
+_FIELD: Final = compile_lazily(r"\{\{-?\s*(\.[\w.]+)\s*-?\}\}")
 
 
 def build_sample_fields(service_name: str) -> dict[str, str]:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+from swarmbus.kit.model.syntax.lazy_pattern import compile_lazily
+
 DEFAULT_TAG = "latest"
 SERVE_IMAGES = ("swarmctl", "image", "serve")
 """The command that the built-in ``images`` service runs on each node."""
@@ -12,17 +14,17 @@ SERVE_STACK_IMAGES = ("swarmctl", "image", "serve-stacks")
 CLUSTER_IMAGES_PORT = 4250
 STACK_IMAGES_PORT = 4252
 """The ports on 127.0.0.1 from which a node pulls the images that admins uploaded, and those that belong to stacks."""
-_STACK_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
-_PLAIN_COMPONENT = re.compile(r"[a-z0-9]+([_.-][a-z0-9]+)*")
+_STACK_NAME = compile_lazily(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
+_PLAIN_COMPONENT = compile_lazily(r"[a-z0-9]+([_.-][a-z0-9]+)*")
 _ESCAPED_PREFIX = "x--"
-_STACK_IMAGE = re.compile(
+_STACK_IMAGE = compile_lazily(
     rf"127\.0\.0\.1:{STACK_IMAGES_PORT}/([a-z0-9_.-]+)(?:/[A-Za-z0-9][A-Za-z0-9_.-]*)+(?::[A-Za-z0-9_.-]+)?@sha256:[0-9a-f]{{64}}"
 )
-_ID = re.compile(r"(sha256:)?[0-9a-f]{64}")
-_DIGEST = re.compile(r"sha(256:[0-9a-f]{64}|512:[0-9a-f]{128})")
+_ID = compile_lazily(r"(sha256:)?[0-9a-f]{64}")
+_DIGEST = compile_lazily(r"sha(256:[0-9a-f]{64}|512:[0-9a-f]{128})")
 SHORT_DIGEST = 12
 """Number of digest characters that identify an image."""
-_CONTENT_HASH = re.compile(rf"(?<=.)\.[0-9a-f]{{{SHORT_DIGEST}}}\Z")
+_CONTENT_HASH = compile_lazily(rf"(?<=.)\.[0-9a-f]{{{SHORT_DIGEST}}}\Z")
 """The suffix that follows the version name in the tag of an uploaded application."""
 
 

@@ -8,12 +8,12 @@ Invariant: each parser accepts the output of the matching formatter.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 from decimal import Decimal
 from typing import Final
 
 from swarmbus.kit.model.scaling_specs import Autoscale, CanaryStep, ScaleTarget
+from swarmbus.kit.model.syntax.lazy_pattern import compile_lazily
 from swarmbus.kit.model.syntax.value_parsing import (
     format_duration,
     parse_duration_s,
@@ -29,7 +29,7 @@ _SIZE_TARGET: Final = "memory"
 """The only target whose value is a size."""
 TARGET_HINT: Final = "use requests=20, rps=200, cpu=70%, memory=512m, or SERVICE.METRIC=100"
 _CANARY_HINT: Final = "use steps such as 5%,25%:10m,50%:manual"
-_NUMBER: Final = re.compile(r"[0-9]{1,20}(\.[0-9]{1,30})?|\.[0-9]{1,30}")
+_NUMBER: Final = compile_lazily(r"[0-9]{1,20}(\.[0-9]{1,30})?|\.[0-9]{1,30}")
 _DEFAULT_STEP: Final = CanaryStep(percent=0)
 
 

@@ -10,19 +10,21 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
+from swarmbus.kit.model.syntax.lazy_pattern import compile_lazily
+
 NESTING_MAX = 64
 DIGITS_MAX = 100
 BLOCKS = frozenset({"if", "range", "with"})
 
-_TOKEN = re.compile(
+_TOKEN = compile_lazily(
     r"\s*(?:(?P<field>(?:\$\w*)?(?:\.\w+)+|\$\w*|\.)"
     r'|(?P<text>"(?:[^"\\\n]|\\.)*"|`[^`]*`)'
     r"|(?P<number>-?\d+)|(?P<word>\w+)|(?P<sign>[()|]))"
 )
-_ACTION = re.compile(r"\{\{.*?\}\}", re.DOTALL)
-_ACTION_BODY = re.compile(r"""(?:[^"`}]+|"[^"\\]*(?:\\.[^"\\]*)*"|`[^`]*`|\}(?!\}))*""", re.DOTALL)
-_MEMBER = re.compile(r"(?:\.\w+)+")
-_DECLARED = re.compile(r"(?:(\$\w+)\s*,\s*)?(\$\w+)\s*(:?=)\s*")
+_ACTION = compile_lazily(r"\{\{.*?\}\}", re.DOTALL)
+_ACTION_BODY = compile_lazily(r"""(?:[^"`}]+|"[^"\\]*(?:\\.[^"\\]*)*"|`[^`]*`|\}(?!\}))*""", re.DOTALL)
+_MEMBER = compile_lazily(r"(?:\.\w+)+")
+_DECLARED = compile_lazily(r"(?:(\$\w+)\s*,\s*)?(\$\w+)\s*(:?=)\s*")
 
 
 class Position(NamedTuple):

@@ -6,7 +6,6 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.syntax.scaling_syntax import format_canary_steps, format_replica_range, format_target
 from swarmbus.kit.model.syntax.value_parsing import format_duration
-from swarmbus.kit.model.workloads.canary import count_peak_canary_tasks
 from swarmbus.kit.model.workloads.scaling import get_canary_status, is_asleep
 
 
@@ -36,6 +35,8 @@ def list_autoscale_fields(service: Service) -> list[tuple[str, object]]:
 
 
 def describe_canary_plan(spec: ServiceSpec) -> str:
+    from swarmbus.kit.model.workloads.canary import count_peak_canary_tasks  # noqa: PLC0415 - slow to import
+
     extra = count_peak_canary_tasks(spec)
     return f"canary {format_canary_steps(spec.update.canary, ', ')}, up to {extra} extra task{'s' * (extra != 1)}"
 
