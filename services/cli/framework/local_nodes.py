@@ -10,10 +10,8 @@ from __future__ import annotations
 
 import os
 import re
-from pathlib import Path
 
 from swarmbus.client.socket import SOCKET_VARIABLE
-from swarmbus.kit.runtime.host.ownership import find_ownership_problem
 
 UNIX_SOCKETS = "/proc/net/unix"
 CONTROL_SOCKET = "/control.sock"
@@ -44,6 +42,10 @@ def find_starting_or_locked_nodes() -> list[str]:
 
 
 def _is_trusted_socket(socket: str) -> bool:
+    from pathlib import Path  # noqa: PLC0415 - slow to import, and not needed on a host with one node
+
+    from swarmbus.kit.runtime.host.ownership import find_ownership_problem  # noqa: PLC0415
+
     try:
         return (
             socket.startswith("/")
@@ -78,8 +80,8 @@ def other_clusters_notice(socket: str) -> str:
     own = os.path.realpath(socket)
     others = [
         path
-        for path in find_control_sockets()
-        if path != own and _read_cluster_identity(path) != _read_cluster_identity(own)
+        for path in _find_listening_sockets(CONTROL_SOCKET)
+        if path != own and _is_trusted_socket(path) and _read_cluster_identity(path) != _read_cluster_identity(own)
     ]
     if not others:
         return ""

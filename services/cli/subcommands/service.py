@@ -6,12 +6,11 @@ import argparse
 import contextlib
 from collections.abc import Iterable
 from contextlib import aclosing
+from typing import TYPE_CHECKING
 
-from swarmbus.cli.formatting import filters, tables, waiting
-from swarmbus.cli.formatting.inspect_views import format_service_details
+from swarmbus.cli.formatting import filters, tables
 from swarmbus.cli.formatting.listing import print_object_details, show_list, show_list_with_issues
 from swarmbus.cli.formatting.output import replace_control_chars
-from swarmbus.cli.formatting.waiting import WaitOptions
 from swarmbus.cli.framework.command_context import Context, print_error_with_hints
 from swarmbus.cli.framework.command_registry import Command, TrailingArgumentsMode
 from swarmbus.cli.framework.error_mapping import exit_code_for_error
@@ -25,21 +24,15 @@ from swarmbus.cli.framework.parser import (
     add_no_resolve_flag,
     add_repeatable_flag,
 )
-from swarmbus.client import parsing
-from swarmbus.client.failure_details import newest_failure
 from swarmbus.client.services import fetch_listed_statuses
 from swarmbus.kit.errors import NotFound, SwarmError
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.workloads.images_in_use import describe_running_images
-from swarmbus.operations.scaling import (
-    ServiceSize,
-    find_canary_task_ids,
-    list_spec_notices,
-    parse_service_size,
-    scale_service,
-)
+
+if TYPE_CHECKING:
+    from swarmbus.cli.formatting import waiting
+    from swarmbus.operations.scaling import ServiceSize
 
 
 def _add_service_argument(parser: CommandParser) -> None:
@@ -57,13 +50,15 @@ def _add_create_arguments(parser: CommandParser) -> None:
 
 
 async def _create_service(context: Context, flags: argparse.Namespace) -> CommandExitCode:
+    from swarmbus.cli.formatting import waiting  # noqa: PLC0415 - slow to import
     from swarmbus.cli.subcommands.image_resolution import parse_image_resolve_mode  # noqa: PLC0415 - slow to import
     from swarmbus.operations.images.resolution import ALWAYS, resolve_image_digests  # noqa: PLC0415 - slow to import
+    from swarmbus.operations.scaling import list_spec_notices  # noqa: PLC0415 - slow to import
     from swarmbus.spec.flags.ignored import find_ignored_flags  # noqa: PLC0415 - slow to import
     from swarmbus.spec.flags.service import build_spec_from_create_flags  # noqa: PLC0415 - loads the spec validation rules
     from swarmbus.spec.flags.swarm import fetch_known_ids  # noqa: PLC0415
 
-    wait_options = WaitOptions(flags)
+    wait_options = waiting.WaitOptions(flags)
     known = await fetch_known_ids(context.client, flags)
     spec = build_spec_from_create_flags(flags, known)
     context.output.print_warnings(find_ignored_flags(None, spec, flags, known))
@@ -75,7 +70,7 @@ async def _create_service(context: Context, flags: argparse.Namespace) -> Comman
 
 
 async def _check_reachability(
-    context: Context, service: Service, wait_options: WaitOptions, code: CommandExitCode, *, has_new_ports: bool
+    context: Context, service: Service, wait_options: waiting.WaitOptions, code: CommandExitCode, *, has_new_ports: bool
 ) -> CommandExitCode:
     if code is CommandExitCode.OK and service.spec.endpoint.ports:
         from swarmbus.operations.reachability import warn_about_unreachable_ports  # noqa: PLC0415 - loaded only for published ports
@@ -94,12 +89,14 @@ def _add_update_arguments(parser: CommandParser) -> None:
 
 
 async def _update_service(context: Context, flags: argparse.Namespace) -> CommandExitCode:
+    from swarmbus.cli.formatting import waiting  # noqa: PLC0415 - slow to import
     from swarmbus.cli.subcommands.image_resolution import build_image_updater  # noqa: PLC0415 - slow to import
+    from swarmbus.operations.scaling import list_spec_notices  # noqa: PLC0415 - slow to import
     from swarmbus.spec.flags.ignored import find_flags_ignored_by_rollback, find_ignored_flags  # noqa: PLC0415 - slow to import
     from swarmbus.spec.flags.service import apply_update_flags  # noqa: PLC0415 - slow to import
     from swarmbus.spec.flags.swarm import fetch_known_ids  # noqa: PLC0415
 
-    wait_options = WaitOptions(flags)
+    wait_options = waiting.WaitOptions(flags)
     known = await fetch_known_ids(context.client, flags)
     services = context.client.services
     notices: tuple[str, ...] = ()
@@ -156,7 +153,9 @@ async def _start_rollback(context: Context, before: Service, *, restore_volumes:
 
 
 async def _roll_back_service(context: Context, flags: argparse.Namespace) -> CommandExitCode:
-    wait_options = WaitOptions(flags)
+    from swarmbus.cli.formatting import waiting  # noqa: PLC0415 - slow to import
+
+    wait_options = waiting.WaitOptions(flags)
     before = await context.client.services.get(flags.service)
     service = await _start_rollback(context, before, restore_volumes=flags.restore_volumes)
     return await waiting.report_change_and_wait(context, service, wait_options, rollback=True)
@@ -168,13 +167,17 @@ def _add_promote_arguments(parser: CommandParser) -> None:
 
 
 async def _promote_canary(context: Context, flags: argparse.Namespace) -> CommandExitCode:
-    wait_options = WaitOptions(flags)
+    from swarmbus.cli.formatting import waiting  # noqa: PLC0415 - slow to import
+
+    wait_options = waiting.WaitOptions(flags)
     service = await context.client.services.promote(flags.service, full=flags.full)
     return await waiting.report_change_and_wait(context, service, wait_options)
 
 
 async def _abort_update(context: Context, flags: argparse.Namespace) -> CommandExitCode:
-    wait_options = WaitOptions(flags)
+    from swarmbus.cli.formatting import waiting  # noqa: PLC0415 - slow to import
+
+    wait_options = waiting.WaitOptions(flags)
     service = await context.client.services.abort(flags.service)
     return await waiting.report_change_and_wait(context, service, wait_options, rollback=True)
 
@@ -213,6 +216,9 @@ async def _list_service_tasks(context: Context, flags: argparse.Namespace) -> Co
 
 async def print_service_tasks(context: Context, services: Iterable[Service], flags: argparse.Namespace) -> None:
     """Print the services' tasks, and warn if a service's tasks run different images."""
+    from swarmbus.client.failure_details import newest_failure  # noqa: PLC0415 - slow to import
+    from swarmbus.kit.model.workloads.images_in_use import describe_running_images  # noqa: PLC0415 - slow to import
+
     services = tuple(services)
     found = await context.client.tasks.list_with_specs(Filters(service_ids=tuple(service.id for service in services)))
     await print_tasks(context, services, found.tasks, flags)
@@ -231,6 +237,8 @@ async def print_service_tasks(context: Context, services: Iterable[Service], fla
 async def print_tasks(
     context: Context, services: Iterable[Service], tasks: tuple[Task, ...], flags: argparse.Namespace
 ) -> None:
+    from swarmbus.operations.scaling import find_canary_task_ids  # noqa: PLC0415 - slow to import
+
     all_names = {service.id: service.name for service in services}
     names = {} if flags.no_resolve else all_names
     all_nodes = () if flags.json or flags.quiet else await context.list_nodes()
@@ -260,6 +268,8 @@ def _add_inspect_arguments(parser: CommandParser) -> None:
 
 
 async def _inspect_service(context: Context, flags: argparse.Namespace) -> None:
+    from swarmbus.cli.formatting.inspect_views import format_service_details  # noqa: PLC0415 - slow to import
+
     service = await context.client.services.get(flags.service)
     if not print_object_details(context, flags, service, lambda: format_service_details(service)):
         return
@@ -283,7 +293,10 @@ def _add_scale_arguments(parser: CommandParser) -> None:
 
 
 async def _scale_services(context: Context, flags: argparse.Namespace) -> CommandExitCode:
-    wait_options = WaitOptions(flags, ignore_canary=True)
+    from swarmbus.cli.formatting import waiting  # noqa: PLC0415 - slow to import
+    from swarmbus.operations.scaling import scale_service  # noqa: PLC0415 - slow to import
+
+    wait_options = waiting.WaitOptions(flags, ignore_canary=True)
     wanted = [_parse_scale_argument(argument) for argument in flags.scales]
     scaled: list[tuple[Service, tuple[str, ...]]] = []
     outcome = CommandExitCode.OK
@@ -300,6 +313,8 @@ async def _scale_services(context: Context, flags: argparse.Namespace) -> Comman
 
 
 def _parse_scale_argument(argument: str) -> tuple[str, ServiceSize]:
+    from swarmbus.operations.scaling import parse_service_size  # noqa: PLC0415 - slow to import
+
     ref, equals, replicas = argument.rpartition("=")
     if not equals or not ref:
         raise UsageError(f"{argument!r} is not SERVICE=REPLICAS", "for example, web=6")
@@ -341,6 +356,7 @@ def _add_logs_arguments(parser: CommandParser) -> None:
 
 async def _show_service_logs(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     from swarmbus.cli.formatting.log_view import TaskLogPrinter, sort_by_time  # noqa: PLC0415 - loaded only to read logs
+    from swarmbus.client import parsing  # noqa: PLC0415 - slow to import
 
     if not flags.refs and not flags.node:
         raise UsageError("no log source was specified", "specify a service, a task, or --node NODE")

@@ -5,20 +5,36 @@ from __future__ import annotations
 import signal
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from swarmbus import BlockingClient, service_spec
 from tests.support.fakes.control_server import ServedSocket
 
 MODULES = (
     "import sys, swarmbus.cli.swarmctl as tool; tool.main(sys.argv[1:]); print(*sorted(sys.modules), file=sys.stderr)"
 )
+UNUSED_BY_READS = {
+    "csv",
+    "ipaddress",
+    "pathlib",
+    "textwrap",
+    "swarmbus.cli.formatting.inspect_views",
+    "swarmbus.cli.formatting.waiting",
+    "swarmbus.client.waiting",
+    "swarmbus.client.watch",
+    "swarmbus.kit.messages.deployments",
+    "swarmbus.kit.messages.rebalance",
+    "swarmbus.kit.model.workloads.spec_features",
+    "swarmbus.kit.state",
+}
 
 
 def _imported_modules(*args: str) -> set[str]:
     done = subprocess.run([sys.executable, "-c", MODULES, *args], capture_output=True, text=True, check=True)
-    return {name.partition(".")[0] for name in done.stderr.split()}
+    return set(done.stderr.split())
 
 
 @pytest.mark.parametrize("args", [("--help",), ("__complete", "ser")], ids=" ".join)
@@ -40,6 +56,34 @@ def test_command_does_not_import_server_modules(tmp_path: Path, args: tuple[str,
         with_socket.close()
     assert {"msgspec", "zmq"} <= loaded
     assert not loaded & {"cryptography", "yaml", "textual"}
+
+
+@pytest.mark.parametrize(
+    ("command", "needed", "own_modules_max"),
+    [
+        ("service ls", set(), 145),
+        ("service ps web", set(), 155),
+        ("node ls", set(), 145),
+        ("why web", set(), 135),
+        ("logs web", {"csv"}, 157),
+    ],
+)
+def test_everyday_command_imports_only_needed_modules(
+    tmp_path: Path, command: str, needed: set[str], own_modules_max: int
+) -> None:
+    with closing(ServedSocket(tmp_path / "control.sock")) as served:
+        with BlockingClient(served.path) as client:
+            client.services.create(service_spec("web", command=["true"]))
+        loaded = _imported_modules("-s", served.path, *command.split())
+    assert "error:" not in loaded
+    assert not (loaded - _imported_modules_at_start()) & (UNUSED_BY_READS - needed)
+    assert sum(name.startswith("swarmbus.") for name in loaded) <= own_modules_max
+
+
+def _imported_modules_at_start() -> set[str]:
+    """Return the modules that the interpreter, the site's hooks, and the dependencies import in any case."""
+    code = "import argparse, asyncio, msgspec, sys, zmq; print(*sys.modules)"
+    return set(subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split())
 
 
 @pytest.mark.parametrize("args", [("--help",), ("service", "--help")])
