@@ -1,9 +1,10 @@
 """Startup time of swarmctl: ``python -m tests.bench.cli [OTHER_CHECKOUT]``.
 
 Each figure covers a whole command, including the interpreter: the median wall-clock time, and the median and lowest CPU
-time, which a busy host changes less. With another checkout, runs of the two alternate, and the last column is the ratio
-of their median CPU times. The control server runs in this process without Raft, so only swarmctl is measured. Both
-checkouts are compiled first, as they are after an installation.
+time, which a busy host changes less. With another checkout, runs of the two alternate, and the last column has the
+ratios of their medians. The control server runs in this process without Raft and has one service, so only swarmctl is
+measured. Both checkouts are compiled first, as they are after an installation. The row for the libraries is the least
+that a command can take.
 """
 
 from __future__ import annotations
@@ -20,11 +21,22 @@ from contextlib import closing
 from pathlib import Path
 from statistics import median
 
+from swarmbus import BlockingClient, service_spec
 from tests.support.fakes.control_server import ServedSocket
 
 SWARMCTL = "from swarmbus.cli.swarmctl import command; command()"
+LIBRARIES = "import gc, os; gc.disable(); import argparse, asyncio, msgpack, msgspec, zmq; os._exit(0)"
 ROOT = Path(__file__).parents[2]
-COMMANDS = ("--help", "service create --help", "version", "service ls", "node ls")
+COMMANDS = (
+    "--help",
+    "service create --help",
+    "version",
+    "service ls",
+    "service ps web",
+    "node ls",
+    "logs web",
+    "why web",
+)
 
 
 def measure(checkout: Path, program: str, arguments: str, socket: str) -> tuple[float, float]:
@@ -53,18 +65,24 @@ def main() -> None:
         if not (checkout / "swarmbus").is_dir():
             parser.error(f"{checkout} is not a checkout of swarmbus")
         compileall.compile_dir(checkout / "services", quiet=1)
-    programs = [("pass", ""), *((SWARMCTL, arguments) for arguments in flags.command or COMMANDS)]
+    programs = [("Python alone", "pass", ""), ("libraries alone", LIBRARIES, "")]
+    programs += ((arguments, SWARMCTL, arguments) for arguments in flags.command or COMMANDS)
     with tempfile.TemporaryDirectory() as directory, closing(ServedSocket(Path(directory) / "control.sock")) as served:
-        for program, arguments in programs:
+        with BlockingClient(served.path) as client:
+            client.services.create(service_spec("web", command=["true"]))
+        for name, program, arguments in programs:
             rounds = [
                 [measure(each, program, arguments, served.path) for each in checkouts] for _ in range(flags.rounds)
             ]
-            row, medians = f"{arguments or 'Python alone':<22}", []
+            row, medians = f"{name:<22}", []
             for runs in zip(*rounds, strict=True):
                 wall, cpu = zip(*runs, strict=True)
-                medians.append(median(cpu))
+                medians.append((median(wall), median(cpu)))
                 row += f" | wall {median(wall):6.1f} ms, CPU {median(cpu):6.1f} ms (lowest {min(cpu):6.1f})"
-            print(f"{row} | ratio {medians[0] / medians[1]:.2f}" if flags.other else row)
+            if flags.other:
+                wall_ratio, cpu_ratio = (own / other for own, other in zip(*medians, strict=True))
+                row += f" | ratio: wall {wall_ratio:.2f}, CPU {cpu_ratio:.2f}"
+            print(row)
 
 
 if __name__ == "__main__":
