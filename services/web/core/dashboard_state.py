@@ -109,7 +109,17 @@ def build_dashboard_state(
     reach = {each["id"]: each["reach"] for each in parts["services"]}
     for task, each in zip(visible, rows, strict=True):
         each["reach"] = reach.get(task.service_id, "")
-    parts["data"] = [
+    parts["data"] = _data_problems_to_json(data)
+    is_unsteady = any(health_summary.has_recently_restarted(task, now) for task in visible)
+    state = {**parts, "unsteady": is_unsteady, "tasks": rows}
+    state |= storage_view.build_storage_view(data, tuple(owners.values()), parts["services"], names, issues)
+    state["needs"] = list_dashboard_issues(issues, state)
+    state["next"] = jobs.list_upcoming_runs(state["services"], state["volumes"])
+    return {**state, "verdict": build_headline(state)}
+
+
+def _data_problems_to_json(data: storage_view.StorageObjects) -> list[Json]:
+    return [
         {
             "what": each.what,
             "mend": each.remedy,
@@ -119,12 +129,6 @@ def build_dashboard_state(
         }
         for each in data.problems
     ]
-    is_unsteady = any(health_summary.has_recently_restarted(task, now) for task in visible)
-    state = {**parts, "unsteady": is_unsteady, "tasks": rows}
-    state |= storage_view.build_storage_view(data, tuple(owners.values()), parts["services"], names, issues)
-    state["needs"] = list_dashboard_issues(issues, state)
-    state["next"] = jobs.list_upcoming_runs(state["services"], state["volumes"])
-    return {**state, "verdict": build_headline(state)}
 
 
 def _sort_unhealthy_first(items: Iterable[Json]) -> list[Json]:

@@ -186,7 +186,7 @@ BUILT = "swarmbus.internal/apps/notes/source:20240131-120000-0123456789ab"
                 "2",
                 "2024-01-31 12:00:00 UTC",
                 "ana as root on server-1",
-                "directory /home/ana/notes",
+                "directory /srv/apps/notes",
                 "succeeded",
                 f"{BUILT} → {BUILT}",
             ),
