@@ -17,8 +17,6 @@ import msgspec
 from swarmbus.kit.errors import InvalidArgument, Problem
 from swarmbus.kit.lifecycle.exit_codes import ExitCode
 from swarmbus.kit.lifecycle.settings import SecretString, parse_setting_value
-from swarmbus.kit.model.validation import validate  # noqa: F401 - imported before the fork, because the parent and the child both need it
-from swarmbus.supervisor import advanced_settings  # noqa: F401 - imported before the fork, because the parent and the child both need it
 from swarmbus.supervisor.config import NodeSettings
 
 
