@@ -1,11 +1,11 @@
 """Measures whole nodes: startup time, join time, failover time, and idle memory and CPU use.
 
-    python -m tests.bench.nodes [rounds] [other]
+    python -m tests.bench.nodes [rounds] [other] [idle seconds]
 
 Nodes start with the regular command, so times include interpreter startup. CPU time and memory are summed over a node's
 processes. Memory is the proportional set size, which counts a shared page only once. The sources are compiled first, as
 in an installation. If ``other`` is another version's source directory, only startup and memory are measured,
-alternating between the two versions.
+alternating between the two versions. The last line then has the ratios of the medians.
 """
 
 from __future__ import annotations
@@ -40,13 +40,13 @@ QUIET_S = 60.0
 """Duration of the idle CPU measurement."""
 
 
-def main(rounds: int = ROUNDS, other: str = "") -> None:
+def main(rounds: int = ROUNDS, other: str = "", idle_s: float = IDLE_S) -> None:
     """Print a line for each measurement."""
     sources = (ROOT, Path(other)) if other else (ROOT,)
     for source in sources:
         compileall.compile_dir(source / "services", quiet=1)
     if other:
-        _compare(rounds, sources)
+        _compare(rounds, sources, idle_s)
         return
     _report("supervisor up to «node is ready»", [_with_cluster(_ready_s) for _ in range(rounds)])
     _report("join as a worker to READY", _with_cluster(partial(_joins_s, rounds=rounds, role="worker")))
@@ -56,14 +56,23 @@ def main(rounds: int = ROUNDS, other: str = "") -> None:
     _with_cluster(_measure_idle_cpu)
 
 
-def _compare(rounds: int, sources: tuple[Path, ...]) -> None:
-    for source, figures in [
-        (source, _with_cluster(partial(_start, source))) for _ in range(rounds) for source in sources
-    ]:
-        print(f"{source!s:<24} " + "   ".join(f"{label} {value:6.2f}" for label, value in figures.items()))
+def _compare(rounds: int, sources: tuple[Path, ...], idle_s: float) -> None:
+    results = [[_with_cluster(partial(_start, source, idle_s)) for source in sources] for _ in range(rounds)]
+    for result in results:
+        for source, figures in zip(sources, result, strict=True):
+            _print_figures(str(source), figures)
+    ours, theirs = (
+        {label: statistics.median(figures[label] for figures in runs) for label in runs[0]}
+        for runs in zip(*results, strict=True)
+    )
+    _print_figures("ratio", {label: ours[label] / theirs[label] for label in ours})
 
 
-def _start(source: Path, swarm: Swarm) -> dict[str, float]:
+def _print_figures(name: str, figures: dict[str, float]) -> None:
+    print(f"{name:<24} " + "   ".join(f"{label} {value:6.2f}" for label, value in figures.items()))
+
+
+def _start(source: Path, idle_s: float, swarm: Swarm) -> dict[str, float]:
     """Start a manager and then a worker, and return their startup times in seconds and memory in MiB."""
     figures: dict[str, float] = {}
     for name in ("manager", "worker"):
@@ -71,7 +80,7 @@ def _start(source: Path, swarm: Swarm) -> dict[str, float]:
         node.source = source
         figures[f"{name}: ready"] = _started_s(node)
         figures[f"{name}: processor"] = sum(map(_cpu_time_s, _processes(node)))
-    select.select([], [], [], IDLE_S)
+    select.select([], [], [], idle_s)
     for name, node in swarm.nodes.items():
         figures[f"{name}: MiB"] = weight_mib(node)
     return figures
@@ -201,4 +210,8 @@ def _report(label: str, times: list[float]) -> None:
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]) if sys.argv[1:] else ROUNDS, *sys.argv[2:3])
+    main(
+        int(sys.argv[1]) if sys.argv[1:] else ROUNDS,
+        sys.argv[2] if sys.argv[2:] else "",
+        float(sys.argv[3]) if sys.argv[3:] else IDLE_S,
+    )
