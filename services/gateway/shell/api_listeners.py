@@ -21,45 +21,26 @@ from swarmbus.gateway.core.authorization import calls
 from swarmbus.gateway.core.authorization.role_permissions import MINIMUM_ROLE
 from swarmbus.gateway.core.authorization.stack_permissions import get_stack_access_rule
 from swarmbus.gateway.core.forwarding import RequestOrigin
+from swarmbus.gateway.shell.manager_methods import AnyForwarded, forwarded_methods
 from swarmbus.gateway.shell.proxy import ApiProxy, ProxiedApiRequest
 from swarmbus.gateway.shell.user_requests import UserRequestHandler
 from swarmbus.kit.bus.api import Caller, Context, Meta, RawCallHandler, RawFeedHandler
 from swarmbus.kit.bus.rpc import Table
-from swarmbus.kit.errors import FailedPrecondition, SwarmError
-from swarmbus.kit.messages import consensus, sign_ins
-from swarmbus.kit.messages.control import VERSION, WHOAMI, CallerInfo
-from swarmbus.kit.messages.method import USER, Call, Cast, Empty, Feed, Owner
-from swarmbus.kit.messages.registry import METHODS, list_declared_methods
+from swarmbus.kit.errors import SwarmError
+from swarmbus.kit.messages import sign_ins
+from swarmbus.kit.messages.control import WHOAMI, CallerInfo
+from swarmbus.kit.messages.method import USER, Call, Empty, Feed
 from swarmbus.kit.model.security.sign_ins import UserSession
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.wire.codec import encode
 
-FORWARDED_OWNERS = frozenset({Owner.CA, Owner.RAFT, Owner.DISPATCHER})
 _NEEDING_CREDENTIAL = frozenset(each.name for each in sign_ins.USER_METHODS)
-_NOT_A_MANAGER_MESSAGE = "this node is a worker; ask a manager"
 
-AnyForwarded = Call[Any, Any] | Feed[Any, Any]
 ForwardedT = TypeVar("ForwardedT", Call[Any, Any], Feed[Any, Any])
 ReplyT = TypeVar("ReplyT", bound=Value)
 ReadPolicy = Callable[[], calls.AuthorizationState]
-
-
-def forwarded_methods() -> tuple[AnyForwarded, ...]:
-    """Return the methods that a gateway forwards to another process.
-
-    Raft consensus methods are excluded, because Raft members use a separate port.
-    """
-    raft_methods = list_declared_methods(consensus)
-    return tuple(
-        method
-        for method in METHODS
-        if not isinstance(method, Cast)
-        and method.roles
-        and method.owner in FORWARDED_OWNERS
-        and method not in raft_methods
-    )
 
 
 def open_to_users(method: ForwardedT) -> ForwardedT:
@@ -222,30 +203,6 @@ def find_stream_error(request: ProxiedApiRequest, policy: calls.AuthorizationSta
     """
     user = request.user
     return None if user is None else calls.recheck_stream(request.name, user, request.credential, policy)
-
-
-def reject_manager_methods(table: Table, manager_addresses: Callable[[], tuple[str, ...]]) -> None:
-    """Reject every manager method with an error that refers the caller to a manager."""
-
-    def not_a_manager_error() -> FailedPrecondition:
-        addresses = ", ".join(manager_addresses())
-        return FailedPrecondition(f"{_NOT_A_MANAGER_MESSAGE} ({addresses})" if addresses else _NOT_A_MANAGER_MESSAGE)
-
-    async def reject_call(context: Context, body: bytes) -> bytes:
-        del context, body
-        raise not_a_manager_error()
-
-    def reject_stream(context: Context, body: bytes) -> AsyncIterator[bytes]:
-        del context, body
-        raise not_a_manager_error()
-
-    for method in forwarded_methods():
-        if isinstance(method, Call):
-            table.forward_call(method, reject_call, reject_stream)
-        else:
-            table.forward_feed(method, reject_stream)
-    table.forward_call(VERSION, reject_call)
-    table.forward_call(WHOAMI, reject_call)
 
 
 def _caller_to_principal(caller: Caller) -> calls.Principal:

@@ -18,12 +18,10 @@ from typing import TYPE_CHECKING
 
 from swarmbus import VERSION
 from swarmbus.gateway.config import GatewaySettings
-from swarmbus.gateway.core.authorization.calls import ListenerKind
 from swarmbus.gateway.shell import default_socket, ingress
-from swarmbus.gateway.shell.api_listeners import open_to_users, reject_manager_methods
 from swarmbus.gateway.shell.data_plane_workers import ACCESS_LOG, Confirmed, DataPlaneWorkerPool
 from swarmbus.gateway.shell.dns import DnsServer
-from swarmbus.gateway.shell.manager_listeners import ManagerListeners
+from swarmbus.gateway.shell.manager_methods import reject_manager_methods
 from swarmbus.gateway.shell.mesh_addresses import MeshAddressFile
 from swarmbus.gateway.shell.mesh_certificate import MeshCertificate
 from swarmbus.kit.bus.api import Context, Listener
@@ -42,6 +40,7 @@ from swarmbus.kit.runtime.tasks import TaskOwner
 
 if TYPE_CHECKING:
     from swarmbus.gateway.shell.discovery import DiscoveryServer
+    from swarmbus.gateway.shell.manager_listeners import ManagerListeners
 
 
 class GatewayApp:
@@ -203,6 +202,10 @@ class GatewayApp:
         self._role = role
         local_table = Table(trusted=True)
         if role is Role.MANAGER:
+            from swarmbus.gateway.core.authorization.calls import ListenerKind  # noqa: PLC0415 - a worker never authorizes requests
+            from swarmbus.gateway.shell.api_listeners import open_to_users  # noqa: PLC0415
+            from swarmbus.gateway.shell.manager_listeners import ManagerListeners  # noqa: PLC0415
+
             manager = self._manager = ManagerListeners(self._settings, self._runtime)
             manager.revoke_public_keys(self._ingress.table.revoked)
             remote = Table(introduce=manager.authenticate_user)

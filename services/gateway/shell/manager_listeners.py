@@ -16,9 +16,10 @@ from msgspec.structs import replace
 
 from swarmbus.gateway.config import GatewaySettings
 from swarmbus.gateway.core.authorization import calls
-from swarmbus.gateway.shell.api_listeners import FORWARDED_OWNERS, ApiRequestAuthorizer, find_stream_error
+from swarmbus.gateway.shell.api_listeners import ApiRequestAuthorizer, find_stream_error
 from swarmbus.gateway.shell.last_seen import LastSeenTracker
 from swarmbus.gateway.shell.leadership import RaftLeaderTracker
+from swarmbus.gateway.shell.manager_methods import FORWARDED_OWNERS
 from swarmbus.gateway.shell.proxy import ApiProxy
 from swarmbus.gateway.shell.users import UserAccountCache
 from swarmbus.kit.bus.api import Caller, Listener

@@ -14,8 +14,8 @@ import pytest
 
 from swarmbus.gateway.config import GatewaySettings
 from swarmbus.gateway.core.authorization.calls import ListenerKind
-from swarmbus.gateway.shell.api_listeners import reject_manager_methods
 from swarmbus.gateway.shell.manager_listeners import ManagerListeners
+from swarmbus.gateway.shell.manager_methods import reject_manager_methods
 from swarmbus.kit.bus.api import Caller, Context, LocalAddress, Meta, RemoteAddress
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.identity import ROOTS_FILE

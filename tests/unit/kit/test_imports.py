@@ -30,6 +30,20 @@ def test_idle_node_processes_do_not_import_docker_or_the_stack_file_parser() -> 
     assert done.stdout.strip() == ""
 
 
+@pytest.mark.parametrize(
+    ("module", "unused"),
+    [
+        ("swarmbus.gateway.__main__", "swarmbus.gateway.core.authorization"),
+        ("swarmbus.supervisor.shell.run", "swarmbus.kit.model.validation.validate"),
+        ("swarmbus.supervisor.shell.run", "swarmbus.supervisor.advanced_settings"),
+    ],
+)
+def test_worker_processes_do_not_import_code_that_they_never_run(module: str, unused: str) -> None:
+    script = f"import sys, {module}; print({unused!r} in sys.modules)"
+    done = subprocess.run([sys.executable, "-P", "-c", script], capture_output=True, text=True, check=True)
+    assert done.stdout.strip() == "False"
+
+
 def test_feature_parts_of_idle_node_do_not_import_docker_the_stack_file_parser_or_commands() -> None:
     """The import contracts can't check this for libraries, because they also count imports inside functions."""
     script = """
