@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import difflib
 import gc
 import os
 import select
@@ -17,7 +16,6 @@ import sys
 from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
 from functools import partial
-from getpass import getpass
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -69,6 +67,8 @@ class _Parser(CheckingParser):
         """Reject unknown arguments here, where the subcommand's flags are available for suggestions."""
         known, unknown = super().parse_known_args(args, namespace)
         if unknown:
+            import difflib  # noqa: PLC0415 - only needed for errors
+
             flags = [flag for action in self._actions for flag in action.option_strings]
             close = difflib.get_close_matches(unknown[0].split("=")[0], flags, n=1)
             hint = f": did you mean {close[0]}?" if close else ""
@@ -329,6 +329,8 @@ def _run_down_command(parsed: argparse.Namespace) -> tuple[int, str]:
 
 
 def _run_unlock_command(parsed: argparse.Namespace) -> tuple[int, str]:
+    from getpass import getpass  # noqa: PLC0415 - a running node doesn't need it
+
     settings = _existing_node_settings(parsed)
     try:
         key = getpass("Unlock key: ") if sys.stdin.isatty() else read_input_line()
