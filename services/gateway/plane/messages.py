@@ -23,6 +23,8 @@ BUILD = crc32(f"{VERSION} {os.path.basename(os.path.abspath(f'{__file__}/../../.
 The gateway replaces a worker from another release, even if the protocol version is the same.
 """
 LINE_BYTES_MAX = 32 << 20
+MESH = "mesh"
+"""The port key of the listeners that accept connections from other gateways."""
 WAKE_INTERVAL_S = 0.25
 """The interval at which a worker repeats its ``HeldClientsReport``."""
 

@@ -21,9 +21,15 @@ from swarmbus.gateway.core.load_balancing.traffic_counters import TrafficCounter
 from swarmbus.gateway.plane.load_balancing.connections import ConnectionTracker, Listener
 from swarmbus.gateway.plane.load_balancing.dialer import TaskProbe
 from swarmbus.gateway.plane.load_balancing.published_port import PublishedPort
-from swarmbus.gateway.plane.mesh.connector import DATAGRAMS, MESH, RelayHeader
+from swarmbus.gateway.plane.mesh.connector import DATAGRAMS, RelayHeader
 from swarmbus.gateway.plane.mesh_listener import MeshListener
-from swarmbus.gateway.plane.messages import PortSettings, RouteScaling, parse_listener_port_key, route_key_to_port_key
+from swarmbus.gateway.plane.messages import (
+    MESH,
+    PortSettings,
+    RouteScaling,
+    parse_listener_port_key,
+    route_key_to_port_key,
+)
 from swarmbus.gateway.plane.sni_routing import TlsHandshake
 from swarmbus.gateway.plane.tcp_flow import TcpProxyFlow, send_rejection
 from swarmbus.gateway.plane.transport.framed_tls import FramedTlsSocket

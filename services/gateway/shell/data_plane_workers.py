@@ -24,7 +24,7 @@ from swarmbus.gateway.core.load_balancing import nftables_rules
 from swarmbus.gateway.core.load_balancing.route_table import RouteTableChange
 from swarmbus.gateway.plane import messages
 from swarmbus.gateway.plane.channel import WorkerControlChannel
-from swarmbus.gateway.plane.mesh.connector import MESH
+from swarmbus.gateway.plane.messages import MESH
 from swarmbus.gateway.shell import data_plane_process
 from swarmbus.gateway.shell.acme_tls_alpn import build_challenge_responses
 from swarmbus.gateway.shell.data_plane_routes import find_task_with_port, get_local_task_ports, to_data_plane_route

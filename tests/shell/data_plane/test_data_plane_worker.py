@@ -19,8 +19,7 @@ from cryptography import x509
 
 from swarmbus.ca.shell.crypto import create_root_ca
 from swarmbus.gateway.core.load_balancing.load_balancer import BackendTarget, RandomSource
-from swarmbus.gateway.plane.mesh.connector import MESH
-from swarmbus.gateway.plane.messages import PortSettings, SharedFilePaths
+from swarmbus.gateway.plane.messages import MESH, PortSettings, SharedFilePaths
 from swarmbus.gateway.plane.ports import PublishedPortTable
 from swarmbus.gateway.plane.transport.loop import EpollEventLoop
 from swarmbus.gateway.shell.acme_tls_alpn import ACME_IDENTIFIER, build_challenge_responses

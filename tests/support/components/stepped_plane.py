@@ -12,8 +12,7 @@ from typing import Any
 from swarmbus.ca.shell.crypto import create_root_ca
 from swarmbus.gateway.core.load_balancing.load_balancer import BackendTarget, RandomSource
 from swarmbus.gateway.core.load_balancing.traffic_reports import build_row
-from swarmbus.gateway.plane.mesh.connector import MESH
-from swarmbus.gateway.plane.messages import HeldClientsReport, PortSettings, RouteScaling
+from swarmbus.gateway.plane.messages import MESH, HeldClientsReport, PortSettings, RouteScaling
 from swarmbus.gateway.plane.ports import PublishedPortTable
 from swarmbus.gateway.plane.transport.loop import READ, EpollEventLoop
 from swarmbus.kit.messages.service_load import ServiceTraffic

@@ -34,6 +34,7 @@ def test_idle_node_processes_do_not_import_docker_or_the_stack_file_parser() -> 
     ("module", "unused"),
     [
         ("swarmbus.gateway.__main__", "swarmbus.gateway.core.authorization"),
+        ("swarmbus.gateway.__main__", "swarmbus.gateway.plane.mesh"),
         ("swarmbus.supervisor.shell.run", "swarmbus.kit.model.validation.validate"),
         ("swarmbus.supervisor.shell.run", "swarmbus.supervisor.advanced_settings"),
     ],

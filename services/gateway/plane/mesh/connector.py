@@ -30,8 +30,6 @@ from swarmbus.gateway.plane.transport.framed_tls import FramedTlsSocket
 from swarmbus.gateway.plane.transport.relay import SharedWorkerResources
 from swarmbus.gateway.plane.transport.sockets import probe_peer
 
-MESH = "mesh"
-"""The port key of the listeners that accept connections from other gateways."""
 DATAGRAMS = "datagrams"
 """The port key in the first frame of a gateway connection that carries the UDP datagrams of many clients."""
 PREFACE_BYTES_MAX = 1024
