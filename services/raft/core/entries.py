@@ -46,16 +46,13 @@ class InMemoryLog:
 
     def term_at(self, index: int) -> int | None:
         """Return the term of an entry, or None if the entry isn't retained."""
-        if not self.items or not self.first_index <= index <= self.last_index:
-            return None
-        return self.items[index - self.first_index].term
+        position = index - self.first_index
+        return self.items[position].term if 0 <= position < len(self.items) else None
 
     def get_range(self, first: int, last: int) -> list[Entry]:
         """Return the retained entries from ``first`` to ``last``, inclusive."""
-        if not self.items:
-            return []
-        start = max(first, self.first_index) - self.first_index
-        return self.items[start : max(start, last - self.first_index + 1)]
+        offset = self.first_index
+        return self.items[max(0, first - offset) : max(0, last - offset + 1)]
 
     def append(self, entry: Entry) -> None:
         assert not self.items or entry.index == self.last_index + 1, f"entry {entry.index} after {self.last_index}"

@@ -115,7 +115,8 @@ class MembershipHistory:
     def __init__(self, base: MembershipConfiguration, base_index: int) -> None:
         self._base = base
         self._base_index = base_index
-        self._changes: list[tuple[int, MembershipChange]] = []
+        self._changes: list[tuple[int, MembershipConfiguration]] = []
+        """The index of each membership entry after the base, and the configuration that results from it."""
         self._set_latest_configuration(base)
 
     @property
@@ -127,8 +128,8 @@ class MembershipHistory:
         """Apply a membership entry. An entry that the base configuration already includes is ignored."""
         if index > self._base_index:
             assert index > self.last_index, f"membership entry {index} after {self.last_index}"
-            self._changes.append((index, change))
             self._set_latest_configuration(self.latest.with_change(change))
+            self._changes.append((index, self.latest))
 
     def truncate_from(self, index: int) -> None:
         while self._changes and self._changes[-1][0] >= index:
@@ -137,12 +138,10 @@ class MembershipHistory:
 
     def get_configuration_at(self, index: int) -> MembershipConfiguration:
         """Return the membership configuration at a log index, which must not precede that of the base configuration."""
-        configuration = self._base
-        for at, change in self._changes:
-            if at > index:
-                break
-            configuration = configuration.with_change(change)
-        return configuration
+        for at, configuration in reversed(self._changes):
+            if at <= index:
+                return configuration
+        return self._base
 
     def _set_latest_configuration(self, configuration: MembershipConfiguration) -> None:
         self.latest = configuration
@@ -154,7 +153,7 @@ class MembershipHistory:
         if index > self._base_index:
             self._base = self.get_configuration_at(index)
             self._base_index = index
-            self._changes = [(at, change) for at, change in self._changes if at > index]
+            self._changes = [(at, configuration) for at, configuration in self._changes if at > index]
 
 
 def _make_removed_member_record(record: MemberRecord, *, may_return: bool) -> MemberRecord:

@@ -151,8 +151,10 @@ class MemberContext:
     @property
     def ready(self) -> bool:
         """Whether this member is the leader, has committed an entry in its term, and has applied all committed entries."""
-        committed = self.log.entries.term_at(self.commit_index)
-        return self.is_leader and committed == self.term and self.machine.applied_index == self.commit_index
+        if not self.is_leader:
+            return False
+        committed = self.commit_index
+        return self.machine.applied_index == committed and self.log.entries.term_at(committed) == self.term
 
     @property
     def state_name(self) -> str:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import _socket
 import socket
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import lru_cache
 from math import inf
 from typing import Any, Protocol
@@ -200,6 +200,8 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no type annotat
         self._commit_sent = 0
         self._commit_due: float | None = None
         self._base_timing = timing
+        self.is_leader = False
+        """Whether this member is the leader. The library reports each change, because a turn reads this many times."""
         self.rest_s = 0.0
         """How long the leader stays idle after the message that it is sending. 0 while any work is in progress."""
 
@@ -211,12 +213,15 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no type annotat
         super().__init__(
             get_library_node(me),
             others,
-            _build_pysyncobj_config(timing),
+            _build_pysyncobj_config(timing, self._on_state_changed),
             nodeClass=get_library_node,
             transportClass=create_transport,
         )
         self._check_overrides()
         self._poller = _NullPoller()
+
+    def _on_state_changed(self, _old: int, _new: int) -> None:
+        self.is_leader = bool(self._isLeader())
 
     # -- replacements for the library's components
 
@@ -247,7 +252,7 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no type annotat
 
         Without commands, the commit index is sent after a short delay.
         """
-        if not self._isLeader():
+        if not self.is_leader:
             return
         commands, self._commands = self._commands, []
         for command in commands:
@@ -290,10 +295,6 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no type annotat
         return now >= self._commit_due
 
     # -- methods that the member calls
-
-    @property
-    def is_leader(self) -> bool:
-        return bool(self._isLeader())
 
     @property
     def leader(self) -> NodeId | None:
@@ -518,9 +519,10 @@ class _NullSnapshotSerializer:
         return None
 
 
-def _build_pysyncobj_config(timing: RaftTimeouts) -> SyncObjConf:
+def _build_pysyncobj_config(timing: RaftTimeouts, on_state_changed: Callable[[int, int], None]) -> SyncObjConf:
     return SyncObjConf(
         autoTick=False,
+        onStateChanged=on_state_changed,
         appendEntriesUseBatch=True,
         appendEntriesPeriod=timing.heartbeat_s,
         appendEntriesBatchSizeBytes=MESSAGE_BYTES,
