@@ -151,14 +151,14 @@ class Driver:
     def _run_iteration(self) -> None:
         self._is_woken = False
         self.member.turn()
-        # Notify the waiters in a later event loop callback. Callers that just received a response then run first, so
-        # that their next requests are processed in one batch.
-        self._schedule_step(self._notify_waiters)
+        if self.member.has_pending_work:
+            # Let the event loop send this turn's responses and read new requests first, so that the next turn has a
+            # larger batch.
+            self._schedule_step(self.wake)
+        self._notify_waiters()
 
     def _notify_waiters(self) -> None:
         member, machine = self.member, self.member.machine
-        if member.has_pending_work:
-            self.wake()
         if self._applying:
             self._run_applied_callbacks()
         state = (machine.state.version, machine.resets)
@@ -179,7 +179,8 @@ class Driver:
             self._check_status()
             self._checked_at, self._check_by = now, now + IDLE_TURN_INTERVAL_S
         else:
-            self._check_by = self._checked_at + self._tick_s
+            # Count from the first unchecked turn. Under load, a later turn then checks before the timer needs its own.
+            self._check_by = min(self._check_by, now + self._tick_s)
         self.turned.notify_all()
         self._turned_at = now
         self.reschedule()
@@ -191,7 +192,7 @@ class Driver:
         RAFT_APPLIED.set(member.machine.applied_index)
         reachable = [node_id for node_id in member.log.membership.latest.members if member.is_reachable(node_id)]
         stale = [node_id for node_id in member.log.membership.latest.members if member.peers.has_stale_state(node_id)]
-        role_status = (*member.role, member.state_name, member.leader)
+        role_status = (*self._seen_role, member.state_name, member.leader)
         status = (*role_status, reachable, stale, member.is_caught_up, member.machine.managers)
         if status != self._seen_status:
             self._seen_status = status

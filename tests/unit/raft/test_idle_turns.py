@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.raft.shell.run_loop import Driver
+from swarmbus.raft.shell.run_loop import TICKS_PER_HEARTBEAT, Driver
 from tests.sim.loop import VirtualClock, VirtualLoop, run_virtual
 from tests.support.components.raft_group import TIMING, Group, use_clock
 from tests.support.fakes.clock_and_ids import ManualClock
@@ -42,6 +42,7 @@ class Scenario:
                 del self.back_at[name]
                 self.group.start(name)
             self.group.step(STEP_S)
+            assert all(member.is_leader == member.consensus._isLeader() for member in self.group.members.values())
             self.seen.append((self.at, [(name, *member.role) for name, member in sorted(self.group.members.items())]))
         self.group.close()
 
@@ -185,3 +186,27 @@ def test_election_timeout_grows_when_timers_fire_late(tmp_path: Path, monkeypatc
         assert 2.0 < leader.timing.election_timeout_min_s / TIMING.election_timeout_min_s < 2.6
 
     run_virtual(be_late)
+
+
+def test_steady_turns_need_no_extra_turns_to_check_conditions_within_one_tick(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tick_s = TIMING.heartbeat_s / TICKS_PER_HEARTBEAT
+
+    async def turn_steadily(loop: VirtualLoop) -> None:
+        driven = DrivenGroup(tmp_path, "a", loop, monkeypatch)
+        driver = driven.drivers[await driven.wait_for_leader()]
+        await asyncio.sleep(0.5)
+        driven.turns.clear()
+        for _ in range(100):
+            driver.wake()
+            await asyncio.sleep(tick_s * 0.3)
+        assert driven.turns["a"] == 100
+        for _ in range(5):
+            has_turned = iter((False, True))
+            waiting = asyncio.create_task(driver.until(has_turned.__next__))
+            await asyncio.sleep(0)
+            driver.wake()
+            await asyncio.wait_for(waiting, tick_s * 1.1)
+
+    run_virtual(turn_steadily)
