@@ -348,6 +348,8 @@ class HttpProxyStateMachine:
         self.moved += size
         target.bytes_in += size
         self.state = AWAITING_RESPONSE
+        if request.length and self.client.reader.data:  # Most bodies arrive with their head.
+            self.apply_client_data()
 
     def _get_allowed_upgrade(self, request: Request) -> bytes:
         taken = [protocol.encode() for protocol in self._settings.upgrades]

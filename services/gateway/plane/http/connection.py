@@ -136,14 +136,15 @@ class HttpConnection(HttpEndpoint):
 
     def flush(self) -> bool:
         data, sent = self.outbox, 0
+        size = len(data)
         try:
-            while sent < len(data):
+            while sent < size:
                 sent += self.sock.send(memoryview(data)[sent:] if sent else data)
         except BlockingIOError:
             self.outbox = data[sent:]
         else:
             self.outbox = b""
-        return len(data) > BUFFERED_BYTES_MAX and not self.is_output_full()
+        return size > BUFFERED_BYTES_MAX and not self.is_output_full()
 
     def close(self) -> None:
         self.owner = None

@@ -218,8 +218,10 @@ class HttpProxyFlow(ABC):
                     if size >= FLUSH_THRESHOLD_BYTES:
                         self._flush()
                 elif size < FLUSH_THRESHOLD_BYTES and exchanges.state is not CLOSING:
-                    if size:
-                        self._connections.loop.writes.append(self._write_output)
+                    if client.outbox:
+                        self._connections.loop.writes.append(self._write_to_client)
+                    if task is not None and task.outbox:
+                        self._connections.loop.writes.append(self._write_to_task)
                     return
                 elif not self._flush():
                     return
@@ -276,13 +278,25 @@ class HttpProxyFlow(ABC):
             self._run_actions()
         return is_unblocked
 
-    def _write_output(self) -> None:
+    def _write_to_client(self) -> None:
         """Write the output of this event loop iteration, unless the connection has been closed or handed off since."""
-        try:
-            if self._exchanges.state not in TERMINAL_STATES and self._flush():
-                self._connections.loop.call_soon(self.on_socket_ready)
-        except OSError:
-            self.abort()
+        client = self._client
+        if client.outbox and self._exchanges.state not in TERMINAL_STATES:
+            try:
+                if client.flush():
+                    self._connections.loop.call_soon(self.on_socket_ready)
+            except OSError:
+                self.abort()
+
+    def _write_to_task(self) -> None:
+        task = self._task
+        if task is not None and task.outbox:
+            try:
+                if not task.flush():
+                    return
+            except OSError:
+                task.discard_output()
+            self._connections.loop.call_soon(self.on_socket_ready)
 
     # -- the fast path: each step returns False to leave the rest to _relay_or_abort
 
@@ -300,20 +314,8 @@ class HttpProxyFlow(ABC):
             task.needs_ack = True
             task.apply_ack_timeout()
         self._is_fast = True
-        connections.loop.writes.append(self._write_get)
+        connections.loop.writes.append(self._write_to_task)
         return True
-
-    def _write_get(self) -> None:
-        task = self._task
-        if task is None or not task.outbox:
-            return
-        try:
-            if self._is_fast:
-                task.outbox = task.outbox[task.sock.send(task.outbox) :]
-        except OSError:
-            pass  # The next write shows whether the error is permanent.
-        if task.outbox:
-            self._relay_or_abort()
 
     def _receive_complete_response(self) -> bool:
         """Queue the response to ``_send_get`` for the client if it arrives in one read, and pool the connection."""

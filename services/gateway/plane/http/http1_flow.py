@@ -66,7 +66,7 @@ class Http1Flow(HttpProxyFlow):
 
     def close(self) -> None:
         self._is_stopping = True
-        self._write_response()  # An expired idle timeout would discard a response that arrived in this iteration.
+        self._write_to_client()  # An expired idle timeout would discard a response that arrived in this iteration.
         super().close()
 
     def abort(self) -> None:
@@ -87,23 +87,13 @@ class Http1Flow(HttpProxyFlow):
         try:
             if self._is_fast:
                 if not client.may_read and self._receive_complete_response():
-                    self._connections.loop.writes.append(self._write_response)
+                    self._connections.loop.writes.append(self._write_to_client)
                     return
             elif self._exchanges.state is AWAITING_REQUEST and self._receive_simple_request():
                 return
         except OSError:
             self.abort()
         else:
-            self._relay_or_abort()
-
-    def _write_response(self) -> None:
-        client = self._client
-        try:
-            if client.outbox and self._exchanges.state is AWAITING_REQUEST:
-                client.outbox = client.outbox[client.sock.send(client.outbox) :]
-        except OSError:
-            pass  # The next write shows whether the error is permanent.
-        if client.outbox:
             self._relay_or_abort()
 
     def _receive_simple_request(self) -> bool:
