@@ -229,21 +229,25 @@ def connect_on_fast_path(scene: Scene) -> tuple[socket.socket, socket.socket]:
     return client, task
 
 
+@pytest.mark.parametrize("data", [GET, POST], ids=["GET", "POST"])
 @pytest.mark.parametrize("method", ["announce_shutdown", "close"])
-def test_request_is_forwarded_when_stop_starts_in_same_iteration(scene: Scene, method: str) -> None:
+def test_request_is_forwarded_when_stop_starts_in_same_iteration(scene: Scene, method: str, data: bytes) -> None:
     client, task = connect_on_fast_path(scene)
     (flow,) = scene.near.ports.connections.flows
-    client.sendall(GET)
+    client.sendall(data)
     scene.near.loop.call_soon(getattr(flow, method))
-    scene.receive_until(task, b"\r\n\r\n")
+    scene.receive_until(task, data[-4:])
     scene.relay(task, client, RESPONSE, b"ok")
 
 
+@pytest.mark.parametrize("data", [GET, POST], ids=["GET", "POST"])
 @pytest.mark.parametrize("closer", ["gateway", "client"])
-def test_slow_response_is_forwarded_when_connection_closes_in_same_iteration(scene: Scene, closer: str) -> None:
+def test_slow_response_is_forwarded_when_connection_closes_in_same_iteration(
+    scene: Scene, closer: str, data: bytes
+) -> None:
     client, task = connect_on_fast_path(scene)
     (flow,) = scene.near.ports.connections.flows
-    scene.relay(client, task, GET, b"\r\n\r\n")
+    scene.relay(client, task, data, data[-4:])
     scene.turn(100.0)
     task.sendall(RESPONSE)
     if closer == "gateway":

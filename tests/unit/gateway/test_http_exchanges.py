@@ -457,6 +457,19 @@ def test_proxy_stops_reading_from_one_side_when_other_side_is_slow(harness: Harn
     assert harness.client.is_output_full()
 
 
+@pytest.mark.parametrize(("body", "is_valid"), [(b"2\r\nhi\r\n0\r\n\r\n", True), (b"2\r\nhigh\r\n", False)])
+def test_body_is_checked_and_queued_with_its_head_on_pooled_connection(
+    harness: Harness, body: bytes, is_valid: bool
+) -> None:
+    exchanges, task = harness.exchanges, HttpPeerBuffers(HttpMessageParser(RESPONSE_HEAD_BYTES_MAX))
+    harness.client.reader.data = CHUNKED + body
+    exchanges.apply_client_data()
+    exchanges.forward_request(harness.settings, harness.pool, harness.now, harness.target, task)
+    assert task.outbox.endswith(b"\r\n\r\n" + body * is_valid)
+    assert (HttpProxyAction.CLOSE_TASK not in exchanges.acts) == is_valid
+    assert harness.client.outbox.startswith(b"HTTP/1.1 400 ") != is_valid
+
+
 def test_each_request_is_logged_once(harness: Harness) -> None:
     harness.client_sends(GET + GET)
     harness.task_sends(OK)

@@ -211,3 +211,26 @@ def test_response_parser_fast_path_applies_only_to_simple_responses(before: byte
     assert odd.data != PLAIN
     assert not odd.read_passthrough_response()
     assert odd.data == PLAIN.replace(before, after), "no data may be consumed"
+
+
+def test_request_with_repeated_headers_has_its_own_line_and_body() -> None:
+    rest = b" HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n"
+    parser = reader(b"POST /a%bhiPUT /b%bho" % (rest, rest))
+    for expected in ((b"POST", b"/a", b"hi"), (b"PUT", b"/b", b"ho")):
+        request = parser.request()
+        assert request is not None
+        assert (request.method, request.target, parser.body()) == expected
+
+
+@pytest.mark.parametrize(
+    ("line", "status"),
+    [(b"GET /" + b"x" * 1000, 414), (b"GET /" + b"x" * 980, 431), (b"CONNECT /", 405), (b"GET x", 400)],
+    ids=["long-target", "long-head", "connect", "invalid-target"],
+)
+def test_request_with_repeated_headers_is_still_checked(line: bytes, status: int) -> None:
+    rest = b" HTTP/1.1\r\nHost: x\r\n\r\n"
+    parser = reader(b"GET /" + rest + line + rest)
+    assert parser.request() is not None
+    with pytest.raises(BadRequest) as error:
+        parser.request()
+    assert error.value.status == status

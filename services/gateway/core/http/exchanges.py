@@ -235,6 +235,8 @@ class HttpProxyStateMachine:
         elif pooled is not None:
             self.task, self.target = pooled, first
             self._send_request()
+            if request.length and self.client.reader.data:  # Most bodies arrive with their head.
+                self.apply_client_data()
         elif not self._is_task_connection_reusable() or first not in {None, self.target}:
             self._queue_dial_action(DialBackendAction(first))
         elif was_idle and not self.is_retryable:
@@ -348,8 +350,6 @@ class HttpProxyStateMachine:
         self.moved += size
         target.bytes_in += size
         self.state = AWAITING_RESPONSE
-        if request.length and self.client.reader.data:  # Most bodies arrive with their head.
-            self.apply_client_data()
 
     def _get_allowed_upgrade(self, request: Request) -> bytes:
         taken = [protocol.encode() for protocol in self._settings.upgrades]

@@ -158,15 +158,15 @@ class HttpMessageParser:
 
     def request(self) -> Request | None:
         """Return the next request, or None if its headers are incomplete. Raises BadRequest."""
-        data = self.data
+        data, previous = self.data, self._previous_head
         # While the headers arrive in pieces, don't match the request line again for each piece.
         match = None if self._searched else _REQUEST_LINE.match(data)
-        if match is None or not (self._previous_head and data.startswith(self._previous_head, match.end())):
+        if match is None or not (previous and data.startswith(previous, start := match.end())):
             match = self._parse_head(match)
             if match is None:
                 return None
-            data = self.data
-        end = match.end() + len(self._previous_head)
+            data, previous, start = self.data, self._previous_head, match.end()
+        end = start + len(previous)
         if end - 4 > self._head_bytes_max:
             raise _build_oversized_head_error(data[: self._head_bytes_max])
         method, target, _ = match.groups()

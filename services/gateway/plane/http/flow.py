@@ -278,25 +278,27 @@ class HttpProxyFlow(ABC):
             self._run_actions()
         return is_unblocked
 
-    def _write_to_client(self) -> None:
-        """Write the output of this event loop iteration, unless the connection has been closed or handed off since."""
-        client = self._client
-        if client.outbox and self._exchanges.state not in TERMINAL_STATES:
-            try:
-                if client.flush():
-                    self._connections.loop.call_soon(self.on_socket_ready)
-            except OSError:
-                self.abort()
+    # -- writes at the end of the event loop iteration, of which almost all need one system call
+
+    def _write_to_client(self) -> None:  # noqa: B027 - an HTTP/2 connection writes for all of its streams
+        """Write the client's output, unless the connection has been closed or handed off since it was queued."""
 
     def _write_to_task(self) -> None:
         task = self._task
         if task is not None and task.outbox:
-            try:
-                if not task.flush():
-                    return
+            try:  # noqa: SIM105 - suppress() costs three calls
+                task.outbox = task.outbox[task.sock.send(task.outbox) :]
             except OSError:
-                task.discard_output()
-            self._connections.loop.call_soon(self.on_socket_ready)
+                pass  # The next write shows whether the error is permanent.
+            if task.outbox:
+                self._write_remainder()
+
+    def _write_remainder(self) -> None:
+        try:
+            if self._flush():
+                self._connections.loop.call_soon(self.on_socket_ready)
+        except OSError:
+            self.abort()
 
     # -- the fast path: each step returns False to leave the rest to _relay_or_abort
 

@@ -9,7 +9,13 @@ import socket
 
 from swarmbus.gateway.core.http.headers import GatewayResponse
 from swarmbus.gateway.core.http.messages import HttpMessageParser
-from swarmbus.gateway.core.http.states import ADMITTING, AWAITING_REQUEST, HttpProxyAction, SwitchProtocolAction
+from swarmbus.gateway.core.http.states import (
+    ADMITTING,
+    AWAITING_REQUEST,
+    TERMINAL_STATES,
+    HttpProxyAction,
+    SwitchProtocolAction,
+)
 from swarmbus.gateway.core.load_balancing.load_balancer import BackendTarget
 from swarmbus.gateway.core.load_balancing.proxy_protocol import Address
 from swarmbus.gateway.plane.http.client_info import HttpClientInfo
@@ -95,6 +101,16 @@ class Http1Flow(HttpProxyFlow):
             self.abort()
         else:
             self._relay_or_abort()
+
+    def _write_to_client(self) -> None:
+        client = self._client
+        if client.outbox and self._exchanges.state not in TERMINAL_STATES:
+            try:  # noqa: SIM105 - suppress() costs three calls
+                client.outbox = client.outbox[client.sock.send(client.outbox) :]
+            except OSError:
+                pass  # The next write shows whether the error is permanent.
+            if client.outbox:
+                self._write_remainder()
 
     def _receive_simple_request(self) -> bool:
         """Read a request and try the fast path. Return False to leave the rest to the general path."""
