@@ -159,7 +159,7 @@ class HttpMessageParser:
     def request(self) -> Request | None:
         """Return the next request, or None if its headers are incomplete. Raises BadRequest."""
         data, previous = self.data, self._previous_head
-        # While the headers arrive in pieces, don't match the request line again for each piece.
+        # If the headers arrive in several reads, don't match the request line again after each read.
         match = None if self._searched else _REQUEST_LINE.match(data)
         if match is None or not (previous and data.startswith(previous, start := match.end())):
             match = self._parse_head(match)

@@ -99,11 +99,11 @@ class TaskConnectionPool:
 
     def take_reserved(self, target: BackendTarget, client: object, client_ip: str) -> Any:
         """Remove and return a recent connection to a task that was kept for this client, or None."""
-        kept = self._reserved.get(client)
-        if kept is None or target.ejected_until:
+        reserved = self._reserved.get(client)
+        if reserved is None or target.ejected_until:
             return None
-        for task in reversed(kept):
-            if task.target is target and task.client_ip == client_ip and self._loop.now - kept[task] <= RESERVED_S:
+        for task in reversed(reserved):
+            if task.target is target and task.client_ip == client_ip and self._loop.now - reserved[task] <= RESERVED_S:
                 self._remove(task)
                 return task
         return None
