@@ -72,7 +72,7 @@ class RealCluster:
         """Return the failure of a year, if any, and its transcript. The customer connects from the first host."""
         for engine in self._engines:
             database_images.make_database_images(engine)
-            _make_shop_image(engine)
+            make_shop_image(engine)
         try:
             in_network(self._hosts.cables.namespace(0), lambda: asyncio.run(player(self, year)))
         except Violation as violation:
@@ -132,7 +132,7 @@ class RealCluster:
         sys.stdout.flush()
 
 
-def _make_shop_image(engine: DockerEngine) -> None:
+def make_shop_image(engine: DockerEngine) -> None:
     listed = subprocess.run([PYTHON, "-I", "-c", LIST_MODULES], capture_output=True, text=True, check=True)
     paths = (PYTHON, Path("/usr/bin/gunicorn"), SHOP, *map(Path, listed.stdout.split()))
     metadata = Path(SITE_PACKAGES).glob("gunicorn-*")

@@ -30,8 +30,12 @@ class EngineHosts:
         role: str = "worker",
         with_docker_swarm: bool = False,
         timers: Timers = REAL_TIMERS,
+        options: tuple[str, ...] = (),
     ) -> None:
-        """With ``with_docker_swarm``, the engines support swarm mode, and the first node has its engine's hostname."""
+        """With ``with_docker_swarm``, the engines support swarm mode, and the first node has its engine's hostname.
+
+        ``options`` are passed to every node.
+        """
         self.cables = BridgedHosts(count)
         self.swarm = Swarm(directory, timers=timers)
         self.engines = [
@@ -40,6 +44,7 @@ class EngineHosts:
         ]
         self.nodes: list[SwarmNode] = []
         self._role = role
+        self._options = options
         self._first_name = socket.gethostname() if with_docker_swarm else "n1"
 
     def __enter__(self) -> Self:
@@ -104,7 +109,7 @@ class EngineHosts:
 
     def _start_node(self, number: int) -> SwarmNode:
         addr = f"{self.cables.address(number)}:4242"
-        options = ["--engine-addr", f"unix://{self.engines[number].socket}"]
+        options = [*self._options, "--engine-addr", f"unix://{self.engines[number].socket}"]
         options += ["--listen-http", f"unix://{self.docker_socket(number)}"]
         if number:
             first = self.nodes[0]
