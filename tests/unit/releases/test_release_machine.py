@@ -27,6 +27,8 @@ from tests.support.simulated.convergence import MemorySwarm, a_service_spec
 PORT = EndpointSpec(ports=(PortConfig(target_port=80, published_port=8080),))
 WORKS, BROKEN, REFUSED = HttpResult("/", 200), HttpResult("/", 500), HttpResult("/", detail="refused")
 SILENT = HttpResult("/", detail="timed out", is_timed_out=True)
+PROBE_S = 0.05
+"""The duration of a port check. Its result ends the pause before a snapshot."""
 
 
 class Leader:
@@ -67,7 +69,7 @@ class Leader:
         results = tuple((each, self.responses[image]) for each, image in zip(probes, images, strict=True))
         self.probed += [each.task_id for each in probes]
         probes.clear()
-        swarm.advance_time(request.pause_s)
+        swarm.advance_time(min(request.pause_s, PROBE_S) if results else request.pause_s)
         self.on_pause()
         services = {each.name: each for each in state.services.values()}
         observed = [each for name, each in services.items() if name in request.with_tasks]
