@@ -93,6 +93,8 @@ class Observed:
 
     The agent never connects to such a task.
     """
+    needs_ready_call: bool = True
+    """False if the controller's ``ready`` has nothing to wait for, which saves the call and a status report."""
 
 
 NOT_OBSERVED = Observed()

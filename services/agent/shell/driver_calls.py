@@ -57,9 +57,8 @@ async def run_driver_operation(
                 handle = await controller.start()
             except api.AlreadyStarted as error:
                 handle = error.handle
-            return Started(
-                handle, await controller.inspect(), gated=health.requires_readiness_check(controller, container)
-            )
+            observed = await controller.inspect()
+            return Started(handle, observed, gated=health.requires_readiness_check(controller, container, observed))
         case DriverOperation.READY:
             return await _wait_until_ready(controller, health, container, on_stop)
         case DriverOperation.WAIT:

@@ -46,9 +46,12 @@ class HealthCheckRunner:
         if isinstance(probe_spec, probes.CommandProbe) and not isinstance(controller, api.SupportsExec):
             raise api.Unsupported(driver, ("container.health_check.test",))
 
-    def requires_readiness_check(self, controller: api.Controller, container: ContainerSpec) -> bool:
+    def requires_readiness_check(
+        self, controller: api.Controller, container: ContainerSpec, observed: api.Observed
+    ) -> bool:
         """Return whether the task must pass a health or readiness check before it is reported as running."""
-        return isinstance(controller, api.SupportsHealth) or parse_probe(container) is not None
+        has_own_check = isinstance(controller, api.SupportsHealth) and observed.needs_ready_call
+        return has_own_check or parse_probe(container) is not None
 
     async def wait_until_healthy(
         self, controller: api.Controller, container: ContainerSpec, on_stop: Callable[[], None] = lambda: None

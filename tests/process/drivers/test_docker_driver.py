@@ -369,6 +369,22 @@ def test_image_health_check_delays_ready_and_stops_unhealthy_task(engine: Docker
     run_async(scenario())
 
 
+@pytest.mark.parametrize("source", ["", "image", "spec"])
+def test_started_task_is_gated_only_when_it_has_health_check(engine: DockerEngine, tmp_path: Path, source: str) -> None:
+    async def scenario() -> None:
+        container = ContainerSpec(health_check=HealthCheck(test=("CMD", "false")) if source == "spec" else None)
+        if source == "image":
+            container = ContainerSpec(image=f"{IMAGE}-failing")
+            engine.derive_image(container.image, "HEALTHCHECK CMD false")
+        async with node_on(engine, tmp_path) as node:
+            controller = await node.task("sleep 100000", container)
+            await prepare_and_start(controller)
+            health, observed = HealthCheckRunner(SystemClock(), "127.0.0.1"), await controller.inspect()
+            assert health.requires_readiness_check(controller, container, observed) is bool(source)
+
+    run_async(scenario())
+
+
 def test_agent_runs_health_check_until_task_is_healthy_and_docker_engine_runs_it_afterward(
     engine: DockerEngine, tmp_path: Path
 ) -> None:

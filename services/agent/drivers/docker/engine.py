@@ -590,6 +590,7 @@ class DockerEngineClient:
                 client = docker.APIClient(
                     base_url=f"unix://{self._socket}", timeout=CALL_TIMEOUT_S, max_pool_size=THREADS_MAX
                 )
+                client.trust_env = False  # Otherwise, each request looks up proxies and reads ~/.netrc.
                 self._shared_client = _RefCountedClient(client)
             shared = self._shared_client
             shared.users += 1

@@ -284,6 +284,7 @@ class DockerController:
             address=address,
             word=note,
             has_network=bool(address or ports),
+            needs_ready_call=self._uses_engine_check and container.has_health_check,
         )
 
     async def wait(self) -> api.Exit:
