@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import random
+import select
 import socket
 import ssl
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
 from swarmbus.gateway.core.load_balancing.load_balancer import BackendTarget
 from swarmbus.gateway.plane.messages import PortSettings
-from swarmbus.gateway.plane.transport.framed_tls import FramedTlsSocket
+from swarmbus.gateway.plane.transport.framed_tls import BULK_READS_MAX, FRAME_BYTES_MAX, FramedTlsSocket
 from swarmbus.gateway.plane.transport.tls_stream import create_server_tls_context
 from tests.shell.data_plane.test_connection_closing import GET, RESPONSE, Scene
 from tests.shell.data_plane.test_data_plane_worker import HTTP
@@ -24,13 +25,11 @@ END, LEAVING = b"\0\0", b"\xff\xff"
 Pair = tuple[ssl.SSLSocket, FramedTlsSocket]
 
 
-@pytest.fixture
-def pair() -> Iterator[Pair]:
-    """A TLS socket that writes raw records, and the framed socket that reads them."""
+@contextmanager
+def connect_over_tls(ours: socket.socket, theirs: socket.socket) -> Iterator[tuple[ssl.SSLSocket, ssl.SSLSocket]]:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     server_context = create_server_tls_context(web_certificate("a").decode(), for_http=False)
-    ours, theirs = socket.socketpair()
     with (
         context.wrap_socket(theirs, do_handshake_on_connect=False) as writer,
         server_context.wrap_socket(ours, server_side=True, do_handshake_on_connect=False) as reader,
@@ -39,6 +38,13 @@ def pair() -> Iterator[Pair]:
             side.setblocking(False)
             with suppress(ssl.SSLWantReadError):
                 side.do_handshake()
+        yield writer, reader
+
+
+@pytest.fixture
+def pair() -> Iterator[Pair]:
+    """A TLS socket that writes raw records, and the framed socket that reads them."""
+    with connect_over_tls(*socket.socketpair()) as (writer, reader):
         yield writer, FramedTlsSocket(reader)
 
 
@@ -82,6 +88,57 @@ def test_close_without_final_frame_is_reset(pair: Pair, sent: bytes) -> None:
         assert framed.recv(1024) == sent[2:]
     with pytest.raises(ConnectionResetError):
         framed.recv(1024)
+
+
+def test_bulk_read_joins_frames_and_stops_at_final_frame(pair: Pair) -> None:
+    writer, framed = pair
+    for record in (frame(b"one"), LEAVING + frame(b"two"), frame(b"three") + END + frame(b"next preface")):
+        writer.write(record)
+    view = memoryview(bytearray(8))
+    assert [bytes(view[: framed.recv_frames_into(view)]) for _ in range(3)] == [b"onetwoth", b"ree", b""]
+    framed.reset_for_reuse(bytearray(1))
+    assert framed.recv(1024) == b"next preface"
+
+
+def test_bulk_read_of_tiny_frames_is_bounded(pair: Pair) -> None:
+    writer, framed = pair
+    writer.write(frame(b"x") * 1000)
+    assert framed.recv_frames_into(memoryview(bytearray(1000))) == BULK_READS_MAX
+
+
+@pytest.mark.parametrize("garbage", [b"", b"\x17\3\3\0\x20" + bytes(32)], ids=["closed", "corrupt record"])
+def test_bulk_read_returns_intact_data_before_reporting_reset(pair: Pair, garbage: bytes) -> None:
+    writer, framed = pair
+    writer.write(frame(b"intact"))
+    socket.socket.send(writer, garbage)
+    writer.shutdown(socket.SHUT_WR)
+    view = memoryview(bytearray(64))
+    assert view[: framed.recv_frames_into(view)] == b"intact"
+    with pytest.raises(ConnectionResetError):
+        framed.recv_frames_into(view)
+
+
+def test_bulk_send_resumes_after_full_socket_and_leaves_nothing_corked() -> None:
+    data, received = random.Random(1).randbytes(1 << 20), bytearray()
+    with socket.create_server((HOST, 0)) as listener:
+        theirs = socket.create_connection(listener.getsockname())
+        ours, _ = listener.accept()
+    theirs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 16)
+    with connect_over_tls(ours, theirs) as (writer, reader):
+        sender, receiver, view = FramedTlsSocket(writer), FramedTlsSocket(reader), memoryview(bytearray(100_000))
+        sent = sender.send(data)
+        assert FRAME_BYTES_MAX < sent < len(data)
+        sender.send_shutdown_notice()
+        while len(received) < len(data):
+            assert writer.getsockopt(socket.IPPROTO_TCP, socket.TCP_CORK) == 0
+            assert any(select.select([reader], [writer] * (sent < len(data)), [], 10))
+            with suppress(BlockingIOError):
+                while True:
+                    received += view[: receiver.recv_frames_into(view)]
+            with suppress(BlockingIOError):
+                sent += sender.send(data[sent:]) if sent < len(data) else 0
+    assert received == data
+    assert receiver.is_leaving
 
 
 @pytest.fixture

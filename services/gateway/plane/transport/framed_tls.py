@@ -21,13 +21,15 @@ from typing import Any
 
 from swarmbus.gateway.plane.transport.tls_stream import RECORD_BYTES_MAX, TlsSocket
 
-FRAME_BYTES_MAX = 16_000
-"""The maximum payload size, chosen so that a frame and its length prefix fit in one TLS record."""
 _LENGTH = struct.Struct("!H")
+FRAME_BYTES_MAX = RECORD_BYTES_MAX - 2 * _LENGTH.size
+"""The maximum payload size, chosen so that a frame, its length prefix, and a shutdown notice fit in one TLS record."""
 _END = _LENGTH.pack(0)
 _LEAVING = 0xFFFF
 DRAIN_READS_MAX = 4
-_CUT_MESSAGE = "peer gateway's node is down or was removed from the cluster"
+BULK_READS_MAX = 32
+"""Limits one call of ``recv_frames_into``, so that a backlog of tiny frames can't delay other connections."""
+_CUT_MESSAGE = "connection to the peer gateway broke, or its node is down or was removed from the cluster"
 
 
 class FramedTlsSocket(TlsSocket):
@@ -86,8 +88,25 @@ class FramedTlsSocket(TlsSocket):
         super().handshake()
 
     def send(self, data: memoryview | bytes) -> int:
+        """Send data until the socket is full. The next call must start with the bytes that weren't sent."""
         if self._is_cut:
             raise ConnectionResetError(_CUT_MESSAGE)
+        if len(data) <= FRAME_BYTES_MAX:
+            return self._send_frame(data)
+        view, sent = memoryview(data), 0
+        # TCP_CORK joins the records, so the kernel handles fewer packets and wakes the peer less often.
+        self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
+        try:
+            while sent < len(view):
+                sent += self._send_frame(view[sent:])
+        except OSError:
+            if not sent:  # Otherwise, report what was sent. If the error is permanent, the next call fails too.
+                raise
+        finally:
+            self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 0)
+        return sent
+
+    def _send_frame(self, data: memoryview | bytes) -> int:
         size = self._remaining_out
         if not size:
             size = self._remaining_out = min(FRAME_BYTES_MAX, len(data))
@@ -131,6 +150,22 @@ class FramedTlsSocket(TlsSocket):
                 else:
                     self._remaining_in, self._ended_in = length, not length
         return b""
+
+    def recv_frames_into(self, view: memoryview) -> int:
+        """Read several frames, if they have arrived and fit. Return 0 after the peer has closed its direction."""
+        count, size = 0, len(view)
+        try:
+            for _ in range(BULK_READS_MAX):
+                if count == size or not (data := self.recv(size - count)):
+                    break
+                start, count = count, count + len(data)
+                view[start:count] = data
+        except OSError as error:
+            if not count:
+                raise
+            if not isinstance(error, BlockingIOError):
+                self._is_cut = True  # The next call fails, after the caller has received the intact data.
+        return count
 
     def shutdown(self, how: int) -> None:
         """Close the sending direction. The receiving direction stays open."""

@@ -22,11 +22,14 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Protocol
 
+from swarmbus.gateway.plane.transport.framed_tls import FRAME_BYTES_MAX, FramedTlsSocket
 from swarmbus.gateway.plane.transport.loop import GONE, READ, WRITE, EpollEventLoop
 from swarmbus.gateway.plane.transport.tls_stream import RECORD_BYTES_MAX, TlsSocket
 from swarmbus.kit import portable
 
 CHUNK_BYTES = 1 << 16
+TLS_CHUNK_BYTES = 16 * FRAME_BYTES_MAX
+"""The read size if either end uses TLS, which rules out splice(2). After this much, other connections get a turn."""
 PIPE_BYTES = 1 << 20
 PIPES_MAX = 256
 """The maximum number of pipes for splice(2), each of which can hold 1 MB of kernel memory.
@@ -87,12 +90,13 @@ class SharedWorkerResources:
         self.pipes = SplicePipePool()
         self.buffer = bytearray(CHUNK_BYTES)
         self.view = memoryview(self.buffer)
+        self.tls_view = memoryview(bytearray(TLS_CHUNK_BYTES))
 
 
 class RelaySocket(Protocol):
     """The socket interface that ``RelayEndpoint`` uses to relay data."""
 
-    def recv_into(self, buffer: bytearray) -> int:
+    def recv_into(self, buffer: memoryview) -> int:
         """Read the available data. Return 0 at EOF."""
 
     def send(self, data: memoryview | bytes) -> int:
@@ -232,6 +236,7 @@ class RelayEndpoint:
         if self.dead:
             return
         self.can_use_fast_path = False
+        tls_limit = self.bytes_transferred + TLS_CHUNK_BYTES
         try:
             for _ in range(TURNS):
                 if self._pending is not None or self._piped:
@@ -241,6 +246,8 @@ class RelayEndpoint:
                     return
                 elif self._full_reads >= FULL_READS_BEFORE_SPLICE:
                     self._splice_into_pipe()
+                elif not self._is_raw and self.bytes_transferred >= tls_limit:
+                    break
                 elif not self._copy_to_peer():
                     self.can_use_fast_path = self._is_raw
                     return
@@ -273,14 +280,14 @@ class RelayEndpoint:
 
     def _copy_to_peer(self) -> bool:
         """Read once and forward the data. Return False if there is nothing more to read until the next epoll event."""
-        shared = self._shared
-        count = self._sock.recv_into(shared.buffer)
+        sock, view = self._sock, self._shared.view if self._is_raw else self._shared.tls_view
+        count = sock.recv_frames_into(view) if isinstance(sock, FramedTlsSocket) else sock.recv_into(view)
         if self.on_first_read is not None:
-            self.on_first_read(shared.view[: min(count, FIRST_READ_BYTES)].tobytes())
+            self.on_first_read(view[: min(count, FIRST_READ_BYTES)].tobytes())
         if count == 0:
             self.ended = True
             return True
-        view = shared.view[:count]
+        view = view[:count]
         try:
             sent = self.peer._sock.send(view)
         except OSError:

@@ -62,8 +62,8 @@ class TlsSocket(ABC):
     def recv(self, size: int) -> bytes:
         """Read up to ``size`` bytes from one TLS record. Return empty bytes at EOF."""
 
-    def recv_into(self, buffer: bytearray) -> int:
-        data = self.recv(len(buffer))
+    def recv_into(self, buffer: bytearray | memoryview) -> int:
+        data = self.recv(min(len(buffer), RECORD_BYTES_MAX))
         buffer[: len(data)] = data
         return len(data)
 
