@@ -4,8 +4,8 @@ The gateway has the port options of a managed database. The task is on the gatew
 between both gateways. Each route carries three loads:
 
 - ``pgbench --select-only``, over TLS, which is the default of a database's URL.
-- ``pg_dump`` of pgbench's tables. The server is the bottleneck, so the data arrives in small pieces.
-- The download of a large file from nginx. The proxy is the bottleneck, so the data arrives in large pieces.
+- ``pg_dump`` of pgbench's tables. The server is the bottleneck, so the data arrives in small chunks.
+- The download of a large file from nginx. The proxy is the bottleneck, so the data arrives in large chunks.
 
 Run it alone on an idle host: ``python -m tests.bench.database_traffic [ROUNDS [git:REVISION]]``. ``git:REVISION`` adds
 two nodes with an earlier data plane. The routes alternate within each round, and the results are medians of the rounds.
