@@ -91,11 +91,11 @@ class TaskConnectionPool:
         if not target.idle or target.ejected_until:
             return None
         task, since = target.idle.popitem()
+        if self._loop.now - since > idle_max_s:
+            target.idle[task] = since  # A request that can be retried may still use it.
+            return None
         self.count -= 1
-        if self._loop.now - since <= idle_max_s:
-            return task
-        task.close()
-        return None
+        return task
 
     def take_reserved(self, target: BackendTarget, client: object, client_ip: str) -> Any:
         """Remove and return a recent connection to a task that was kept for this client, or None."""
