@@ -18,6 +18,7 @@ from swarmbus.gateway.plane.ports import PublishedPortTable
 from swarmbus.gateway.plane.transport.loop import EpollEventLoop
 from swarmbus.kit.runtime.clock import SystemClock
 from tests.support.clients.http2_client import frame, split_frames
+from tests.support.waiting import scaled
 
 WITHOUT_HOST = b"\x82\x86\x84"
 """The header block of a request that the gateway responds to itself."""
@@ -126,7 +127,7 @@ def test_streams_that_paused_for_full_output_all_finish(harness: Harness) -> Non
         harness.send(frame(h2s.SETTINGS, 0, 0, struct.pack("!HI", 4, 1 << 20)))
         harness.send(frame(h2s.WINDOW_UPDATE, 0, 0, struct.pack("!I", 1 << 20)))
         harness.send(b"".join(frame(h2s.HEADERS, 5, each, WITHOUT_HOST + b"\x01\x01x") for each in stream_ids))
-        server.settimeout(20)
+        server.settimeout(scaled(20))
         for _ in stream_ids:
             task = stack.enter_context(server.accept()[0])
             task.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)
