@@ -180,7 +180,7 @@ class Driver:
             self._checked_at, self._check_by = now, now + IDLE_TURN_INTERVAL_S
         else:
             # Count from the first unchecked turn. Under load, a later turn then checks before the timer needs its own.
-            self._check_by = min(self._check_by, now + self._tick_s)
+            self._check_by = max(self._checked_at + self._tick_s, min(self._check_by, now + self._tick_s))
         self.turned.notify_all()
         self._turned_at = now
         self.reschedule()

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.raft.shell.run_loop import TICKS_PER_HEARTBEAT, Driver
+from swarmbus.raft.shell.run_loop import IDLE_TURN_INTERVAL_S, TICKS_PER_HEARTBEAT, Driver
 from tests.sim.loop import VirtualClock, VirtualLoop, run_virtual
 from tests.support.components.raft_group import TIMING, Group, use_clock
 from tests.support.fakes.clock_and_ids import ManualClock
@@ -210,3 +210,17 @@ def test_steady_turns_need_no_extra_turns_to_check_conditions_within_one_tick(
             await asyncio.wait_for(waiting, tick_s * 1.1)
 
     run_virtual(turn_steadily)
+
+
+def test_idle_member_does_not_spin_when_tick_is_longer_than_idle_interval(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def idle(loop: VirtualLoop) -> None:
+        driven = DrivenGroup(tmp_path, "a", loop, monkeypatch)
+        driver = driven.drivers[await driven.wait_for_leader()]
+        driver._tick_s = 1.5 * IDLE_TURN_INTERVAL_S
+        driver._checked_at = driver._check_by = loop.time() - IDLE_TURN_INTERVAL_S
+        driver._run_iteration()
+        assert driver._check_by > loop.time()
+
+    run_virtual(idle)
