@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 import shlex
-import signal
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -47,7 +46,7 @@ class Site(NamedTuple):
 
     @contextmanager
     def open(self, browser: Browser) -> Iterator[Page]:
-        """Open the databases with ``swarmctl dashboard``, and stop it with Ctrl+C afterward."""
+        """Open the databases with ``swarmctl dashboard``, and stop it afterward."""
         command = (*SWARMCTL, "-s", self.cluster.get_socket(), "dashboard", "--no-browser")
         errors: list[str] = []
         with (
@@ -64,7 +63,7 @@ class Site(NamedTuple):
                 page.locator("#place-databases").click()
                 yield page
             finally:
-                server.send_signal(signal.SIGINT)
+                server.terminate()  # The first Ctrl+C only warns while a restore runs.
         assert not errors
 
 
