@@ -131,6 +131,7 @@ def test_duration_and_key_value_parsing_take_linear_time() -> None:
 SAFE_VARIABLE_PATTERNS = {
     "gateway/core/http/policy.py": "inserts only letters, digits, and a fixed character class",
     "kit/model/syntax/image_names.py": "inserts a constant",
+    "kit/model/syntax/lazy_pattern.py": "compiles its callers' patterns, and this test checks those calls",
     "kit/model/security/credential_text.py": "iterates over a table of constant patterns",
     "kit/model/status/legacy_text.py": "compiles a table of constant formats",
     "kit/runtime/line_pattern.py": "compiles a user's pattern only in the client, to validate it",
@@ -156,7 +157,9 @@ def variable_patterns(source: str) -> Iterator[int]:
             yield scope.lineno
         for node in ast.walk(scope) if isinstance(scope, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda) else ():
             match node:
-                case ast.Call(func=ast.Attribute(value=ast.Name(id="re")), args=[pattern, *_]):
+                case ast.Call(
+                    func=ast.Attribute(value=ast.Name(id="re")) | ast.Name(id="compile_lazily"), args=[pattern, *_]
+                ):
                     if not isinstance(pattern, ast.Constant):
                         yield node.lineno
 
@@ -165,7 +168,8 @@ def test_server_code_never_compiles_regular_expressions_from_user_input() -> Non
     assert list(variable_patterns("def f(text):\n    re.match(text, 'a')\n    re.match('a', text)")) == [2]
     root = Path(swarmbus.__file__).parent
     sources = {path: path.read_text() for package in SERVER_PACKAGES for path in root.glob(f"{package}/**/*.py")}
-    candidates = {path: text for path, text in sources.items() if "import re\n" in text or "fnmatch" in text}
+    signs = ("import re\n", "fnmatch", "compile_lazily")
+    candidates = {path: text for path, text in sources.items() if any(each in text for each in signs)}
     for path in SAFE_VARIABLE_PATTERNS:
         assert list(variable_patterns(candidates.pop(root / path))), f"{path} no longer needs an exemption"
     assert candidates
