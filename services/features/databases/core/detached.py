@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shlex
 
-from swarmbus.features.databases.core.attaching import list_attached_databases
 from swarmbus.features.databases.core.declarations import URL_PREFIXES
 from swarmbus.features.databases.core.definitions import read_database
 from swarmbus.features.databases.records import Engine
@@ -14,6 +13,8 @@ from swarmbus.kit.state.view import StoreView
 
 def suggest_detached_database(view: StoreView, service: Service) -> str:
     """Return the advice to attach a service's former PostgreSQL database, or else its stack's, or an empty string."""
+    from swarmbus.features.databases.core.attaching import list_attached_databases  # noqa: PLC0415 - the dispatcher must start without the releases feature
+
     stack = get_stack_name(service)
     databases = filter(None, map(read_database, view.services.values()))
     owners = {each.name: each.stack for each in databases if each.engine is Engine.POSTGRES}
