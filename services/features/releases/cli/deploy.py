@@ -83,6 +83,7 @@ def _add_arguments(parser: CommandParser) -> None:
     add_boolean_flag(parser, "--dry-run", help="show what would change, without deploying")
     add_hidden_flag_alias(parser, "--plan", "--dry-run")
     stack.add_shared_plan_flags(parser)
+    parser.set_defaults(for_dashboard=False)
     for other in ("--dry-run", "--print"):
         parser.declare_ignored("--detach", "--quiet", "--timeout", "--stable", "--failure-action", with_flag=other)
     for other in ("--print", "--rollback", "--to"):

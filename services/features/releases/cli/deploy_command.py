@@ -126,14 +126,14 @@ async def report_settings(deployment: Deployment, stack: str) -> None:
 
 
 def choose_difference_formatter(context: Context, flags: argparse.Namespace) -> DifferenceFormatter:
-    if getattr(flags, "for_dashboard", False) or context.output.should_shorten(context.output.out):
+    if flags.for_dashboard or context.output.should_shorten(context.output.out):
         return format_short_difference
     return format_whole_difference if context.output.is_exact else format_field_difference
 
 
 def print_plan(context: Context, flags: argparse.Namespace, plan: DeploymentPlan, lines: Sequence[str]) -> None:
     """Print the text of a plan or, for the dashboard, a ``Preview`` on one line."""
-    if getattr(flags, "for_dashboard", False):
+    if flags.for_dashboard:
         formatted = (replace_control_chars(context.output.shorten(line, context.output.out)) for line in lines)
         context.output.print_line(json.dumps(msgspec.to_builtins(build_preview(plan, formatted))))
         return
@@ -153,7 +153,7 @@ async def show_plan(
     from swarmbus.features.releases.cli.markdown import format_plan_as_markdown  # noqa: PLC0415 - needed only to print a deployment plan
 
     file, plan = await plan_stack(context, file, options)
-    if getattr(flags, "for_dashboard", False) and await context.get_role() is not UserRole.VIEWER:
+    if flags.for_dashboard and await context.get_role() is not UserRole.VIEWER:
         found = await unsaved_databases.search_services(context, await list_stack_services(context, file.name))
         replaced, paths = select_replaced_by_plan(found, plan), file.persistent_paths
         await save_databases(
