@@ -117,7 +117,8 @@ function unusedName(source, databases) {
 
 // `getDatabases` returns the latest statuses, because the restorable period grows while the dialog is open.
 export function openRestoreDialog(source, getDatabases, now, onStart) {
-  const getPeriods = () => (getDatabases().find((x) => x.name === source.name)?.restorable ?? []).map(wholeSeconds);
+  const getRestorable = () => getDatabases().find((x) => x.name === source.name)?.restorable ?? [];
+  const getPeriods = () => getRestorable().map(wholeSeconds);
   const name = nameInput({ value: unusedName(source.name, getDatabases()) }),
     time = el("input", { type: "datetime-local", name: "at", step: 1, required: true }),
     echo = el("small", { id: "restore-time" });
@@ -125,8 +126,9 @@ export function openRestoreDialog(source, getDatabases, now, onStart) {
   // In the hour that the end of daylight saving time repeats, only UTC can express every time.
   const zones = [...new Set([ZONE, "UTC"])].map((each) => [each, each]),
     zone = el("select", { name: "zone" }, options(zones, ZONE));
-  let at = getPeriods().at(-1)?.[1] ?? Math.floor(now) - 1;
-  const isCovered = () => !getPeriods().length || getPeriods().some(([first, last]) => first <= at && at <= last);
+  let at = getPeriods().at(-1)?.[1] ?? Math.floor(now) - 1,
+    isChosen = false;
+  const isCovered = () => !getPeriods().length || getRestorable().some((x) => x.start < at + 1 && at + 1 <= x.end);
   function update() {
     const periods = getPeriods(),
       ranges = periods.map((period) => period.map((each) => formatMoment(each, zone.value)).join(" to "));
@@ -139,7 +141,7 @@ export function openRestoreDialog(source, getDatabases, now, onStart) {
     echo.className = isCovered() ? "" : "bad";
   }
   time.oninput = () => {
-    at = fromInputValue(time.value, zone.value);
+    [at, isChosen] = [fromInputValue(time.value, zone.value), true];
     update();
   };
   zone.oninput = () => {
@@ -156,8 +158,12 @@ export function openRestoreDialog(source, getDatabases, now, onStart) {
     form = openDialog({ heading, verb: "restore", label: "Restore as a new database", fields, read, onStart });
   form.noValidate = true; // `read` checks the time against the latest periods
   const onDraw = () => {
-    update();
-    if (!form.querySelector("#effects").hasChildNodes()) form.oninput();
+    // A new period may not have a whole second yet, so the default follows it until it does.
+    const isMoved = !isChosen && !isCovered();
+    if (isMoved) at = getPeriods().at(-1)[1];
+    if (isMoved) zone.oninput();
+    else update();
+    if (isMoved || !form.querySelector("#effects").hasChildNodes()) form.oninput();
   };
   addEventListener("draw", onDraw);
   byId("dialog").addEventListener("close", () => removeEventListener("draw", onDraw), { once: true });

@@ -164,6 +164,7 @@ def check_interrupted_restore(site: Site, browser: Browser) -> None:
     with site.open(browser) as page:
         page.locator("#database-shop").click()
         page.get_by_role("button", name="Restore…").click()
+        expect(page.locator("#dialog")).to_contain_text("Creates the database", timeout=LONG_MS)
         page.get_by_role("button", name="Restore as a new database").click()
         expect(page.locator("#database-shop-restored")).to_be_visible(timeout=LONG_MS)
     site.cluster.swarmctl("node", "update", "--availability", "active", "n1")
