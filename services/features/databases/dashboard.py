@@ -42,7 +42,7 @@ class DatabaseHandlers:
         return Context(self._context.client, CallbackReporter(None), self._context.clock)
 
     async def list(self, request: web.Request) -> web.StreamResponse:
-        """Return what ``db ls --json`` prints, or null if that is unknown, and the caller's operations."""
+        """Return the output of ``db ls --json``, or null if that is unknown, and the caller's operations."""
         from swarmbus.features.databases.workflows.status import fetch_statuses  # noqa: PLC0415 - see the module's docstring
 
         self._context.require_write_access(request, "databases")
@@ -58,7 +58,7 @@ class DatabaseHandlers:
         return json_response({"databases": statuses, "problem": problem, "operations": operations, **defaults})
 
     async def reveal_url(self, request: web.Request) -> web.StreamResponse:
-        """Return what ``db url`` prints. The gateway decides whether the user can read it in the server's task."""
+        """Return the output of ``db url``. The gateway decides whether the user can read it in the server's task."""
         from swarmbus.features.databases.workflows.management import fetch_url  # noqa: PLC0415 - see the module's docstring
 
         with read_object_strictly(await read_json_body(request)) as body:

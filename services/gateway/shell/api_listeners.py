@@ -197,7 +197,7 @@ class ApiRequestAuthorizer:
 
 
 def find_stream_error(request: ProxiedApiRequest, policy: calls.AuthorizationState) -> SwarmError | None:
-    """Return the error that ends an open stream of a user.
+    """Return the error that closes an open stream of a user.
 
     Each stream is checked separately, because it may share the dashboard process's connection.
     """

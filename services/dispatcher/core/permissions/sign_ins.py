@@ -1,4 +1,4 @@
-"""Decides who may create, redeem, list, and revoke sign-in links and sessions, and removes those that have ended.
+"""Decides who may create, redeem, list, and revoke sign-in links and sessions, and removes those that are invalid.
 
 Invariants:
 

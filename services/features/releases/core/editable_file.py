@@ -75,7 +75,7 @@ def list_replaced_variables(file: str, edited: str, specs: Mapping[str, ServiceS
 
 
 def describe_unreadable(file: str) -> str:
-    """Return why ``set_images`` can't read a file, or an empty string."""
+    """Return the reason that ``set_images`` can't read a file, or an empty string."""
     try:
         parse_written_nodes(file)
     except InvalidArgument as error:

@@ -175,7 +175,7 @@ def _find_credential_error(name: str, credential: bytes, policy: AuthorizationSt
 
 
 def recheck_stream(name: str, user: User, credential: bytes, policy: AuthorizationState) -> SwarmError | None:
-    """Return the error that ends an open stream, if its user has lost access or has other permissions by now.
+    """Return the error that closes an open stream, if its user has lost access or has other permissions by now.
 
     The stream was authorized and is filtered for the former permissions, so the client must open it again. If the list
     of users is unavailable, the stream continues.

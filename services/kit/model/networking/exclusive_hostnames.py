@@ -28,7 +28,7 @@ def receives_every_hostname(port: PortConfig) -> bool:
 
 
 def find_named_overlap(hosts: Iterable[str], port: PortConfig) -> str:
-    """Return how a port serves one of the hostnames by its name or by a wildcard, or ``""``."""
+    """Describe the name or wildcard by which a port serves one of the hostnames, or return ``""``."""
     names = get_routed_hostnames(port.ingress)
     for host in sorted(hosts):
         if host in names:
@@ -39,7 +39,7 @@ def find_named_overlap(hosts: Iterable[str], port: PortConfig) -> str:
 
 
 def find_hostname_overlap(owned: Sequence[PortConfig], others: Iterable[PortConfig]) -> str:
-    """Return how other ports overlap the hostnames of the owned ones, worded to follow a service's name, or ``""``.
+    """Describe the overlap of other ports with the owned hostnames, to follow a service's name, or return ``""``.
 
     Both arguments are results of ``list_served_ports``.
     """

@@ -151,7 +151,7 @@ class SetupOffer:
         try:
             plan, stack, port = await _plan(context, directory, app, options)
             if self._suggests_packages:
-                # An admin who pastes a hint approves its whole value, so the hint extends only what a build receives.
+                # An admin who pastes a hint approves its whole value, so the hint extends only approved values.
                 stored, is_operator = stack.variables, await context.is_operator()
                 env = mask_variables(stored.environment, stored.unapproved, is_operator=is_operator)
                 await asyncio.to_thread(self._inspect_packages, app, env, context.clock.wall())
