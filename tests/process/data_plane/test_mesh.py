@@ -248,31 +248,34 @@ def test_gateway_acknowledges_route_update_only_after_pending_dials_to_draining_
     run_async(scenario())
 
 
-def test_peer_gateway_with_certificate_of_other_cluster_or_ca_is_not_used(tmp_path: Path) -> None:
+@pytest.mark.parametrize("case", ["other cluster", "other CA", "other node"])
+def test_peer_gateway_with_certificate_of_other_cluster_or_ca_is_not_used(tmp_path: Path, case: str) -> None:
+    """Each case has its own gateways, because a connection that was opened with valid certificates stays in the pool."""
+
     async def scenario() -> None:
         port = free_port()
-        async with two_nodes(tmp_path) as nodes, tasks("far", "near") as (far, near):
-            await nodes.show(port, nodes.far_backend("far", far.port), near.backend())
-            wrong = [
-                identity(tmp_path / "other", nodes.root, "n2", cluster="cluster-2"),
-                identity(tmp_path / "forged", create_root_ca(SystemClock().wall()), "n2"),
-                identity(tmp_path / "posing", nodes.root, "n3"),
-            ]
-            for number, false_identity in enumerate(wrong):
-                nodes.near.plane.set_mesh_identity(identity(tmp_path / f"again{number}", nodes.root, "n1"))
-                await nodes.show(port, nodes.far_backend("far", far.port))
-                if number == 0:
-                    nodes.near.plane.set_mesh_identity(false_identity)
-                else:
-                    nodes.far.plane.set_mesh_identity(false_identity)
-                await nodes.show(port, nodes.far_backend("far", far.port))
-                visitor = await PlaneClient.connect(port)
-                assert await visitor.reader.read() == b"", f"{false_identity} was trusted"
-                await visitor.disconnect()
-                nodes.far.plane.set_mesh_identity(identity(tmp_path / "well", nodes.root, "n2"))
-            nodes.near.plane.set_mesh_identity(identity(tmp_path / "well1", nodes.root, "n1"))
+        async with two_nodes(tmp_path) as nodes, tasks("far") as (far,):
+            node, name = (nodes.near, "n1") if case == "other cluster" else (nodes.far, "n2")
+            false_identity = identity(
+                tmp_path / "false",
+                create_root_ca(SystemClock().wall()) if case == "other CA" else nodes.root,
+                "n3" if case == "other node" else name,
+                cluster="cluster-2" if case == "other cluster" else CLUSTER,
+            )
+            node.plane.set_mesh_identity(false_identity)
+            await nodes.show(port, nodes.far_backend("far", far.port))
+            visitor = await PlaneClient.connect(port)
+            assert await visitor.reader.read() == b""
+            await visitor.disconnect()
+            assert not far.greeted
+
+            node.plane.set_mesh_identity(identity(tmp_path / "valid", nodes.root, name))
             await nodes.show(port, nodes.far_backend("far2", far.port))
-            assert await request_once(port) == "far"
+            while not far.greeted:  # A handshake with the false certificate can still be in progress.
+                visitor = await PlaneClient.connect(port)
+                visitor.writer.write_eof()
+                await visitor.reader.read()
+                await visitor.disconnect()
 
     run_async(scenario())
 
