@@ -21,8 +21,7 @@ def render() -> str:
         "# swarmbus",
         "swarmbus is a cluster orchestrator for Linux and a successor to Docker Swarm. It deploys, load balances, and "
         "updates services on one host or many, in containers or as native processes.",
-        "There are two commands: `supervisor` runs a node, and `swarmctl` manages the cluster. In the examples in this "
-        "manual, `# →` marks part of the preceding command's output.",
+        "There are two commands: `supervisor` runs a node, and `swarmctl` manages the cluster.",
     ]
     return "\n".join([page(introduction), *_format_entries(sections, level=2)])
 

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from swarmbus import VERSION
+from tests.support.manual import steps
 from tests.tidy.pages import PAGES
 from tests.tidy.reference_pages import WIDTH_MAX
 from tests.tidy.test_document_references import CHANGELOG, DOCUMENTS, relative_name
@@ -35,6 +36,14 @@ def test_manual_is_within_its_word_budget() -> None:
     sections = ("get-started", "guides", "concepts", "troubleshooting")
     pages = (path for section in sections for path in (ROOT / "docs" / section).glob("*.md"))
     assert sum(len(path.read_text().split()) for path in pages) <= MANUAL_WORDS_MAX
+
+
+@pytest.mark.parametrize("path", DOCUMENTS, ids=relative_name)
+def test_output_on_page_satisfies_its_hidden_assertions(path: Path) -> None:
+    page = path.read_text()
+    assert [missing for step in steps(page) if step.shown for missing in step.find_missing("\n".join(step.shown))] == []
+    assert re.findall(r"^(?!```$|<!-- expect).+\n+<!-- expect.*", page, re.MULTILINE) == [], "must follow a block"
+    assert "# →" not in page
 
 
 def test_every_process_has_readme() -> None:

@@ -13,14 +13,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.cli.test_tutorial import Shell, steps
 from tests.support.hosts.netns import BridgedHosts, unavailable_reason
 from tests.support.hosts.own_network import in_network
 from tests.support.hosts.ssh_machine import MISSING, SshMachine
+from tests.support.manual import Shell, run_page
 from tests.support.nodes.timers import SHORT_CRASH_WATCH, write_timers
 from tests.support.paths import ROOT
 from tests.support.third_party.pebble import Pebble, pebble
-from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(600)]
 
@@ -80,25 +79,11 @@ def _follow_guide(directory: Path, cables: BridgedHosts, acme_server: Pebble) ->
         shell.run(f"cd {directory}")
         before, _, behind = guide.partition("```yaml\n")
         port, _, after = behind.partition("```")
-        run_guide(shell, before)
+        run_page(shell, before)
         stack = directory / "examples/guestbook/stack.yaml"
         changed, count = PORTS.subn(port.rstrip(), stack.read_text())
         assert count == 1, "only the website has ports"
         stack.write_text(changed)
-        run_guide(shell, after)
+        run_page(shell, after)
     finally:
         shell.close()
-
-
-def run_guide(shell: Shell, guide: str) -> None:
-    for command, wanted in steps(guide):
-        result = [(1, "")]
-
-        def is_done(command: str = command, wanted: list[str] = wanted, result: list[tuple[int, str]] = result) -> bool:
-            result[0] = shell.run(command)
-            return result[0][0] == 0 and all(text in result[0][1] for text in wanted)
-
-        if command.startswith("curl"):
-            wait_until(is_done, f"{command} prints {wanted}")
-        else:
-            assert is_done(), f"{command} exited with code {result[0][0]}: {result[0][1]}"

@@ -10,10 +10,9 @@ import pytest
 
 from swarmbus.agent.drivers.isolation import sandbox
 from swarmbus.features.databases.records import Engine
-from tests.process.applications.test_application_deploy_guide import run_guide
-from tests.process.cli.test_tutorial import Shell
 from tests.support.hosts.netns import BridgedHosts, unavailable_reason
 from tests.support.hosts.own_network import in_network
+from tests.support.manual import Shell, run_page
 from tests.support.nodes.swarm import Swarm
 from tests.support.nodes.timers import SHORT_CRASH_WATCH
 from tests.support.paths import ROOT
@@ -57,7 +56,7 @@ def test_django_guide_commands_work_on_empty_cluster(tmp_path: Path) -> None:
                     'swarmctl() { if [ "$1" = run ] || [ "$1" = db ]; then command swarmctl "$@" </dev/null; else command swarmctl "$@"; fi; }'
                 )
                 guide = (ROOT / "docs/get-started/django.md").read_text()
-                run_guide(shell, guide.replace("10.0.0.5", hosts.address(0)))
+                run_page(shell, guide.replace("10.0.0.5", hosts.address(0)))
             finally:
                 shell.close()
 

@@ -11,9 +11,9 @@ import pytest
 from swarmbus.agent.drivers.isolation import sandbox
 from swarmbus.features.databases.records import Engine
 from tests.process.applications.test_django_example import WHEELS
-from tests.process.cli.test_tutorial import Shell
 from tests.support.hosts.netns import BridgedHosts, unavailable_reason
 from tests.support.hosts.own_network import in_network
+from tests.support.manual import Shell
 from tests.support.nodes.swarm import Swarm
 from tests.support.nodes.timers import SHORT_CRASH_WATCH
 from tests.support.paths import ROOT

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.cli.test_tutorial import Shell, steps
 from tests.support.hosts.netns import BridgedHosts, unavailable_reason
 from tests.support.hosts.own_network import in_network
+from tests.support.manual import Shell, run_page
 from tests.support.nodes.swarm import Swarm, SwarmNode
 from tests.support.paths import ROOT
 from tests.support.third_party.pebble import Pebble, pebble
@@ -69,19 +69,7 @@ def follow(page: Path, home_dir: Path, replaced: Mapping[str, str], **environmen
     shell = Shell(home_dir, {"CURL_HOME": str(home_dir), **environment})
     try:
         shell.run(f"cd {home_dir}")
-        for command, wanted in steps(text):
-            results = [(1, "")]
-
-            def is_done(
-                command: str = command, wanted: list[str] = wanted, results: list[tuple[int, str]] = results
-            ) -> bool:
-                results[0] = shell.run(command)
-                return results[0][0] == 0 and all(text in results[0][1] for text in wanted)
-
-            if command.startswith("curl"):
-                wait_until(is_done, f"{command} prints {wanted}")
-            else:
-                assert is_done(), f"{command} printed {results[0][1]}"
+        run_page(shell, text)
     finally:
         shell.close()
 

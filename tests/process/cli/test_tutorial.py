@@ -6,19 +6,18 @@ import os
 import re
 import shutil
 import signal
-import subprocess
-import sys
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.support.hosts.ports import free_remote_api
-from tests.support.nodes.swarm import Swarm, clean_environment, command_of, processes_of, send
+from tests.support.manual import Shell, run_page
+from tests.support.nodes.swarm import Swarm, command_of, processes_of, send
 from tests.support.nodes.timers import SHORT_CRASH_WATCH
 from tests.support.paths import ROOT
-from tests.support.waiting import scaled, wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
 README, TUTORIAL = ROOT / "README.md", ROOT / "docs" / "get-started" / "quickstart.md"
@@ -27,68 +26,7 @@ FROM_CI = GUIDES / "ci-cd.md"
 HOW_TO_PAGES = ("deployments.md", "secrets.md", "volumes.md", "jobs.md", "placement.md")
 SCRIPTS_HEADING, CLEANUP_HEADING = "## Use swarmctl in scripts\n", "## Clean up\n"
 TASKS = ROOT / "docs" / "reference" / "task-environment.md"
-EXPECTED = "# → "
-WRAPPER = '#!/bin/sh\nexec "{python}" -P -m swarmbus.cli.{name} "$@"\n'
-
-
-def steps(page: str) -> Iterator[tuple[str, list[str]]]:
-    """Yield each command on a page with its expected output."""
-    for block in re.findall(r"^```sh\n(.*?)^```", page, re.MULTILINE | re.DOTALL):
-        command: list[str] = []
-        wanted: list[str] = []
-        heredoc = False
-        for line in block.splitlines():
-            if line.startswith(EXPECTED):
-                wanted.append(line.removeprefix(EXPECTED))
-                continue
-            if command and not heredoc and not command[-1].endswith("\\"):
-                yield "\n".join(command), wanted
-                command, wanted = [], []
-            command.append(line)
-            heredoc = line != "END" and (heredoc or "<<END" in line or "<<'END'" in line)
-        yield "\n".join(command), wanted
-
-
-class Shell:
-    """One bash process for the whole page, so that variables and background processes persist."""
-
-    def __init__(self, directory: Path, more: Mapping[str, str]) -> None:
-        tools = directory / "bin"
-        tools.mkdir(exist_ok=True)
-        for name in ("supervisor", "swarmctl"):
-            (tools / name).write_text(WRAPPER.format(python=sys.executable, name=name))
-            (tools / name).chmod(0o755)
-        environment = {**clean_environment(), **more}
-        environment["PATH"] = f"{tools}:{environment['PATH']}"
-        self._process = subprocess.Popen(
-            ["bash", "--norc"],
-            env=environment,
-            cwd="/",
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-        )
-
-    def run(self, command: str) -> tuple[int, str]:
-        """Run a command and return its exit code and output."""
-        assert self._process.stdin is not None
-        assert self._process.stdout is not None
-        self._process.stdin.write(f"{command}\n__code=$?; echo; echo __DONE__ $__code\n")
-        self._process.stdin.flush()
-        printed: list[str] = []
-        for line in self._process.stdout:
-            if line.startswith("__DONE__"):
-                return int(line.split()[1]), "".join(printed)
-            printed.append(line)
-        raise AssertionError(f"the shell exited during {command!r}: {''.join(printed)}")
-
-    def close(self) -> None:
-        assert self._process.stdin is not None
-        assert self._process.stdout is not None
-        self._process.stdin.close()
-        self._process.wait(scaled(10))
-        self._process.stdout.close()
+CHANGES_CLUSTER = re.compile(r" (create|update|scale|deploy|rm|up|rollback|restore)( |$)")
 
 
 @pytest.fixture
@@ -161,30 +99,10 @@ def _run_page(text: str, directory: Path, change: Callable[[str], str] = str, **
     page = re.sub(r"(~|\$HOME)/(swarm|tutorial)\b", str(directory), change(page))
     shell = Shell(directory, environment)
     try:
-        done = 0
-        for command, wanted in steps(page):
-            _run_command(shell, command, wanted)
-            done += 1
-        return done
+        return len(run_page(shell, page, is_polled=lambda command: not CHANGES_CLUSTER.search(command)))
     finally:
         shell.close()
 
 
 def _remaining_processes(directory: Path) -> list[str]:
     return [command_of(pid) for pid in processes_of(directory)]
-
-
-def _run_command(shell: Shell, command: str, wanted: list[str]) -> None:
-    """Retry a command until it prints the expected output, because the cluster needs time to converge."""
-    failures = []
-
-    def succeeds() -> bool:
-        code, printed = shell.run(command)
-        missing = [text for text in wanted if text not in printed]
-        if code == 0 and not missing:
-            return True
-        failures.append(f"{command}\nexited with code {code}, without {missing}:\n{printed}")
-        assert not re.search(r" (create|update|scale|deploy|rm|up) ", command), failures[-1]
-        return False
-
-    wait_until(succeeds, lambda: failures[-1])

@@ -16,10 +16,10 @@ from pathlib import Path
 import pytest
 
 from tests.process.certificates.test_websites_with_https import AUTHORITY, configure_curl, follow
-from tests.process.cli.test_tutorial import Shell
 from tests.support.hosts.netns import BridgedHosts, unavailable_reason
 from tests.support.hosts.own_network import in_network
 from tests.support.hosts.ssh_machine import MISSING, SshMachine
+from tests.support.manual import Shell
 from tests.support.nodes.timers import SHORT_CRASH_WATCH, write_timers
 from tests.support.paths import ROOT
 from tests.support.third_party import docker_engine

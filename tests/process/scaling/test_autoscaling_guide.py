@@ -8,12 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.cli.test_tutorial import Shell, steps
 from tests.support.hosts.ports import free_port
+from tests.support.manual import Shell, run_page
 from tests.support.nodes.swarm import Swarm
 from tests.support.nodes.timers import SHORT_CRASH_WATCH
 from tests.support.paths import ROOT
-from tests.support.waiting import wait_until
 
 pytestmark = [
     pytest.mark.process,
@@ -44,7 +43,8 @@ def test_autoscaling_guide_commands_work(tmp_path: Path) -> None:
         shell = Shell(tmp_path, {"SWARM_SOCKET": swarm.start("n1").control_socket})
         try:
             shell.run(f"cd {tmp_path}")
-            printed = dict(_run_command(shell, command, wanted) for command, wanted in steps(guide))
+            # Each poll starts a Python process, so pause as a reader would.
+            printed = dict(run_page(shell, guide, is_polled=lambda command: command.startswith(POLLED), pause_s=2))
         finally:
             shell.run("kill $(jobs -p)")
             shell.close()
@@ -56,23 +56,3 @@ def test_autoscaling_guide_commands_work(tmp_path: Path) -> None:
     assert statuses[500] < statuses[200] / 20, report
     jobs = re.findall(r"finished job (\d+)", printed["swarmctl service logs queue_worker"])
     assert len(jobs) == len(set(jobs)), "no job runs twice"
-
-
-def _run_command(shell: Shell, command: str, wanted: list[str]) -> tuple[str, str]:
-    """Return a command with its output, once that has all of the wanted text."""
-    results: list[tuple[int, str]] = []
-
-    def succeeds() -> bool:
-        # Each poll starts a Python process, so pause as a reader would.
-        results.append(shell.run(f"sleep 2; {command}" if results else command))
-        code, output = results[-1]
-        return code == 0 and all(text in output for text in wanted)
-
-    def describe() -> str:
-        return f"{command} prints {wanted}, but it exited with code {results[-1][0]}:\n{results[-1][1]}"
-
-    if command.startswith(POLLED):
-        wait_until(succeeds, describe)
-    else:
-        assert succeeds(), describe()
-    return command, results[-1][1]
