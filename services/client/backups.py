@@ -52,13 +52,13 @@ class Backups:
         """Restore the parts that ``read`` returned, and return the number of objects created or changed.
 
         Existing objects are left unchanged, so it is safe to retry after a failure. Raises InvalidArgument for an
-        invalid object, or FailedPrecondition if the leader runs a release that would lose the backup's volume pins.
+        invalid object, or FailedPrecondition if the leader runs a version that would lose the backup's volume pins.
         """
         written, parts = 0, tuple(parts)
         needs_pins = any(_needs_pin(each) for part in parts for each in part.objects)
         if needs_pins and await Volumes(self._connection).is_leader_older():
             raise FailedPrecondition(
-                "the leader's release would start the backup's services with empty volumes: upgrade the managers"
+                "the leader's version would start the backup's services with empty volumes: upgrade the managers"
             )
         for part in parts:
             request = RestoreRequest(objects=part.objects, at=part.at, has_local_volumes=part.has_local_volumes)

@@ -130,7 +130,7 @@ class RemoteApi:
             await self._refresh_managers(connection)
         except Unauthenticated:
             await connection.close()
-            return Unavailable(f"{peer.addr}: this manager's release does not support users")
+            return Unavailable(f"{peer.addr}: this manager's version does not support users")
         except SwarmError as error:
             await connection.close()
             return _unavailable_error(peer, error)

@@ -117,7 +117,7 @@ class Users:
     async def _change(self, name: str, change: Callable[[User], User]) -> User:
         def decode(spec: ResourceSpec) -> User:
             if (user := decode_user(Resource(id=ResourceId(""), spec=spec))) is None:
-                raise FailedPrecondition(f"this release cannot read the record of user {name}: upgrade swarmctl")
+                raise FailedPrecondition(f"this version cannot read the record of user {name}: upgrade swarmctl")
             return user
 
         def change_spec(spec: ResourceSpec) -> ResourceSpec:

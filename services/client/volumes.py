@@ -112,7 +112,7 @@ class Volumes:
         return await self._connection.call(volumes.PLAN_VOLUME_MOVE, request)
 
     async def is_leader_older(self) -> bool:
-        """Return whether the leader runs a release that neither plans moves, finishes restores, nor restores pins."""
+        """Return whether the leader runs a version that neither plans moves, finishes restores, nor restores pins."""
         try:
             await self.plan_move(volumes.VolumeMoveRequest(volume=VolumeKey(engine="", name="")))
         except (NotFound, Unimplemented) as error:

@@ -127,7 +127,7 @@ class InvalidArgument(SwarmError):
         return self.details.problems
 
     def has_unknown_field(self, *paths: str) -> bool:
-        """Return whether the receiver rejected one of these fields as unknown, as an earlier release does."""
+        """Return whether the receiver rejected one of these fields as unknown, as an earlier version does."""
         return any(each.path in paths and each.reason == UNKNOWN_FIELD for each in self.problems)
 
 

@@ -66,7 +66,7 @@ class LeaseClient:
             except (TimeoutError, DeadlineExceeded):
                 attempt_s, problem, may_have_run = attempt_s * 2, "timed out", is_sent
             except Unimplemented:
-                problem, may_have_run = "a manager runs an earlier release, which has no leases", False
+                problem, may_have_run = "a manager runs an earlier version, which has no leases", False
             except SwarmError as error:
                 if is_sent and not isinstance(error, Unavailable):
                     raise

@@ -147,6 +147,7 @@ _CORE_GROUPS = (
     CommandGroup(name="service", summary="manage services", section="applications"),
     CommandGroup(name="secret", summary="manage secrets", section="applications"),
     CommandGroup(name="volume", summary="manage volumes", section="applications"),
+    CommandGroup(name="network", summary="manage networks", section="applications"),
     CommandGroup(name="logs", summary="show task logs", section="inspect"),
     CommandGroup(name="exec", summary="run a command inside a task", section="inspect"),
     CommandGroup(name="stats", summary="show resource usage and metrics history", section="inspect"),
@@ -164,7 +165,6 @@ _CORE_GROUPS = (
     CommandGroup(name="extension", summary="manage custom resource types"),
     CommandGroup(name="history", summary="show an object's change history"),
     CommandGroup(name="image", summary="distribute images without a registry"),
-    CommandGroup(name="network", summary="manage networks"),
     CommandGroup(name="port-forward", summary="forward local ports to a task"),
     CommandGroup(name="quota", summary="manage resource quotas of stacks"),
     CommandGroup(name="rebalance", summary="rebalance tasks across nodes"),
@@ -182,7 +182,7 @@ def list_command_groups() -> tuple[CommandGroup, ...]:
     """Return the groups of the core and the features, in the order of the main help."""
     groups = list(_CORE_GROUPS)
     for group in (each for part in load_parts(CommandsPart) for each in part.groups):
-        position = [each.name for each in groups].index(group.after) + 1 if group.after else len(groups)
-        groups.insert(position, group)
+        earlier = (each.name == group.after if group.after else each.section == group.section for each in groups)
+        groups.insert(max(index for index, is_earlier in enumerate(earlier) if is_earlier) + 1, group)
     others = sorted((each for each in groups if not each.section), key=lambda each: each.name)
     return (*(each for each in groups if each.section), *others)

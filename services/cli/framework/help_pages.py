@@ -11,6 +11,16 @@ import re
 from collections.abc import Iterator
 
 EXAMPLES: dict[str, tuple[str, ...]] = {
+    "swarmctl init": (
+        "swarmctl init root@10.0.0.5",
+        "swarmctl init --engine --name production root@10.0.0.5",
+        "swarmctl init root@10.0.0.5:2222 -- --hostname web1",
+    ),
+    "swarmctl import docker": (
+        "swarmctl import docker --stack shop",
+        "swarmctl import docker --stack shop --apply",
+        "swarmctl import docker --stack shop --rollback --apply",
+    ),
     "swarmctl env set": (
         "swarmctl env set shop DEBUG=false ALLOWED_HOSTS=shop.example.org",
         "swarmctl env set shop SECRET_KEY",
@@ -80,7 +90,7 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
     "swarmctl node upgrade": (
         "swarmctl node upgrade --dry-run",
         "swarmctl node upgrade",
-        "swarmctl node upgrade --user root --package swarmbus_0.3.0_amd64.deb n4 n5",
+        "swarmctl node upgrade --user root --package swarmbus_0.4.0_amd64.deb n4 n5",
     ),
     "swarmctl node inspect": (
         "swarmctl node inspect n1",
@@ -163,7 +173,7 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
     ),
     "swarmctl deploy": (
         "swarmctl deploy",
-        "swarmctl deploy --print > stack.yaml",
+        "swarmctl deploy --print --output stack.yaml",
         "swarmctl deploy --rollback",
     ),
     "swarmctl stack plan": (
@@ -283,8 +293,8 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
         "swarmctl user create ana --role admin --ttl 8h --output ana.credential",
     ),
     "swarmctl why": (
+        "swarmctl why",
         "swarmctl why web",
-        "swarmctl why web.1",
         "swarmctl why n2",
     ),
     "swarmctl history": (

@@ -12,7 +12,7 @@ from swarmbus.supervisor.config import NodeSettings
 NAMES_MAX = 5
 HELPERS = {
     "run/plane*.log": "data plane: keeps published ports open during a restart, exits when the restart grace period expires",
-    "run/dns.log": "standby DNS server: resolves service names during a restart, exits when the restart grace period expires",
+    "run/dns.log": "temporary DNS server: resolves service names during a restart, exits when the restart grace period expires",
     "worker/tasks/.lock": "taskd: supervises native processes, exits one minute after the last one",
 }
 """Describes each helper process that keeps running after a node stops.

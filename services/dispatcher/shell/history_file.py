@@ -48,7 +48,7 @@ def load_history(path: Path, node_secret: bytes) -> list[SeriesCopy]:
         header = file.read(len(HEADER))
         if header != HEADER:
             is_newer = header.startswith(MAGIC) and len(header) == len(HEADER)
-            raise DataLoss("a newer release wrote the file" if is_newer else "the file is corrupt")
+            raise DataLoss("a newer version wrote the file" if is_newer else "the file is corrupt")
         try:
             return list(_decode_records(_create_cipher(node_secret, file.read(SALT_BYTES)), file))
         except (InvalidTag, msgspec.DecodeError):

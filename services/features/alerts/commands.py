@@ -5,5 +5,12 @@ from __future__ import annotations
 from swarmbus.cli.framework.command_registry import CommandGroup, CommandsPart
 
 PART = CommandsPart(
-    groups=(CommandGroup(name="alert", summary="manage alerts", module="swarmbus.features.alerts.cli.alert"),)
+    groups=(
+        CommandGroup(
+            name="alert",
+            summary="manage alerts about issues",
+            section="inspect",
+            module="swarmbus.features.alerts.cli.alert",
+        ),
+    )
 )

@@ -8,7 +8,8 @@ PART = CommandsPart(
     groups=(
         CommandGroup(
             name="import",
-            summary="import from a Docker Swarm cluster",
+            summary="migrate stacks and services from Docker Swarm",
+            section="get started",
             module="swarmbus.features.swarm_migration.cli.import_docker",
         ),
     )

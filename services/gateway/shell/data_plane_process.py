@@ -76,7 +76,7 @@ async def check_worker_imports(timeout_s: float) -> None:
     done = await run_program(command, timeout_s, env=_build_environment())
     if done.returncode:
         cause = done.stderr.strip().rpartition("\n")[2] or f"exit code {done.returncode}"
-        raise RuntimeError(f"this release's data plane worker cannot start: {cause}")
+        raise RuntimeError(f"this version's data plane worker cannot start: {cause}")
 
 
 def _build_environment() -> dict[str, str]:

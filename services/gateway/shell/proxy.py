@@ -401,7 +401,7 @@ class _RequestState:
         """Prepare the next attempt, or raise the error for the caller."""
         if isinstance(error, PermissionDenied) and error.message.endswith(f" to a {USER}"):
             raise Unavailable(
-                "the leader runs an earlier release: connect to a manager of that release, or finish the upgrade",
+                "the leader runs an earlier version: connect to a manager of that version, or finish the upgrade",
                 Details(maybe_executed=self._maybe_executed, leader_addr=self._leader.addr if self._leader else ""),
             )
         self._attempts += 1

@@ -199,7 +199,7 @@ class WorkerLink:
             await self._arrived.wait()
             self._arrived.clear()
             channel.receive()  # Discard its reports, but detect its exit.
-        self._log.info("draining proxy worker process that runs a different swarmbus release", version=version)
+        self._log.info("draining proxy worker process that runs a different swarmbus version", version=version)
         channel.send(RetireWorkerCommand(RETIREMENT_S))
         self._detach_channel()
         self._owner.on_worker_retired(channel)

@@ -171,7 +171,7 @@ class WatchOverlays(Value, frozen=True, kw_only=True):
     tunnel: str = ""
     """The tunnel implementation: ``wireguard`` (in the kernel) or ``wireguard-go``.
 
-    Empty if the node runs a release that doesn't forward gateway connections to its tasks.
+    Empty if the node runs a version that doesn't forward gateway connections to its tasks.
     """
     in_parts: bool = False
     """Whether the node accepts large tables in parts."""

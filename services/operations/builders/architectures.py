@@ -104,14 +104,14 @@ def check_node_releases(nodes: Sequence[Node], specs: Iterable[ServiceSpec], run
     has_new_runtime = bool(runtimes) and not any(os.path.lexists(each / "bin" / "python") for each in runtimes)
     for spec in specs:
         is_static = SERVE in " ".join((*spec.task.container.command, *spec.task.container.args))
-        # Skip a confined process, because the scheduler never places one on a node that runs an earlier release.
+        # Skip a confined process, because the scheduler never places one on a node that runs an earlier version.
         if is_confined(spec.task) or not (is_static or has_new_runtime):
             continue
         if names := sorted(node.name for node in _eligible_nodes(nodes, (spec,)) if _is_active_and_outdated(node)):
             needed = f"`{SERVE}`" if is_static else "an uploaded Node.js runtime or Go program"
             more = f" and {len(names) - _LISTED_NODES_MAX} more" if len(names) > _LISTED_NODES_MAX else ""
             error = FailedPrecondition(
-                f"cannot deploy {spec.annotations.name}: these nodes have an earlier release, which cannot run "
+                f"cannot deploy {spec.annotations.name}: these nodes have an earlier version, which cannot run "
                 f"{needed}: {', '.join(names[:_LISTED_NODES_MAX])}{more}"
             )
             error.add_note("run `swarmctl node upgrade`, or exclude these nodes with a placement constraint")

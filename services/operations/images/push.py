@@ -264,7 +264,7 @@ async def _open_stack_store(context: Context, stack: str) -> _UploadTarget:
             found = await context.client.images.open_stack_store()
         except Unimplemented:
             raise FailedPrecondition(
-                "cannot upload a stack's image, because a manager runs an older release: ask an admin to upgrade it"
+                "cannot upload a stack's image, because a manager runs an older version: ask an admin to upgrade it"
             ) from None
         waited_s = context.clock.monotonic() - started_at
         if len(found.tasks) > 1 or (found.tasks and (not found.starting or waited_s > OTHER_NODES_TIMEOUT_S)):

@@ -33,7 +33,7 @@ def check_runtime_nodes(nodes: Iterable[Node], image: RuntimeImage, title: str) 
         raise error
     if matching and not any(RUNTIME_PLUGIN in each.engine.plugins for each in matching):
         error = FailedPrecondition(f"cannot run {title}: no node can install runtimes")
-        error.add_note("a node needs this release of swarmbus, the process driver, and glibc; see `swarmctl node ls`")
+        error.add_note("a node needs this version of swarmbus, the process driver, and glibc; see `swarmctl node ls`")
         raise error
 
 

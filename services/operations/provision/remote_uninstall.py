@@ -149,7 +149,9 @@ def leave_cluster(home: Path, state: Path, settings: dict[str, str], request: di
     is_last = is_manager and all(each["node_id"] == node_id for each in managers)
     if is_last and not request["destroy_cluster"]:
         standby = list_standby_services()
-        advice = f". Docker Swarm has {standby} on standby: see `swarmctl import docker --stack NAME --rollback`"
+        advice = (
+            f". Docker Swarm has the suspended services {standby}: see `swarmctl import docker --stack NAME --rollback`"
+        )
         sys.exit(
             "this is the last manager, so uninstalling it permanently deletes the cluster with its services and "
             "secrets: promote another node first, or confirm with --destroy-cluster. If you have volume backups, first "

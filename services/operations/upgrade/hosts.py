@@ -96,7 +96,7 @@ async def upgrade_nodes(context: Context, fleet: NodeUpgrader) -> None:
         running = await lease_services.count_running_slots(context)
         await asyncio.to_thread(fleet.upgrade_node, node, key)
         timeout_message = (
-            f"{get_node_name(node)} is running the new release but has not rejoined the cluster: check its log"
+            f"{get_node_name(node)} is running the new version but has not rejoined the cluster: check its log"
         )
         await wait_for_node(context, node.id, has_rejoined, REJOIN_TIMEOUT_S, timeout_message)
         await lease_services.wait_for_members(context, node, running)
@@ -214,11 +214,11 @@ class NodeUpgrader:
     def describe_plan(self, node: Node) -> str:
         host, running = self._hosts[node.id]
         if self.is_node_upgraded(node):
-            return f"{get_node_name(node)} already runs this release"
+            return f"{get_node_name(node)} already runs this version"
         action = (
             "restart it"
             if self._is_release_installed(running)
-            else f"install the release in {running.home}, restart the node"
+            else f"install the version in {running.home}, restart the node"
         )
         return f"{get_node_name(node)} on {host}: {action}"
 

@@ -92,7 +92,7 @@ def find_upgrade_blocker(node: RunningNode, release: TargetRelease) -> str:
         return "the node runs from a checkout: update the checkout, and run this command again"
     if node.kind == "system":
         return (
-            f"swarmbus is not installed in a virtual environment: install the new release for {node.python}, and "
+            f"swarmbus is not installed in a virtual environment: install the new version for {node.python}, and "
             "run this command again"
         )
     if node.kind == "deb":
@@ -103,7 +103,7 @@ def find_upgrade_blocker(node: RunningNode, release: TargetRelease) -> str:
         return "" if release.has_package else why
     return (
         why := find_unsupported_reason(node.system)
-    ) and f"{why}. Alternatively, install the new release on the host, and run this command again"
+    ) and f"{why}. Alternatively, install the new version on the host, and run this command again"
 
 
 def get_node_name(node: Node) -> str:

@@ -271,8 +271,8 @@ def upgrade(request: dict[str, Any]) -> dict[str, Any]:
         modify_installation(lambda: roll_back(install_dir, old))
         rollback_error = start(request["unlock_key"])
         if rollback_error:
-            sys.exit(f"{why}; the previous release also failed to start: {rollback_error}")
-        sys.exit(f"{why}; the node was rolled back to its previous release")
+            sys.exit(f"{why}; the previous version also failed to start: {rollback_error}")
+        sys.exit(f"{why}; the node was rolled back to its previous version")
     if why:
         sys.exit(why)
     if old.exists():
@@ -363,7 +363,7 @@ def find_package_mismatch(package: Path, files: Path, install_dir: Path, release
         return f"dpkg cannot read the package: {why}"
     swarmbus = next(files.glob("opt/*/lib/python3*/site-packages/swarmbus"), files)
     if compute_package_digest(swarmbus) != release:
-        return "the package contains a different release than the host that you are upgrading from"
+        return "the package contains a different version than the host that you are upgrading from"
     python = swarmbus.parents[1].name
     if not (install_dir / "lib" / python).is_dir():
         return f"the package is built for {python}, so it is for a different Debian release"

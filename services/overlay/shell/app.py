@@ -153,7 +153,7 @@ class OverlayApp:
             try:
                 await dns_standby.start_standby(self._settings.run_dir, state)
             except OSError as error:
-                self._log.error("failed to start standby DNS server", cause=str(error))
+                self._log.error("failed to start temporary DNS server", cause=str(error))
 
     async def _sync_dns_listeners(self, networks: Iterable[overlay.OverlayNetwork]) -> None:
         if self._standby is not None:

@@ -153,7 +153,7 @@ class SchemaCompatibility:
                 msgspec.msgpack.decode(item.object), msgspec.msgpack.decode(reencoded)
             ):
                 if _default_value_term(path.rpartition(".")[2], value) not in self._known_elsewhere:
-                    raise make_outdated_version_error(location, f"this release has no field {path}")
+                    raise make_outdated_version_error(location, f"this version has no field {path}")
 
 
 def _decode_stored_object(item: Op | StoredObjectChange) -> msgspec.Struct:

@@ -368,7 +368,7 @@ class Node:
         # Continue without a snapshot, because a full disk must not prevent the node from running.
         except OSError as error:
             self._log.warning(
-                "failed to copy the running release; restart the node after you install another release",
+                "failed to copy the running version; restart the node after you install another version",
                 cause=str(error),
             )
         release_snapshot.redirect_imports_to(str(self._release))

@@ -19,7 +19,7 @@ UNREADABLE_ISSUES = Issue(
     name="cluster",
     severity=WARN,
     text="the leader's list of issues cannot be read, so the cluster may have problems that aren't shown",
-    remedy="run `supervisor doctor` on the leader, and upgrade it if it runs an earlier release",
+    remedy="run `supervisor doctor` on the leader, and upgrade it if it runs an earlier version",
 )
 _SERVICE_NOUNS = ("service", "job", "system service")
 _KINDS = (("service", "services"), ("node", "nodes"), ("volume", "volumes"))

@@ -189,7 +189,7 @@ function placementSection(placement = {}, nodes, isGlobal) {
     "Placement",
     (constraints.length > 0 || spreads.length > 0 || placement.MaxReplicas > 0) && "customized",
     pairs("Constraints (a node must satisfy all)", "Add a constraint", constraintRow, constraints),
-    constraints.includes(STANDBY) && el("small", {}, "The standby constraint stays until the stack's migration ends."),
+    constraints.includes(STANDBY) && el("small", {}, "The constraint that suspends this service stays until the stack's migration ends."),
     el(
       "div",
       { hidden: isGlobal },

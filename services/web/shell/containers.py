@@ -30,7 +30,7 @@ from swarmbus.web.shell.engine import EngineProxy
 
 CREATE_ONLY_HINT = "accepts containers only when they are created: recreate the container with docker run"
 OLDER_MANAGER = (
-    "a manager runs an older release that does not support standalone containers: upgrade the managers first"
+    "a manager runs an older version that does not support standalone containers: upgrade the managers first"
 )
 
 

@@ -207,7 +207,7 @@ def test_dns_standby_exits_after_downgrade_and_when_tasks_are_stopped(tmp_path: 
         restart(ROOT)
         node.stop()
         state_dir = ("--state-dir", str(node.state_dir))
-        assert "standby DNS server" in "".join(run_in_host(hosts, "status", *state_dir))
+        assert "temporary DNS server" in "".join(run_in_host(hosts, "status", *state_dir))
         run_in_host(hosts, "down", "--tasks", *state_dir)
         assert not has_dns_standby(node)
 

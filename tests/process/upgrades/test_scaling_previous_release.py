@@ -111,7 +111,7 @@ def test_worker_of_previous_release_blocks_scale_in_and_gets_no_canary_traffic(t
         with website.under_load(old) as old_load:
             wait_for_responses(old_load, 2 * 10 * DELAY_S / PAGE_S)
             assert website.read_scale() == scale
-            assert "node n2 runs an older release" in website.explain()
+            assert "node n2 runs an older version" in website.explain()
 
             website.update("--env-add", "VERSION=2")
             with website.under_load(manager) as new_load:

@@ -52,11 +52,11 @@ def test_node_upgrade_succeeds_under_load_and_rolls_back_when_release_is_broken(
     worker = local_host.run_step("find", dict[str, RunningNode], nodes=[worker_id])[worker_id]
     with HttpLoad(swarm.addresses, port) as load:
         node = {name: getattr(worker, name) for name in worker.__struct_fields__}
-        with pytest.raises(FailedPrecondition, match="rolled back to its previous release"):
+        with pytest.raises(FailedPrecondition, match="rolled back to its previous version"):
             local_host.run_step(
                 "upgrade", dict[str, str], broken_release(), node=node, brings=True, release="", unlock_key=""
             )
-        assert "install the release in" in swarm.swarmctl("node", "upgrade", "--dry-run", "n2")
+        assert "install the version in" in swarm.swarmctl("node", "upgrade", "--dry-run", "n2")
         (package,) = swarm.install_dir.glob("lib/python3*/site-packages/swarmbus")
         assert OLDER in (package / "public.py").read_text(), "the running release must not change until the next start"
 
@@ -68,7 +68,7 @@ def test_node_upgrade_succeeds_under_load_and_rolls_back_when_release_is_broken(
     assert (cache_dir / "of-this-machine").exists(), "files that the host already has must not be uploaded again"
     assert damaged.read_text()
     assert OLDER not in (package / "public.py").read_text()
-    assert swarm.swarmctl("node", "upgrade", "--dry-run").count("runs this release") == 2
+    assert swarm.swarmctl("node", "upgrade", "--dry-run").count("runs this version") == 2
     assert [path.name for path in swarm.install_dir.parent.glob("swarmbus*")] == ["swarmbus"]
     assert load.failures == []
     assert tasks(swarm) == before

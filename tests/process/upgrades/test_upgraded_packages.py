@@ -89,7 +89,7 @@ def test_deb_package_of_requested_release_is_installed(machine: PackagedHost) ->
 
 
 def test_package_of_different_release_is_rejected(machine: PackagedHost) -> None:
-    assert "the package contains a different release than the host" in machine.install_package(
+    assert "the package contains a different version than the host" in machine.install_package(
         release="that of this machine"
     )
     assert machine.installed_release == "older"

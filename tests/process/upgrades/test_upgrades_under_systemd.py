@@ -68,7 +68,7 @@ def test_locked_manager_is_upgraded_and_rolled_back_when_release_fails(
         key = swarmctl("cluster", "unlock-key", "-q").stdout.strip()
         # An attempt that was interrupted before the restart has installed a release. The next one is broken too.
         machine.run(INTERRUPT)
-        with pytest.raises(FailedPrecondition, match="rolled back to its previous release"):
+        with pytest.raises(FailedPrecondition, match="rolled back to its previous version"):
             remote_host.run_step(
                 "upgrade", dict[str, str], broken_release(), node=node, brings=True, release="", unlock_key=key
             )
@@ -109,7 +109,7 @@ def test_interrupted_upgrade_is_rolled_back_or_completed(tmp_path: Path, monkeyp
         release = find().release
         for command in ("true", "systemctl stop swarmbus.service"):
             machine.run(INTERRUPT + command)
-            with pytest.raises(FailedPrecondition, match="rolled back to its previous release"):
+            with pytest.raises(FailedPrecondition, match="rolled back to its previous version"):
                 host.run_step("upgrade", dict[str, str], node=asdict(find()), brings=False, unlock_key="")
             assert (find().release, find().runs, machine.run("ls /opt")) == (release, release, "swarmbus\n")
 

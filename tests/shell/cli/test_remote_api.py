@@ -164,7 +164,7 @@ def test_credential_errors_are_explained(tmp_path: Path) -> None:
             ):
                 await managers.version(ends_at=CLOCK.wall() - 1)
             await managers.listen("old", lambda peer: peer)
-            with pytest.raises(Unavailable, match="release does not support users"):
+            with pytest.raises(Unavailable, match="version does not support users"):
                 await managers.version()
             with pytest.raises(Unavailable, match="is not signed by this cluster's root"):
                 await managers.version(roots=Authority().pem)

@@ -112,7 +112,7 @@ def test_history_is_saved_hourly_and_unusable_file_is_ignored(tmp_path: Path) ->
         (lambda data: data[: len(HEADER) + SALT_BYTES], "corrupt"),
         (lambda data: data[: len(data) // 2], "corrupt"),
         (lambda data: data[:100] + bytes([data[100] ^ 1]) + data[101:], "corrupt"),
-        (lambda data: data.replace(HEADER, MAGIC + b"2\n"), "newer release"),
+        (lambda data: data.replace(HEADER, MAGIC + b"2\n"), "newer version"),
     ],
 )
 def test_damaged_history_file_is_detected(tmp_path: Path, damage: Callable[[bytes], bytes], message: str) -> None:

@@ -31,7 +31,7 @@ def test_deploy_fails_when_task_could_be_scheduled_on_node_with_unsupported_olde
     tmp_path: Path, command: str, files: dict[str, str]
 ) -> None:
     runtimes = [write_files(tmp_path, files)] if files else []
-    with pytest.raises(FailedPrecondition, match=r"site_web: these nodes have an earlier release.*: old\b"):
+    with pytest.raises(FailedPrecondition, match=r"site_web: these nodes have an earlier version.*: old\b"):
         check_node_releases((NEW, OLD), parse_services(command), runtimes)
     constrained = parse_services(command, "deploy: {placement: {constraints: [node.hostname==new]}}")
     check_node_releases((NEW, OLD), constrained, runtimes)

@@ -38,7 +38,7 @@ def test_why_compares_canary_with_stable_version_and_names_older_gateway() -> No
     reply = explain(swarm)
     assert [each.waits_for for each in reply.findings] == ["the update to complete: canary at 5% (step 1 of 3)"]
     assert all(part in reply.notes[0] for part in ("% errors, p50 ", " responses; stable "))
-    assert reply.notes[1] == "the canary gets no traffic through node n2: an older release runs there"
+    assert reply.notes[1] == "the canary gets no traffic through node n2: an older version runs there"
     assert not list_issue_texts(swarm)
 
 

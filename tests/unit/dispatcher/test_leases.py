@@ -261,7 +261,7 @@ def test_lease_needs_support_of_task_node_and_all_managers() -> None:
     description = replace(a_node("old").description, engine=EngineDescription(plugins=("Isolation/privileged",)))
     swarm.add_node("old", role=Role.MANAGER, description=description)
     swarm.scale("web", 2)
-    with pytest.raises(InvalidArgument, match="newer release on manager old"):
+    with pytest.raises(InvalidArgument, match="newer version on manager old"):
         swarm.create_service(with_lease(a_service_spec("other")))
 
 

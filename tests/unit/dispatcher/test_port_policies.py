@@ -249,7 +249,7 @@ def test_post_deploy_http_check_honors_strip_prefix_and_skips_h2c_ports(options:
 
 def test_access_control_is_rejected_while_any_node_serving_port_has_older_gateway() -> None:
     state = build_state(Node(id=NodeId("old")))
-    with pytest.raises(FailedPrecondition, match="node old runs an older release"):
+    with pytest.raises(FailedPrecondition, match="node old runs an older version"):
         check_gateways_support(state, build_spec(allow="10.0.0.0/8"), {NodeId("old")})
     check_gateways_support(state, build_spec("compress"), {NodeId("old")})
     check_gateways_support(state, build_spec("allow=10.0.0.0/8,node=node.id!=old"), {NodeId("old")})

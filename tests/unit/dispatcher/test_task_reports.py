@@ -129,7 +129,7 @@ def test_node_of_earlier_release_is_issue_only_for_service_with_status_command()
     for each in (swarm, plain):
         each.send_heartbeat(each.first.node_id, ())
     assert plain.list_issues() == ()
-    assert ["runs an earlier release" in each.text for each in swarm.list_issues()] == [True]
+    assert ["runs an earlier version" in each.text for each in swarm.list_issues()] == [True]
     swarm.send(swarm.first, report=warn())
     assert swarm.list_issues() == ()
 

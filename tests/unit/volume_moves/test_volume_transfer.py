@@ -507,7 +507,7 @@ def test_receiver_rejects_sender_of_older_release(target: VolumeReceiver, is_las
     frame = receive_frame(connection.stream)
     connection.close()
     assert isinstance(frame, Refused)
-    assert "the source node runs an older release" in frame.reason
+    assert "the source node runs an older version" in frame.reason
 
 
 def test_sender_rejects_receiver_of_older_release(source: Path) -> None:
@@ -524,7 +524,7 @@ def test_sender_rejects_receiver_of_older_release(source: Path) -> None:
 
         thread = threading.Thread(target=respond)
         thread.start()
-        with pytest.raises(FailedPrecondition, match="the destination node runs an older release"):
+        with pytest.raises(FailedPrecondition, match="the destination node runs an older version"):
             VolumeSender(str(source), cast("BinaryIO", stream)).perform_handshake(SECRET, is_last=False)
         thread.join()
 

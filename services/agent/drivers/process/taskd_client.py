@@ -263,7 +263,7 @@ class TaskdClient:
         if is_current or self._reexecs >= REEXECS_MAX:
             return True
         self._log.info(
-            "restarting the task process monitor (taskd) in place to match this release", pid=self.version.pid
+            "restarting the task process monitor (taskd) in place to match this version", pid=self.version.pid
         )
         self._reexecs += 1
         paths = {"tasks_dir": str(self.tasks_dir.absolute()), "socket": str(self._socket.absolute())}

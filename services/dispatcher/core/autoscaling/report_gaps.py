@@ -114,7 +114,7 @@ class ReportGapFinder:
         ]
         for _, node in serving:
             if node in self.outdated_gateways:
-                cause = f"node {self._get_name(node)} runs an older release that doesn't report traffic; upgrade it"
+                cause = f"node {self._get_name(node)} runs an older version that doesn't report traffic; upgrade it"
                 return ReportGap(cause=cause, restarts_delay=True)
         gaps = (self._describe_gap(node, reported_at, "traffic") for reported_at, node in sorted(serving))
         return max(gaps, key=lambda gap: gap.restarts_delay, default=None)

@@ -73,7 +73,7 @@ def _check_lease_support(view: StoreView, node: Node) -> None:
     """Reject a manager that, as the leader, would serve no lease and send a holder's clients to every task."""
     if lacks_lease_support(node) and (names := {x.name for x in view.services.values() if has_lease(x.spec.task)}):
         raise FailedPrecondition(
-            f"cannot promote node {node.name or node.id}, because its release doesn't support the lease of "
+            f"cannot promote node {node.name or node.id}, because its version doesn't support the lease of "
             f"{format_name_list(names)}: upgrade the node first"
         )
 
@@ -116,7 +116,7 @@ def _suggest_volume_remedy(view: StoreView, node: Node) -> str:
 
 
 def _suggest_finishing_move(view: StoreView, node: Node) -> str:
-    """Return the remedy for data on a node whose service is on standby without having returned, or an empty string."""
+    """Return the remedy for data on a node whose service is suspended without having returned, or an empty string."""
     keys = [get_volume_key(each.held) for each in view.local_volumes.values() if each.node_id == node.id and each.kept]
     users = [each for each in view.services.values() if any(can_mount_volume(each.spec.task, key) for key in keys)]
     users += (service for service, _ in iter_node_directories(view, node.id))
@@ -124,7 +124,7 @@ def _suggest_finishing_move(view: StoreView, node: Node) -> str:
     if not (stack := min(filter(None, stacks), default="")):
         return ""
     return (
-        f"stack {stack} is on standby, and its return to Docker Swarm isn't confirmed, so first run "
+        f"stack {stack} is suspended, and its return to Docker Swarm isn't confirmed, so first run "
         f"`swarmctl import docker --stack {stack} --rollback --apply` on a Docker Swarm manager"
     )
 

@@ -93,7 +93,7 @@ def check_gateways_support(view: StoreView, spec: ServiceSpec | None, outdated: 
         if option not in known and node is not None:
             raise FailedPrecondition(
                 f"cannot use {option} in service {spec.annotations.name}: node {node.name or node.id} runs an older "
-                "release that does not support it: upgrade the node, or exclude it with the port option node"
+                "version that does not support it: upgrade the node, or exclude it with the port option node"
             )
 
 

@@ -68,7 +68,7 @@ def explain_canary(view: PlannerView, service: Service, loop: CanaryLoop | None,
         ):
             yield f"the step is extended until the canary has had {RESPONSES_MIN} responses"
     if outdated := loop.list_gateways(view, service)[1]:
-        yield f"the canary gets no traffic through {_format_nodes(view, outdated)}: an older release runs there"
+        yield f"the canary gets no traffic through {_format_nodes(view, outdated)}: an older version runs there"
 
 
 def _format_nodes(view: PlannerView, nodes: Iterable[NodeId]) -> str:

@@ -90,7 +90,7 @@ def _find_outdated_node(context: IssueContext, service: Service) -> Issue | None
             continue
         if (node := state.nodes.get(task.node_id)) is not None and has_status_command(state, task):
             name = node.name or node.id
-            text = f"service {service.name} has no status report, because node {name} runs an earlier release"
+            text = f"service {service.name} has no status report, because node {name} runs an earlier version"
             since, remedy = task.status.applied_at, f"upgrade node {name}"
             return build_service_issue("service", service, WARN, text, "status", since=since, remedy=remedy)
     return None

@@ -136,7 +136,7 @@ def find_managers_without_leases(view: StoreView, spec: ServiceSpec, before: Ser
     for node in view.nodes.values():
         is_manager = Role.MANAGER in {node.role, node.spec.desired_role}
         if is_manager and node.backed_up_at is None and lacks_lease_support(node):
-            reason = f"needs a newer release on manager {node.name or node.id}"
+            reason = f"needs a newer version on manager {node.name or node.id}"
             yield Problem(
                 path=f"task.container.labels[{LEASE_LABEL}]", reason=reason, hint="upgrade all managers first"
             )

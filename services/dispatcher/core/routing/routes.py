@@ -273,7 +273,7 @@ class RouteTableBuilder:
             PortProblem(
                 port=route.port_key,
                 service_id=route.service_id,
-                cause=f"the node's release does not support {options[0]}, so it rejects all clients: upgrade the node",
+                cause=f"the node's version does not support {options[0]}, so it rejects all clients: upgrade the node",
             )
             for route in self._routes.values()
             if (route.nodes is None or node in route.nodes) and (options := list_required_options(route.ingress))

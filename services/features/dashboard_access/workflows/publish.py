@@ -134,7 +134,7 @@ async def _require_sessions(context: Context) -> None:
     try:
         await context.client.sessions.list()
     except Unimplemented:
-        raise FailedPrecondition("a manager runs an older release: upgrade every manager, and try again") from None
+        raise FailedPrecondition("a manager runs an older version: upgrade every manager, and try again") from None
 
 
 def _generate_secret_name() -> str:
@@ -216,7 +216,7 @@ async def _wait_until_served(context: Context, service: Service, site: Site, mar
             await context.client.services.wait(service.id, stable_s=POLL_INTERVAL_S)
     except TimeoutError:
         error = DeadlineExceeded("the dashboard does not run on every manager yet")
-        error.add_note(f"every manager must run this release; for details, run `swarmctl why {service.name}`")
+        error.add_note(f"every manager must run this version; for details, run `swarmctl why {service.name}`")
         raise error from None
     deadline = clock.monotonic() + min(timeout_s, PAGE_TIMEOUT_S)
     while (check := await asyncio.to_thread(check_site, site, marker)).problem:

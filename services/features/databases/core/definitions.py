@@ -269,7 +269,7 @@ def parse_database(spec: ServiceSpec) -> Database:
         database = msgspec.json.decode(labels[DEFINITION_LABEL], type=Database)
         remote_backup = _parse_remote_backup(labels.get(REMOTE_BACKUP_LABEL))
     except (msgspec.DecodeError, RecursionError) as error:
-        raise InvalidDefinition(f"has a definition that this release cannot read ({error})") from None
+        raise InvalidDefinition(f"has a definition that this version cannot read ({error})") from None
     if setting := _find_malformed_setting(database):
         raise InvalidDefinition(f"has a database definition with an invalid value for {setting}")
     if setting := find_mismatch(database, spec):

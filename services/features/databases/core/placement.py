@@ -46,7 +46,7 @@ def check_managers(nodes: Iterable[Node], name: str) -> None:
     older = [x.name or x.id for x in managers if SECRET_VARIABLES_PLUGIN not in x.description.engine.plugins]
     if older:
         error = FailedPrecondition(
-            f"cannot create database {name}: every manager must run a release with managed databases"
+            f"cannot create database {name}: every manager must run a version with managed databases"
         )
         error.add_note(f"upgrade or demote {', '.join(sorted(older))}, and try again")
         raise error
@@ -67,7 +67,7 @@ def check_high_availability(nodes: Iterable[Node], database: Database) -> None:
         raise _build_error(database, reason, ", and ".join(steps))
     # Every node's gateway serves the database's port, and an earlier release would send clients to standbys too.
     if older := [each for each in current if LEASE_PLUGIN not in each.description.engine.plugins]:
-        reason = f"every node must run a release with leases, unlike {_join_names(older, ', ')}"
+        reason = f"every node must run a version with leases, unlike {_join_names(older, ', ')}"
         raise _build_error(database, reason, "run `swarmctl node upgrade`, or remove the nodes that are gone")
     able, constraints = [each for each in current if can_run_database(each, database)], database.constraints
     eligible = [each for each in able if satisfies_all_constraints(each, parse_constraints(constraints))]

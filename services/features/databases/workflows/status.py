@@ -114,7 +114,7 @@ async def fetch_statuses(context: Context, name: str = "") -> tuple[DatabaseStat
         return ()
     own = tuple(x.id for x in services if any(definitions.is_member(x, database) for _, database in servers))
     reports: Sequence[TaskReport] = ()
-    with suppress(Unimplemented):  # The leader runs an earlier release.
+    with suppress(Unimplemented):  # The leader runs an earlier version.
         reports = await client.services.status_reports()
     holders: dict[ServiceId, TaskId | None] = {}
     for server, database in servers:

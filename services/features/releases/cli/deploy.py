@@ -64,7 +64,8 @@ def _add_arguments(parser: CommandParser) -> None:
         help="first provide the databases, variables, migration, and volume that the application lacks (default: ask "
         "in a terminal, and otherwise only list them)",
     )
-    add_boolean_flag(parser, "--print", help="print the stack file generated from the Procfile, without deploying")
+    add_boolean_flag(parser, "--print", help="print the application's generated stack file, without deploying")
+    parser.add_argument("--output", metavar="FILE", help="with --print, write to this file, which must not exist")
     add_boolean_flag(parser, "--rollback", help="restore the previous release, as stack rollback does")
     add_hidden_flag_alias(parser, "--back", "--rollback")
     parser.add_argument("--to", metavar="VERSION", help="restore the release with this number or version")
@@ -97,6 +98,8 @@ def _validate_flags(flags: argparse.Namespace) -> None:
         check_app_name(flags.name)
     if flags.to == "":
         raise InvalidArgument.at("--to", "requires a version", hint="--rollback restores the previous version")
+    if flags.output is not None and not flags.print:
+        raise InvalidArgument.at("--output", "only applies to --print", hint="add --print, or remove this flag")
     for name in ("exit_code", "format", "json"):
         if getattr(flags, name) and not flags.dry_run:
             reason = "only applies to --dry-run"
@@ -123,7 +126,7 @@ async def _deploy_application(context: Context, flags: argparse.Namespace) -> Co
     _validate_flags(flags)
     context.output.on_interrupt = "interrupted: no service was changed"
     if flags.print:
-        await _print_stack_file(context, flags.name or "")
+        await _print_stack_file(context, flags)
         return CommandExitCode.OK
     options = DeployOptions(
         name=flags.name or "",
@@ -193,11 +196,12 @@ def _is_interactive(context: Context) -> bool:
 
 async def _print_without_cluster(context: Context, flags: argparse.Namespace) -> None:
     _validate_flags(flags)
-    await _print_stack_file(context, flags.name or "", is_offline=True)
+    await _print_stack_file(context, flags, is_offline=True)
     context.output.print_to_stderr("warning: using 1 replica for each process")
 
 
-async def _print_stack_file(context: Context, name: str, *, is_offline: bool = False) -> None:
+async def _print_stack_file(context: Context, flags: argparse.Namespace, *, is_offline: bool = False) -> None:
+    name = flags.name or ""
     try:
         found = await find_stack_file(context, Path(), name, is_offline=is_offline)
     except Unavailable as error:
@@ -209,13 +213,26 @@ async def _print_stack_file(context: Context, name: str, *, is_offline: bool = F
         )
     for note in found.notes:
         context.output.print_to_stderr(note)
-    context.output.out.write(found.text)
+    if flags.output is None:
+        context.output.out.write(found.text)
+    else:
+        _write_new_file(flags.output, found.text)
+
+
+def _write_new_file(path: str, text: str) -> None:
+    try:
+        with open(path, "x", encoding="utf-8") as file:
+            file.write(text)
+    except FileExistsError:
+        raise InvalidArgument.at("--output", "already exists", path, "choose another file, or remove it") from None
+    except OSError as error:
+        raise InvalidArgument.at("--output", f"is not writable: {error.strerror}", path) from None
 
 
 COMMANDS = (
     Command(
         name="deploy",
-        summary="deploy the application in this directory from its Procfile or stack.yaml",
+        summary="build and deploy the application in this directory",
         arguments=_add_arguments,
         run=_deploy_application,
         offline_runs={"print": _print_without_cluster},

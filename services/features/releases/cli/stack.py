@@ -151,7 +151,8 @@ def add_drop_settings_flag(parser: CommandParser) -> None:
     add_boolean_flag(
         parser,
         "--drop-settings",
-        help="confirm the removal of access controls, of persistent paths, or of resources that a percentage target refers to",
+        help="allow removing a port's access controls, a persistent path, or a reservation that autoscaling needs; also "
+        "confirms the other risks that an error names",
     )
 
 

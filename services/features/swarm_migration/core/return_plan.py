@@ -33,7 +33,7 @@ from swarmbus.kit.model.storage.local_volumes import get_volume_key
 from swarmbus.kit.model.workloads.constraints import is_on_standby
 from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 
-_STAY_REASON: Final = "Docker Swarm has no standby copy of it, so it stays in swarmbus"
+_STAY_REASON: Final = "Docker Swarm has no suspended copy of it, so it stays in swarmbus"
 
 
 def plan_return(docker: DockerSwarmState, cluster: Cluster, stack: str) -> list[ImportStep]:
@@ -57,7 +57,7 @@ def _plan_restore(old: OldService, docker: DockerSwarmState, cluster: Cluster, s
     view, new = cluster.view, cluster.services.get(old.name)
     if not old.is_standby:
         if new is None or is_on_standby(new.spec) or old.record.replicas == 0:
-            return replace(step, action=Action.SKIP, why="it is not on standby in Docker Swarm")
+            return replace(step, action=Action.SKIP, why="it is not suspended in Docker Swarm")
         return step.block(DUPLICATE)
     spec = old.convert()
     names: dict[str | None, str] = {node.id: node.description.hostname for node in view.nodes.values()}

@@ -376,10 +376,10 @@ async def finish_restore(context: Context, key: VolumeKey, request: BackupSelect
             if failed.node_id is not None and request.contents and failed.status.exit_code == _UNKNOWN_FLAG_EXIT_CODE:
                 node = await context.client.nodes.get(failed.node_id)
                 error = NodeTooOld(
-                    f"cannot restore {request} on {node.name or node.id}: its release would restore the live files of "
+                    f"cannot restore {request} on {node.name or node.id}: its version would restore the live files of "
                     "a database; upgrade the node"
                 )
-                error.add_note("`swarmctl volume restore --allow-inconsistent` restores the files on any release")
+                error.add_note("`swarmctl volume restore --allow-inconsistent` restores the files on any version")
                 raise error from None
         raise
     node_id, saved = task.node_id, task.status.saved

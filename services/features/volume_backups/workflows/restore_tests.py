@@ -193,7 +193,7 @@ def _find_node_problem(task: specs.TaskSpec, node: Node) -> str:
     # An earlier release can run only a container whose settings and files cannot contain templates.
     may_have_templates = container.secrets or container.configs or b"{{" in msgspec.json.encode(container)
     if RESTORE_TEST_PLUGIN not in description.engine.plugins and (task.driver not in CONTAINED or may_have_templates):
-        return "runs an earlier release, which cannot give the copy the service's volume names; upgrade the node"
+        return "runs an earlier version, which cannot give the copy the service's volume names; upgrade the node"
     return ""
 
 

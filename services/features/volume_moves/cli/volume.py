@@ -41,7 +41,7 @@ def _add_send_arguments(parser: CommandParser) -> None:
     add_boolean_flag(
         parser,
         "--verify",
-        help="require a release that verifies the copy; this release always does, and releases that "
+        help="require a version that verifies the copy; this version always does, and versions that "
         "can't reject the flag",
     )
     parser.add_argument("port", type=int, metavar="PORT", help="port on 127.0.0.1 that forwards to the receiver")

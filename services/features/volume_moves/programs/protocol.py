@@ -256,5 +256,5 @@ def find_changed_blocks(old_sums: bytes, chunk: Chunk, file_size: int) -> Iterat
 def format_version_mismatch(peer: str, version: int) -> str:
     """Return the error message for a peer with another protocol version."""
     if version > VERSION:
-        return f"the {peer} node runs a newer release with a different move protocol: upgrade both nodes, then retry"
-    return f"the {peer} node runs an older release that cannot verify a moved volume: upgrade that node, then retry"
+        return f"the {peer} node runs a newer version with a different move protocol: upgrade both nodes, then retry"
+    return f"the {peer} node runs an older version that cannot verify a moved volume: upgrade that node, then retry"

@@ -161,7 +161,7 @@ async def _request_plan(context: Context, request: VolumeMoveRequest) -> VolumeM
         return await context.client.volumes.plan_move(request)
     except Unimplemented:
         raise FailedPrecondition(
-            "the leader runs an older release that cannot check a move: upgrade the managers, or use their swarmctl"
+            "the leader runs an older version that cannot check a move: upgrade the managers, or use their swarmctl"
         ) from None
 
 

@@ -240,7 +240,7 @@ class VolumeMover:
             await self._require_nodes_up()
             if failed.status.exit_code == USAGE_EXIT_CODE:
                 raise FailedPrecondition(
-                    f"node {self._source.name} runs an older release that cannot verify a moved volume:"
+                    f"node {self._source.name} runs an older version that cannot verify a moved volume:"
                     " upgrade that node, then retry"
                 )
             output = await client.last_log_lines(failed.id)

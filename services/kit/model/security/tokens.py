@@ -51,7 +51,7 @@ def parse_token(text: str) -> Token:
     _, version, digest, secret = parts
     if version != VERSION:
         raise _malformed_token_error(
-            f"the token's version is {version[:8]!r}, but this release supports version {VERSION}"
+            f"the token's version is {version[:8]!r}, but this swarmbus supports version {VERSION}"
         )
     for name, part, length in (("digest", digest, DIGEST_DIGITS), ("secret", secret, SECRET_DIGITS)):
         if len(part) != length:

@@ -20,7 +20,7 @@ CONFINED: Final = "confined"
 CONFINEMENT_PLUGIN: Final = "Isolation/confined"
 """The engine plugin that a node reports if it can confine native processes."""
 CONFINEMENT_REQUIREMENTS: Final = (
-    "a node can confine native processes if it runs this release as root, on x86_64 or aarch64, has bubblewrap and "
+    "a node can confine native processes if it runs this version as root, on x86_64 or aarch64, has bubblewrap and "
     "setpriv, and supports overlay networks"
 )
 IMAGE_STORE_VOLUME: Final = "images"

@@ -15,7 +15,7 @@ FILE_BYTES_MAX: Final = 256 << 10
 ENTRIES_MAX: Final = 500
 """The number of entries that are read from a list or a table."""
 REPLICAS_MAX: Final = 100
-IN_STACK_FILE: Final = "in a stack file, which `swarmctl deploy --print > stack.yaml` creates"
+IN_STACK_FILE: Final = "in a stack file, which `swarmctl deploy --print --output stack.yaml` creates"
 _WARNINGS_MAX: Final = 40
 _WARNING_LENGTH_MAX: Final = 600
 _CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\udfff]")

@@ -83,7 +83,7 @@ class Archive:
             ) from None
         try:
             if (found := msgspec.json.decode(data, type=_Format).format) not in {FORMAT, BRANCHED_FORMAT}:
-                raise FailedPrecondition(f"the archive has format {found}, which needs a later release of swarmbus")
+                raise FailedPrecondition(f"the archive has format {found}, which needs a later version of swarmbus")
             manifest = msgspec.json.decode(data, type=Manifest)
         except msgspec.DecodeError as error:
             raise DataLoss(f"{self.manifest_file} is damaged: {error}") from None

@@ -181,7 +181,7 @@ class SettingsAdvice:
             "  hint: unless a proxy provides HTTPS, point a host name to the cluster, and then:",
             "    1. once for the cluster, accept the terms of Let's Encrypt with `swarmctl cluster update "
             "--acme-contact EMAIL --acme-directory https://acme-v02.api.letsencrypt.org/directory`",
-            f"    2. if there is no stack file, create one with `{self._deploy} --print > stack.yaml`",
+            f"    2. if there is no stack file, create one with `{self._deploy} --print --output stack.yaml`",
             "    3. in it, give the port `published: 443` and `x-ingress: {host: NAME, tls: auto}`, and deploy again",
         ]
         # The command for another problem also sets the variable, and a setup no longer changes it afterward.

@@ -59,7 +59,7 @@ _URL_REMEDIES: Final = {
         "{url}?sslmode=no-verify",
     ),
     re.compile(r"server does not support SSL|SSL is not enabled on the server"): (
-        "if the database is from an earlier release, it doesn't accept TLS, so turn that off in the URL",
+        "if the database is from an earlier version, it doesn't accept TLS, so turn that off in the URL",
         "{url}?sslmode=disable",
     ),
 }

@@ -100,4 +100,4 @@ def _describe_missing_support(node: Node) -> str:
         return ""
     if OVERLAY_PLUGIN not in plugins:
         return "does not run as root or does not support overlay networks"
-    return "has no working sandbox or runs an older release"
+    return "has no working sandbox or runs an older version"
