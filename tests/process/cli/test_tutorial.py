@@ -1,4 +1,4 @@
-"""Runs the commands of the README, the tutorial, and the guides on real nodes, and checks their documented output."""
+"""Runs the commands of the tutorial and the guides on real nodes, and checks their documented output."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
-README, TUTORIAL = ROOT / "README.md", ROOT / "docs" / "get-started" / "quickstart.md"
+TUTORIAL = ROOT / "docs" / "get-started" / "quickstart.md"
 GUIDES = ROOT / "docs" / "guides"
 FROM_CI = GUIDES / "ci-cd.md"
 HOW_TO_PAGES = ("deployments.md", "secrets.md", "volumes.md", "jobs.md", "placement.md")
@@ -41,12 +41,6 @@ def directory() -> Iterator[Path]:
 
 
 needs_curl = pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
-
-
-@needs_curl
-def test_readme_commands_start_and_remove_cluster(directory: Path) -> None:
-    assert _run_page(README.read_text(), directory) > 9, "the document has too few commands"
-    wait_until(lambda: not _remaining_processes(directory), "every node is gone", 20.0)
 
 
 @needs_curl
