@@ -145,13 +145,14 @@ def roles_page() -> str:
         UserRole.VIEWER: "A viewer has read-only access. Responses omit the values of the fields "
         + ", ".join(f"`{name}`" for name in sorted(redaction.SENSITIVE_FIELDS))
         + ", the contents of secrets and configs, and join tokens. A viewer can call these methods:",
-        UserRole.OPERATOR: "An operator has a viewer's permissions and can also see values. Only admins can manage a service, secret, volume, or task that has "
-        "[host access](permissions.md#operator-permissions). An operator can also call these methods:",
+        UserRole.OPERATOR: "An operator has a viewer's permissions, sees values, and can also call these methods, within "
+        "[limits](permissions.md#operator-permissions):",
         UserRole.ADMIN: "An admin has an operator's permissions, and can also call these methods:",
     }
     parts = [
-        "# Roles and permissions",
-        f"{RENDERED} The [protocol reference](../internals/protocol.md) describes each method.",
+        "# Protocol methods by role",
+        f"{RENDERED} The [protocol reference](../internals/protocol.md) describes each method. For commands, see "
+        "[Permissions by role](permissions.md).",
     ]
     for role, text in descriptions.items():
         names = sorted(name for name, least in MINIMUM_ROLE.items() if least is role)
