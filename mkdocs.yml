@@ -114,4 +114,5 @@ nav:
       - internals/README.md
       - internals/writing-a-driver.md
       - internals/testing.md
+      - internals/stored-data.md
       - internals/measurements.md

@@ -15,7 +15,8 @@ from tests.tidy.reference_pages import WIDTH_MAX
 from tests.tidy.test_document_references import CHANGELOG, DOCUMENTS, relative_name
 
 ROOT = Path(__file__).parents[2]
-MANUAL_WORDS_MAX = 36_000
+MANUAL_WORDS_MAX = 58_000
+MIGRATION_WORDS_MAX = 1_000
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
@@ -32,10 +33,14 @@ def test_document_lines_fit_120_columns(path: Path) -> None:
 
 
 def test_manual_is_within_its_word_budget() -> None:
-    """Words are counted as by ``wc -w``. Move exact rules and limits to docs/reference, which has no budget."""
-    sections = ("get-started", "guides", "concepts", "troubleshooting")
-    pages = (path for section in sections for path in (ROOT / "docs" / section).glob("*.md"))
-    assert sum(len(path.read_text().split()) for path in pages) <= MANUAL_WORDS_MAX
+    """Counts every handwritten page for users, as ``wc -w`` does. Cut text instead of moving it to another page."""
+    pages = {*(ROOT / "docs").rglob("*.md"), ROOT / "README.md", ROOT / "SECURITY.md"}
+    handwritten = pages - PAGES.keys() - {*(ROOT / "docs/internals").rglob("*.md")}
+    assert sum(len(path.read_text().split()) for path in handwritten) <= MANUAL_WORDS_MAX
+
+
+def test_migration_guide_is_within_its_word_budget() -> None:
+    assert len((ROOT / "docs/guides/migrate-from-docker-swarm.md").read_text().split()) <= MIGRATION_WORDS_MAX
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=relative_name)
@@ -60,9 +65,9 @@ def test_changelog_starts_with_current_version_and_its_upgrade_notes() -> None:
     assert headings[1] == "### Upgrade notes"
     released = headings.index(f"## {VERSION}")
     assert [each for each in headings[:released] if each.startswith("## ")] in ([], ["## Unreleased"])
-    assert headings[released + 1] == "### Upgrade notes"
+    assert headings[released + 1 : released + 3] == ["### Upgrade notes", "### Highlights"]
     sections = {line.removeprefix("### ") for line in headings if line.startswith("### ")}
-    assert sections <= {"Upgrade notes", "Changed behavior", "Features", "Security fixes", "Fixes"}
+    assert sections <= {"Upgrade notes", "Highlights", "Changed behavior", "Features", "Security fixes", "Fixes"}
 
 
 def test_troubleshooting_pages_quote_existing_messages() -> None:
