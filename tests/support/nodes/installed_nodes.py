@@ -36,7 +36,8 @@ from swarmbus.operations.provision.add_node import build_archive
 sys.stdout.buffer.write(build_archive())
 """
 VERSIONS = ROOT / "docs/reference/versions.md"
-PREVIOUS_COMMIT = re.findall(r"^\| [\d.]+ \| `([0-9a-f]+)` \|", VERSIONS.read_text(), re.MULTILINE)[-1]
+RELEASED_COMMITS = re.findall(r"^\| [\d.]+ \| `([0-9a-f]+)` \|", VERSIONS.read_text(), re.MULTILINE)
+PREVIOUS_COMMIT = RELEASED_COMMITS[-1]
 """The latest release: the last row in the table of versions."""
 OLDER = "\n# an older release\n"
 BROKEN = b"raise RuntimeError('this release is broken')\n"
@@ -69,9 +70,11 @@ def mark_as_older(package: Path) -> None:
         file.write(OLDER)
 
 
-def export_previous_release(directory: Path, commit: str) -> str:
+def export_previous_release(
+    directory: Path, commit: str, paths: Iterable[str] = ("services", "swarmbus", "packaging")
+) -> str:
     """Export an earlier release from Git history. Returns the reason for a failure, or an empty string."""
-    command = ("git", "-c", f"safe.directory={ROOT}", "archive", commit, "services", "swarmbus", "packaging")
+    command = ("git", "-c", f"safe.directory={ROOT}", "archive", commit, *paths)
     archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
     assert not (archive.returncode and os.environ.get("CI")), f"CI needs the whole Git history: {archive.stderr!r}"
     if not archive.returncode:
