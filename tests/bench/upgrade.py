@@ -1,9 +1,10 @@
-"""Measures the effect on clients while `swarmctl node upgrade` upgrades five nodes under constant load.
+"""Measures the effect on clients while `swarmctl node upgrade` upgrades five nodes from the previous version.
 
     python -m tests.bench.upgrade [managers workers]
 
-No request may be rejected or lost, and no task replaced. Each node receives requests on both new and persistent
-connections.
+Requires root, PostgreSQL, and the Git history. The previous version deploys a website, and PostgreSQL on a pinned
+volume. Each node receives HTTP requests and numbered rows, on both new and persistent connections. No request or
+connection may fail, no acknowledged row may be lost, and no task may be replaced.
 """
 
 from __future__ import annotations
@@ -12,46 +13,34 @@ import sys
 import tempfile
 from pathlib import Path
 
-from swarmbus.kit.runtime.clock import SystemClock
-from tests.support.clients.http_load import HttpLoad
-from tests.support.hosts.ports import free_port
-from tests.support.nodes.installed_nodes import InstalledSwarm
-from tests.support.paths import ROOT
-
-CLOCK = SystemClock()
-TASK = ROOT / "tests/support/programs/web_task.py"
+from tests.support.clients.http_load import PAUSE_S
+from tests.support.nodes.installed_nodes import PREVIOUS_COMMIT, export_previous_release, mark_as_older
+from tests.support.nodes.loaded_upgrade import CAN_RUN, REQUIREMENTS, upgrade_under_load
 
 
 def main(managers: int = 3, workers: int = 2) -> int:
-    """Print the results, and return the number of failed requests and replaced tasks."""
-    directory = Path(tempfile.mkdtemp(prefix="sb-"))
-    with InstalledSwarm(directory, managers=managers, workers=workers) as swarm:
-        port, count = free_port(), managers + workers
-        arguments = (
-            "--driver",
-            "process",
-            "--publish",
-            f"{port}:80",
-            "--",
-            sys.executable,
-            str(TASK),
-            "{{.Task.Port}}",
-            "v1",
-        )
-        swarm.swarmctl("service", "create", "--name", "web", "--replicas", str(2 * count), *arguments)
-        before = set(swarm.swarmctl("service", "ps", "-q", "web").split())
-        started_at = CLOCK.monotonic()
-        with HttpLoad(swarm.addresses, port) as load:
-            swarm.swarmctl("node", "upgrade")
-            took_s = CLOCK.monotonic() - started_at
-        replaced = len(before ^ set(swarm.swarmctl("service", "ps", "-q", "web").split()))
-    print(
-        f"{count} nodes upgraded in {took_s:.0f} s; {load.response_count:,} requests succeeded, {len(load.failures)} failed"
-    )
-    print(f"slowest response {load.slowest_s:.2f} s; {replaced} of {len(before)} tasks replaced")
-    for failure in load.failures[:10]:
+    """Print the results, and return the number of failures, lost rows, and replaced tasks."""
+    if not CAN_RUN:
+        sys.exit(REQUIREMENTS)
+    with tempfile.TemporaryDirectory(prefix="sb-") as directory:
+        previous = Path(directory)
+        if error := export_previous_release(previous, PREVIOUS_COMMIT):
+            sys.exit(f"needs commit {PREVIOUS_COMMIT}, so run `git fetch --unshallow`: {error}")
+        mark_as_older(previous / "swarmbus")  # Right after a release, the checkout has the same code.
+        result = upgrade_under_load(previous, managers=managers, workers=workers, pause_s=PAUSE_S)
+    requests, rows = result.requests, result.rows
+    errors = requests.response_count - requests.responses["v1"]
+    print(f"{managers + workers} nodes upgraded from {PREVIOUS_COMMIT} in {result.duration_s:.0f} s")
+    print(f"HTTP requests: {requests.responses['v1']:,} succeeded, {len(requests.failures) + errors} failed")
+    print(f"slowest response: {requests.slowest_s:.2f} s")
+    print(f"new database connections: {rows.connection_count:,} opened, {len(rows.failures)} failed")
+    print(f"persistent database connections: {managers + workers} in use, {len(rows.resets)} resets")
+    print(f"rows: {len(rows.acknowledged):,} acknowledged, {len(result.lost_rows)} lost")
+    print(f"tasks: {len(result.replaced_tasks)} of {result.task_count} replaced")
+    failures = (requests.failures, rows.failures, rows.resets)
+    for failure in (each for kind in failures for each in kind[:10]):
         print(f"  {failure}")
-    return len(load.failures) + replaced
+    return errors + sum(map(len, failures)) + len(result.lost_rows) + len(result.replaced_tasks)
 
 
 if __name__ == "__main__":
