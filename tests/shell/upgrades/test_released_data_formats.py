@@ -17,7 +17,10 @@ from swarmbus.agent.drivers.process.prepared_record import PreparedTaskRecord
 from swarmbus.agent.taskd.records import exit_from_json, parse_json_object, spec_from_json
 from swarmbus.cli.backup.content import assemble_backup_content
 from swarmbus.cli.backup.file import decrypt_backup
+from swarmbus.features.releases.records import decode_releases
 from swarmbus.kit.model.objects import Config, Network, Secret, Service
+from swarmbus.kit.model.security.sign_ins import decode_sign_ins
+from swarmbus.kit.model.security.stored_logins import decode_auth, get_login_scope, get_secret_auth
 from swarmbus.kit.state.tables import TABLE_OF
 from swarmbus.raft.shell.inspection import RaftFileInspector
 from swarmbus.supervisor.shell.known_managers import load_managers
@@ -34,16 +37,22 @@ CONTENTS = {
     "ff810a46": ({Service: 14, Secret: 5, Config: 2, Network: 3}, "127.0.0.1:28900", 0),
     "0.2.0": ({Service: 1, Secret: 1, Config: 1}, "127.0.0.1:28900", 0),
     "c3de6fb2": ({Service: 1}, "127.0.0.1:18004", 0),
+    "0.4.0": ({Service: 2, Secret: 2, Config: 1}, "127.0.0.1:28940", 0),
 }
 """The objects, the manager's address, and the number of native tasks in each sample."""
 
 
-@pytest.mark.parametrize("sample", SAMPLES, ids=lambda sample: sample.name)
-def test_released_state_directory_and_backup_load_with_same_objects(sample: Path, tmp_path: Path) -> None:
+def extract_state_directory(sample: Path, tmp_path: Path) -> Path:
     with tarfile.open(sample / "state.tar.gz") as tar:
         tar.extraction_filter = lambda member, _: member  # Python on Debian 12 has no filter argument
         tar.extractall(tmp_path)
     (directory,) = tmp_path.iterdir()
+    return directory
+
+
+@pytest.mark.parametrize("sample", SAMPLES, ids=lambda sample: sample.name)
+def test_released_state_directory_and_backup_load_with_same_objects(sample: Path, tmp_path: Path) -> None:
+    directory = extract_state_directory(sample, tmp_path)
     objects, address, task_count = CONTENTS[sample.name]
     inspection = RaftFileInspector(directory)
     store = inspection.replay_log(inspection.log.entries.last_index).state
@@ -59,3 +68,16 @@ def test_released_state_directory_and_backup_load_with_same_objects(sample: Path
     assert bool(ends) == bool(task_count)
     for prepared in directory.glob("worker/process/*/prepared.json"):
         msgspec.json.decode(prepared.read_bytes(), type=PreparedTaskRecord)
+
+
+def test_released_state_has_readable_releases_sign_ins_and_registry_login(tmp_path: Path) -> None:
+    """These records are payloads, so the store would load even if their formats had changed."""
+    inspection = RaftFileInspector(extract_state_directory(ROOT / "tests" / "samples" / "0.4.0", tmp_path))
+    store = inspection.replay_log(inspection.log.entries.last_index).state
+    resources = list(store.resources.values())
+    assert [record.release.number for record in decode_releases(resources)] == [1, 2]
+    (sign_ins,) = filter(None, map(decode_sign_ins, resources))
+    assert (len(sign_ins.links), len(sign_ins.sessions)) == (1, 1)
+    (login,) = filter(get_login_scope, store.secrets.values())
+    assert get_login_scope(login) == ("registry.example", "")
+    assert decode_auth(get_secret_auth(login))["username"] == "ci"
