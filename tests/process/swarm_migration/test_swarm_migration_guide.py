@@ -84,7 +84,7 @@ def test_stack_migration_keeps_all_rows_and_uninstall_leaves_host_clean(tmp_path
         assert host.run("docker ps --quiet") == host.run("docker ps --quiet --filter label=swarmbus.task.id")
         customer.check_orders()
         assert not host.run("docker network ls -q --filter driver=bridge --filter label=com.docker.stack.namespace")
-        assert "the suspended services shop_db, shop_web" in host.run("swarmctl uninstall --local", code=1)
+        assert "suspended services shop_agent, shop_db, shop_web" in host.run("swarmctl uninstall --local", code=1)
         host.run("docker service scale --detach shop_db=1")  # The constraint keeps this task from starting.
 
         assert "stack shop runs in Docker Swarm" in host.follow("Return a stack to Docker Swarm")

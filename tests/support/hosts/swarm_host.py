@@ -112,7 +112,7 @@ class SwarmHost:
         The commands for a second host are skipped if there is none.
         """
         output, hosts = "", dict(zip(GUIDE_HOSTS, (self, *self.others), strict=False))
-        for command in list_blocks(section, GUIDE)[0]:
+        for command in itertools.chain(*list_blocks(section, GUIDE)):
             if (login := command.split()[-1]) not in GUIDE_HOSTS:
                 output += self.run(command)
             elif login in hosts:

@@ -19,6 +19,7 @@ from types import MappingProxyType
 
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.status.node_status_messages import format_node_state
+from tests.support.manual import PROMPT, steps
 from tests.support.nodes.swarm import SUPERVISOR, SWARMCTL, Swarm, SwarmNode, clean_environment, run_swarmctl
 from tests.support.paths import ROOT
 from tests.support.waiting import scaled, wait_until
@@ -49,17 +50,24 @@ def read_sections(guide: Path = GUIDE) -> dict[str, str]:
 
 
 def list_blocks(section: str, guide: Path = GUIDE) -> list[list[str]]:
-    """Return the commands of each indented or fenced block in a section, without comments."""
+    """Return the commands of each indented or fenced block in a section, without comments and output."""
     found = re.findall(
         r"^ *```.*\n((?:.*\n)*?) *```|(?<=\n)\n((?: {4}.+\n)+)", f"\n{read_sections(guide)[section]}", re.MULTILINE
     )
-    blocks = (textwrap.dedent(fenced or indented).splitlines() for fenced, indented in found)
+    blocks = (_list_command_lines(textwrap.dedent(fenced or indented)) for fenced, indented in found)
     return [[re.sub(r"\s+# .*", "", line) for line in block] for block in blocks]
+
+
+def _list_command_lines(block: str) -> list[str]:
+    if not block.startswith(PROMPT):
+        return block.splitlines()
+    return [line for step in steps(f"```console\n{block}```\n") for line in step.command.splitlines()]
 
 
 def find_command(section: str, start: str) -> str:
     """Return a section's command that equals this text, or else the first that starts with it, preferring blocks."""
-    inline = (" ".join(each.split()) for each in re.findall(r"`([^`]+)`", read_sections()[section]))
+    prose = re.sub(r"```.*?```", "", read_sections()[section], flags=re.DOTALL)
+    inline = (" ".join(each.split()) for each in re.findall(r"`([^`]+)`", prose))
     commands = (*(command for block in list_blocks(section) for command in block), *inline)
     command = start if start in commands else next((each for each in commands if each.startswith(start)), None)
     assert command is not None, f"{section!r} has no command that starts with {start!r}"
