@@ -51,11 +51,11 @@ def test_tutorial_commands_work(directory: Path) -> None:
 
 @needs_curl
 def test_commands_in_how_to_guides_work(directory: Path) -> None:
-    with Swarm(directory) as swarm:
+    start = f"```sh\ncd {directory}\n```\n"
+    with Swarm(directory, timers=SHORT_CRASH_WATCH) as swarm:
         node = swarm.start("n1")
-        assert _run_page(_how_to_text(), directory, SWARM_SOCKET=node.control_socket) > 30, (
-            "the document has too few commands"
-        )
+        done = _run_page(_how_to_text(), directory, lambda page: start + page, SWARM_SOCKET=node.control_socket)
+        assert done > 40, "the document has too few commands"
         assert _run_page(TASKS.read_text(), directory, SWARM_SOCKET=node.control_socket) > 2, (
             "the document has too few commands"
         )
