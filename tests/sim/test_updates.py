@@ -58,7 +58,9 @@ class Case:
         return f"{self.order}-{self.action}-{self.failure}".replace("_", "-").replace(" ", "-")
 
     def spec(self) -> ServiceSpec:
-        config = UpdateConfig(order=self.order, failure_action=self.action, delay_s=1.0, monitor_s=2.0)
+        # A node reports a crash only after it has reconnected. A pause spares the next slot if the delay lasts longer.
+        delay_s = 30.0 if (self.action, self.failure) == (FailureAction.PAUSE, "soon after") else 1.0
+        config = UpdateConfig(order=self.order, failure_action=self.action, delay_s=delay_s, monitor_s=2.0)
         return ServiceSpec(
             annotations=Annotations(name=self.name),
             mode=Replicated(replicas=REPLICAS),

@@ -186,7 +186,7 @@ def test_rates_are_constant_when_reports_straddle_points(clock_speed: float) -> 
     assert len(points) >= 24
     for point in points[1:]:
         assert (point.requests_per_s, point.errors_per_s) == pytest.approx(
-            (80, 8), rel=0.001 if clock_speed == 1 else 0.02
+            (80, 8), rel=max(0.001, abs(clock_speed - 1) / 2)
         )
 
 

@@ -12,7 +12,7 @@ Invariants:
 - A task that sends unsolicited data gets no further request on that connection.
 - A task connection is pooled only if both the request and the response were complete.
 - Stopping a task doesn't cause an error for a waiting client.
-- A truncated response is never mistaken for a complete one.
+- A truncated response is never mistaken for a complete one, unless the task sent it without a length or chunks.
 """
 
 from __future__ import annotations
