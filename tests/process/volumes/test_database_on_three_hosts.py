@@ -72,7 +72,8 @@ def test_database_loses_no_committed_write_when_each_host_is_powered_off_in_turn
         or ensure_installed(PACKAGES)
     ):
         pytest.skip(reason)
-    (compose,) = re.findall(r"^```yaml\n(.*?)^```", PAGE.read_text(), re.MULTILINE | re.DOTALL)
+    _, section = PAGE.read_text().split("## Run your own database image")
+    (compose,) = re.findall(r"^```yaml\n(.*?)^```", section, re.MULTILINE | re.DOTALL)
     (tmp_path / "shop.yaml").write_text(compose)
     (tmp_path / "password").write_text("open sesame\n")
     with EngineHosts(tmp_path, 3, role="manager", timers=SHORT_CRASH_WATCH) as hosts:
