@@ -6,6 +6,7 @@ import os
 import re
 import shutil
 import signal
+import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -26,6 +27,8 @@ FROM_CI = GUIDES / "ci-cd.md"
 HOW_TO_PAGES = ("deployments.md", "secrets.md", "volumes.md", "jobs.md", "placement.md")
 SCRIPTS_HEADING, CLEANUP_HEADING = "## Use swarmctl in scripts\n", "## Clean up\n"
 TASKS = ROOT / "docs" / "reference" / "task-environment.md"
+_SPAWN = "import os, pty, sys; sys.exit(os.waitstatus_to_exitcode(pty.spawn(sys.argv[1:])))"
+ON_TERMINAL = f"COLUMNS=120 NO_COLOR=1 {sys.executable} -c '{_SPAWN}' </dev/null"
 CHANGES_CLUSTER = re.compile(r" (create|update|scale|deploy|rm|up|rollback|restore)( |$)")
 
 
@@ -51,10 +54,14 @@ def test_tutorial_commands_work(directory: Path) -> None:
 
 @needs_curl
 def test_commands_in_how_to_guides_work(directory: Path) -> None:
-    start = f"```sh\ncd {directory}\n```\n"
+    def adapt_page(page: str) -> str:
+        # The history has the column CHANGES only on a terminal.
+        on_terminal = page.replace("$ swarmctl stack history", f"$ {ON_TERMINAL} swarmctl stack history")
+        return f"```sh\ncd {directory}\n```\n{on_terminal}"
+
     with Swarm(directory, timers=SHORT_CRASH_WATCH) as swarm:
         node = swarm.start("n1")
-        done = _run_page(_how_to_text(), directory, lambda page: start + page, SWARM_SOCKET=node.control_socket)
+        done = _run_page(_how_to_text(), directory, adapt_page, SWARM_SOCKET=node.control_socket)
         assert done > 40, "the document has too few commands"
         assert _run_page(TASKS.read_text(), directory, SWARM_SOCKET=node.control_socket) > 2, (
             "the document has too few commands"
