@@ -57,10 +57,10 @@ def shell() -> Iterator[Shell]:
         try:
             shell.run("cd")
             yield shell
-            wait_until(lambda: not processes_of(home), lambda: str([*map(command_of, processes_of(home))]), 20.0)
         finally:
             shell.run("supervisor down --tasks --state-dir ~/swarm/n1")
             shell.close()
+        wait_until(lambda: not processes_of(home), lambda: str([*map(command_of, processes_of(home))]), 20.0)
 
 
 def _read_section(page: str, start: str, end: str) -> str:
