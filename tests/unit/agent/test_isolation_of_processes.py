@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -69,6 +70,13 @@ def test_sandbox_mounts_project_directory_without_its_siblings(home_dir: Path) -
 def test_sandbox_does_not_mount_project_directory_that_contains_node_state(home_dir: Path) -> None:
     path = home_dir / "shop/static"
     assert str(home_dir / "shop") not in mounted_paths((path,), hidden=(home_dir / "shop/state",))
+
+
+@pytest.mark.parametrize("command", [("swarmctl", "db", "task", "serve"), ("sh", "-c", "exec swarmctl static .")])
+def test_task_that_runs_swarmctl_references_whole_virtual_environment(command: tuple[str, ...]) -> None:
+    """If its parent directory also has the node's state, the sandbox would otherwise have only the executables."""
+    assert Path(sys.prefix) in existing_referenced_paths(ContainerSpec(command=command), f"{sys.prefix}/bin")
+    assert Path(sys.prefix) not in existing_referenced_paths(ContainerSpec(command=("echo", "swarmctl")), "/bin")
 
 
 def test_sandbox_adds_no_mounts_for_system_paths_or_urls_in_arguments() -> None:

@@ -21,8 +21,8 @@ TEMPORARY: Final = Path("/tmp")  # noqa: S108 - the task has a private /tmp, whi
 _NEVER: Final = frozenset(map(Path, ("/proc", "/dev", "/run", "/sys")))
 _PATH_PATTERN: Final = re.compile(r"(?:~|\$HOME|\$\{HOME\}|(?<![\w.}]))/[^\s'\"`:;,|&<>()=*?\[\]{}$\0]*")
 _STATIC_SERVER: Final = re.compile(r"\bswarmctl static\b")
-_INSTALLATION: Final = (Path(sys.executable), Path(sys.base_prefix), Path(__file__))
-"""The paths that ``swarmctl static`` needs. They are private if swarmbus is installed in a home directory."""
+_INSTALLATION: Final = (Path(sys.executable), Path(sys.prefix), Path(sys.base_prefix), Path(__file__))
+"""The paths that ``swarmctl`` needs. They are private if swarmbus is installed in a home directory."""
 _USER_DIRECTORY_REFERENCE: Final = re.compile(r"(?:~|\$HOME|\$\{HOME\})/")
 
 
@@ -32,7 +32,7 @@ def existing_referenced_paths(
     """Return the existing paths that a task references, its executable first, excluding paths under ``excluded_dir``."""
     args = (*container.command, *container.args)
     program = shutil.which(args[0], path=path)
-    own = _INSTALLATION if _STATIC_SERVER.search(" ".join(args)) else ()
+    own = _INSTALLATION if args[0] == "swarmctl" or _STATIC_SERVER.search(" ".join(args)) else ()
     paths: dict[Path, None] = {}
     for candidate in (*((Path(program),) if program else ()), *find_referenced_host_paths(container), *own):
         if excluded_dir is not None and excluded_dir in candidate.parents:
