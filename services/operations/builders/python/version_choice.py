@@ -199,7 +199,8 @@ def _install_named_version(file: str, request: str) -> VersionChoice:
             return VersionChoice(interpreter, f"from {file}")
         warning = f"{file} specifies Python {request}, which uv cannot install; using {interpreter.target.full_version}"
         return VersionChoice(interpreter, f"the closest to {request} in {file}", (warning,))
-    raise _installation_error(f"Python {request}, which {file} specifies", errors[0], f"change the version in {file}")
+    remedy = f"check your connection, or change the version in {file}"
+    raise _installation_error(f"Python {request}, which {file} specifies", errors[0], remedy)
 
 
 def _choose_supported_version(
