@@ -88,6 +88,15 @@ def test_base_backup_replaces_data_directory_except_its_symbolic_links(tmp_path:
     assert (tmp_path / "base/1/table").read_text() == "copied"
 
 
+def test_redis_copy_replaces_live_files_when_backup_caught_temporary_manifest(tmp_path: Path) -> None:
+    manifests = {"aof/appendonly.aof.manifest": MANIFEST, "aof/temp-appendonly.aof.manifest": MANIFEST}
+    write_files(tmp_path, manifests | {"aof.consistent": "REDIS0010"})
+    for database in find_databases(tmp_path, lambda _: True):
+        replace_live_files(database)
+    assert (tmp_path / "aof/appendonly.aof.manifest").read_text() == "file appendonly.aof.1.base.rdb seq 1 type b\n"
+    assert (tmp_path / "aof/appendonly.aof.1.base.rdb").read_text() == "REDIS0010"
+
+
 def test_copy_outside_volume_is_ignored(tmp_path: Path) -> None:
     volume = tmp_path / "volume"
     write_files(tmp_path, BASE_BACKUP | {"other.db": SQLITE, "volume.consistent": "REDIS"})

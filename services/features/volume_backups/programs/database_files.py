@@ -36,6 +36,7 @@ BASE_BACKUP: Final = f"pgsql_tmp{CONSISTENT_SUFFIX}"
 HEADER_BYTES: Final = 1024
 _SQLITE_HEADER: Final = b"SQLite format 3\0"
 _RDB_HEADERS: Final = (b"REDIS", b"VALKEY")
+_REDIS_TEMPORARY_PREFIX: Final = "temp-"
 _SQLITE_JOURNALS: Final = ("-wal", "-journal")
 _DUMP_HEADERS: Final = {
     "psql": (b"--\n-- PostgreSQL database ",),
@@ -90,6 +91,9 @@ def find_databases(volume: Path, is_changed: IsChanged, *, is_in_use: bool = Tru
         found += _find_server(directory, entries, is_changed, is_in_use=is_in_use)
         for name in (name for name, status in entries.items() if stat.S_ISREG(status.st_mode)):
             if name.endswith(".manifest"):
+                # Redis writes its next manifest under this prefix, and then renames it. Both belong to one database.
+                if name.startswith(_REDIS_TEMPORARY_PREFIX) and name.removeprefix(_REDIS_TEMPORARY_PREFIX) in entries:
+                    continue
                 found += _find_redis(directory / name, volume, is_rewritten=is_changed(entries[name]))
             elif not name.endswith(CONSISTENT_SUFFIX):
                 found += _find_sqlite(directory, name, entries, is_changed)
