@@ -94,19 +94,15 @@ class MixedCluster:
         """Upgrade a node with the swarmctl from ``source``, and verify that it runs that release with the same tasks."""
         before = self.tasks()
         digest = compute_package_digest(source / "swarmbus")
-        assert self._read_running_digest(name) != digest, "the upgrade would change nothing"
+        assert self.swarm.read_running_digest(name) != digest, "the upgrade would change nothing"
         self.swarm.swarmctl("node", "upgrade", name, source=source)
-        assert self._read_running_digest(name) == digest
+        assert self.swarm.read_running_digest(name) == digest
         wait_until(
             lambda: self.swarm.swarmctl("node", "ls").count(" Ready ") == len(self.swarm.names),
             "every node has registered with the current leader",
         )
         assert self.tasks() == before
         assert all(Path("/proc", str(pid)).exists() for pid in before.values())
-
-    def _read_running_digest(self, name: str) -> str:
-        newest = max((self.swarm.state_dir(name) / "run" / "releases").iterdir(), key=lambda path: path.stat().st_mtime)
-        return compute_package_digest(newest / "swarmbus")
 
     def use_clients(self, source: Path, via: str) -> None:
         """Read, write, and stream through a manager with the swarmctl and the Python client from ``source``."""

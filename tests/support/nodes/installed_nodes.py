@@ -16,6 +16,7 @@ from typing import Self
 
 from swarmbus.agent.drivers.task_files import TaskFileStore
 from swarmbus.operations.provision.add_node import build_archive
+from swarmbus.operations.upgrade.remote_upgrade import compute_package_digest
 from tests.support.hosts.ports import free_remote_api
 from tests.support.nodes.swarm import SWARMCTL, clean_environment, processes_of, run_supervisor
 from tests.support.paths import ROOT
@@ -151,6 +152,11 @@ class InstalledSwarm:
 
     def state_dir(self, name: str) -> Path:
         return self._directory / name
+
+    def read_running_digest(self, name: str) -> str:
+        """Return the digest of the code that a node runs."""
+        newest = max((self.state_dir(name) / "run" / "releases").iterdir(), key=lambda path: path.stat().st_mtime)
+        return compute_package_digest(newest / "swarmbus")
 
     def control_socket(self, name: str) -> str:
         return str(self.state_dir(name) / "control.sock")

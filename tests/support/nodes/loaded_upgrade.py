@@ -31,7 +31,7 @@ exec {POSTGRES_BIN}/postgres -D /data/main -p "$0" -k "" -c listen_addresses=loc
 
 
 class UpgradeResult(NamedTuple):
-    """What the clients observed during an upgrade."""
+    """The clients' observations during an upgrade."""
 
     duration_s: float
     requests: HttpLoad
@@ -47,7 +47,7 @@ def upgrade_under_load(previous: Path, *, managers: int, workers: int, pause_s: 
     with InstalledSwarm(directory, managers=managers, workers=workers, previous=previous, shared=False) as swarm:
         web_port, database_port = _deploy(swarm, previous)
         current = compute_package_digest(ROOT / "swarmbus")
-        assert current not in _read_running_digests(swarm), "the upgrade would change nothing"
+        assert current not in set(map(swarm.read_running_digest, swarm.names)), "the upgrade would change nothing"
         with (
             HttpLoad(swarm.addresses, web_port, pause_s=pause_s) as requests,
             RowLoad(swarm.addresses, database_port, pause_s=max(pause_s, 0.05)) as rows,  # Each connection forks.
@@ -58,7 +58,7 @@ def upgrade_under_load(previous: Path, *, managers: int, workers: int, pause_s: 
             duration_s = CLOCK.monotonic() - started_at
             wait_until(lambda: swarm.swarmctl("node", "ls").count(" Ready ") == len(swarm.names), "all nodes are ready")
             rows.wait_for_writers()
-        assert _read_running_digests(swarm) == {current}
+        assert set(map(swarm.read_running_digest, swarm.names)) == {current}
         after = _list_tasks(swarm)
         replaced = {task for task, pid in before.items() if after.get(task) != pid or not Path(f"/proc/{pid}").exists()}
         return UpgradeResult(duration_s, requests, rows, rows.find_lost_rows(), len(before), replaced)
@@ -89,9 +89,3 @@ def _list_tasks(swarm: InstalledSwarm) -> dict[str, int]:
     with BlockingClient(swarm.control_socket("n1")) as client:
         tasks = [*client.services.tasks("web"), *client.services.tasks("db")]
     return {task.id: task.status.pid for task in tasks if task.status.state is TaskState.RUNNING}
-
-
-def _read_running_digests(swarm: InstalledSwarm) -> set[str]:
-    """Return the digests of the code that the nodes run."""
-    copies = ((swarm.state_dir(name) / "run" / "releases").iterdir() for name in swarm.names)
-    return {compute_package_digest(max(each, key=lambda path: path.stat().st_mtime) / "swarmbus") for each in copies}
