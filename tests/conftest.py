@@ -1,11 +1,10 @@
-"""Settings for all tests: tiers, shards, seeds, time limits, and isolation between files."""
+"""Settings for all tests: tiers, shards, seeds, and isolation between files."""
 
 from __future__ import annotations
 
 import gc
 import os
 import signal
-import time
 from collections import Counter
 from collections.abc import Generator, Iterator
 from contextlib import nullcontext
@@ -17,16 +16,14 @@ from hypothesis.internal.conjecture import providers
 from xdist.remote import Producer
 from xdist.scheduler import LoadFileScheduling
 
-from tests import scheduling
+from tests import scheduling, time_limits
 from tests.costs import CostRecorder, read_costs
 from tests.support.hosts.private_network import private_network
 from tests.support.paths import PACKAGE_CACHE
 from tests.support.seeds import SEED, save_seed
-from tests.support.waiting import scaled
 from tests.tiers import CHANGED, PATHS, RUNS, directory_of, is_selected, needs_system, tier_of
 
 ISOLATED_DIRECTORIES = ("process", "chaos", "conformance", "container", "smoke")
-NOT_REACHED = "not reached before --start-until"
 NEEDS_ROOT = "needs root or system packages"
 
 # Examples depend only on the seed: not on timing, on earlier runs, or on literals in whichever modules are imported.
@@ -43,7 +40,8 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 os.environ["SWARMBUS_PACKAGE_CACHE"] = str(PACKAGE_CACHE)
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
+def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
+    pluginmanager.register(time_limits)
     parser.addoption("--tier", choices=(*RUNS, CHANGED), help="run only the tests of this tier")
     parser.addoption(
         "--with-slow",
@@ -53,12 +51,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         help="with --tier changed, run this file's slow tests",
     )
     parser.addoption("--shard", metavar="NUMBER/COUNT", help="run only this part of the selected tests")
-    parser.addoption(
-        "--start-until",
-        type=float,
-        metavar="UNIX_TIME",
-        help="start the tests of changed packages first, start no test after this time, and list the files left out",
-    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -86,10 +78,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         selected = _schedule(config, run, [item for item in items if is_selected(item, run)])
         config.hook.pytest_deselected(items=list(set(items) - set(selected)))
         items[:] = selected
-    for item in items:
-        marker = item.get_closest_marker("timeout")
-        limit_s = marker.args[0] if marker else config.getoption("--timeout") or config.getini("timeout")
-        item.add_marker(pytest.mark.timeout(scaled(float(limit_s))), append=False)
 
 
 def _schedule(config: pytest.Config, run: str, items: list[pytest.Item]) -> list[pytest.Item]:
@@ -111,8 +99,6 @@ def _schedule(config: pytest.Config, run: str, items: list[pytest.Item]) -> list
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    if (until := item.config.getoption("--start-until")) and time.time() > until:
-        pytest.skip(NOT_REACHED)
     if item.config.getoption("--tier") == CHANGED and os.geteuid() != 0 and needs_system(item):
         pytest.skip(NEEDS_ROOT)
 
@@ -120,7 +106,8 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     skipped = terminalreporter.stats.get("skipped", [])
     for reason, title in (
-        (NOT_REACHED, "not reached: {} tests, which `make test-full` runs"),
+        (time_limits.NOT_REACHED, "not reached: {} tests, which `make test-full` runs"),
+        (time_limits.NOT_FINISHED, "WARNING: not finished: {} tests, which are slow or hang"),
         (NEEDS_ROOT, "not run: {} tests, which need root and `make test-deps`"),
     ):
         if files := Counter(scheduling.file_of(each.nodeid) for each in skipped if reason in each.longreprtext):

@@ -11,14 +11,19 @@ A command must exit with code 0 unless its comment has another code. Indented bl
 
 from __future__ import annotations
 
+import itertools
 import re
+import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.support.nodes.swarm import clean_environment
+import pytest
+
+from swarmbus.agent.taskd.processes import find_descendant_pids
+from tests.support.nodes.swarm import clean_environment, command_of, send
 from tests.support.waiting import scaled, wait_until
 
 WRAPPER = '#!/bin/sh\nexec "{python}" -P -m swarmbus.cli.{name} "$@"\n'
@@ -86,6 +91,7 @@ class Shell:
             (tools / name).chmod(0o755)
         environment = {**clean_environment(), **more}
         environment["PATH"] = f"{tools}:{environment['PATH']}"
+        self._numbers = itertools.count()
         self._process = subprocess.Popen(
             ["bash", "--norc"],
             env=environment,
@@ -97,16 +103,24 @@ class Shell:
         )
 
     def run(self, command: str) -> tuple[int, str]:
-        """Run a command and return its exit code and output."""
+        """Run a command and return its exit code and output. Its input is empty, so it can't read the next command."""
         assert self._process.stdin is not None
         assert self._process.stdout is not None
-        self._process.stdin.write(f"{command}\n__code=$?; echo; echo __DONE__ $__code\n")
+        marker = f"__DONE_{next(self._numbers)}__ "
+        self._process.stdin.write(f"{{ :\n{command}\n}} </dev/null; printf '\\n{marker}%s\\n' $?\n")
         self._process.stdin.flush()
         printed: list[str] = []
-        for line in self._process.stdout:
-            if line.startswith("__DONE__"):
-                return int(line.split()[1]), "".join(printed)
-            printed.append(line)
+        try:
+            for line in self._process.stdout:
+                if line.startswith(marker):
+                    return int(line.split()[1]), "".join(printed)
+                printed.append(line)
+        except pytest.fail.Exception as timeout:
+            running = find_descendant_pids(self._process.pid)
+            timeout.add_note("\n".join((f"$ {command}", "".join(printed), "running:", *map(command_of, running))))
+            for pid in running:  # The shell must be free for the test's cleanup.
+                send(pid, signal.SIGKILL)
+            raise
         raise AssertionError(f"the shell exited during {command!r}: {''.join(printed)}")
 
     def close(self) -> None:

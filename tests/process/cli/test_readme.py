@@ -20,12 +20,11 @@ from tests.support.third_party.database_runtimes import download_runtime
 from tests.support.third_party.python_trees import INTERPRETER, NATIVE_ARCH, full_version
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.system, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.process, pytest.mark.system, pytest.mark.timeout(400)]
 WHEELS = Path(sys.prefix) / "django-wheels"
 IS_POLLED = re.compile("swarmctl (why|db ls)").match
-# `db connect` would otherwise read the shell's next commands as its input. The other commands prompt in a terminal.
+# These commands prompt in a terminal.
 WITHOUT_TERMINAL = {
-    r"(db connect \S+ -- -c '(?!COPY todos FROM)[^']*')": r"\1 </dev/null",
     r"(\$ swarmctl db promote .*)": r"\1 --force",
     r"(?m)^(swarmctl db rm (\S+))": r"\1 --confirm \2",
 }

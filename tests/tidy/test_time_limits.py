@@ -1,0 +1,83 @@
+"""A test that hangs can't keep a run from ending, and the report says where it was."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.support.paths import ROOT
+
+HANGING_TEARDOWN = """
+import threading, pytest, tests.time_limits
+
+tests.time_limits.TEARDOWN_S = 0.2
+
+@pytest.fixture
+def stuck():
+    yield
+    threading.Event().wait()
+
+def test_fails(stuck):
+    assert False
+"""
+HANGING_COMMAND = """
+import pytest
+from tests.support.manual import Shell
+
+@pytest.fixture
+def shell(tmp_path):
+    shell = Shell(tmp_path, {})
+    assert shell.run("cat") == (0, "\\n")
+    yield shell
+    assert shell.run("exit_code() { return 3; }; exit_code")[0] == 3
+    shell.close()
+
+@pytest.mark.timeout(3)
+def test_waits(shell):
+    shell.run("echo $((6 * 7)) so far; sleep 999")
+"""
+SLOW_TEST = """
+import threading
+
+def test_slow():
+    threading.Event().wait()
+
+def test_later():
+    assert False
+"""
+STOP_SOON = """
+import time
+
+def pytest_collection_finish(session):
+    session.config.option.stop_at = time.time() + 2
+"""
+
+
+def run_file(directory: Path, text: str) -> subprocess.CompletedProcess[str]:
+    (directory / "test_sample.py").write_text(text)
+    command = [sys.executable, "-m", "pytest", "-q", "-ra", "--tb=short", "-p", "tests.time_limits", "--timeout=600"]
+    environment = {**os.environ, "PYTHONPATH": str(ROOT), "TEST_TIME_SCALE": "1"}
+    return subprocess.run(
+        command, cwd=directory, env=environment, capture_output=True, text=True, check=False, timeout=60
+    )
+
+
+def test_teardown_of_failed_test_has_time_limit(tmp_path: Path) -> None:
+    output = run_file(tmp_path, HANGING_TEARDOWN).stdout
+    assert "1 failed, 1 error" in output
+    assert "Timeout" in output
+
+
+def test_hanging_command_of_manual_is_reported_with_its_output_and_frees_shell(tmp_path: Path) -> None:
+    output = run_file(tmp_path, HANGING_COMMAND).stdout
+    assert "1 failed in" in output
+    assert "42 so far" in output
+
+
+def test_run_interrupts_test_at_its_stop_time_and_shows_traceback(tmp_path: Path) -> None:
+    (tmp_path / "conftest.py").write_text(STOP_SOON)
+    done = run_file(tmp_path, SLOW_TEST)
+    assert done.returncode == 0, done.stdout
+    assert all(text in done.stdout for text in ("not finished", "in test_slow", "not reached", "2 skipped"))
