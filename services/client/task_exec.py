@@ -14,13 +14,15 @@ from contextlib import asynccontextmanager
 
 from swarmbus.client.connection import ControlConnection
 from swarmbus.kit.deprecation import old_names
-from swarmbus.kit.errors import FailedPrecondition, ResourceExhausted, SwarmError
+from swarmbus.kit.errors import FailedPrecondition, NotFound, ResourceExhausted, SwarmError
 from swarmbus.kit.messages import exec as messages
 from swarmbus.kit.messages.exec import Act, ExecOutput, Measured, OutputChunk, TerminalSize
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.runtime.tasks import TaskOwner
 
 RETRY_DELAY_S = 0.05
+LAST_OUTPUT_S = 2.0
+"""How long a session whose input was lost waits for a command that may have finished without it."""
 
 
 class ExecFailed(FailedPrecondition):
@@ -37,6 +39,9 @@ class ExecSession:
         self._id = first.conversation_id
         self._sequence = 0
         self._send_lock = asyncio.Lock()
+        self._input_error: SwarmError | None = None
+        self._fails_at: float | None = None
+        self._reading: asyncio.Timeout | None = None
         self.exit_code: int | None = None
         """The command's exit code, set when its output finishes. None if no command ran or the code is unknown."""
 
@@ -51,7 +56,7 @@ class ExecSession:
 
     async def outputs(self) -> AsyncGenerator[ExecOutput, None]:
         """Yield output messages as they arrive. Raises ExecFailed if the operation was rejected or interrupted."""
-        async for output in self._outputs:
+        while (output := await self._read_output()) is not None:
             yield output
             if output.done:
                 self.exit_code = output.exit_code
@@ -59,8 +64,22 @@ class ExecSession:
                     raise ExecFailed(output.error)
                 return
 
+    async def _read_output(self) -> ExecOutput | None:
+        try:
+            async with asyncio.timeout_at(self._fails_at) as self._reading:
+                return await anext(self._outputs, None)
+        except TimeoutError:
+            if self._input_error is None:
+                raise
+            raise ExecFailed(f"the task did not receive all of its input: {self._input_error}") from self._input_error
+        finally:
+            self._reading = None
+
     async def write(self, data: bytes) -> None:
-        """Send input, and wait until it is accepted. Raises NotFound if the session is closed."""
+        """Send input, and wait until it is accepted. Raises NotFound if the session is closed.
+
+        After any other error, the output fails too, because the command may wait for that input forever.
+        """
         for start in range(0, len(data), messages.CHUNK_BYTES_MAX):
             await self._send_input(data=data[start : start + messages.CHUNK_BYTES_MAX])
 
@@ -74,6 +93,8 @@ class ExecSession:
 
     async def _send_input(self, *, data: bytes = b"", ended: bool = False, size: TerminalSize | None = None) -> None:
         async with self._send_lock:
+            if self._input_error is not None:
+                raise self._input_error
             self._sequence += 1
             item = messages.ExecInput(
                 conversation_id=self._id, sequence=self._sequence, data=data, ended=ended, size=size
@@ -83,6 +104,13 @@ class ExecSession:
                     await self._connection.call(messages.INPUT, item)
                 except ResourceExhausted as error:
                     await asyncio.sleep(error.details.retry_ms / 1000 or RETRY_DELAY_S)
+                except NotFound:
+                    raise
+                except SwarmError as error:
+                    self._input_error, self._fails_at = error, asyncio.get_running_loop().time() + LAST_OUTPUT_S
+                    if self._reading is not None:
+                        self._reading.reschedule(self._fails_at)
+                    raise
                 else:
                     return
 
@@ -128,4 +156,4 @@ async def _write_and_close_input(session: ExecSession, data: bytes) -> None:
         await session.write(data)
         await session.close_input()
     except SwarmError:
-        return  # Ignore the error: the command has exited, and its output stream reports the result.
+        return  # The output stream reports that the command has exited, or that its input was lost.

@@ -8,16 +8,18 @@ from __future__ import annotations
 
 import asyncio
 import os
+import select
 import signal
 import sys
 import termios
 import threading
 import tty
 from collections.abc import AsyncGenerator, Iterator
-from contextlib import contextmanager
+from concurrent.futures import CancelledError
+from contextlib import contextmanager, suppress
 
 from swarmbus.client.task_exec import ExecSession
-from swarmbus.kit.errors import SwarmError
+from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.kit.messages.exec import CHUNK_BYTES_MAX, OutputChunk
 from swarmbus.kit.model.states import LogStream
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -55,23 +57,38 @@ async def _copy_output(session: ExecSession) -> bool:
 
 
 async def read_input_chunks() -> AsyncGenerator[bytes, None]:
-    """Yield chunks of standard input until EOF."""
+    """Yield chunks of standard input until EOF. Raises OSError if the input breaks off.
+
+    Input that can't be read at all, as under ``nohup``, is empty.
+    """
     loop = asyncio.get_running_loop()
-    queue: asyncio.Queue[bytes] = asyncio.Queue(1)
+    queue: asyncio.Queue[bytes | OSError] = asyncio.Queue(1)
 
     def read_stdin_into_queue() -> None:
-        try:
+        with suppress(RuntimeError, CancelledError):  # The event loop was closed.
             while True:
-                data = os.read(sys.stdin.fileno(), CHUNK_BYTES_MAX)
-                asyncio.run_coroutine_threadsafe(queue.put(data), loop).result()
-                if not data:
+                result = _read_stdin()
+                asyncio.run_coroutine_threadsafe(queue.put(result), loop).result()
+                if not result or isinstance(result, OSError):
                     return
-        except (OSError, RuntimeError, asyncio.CancelledError):
-            return  # Stop reading, because the terminal or the event loop was closed.
 
     threading.Thread(target=read_stdin_into_queue, name="standard-input", daemon=True).start()
-    while data := await queue.get():
-        yield data
+    has_data = False
+    while (result := await queue.get()) and isinstance(result, bytes):
+        has_data = True
+        yield result
+    if has_data and isinstance(result, OSError):
+        raise result
+
+
+def _read_stdin() -> bytes | OSError:
+    while True:
+        try:
+            return os.read(sys.stdin.fileno(), CHUNK_BYTES_MAX)
+        except BlockingIOError:  # Another program has made the pipe or terminal nonblocking.
+            select.select([sys.stdin], [], [])
+        except OSError as error:
+            return error
 
 
 async def _forward_stdin(session: ExecSession, *, detachable: bool) -> bool:
@@ -86,7 +103,9 @@ async def _forward_stdin(session: ExecSession, *, detachable: bool) -> bool:
                 return True
         await session.close_input()
     except SwarmError:
-        return False  # The remote process has exited. Ignore the error, because the output stream reports the result.
+        return False  # The output stream reports that the command has exited, or that its input was lost.
+    except OSError as error:  # Closing the input instead would pass a part of the data off as all of it.
+        raise FailedPrecondition(f"cannot read standard input: {error.strerror or error}") from error
     return False
 
 

@@ -1,0 +1,117 @@
+"""A command in a task gets all of its input, or the session fails. It never waits for input that was lost."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+from contextlib import asynccontextmanager
+
+import pytest
+
+from swarmbus.cli.formatting import terminal
+from swarmbus.client.task_exec import Exec, ExecFailed
+from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, NotFound, Unavailable
+from swarmbus.kit.messages.exec import ExecOutput, OutputChunk, RunCommand
+from tests.support.waiting import scaled
+
+
+class Cat:
+    """A connection to a task whose command prints its input at EOF."""
+
+    def __init__(self, error=None, *, exits=False):
+        self.error, self.data, self.outputs = error, b"", asyncio.Queue()
+        self.exits, self.is_input_closed = exits, False
+
+    async def call(self, _, item):
+        self.is_input_closed = item.ended and self.error is None
+        if self.is_input_closed or self.exits:
+            pieces = (OutputChunk(data=self.data),)
+            self.outputs.put_nowait(ExecOutput(conversation_id="1", pieces=pieces, done=True, exit_code=0))
+        if self.error is not None:
+            raise self.error
+        self.data += item.data
+
+    @asynccontextmanager
+    async def stream(self, *_):
+        self.outputs.put_nowait(ExecOutput(conversation_id="1"))
+        yield self
+
+    def __aiter__(self):
+        return self
+
+    async def __anext__(self):
+        return await self.outputs.get()
+
+
+def run(work):
+    return asyncio.run(asyncio.wait_for(work, scaled(10)))
+
+
+async def relay(cat):
+    async with Exec(cat).open("task", RunCommand(argv=("cat",), input=True)) as session:
+        await terminal.relay_session(session, with_input=True, terminal=False)
+
+
+@pytest.fixture(autouse=True)
+def _short_wait(monkeypatch):
+    monkeypatch.setattr("swarmbus.client.task_exec.LAST_OUTPUT_S", 0.05, raising=False)
+
+
+@pytest.mark.parametrize("error", [DeadlineExceeded("no reply"), Unavailable("no reply")])
+def test_lost_input_fails_session(error):
+    with pytest.raises(ExecFailed, match="did not receive all of its input: no reply"):
+        run(Exec(Cat(error)).run("task", ("cat",), b"rows"))
+
+
+@pytest.mark.parametrize("error", [NotFound("closed"), Unavailable("no reply")])
+def test_command_that_exits_without_its_input_succeeds(error):
+    assert run(Exec(Cat(error, exits=True)).run("task", ("cat",), b"rows")) == (0, b"", b"")
+
+
+def test_no_input_is_sent_after_lost_input():
+    async def write_twice(cat):
+        async with Exec(cat).open("task", RunCommand(argv=("cat",), input=True)) as session:
+            for data in b"first", b"second":
+                with pytest.raises(Unavailable):
+                    await session.write(data)
+                cat.error = None
+        return cat.data
+
+    assert run(write_twice(Cat(Unavailable("no reply")))) == b""
+
+
+def replace_reads(monkeypatch, file, *results):
+    remaining, read = list(results), os.read
+
+    def read_next(descriptor, size):
+        if descriptor != file.fileno():
+            return read(descriptor, size)
+        if isinstance(result := remaining.pop(0), OSError):
+            raise result
+        return result
+
+    monkeypatch.setattr("sys.stdin", file)
+    monkeypatch.setattr(os, "read", read_next)
+
+
+def test_nonblocking_standard_input_is_read_completely(monkeypatch, capfdbinary):
+    with open(os.devnull, "rb") as file:
+        replace_reads(monkeypatch, file, BlockingIOError(), b"one", BlockingIOError(), b" two", b"")
+        run(relay(Cat()))
+    assert capfdbinary.readouterr().out == b"one two"
+
+
+def test_write_only_standard_input_is_empty(monkeypatch):
+    with open(os.devnull, "wb") as file:
+        monkeypatch.setattr("sys.stdin", file)
+        run(relay(cat := Cat()))
+    assert cat.is_input_closed
+
+
+def test_standard_input_that_breaks_off_fails_without_closing_command_input(monkeypatch):
+    with open(os.devnull, "rb") as file:
+        replace_reads(monkeypatch, file, b"half", OSError(errno.EIO, "Input/output error"))
+        with pytest.raises(FailedPrecondition, match="cannot read standard input: Input/output error"):
+            run(relay(cat := Cat()))
+    assert not cat.is_input_closed
