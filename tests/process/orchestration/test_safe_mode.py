@@ -14,7 +14,7 @@ from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.status.issues import SAFE_MODE_ID
 from tests.support.nodes.planted_bugs import BUG_LABEL, copy_with_bugs
 from tests.support.nodes.swarm import READY_S, Swarm, SwarmNode, run_swarmctl, send
-from tests.support.nodes.timers import REAL_TIMERS
+from tests.support.nodes.timers import REAL_TIMERS, Timers
 from tests.support.waiting import scaled, wait_until
 
 SAFE_MODE_S = 5 * READY_S
@@ -24,6 +24,8 @@ SHORT_STALLS = {
     "swarmbus.supervisor.core.child:UNRESPONSIVE_FIRST_S": scaled(2.0),
 }
 """A stall still lasts long enough to be logged, and to cost the leadership."""
+LONG_PAUSE = {"swarmbus.dispatcher.core.safe_mode:PAUSE_FIRST_S": 600.0}
+"""After the pause, the dispatcher tries normal mode again, and a test's next command would meet the failure."""
 pytestmark = [pytest.mark.process, pytest.mark.timeout(3 * SAFE_MODE_S)]
 
 
@@ -34,18 +36,18 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Swarm]:
-    with Swarm(tmp_path, timers=SHORT_STALLS) as swarm:
+    with Swarm(tmp_path) as swarm:
         yield swarm
 
 
-def start_managers(cluster: Swarm, source: Path, count: int, *, has_real_timers: bool = False) -> list[SwarmNode]:
+def start_managers(
+    cluster: Swarm, source: Path, count: int, timers: Timers = SHORT_STALLS | LONG_PAUSE
+) -> list[SwarmNode]:
     """Start managers, and a service named web whose tasks must keep running."""
     nodes: list[SwarmNode] = []
     for number in range(1, count + 1):
         node = cluster.joining(f"n{number}", role="manager") if nodes else cluster.node("n1")
-        node.source, node.was_killed = source, True
-        if has_real_timers:
-            node.timers = REAL_TIMERS
+        node.source, node.was_killed, node.timers = source, True, timers
         nodes.append(node.start())
     with nodes[0].client() as client:
         client.services.create(service_spec("web", driver="process", command=("sleep", "86400"), replicas=count))
@@ -111,7 +113,7 @@ def remove_and_recover(node: SwarmNode, before: set[tuple[object, ...]]) -> None
 def test_safe_mode_identifies_service_that_crashes_dispatcher_of_single_manager(
     cluster: Swarm, source: Path, bug: str, kill_stalled: bool
 ) -> None:
-    (node,) = start_managers(cluster, source, 1, has_real_timers=kill_stalled)
+    (node,) = start_managers(cluster, source, 1, LONG_PAUSE if kill_stalled else SHORT_STALLS | LONG_PAUSE)
     before = web_tasks(node)
     create_harmful_service(node, bug)
     wait_for_safe_mode([node], kill_stalled=kill_stalled)
@@ -122,7 +124,7 @@ def test_safe_mode_identifies_service_that_crashes_dispatcher_of_single_manager(
 
 
 def test_stalled_dispatcher_is_replaced_with_real_timers(cluster: Swarm, source: Path) -> None:
-    (node,) = start_managers(cluster, source, 1, has_real_timers=True)
+    (node,) = start_managers(cluster, source, 1, REAL_TIMERS)
     create_harmful_service(node, "stall")
     assert "suspects='service harmful'" in node.wait_log("dispatcher stalled")
     assert "dispatcher" in node.wait_log("process died", SAFE_MODE_S)
@@ -171,7 +173,7 @@ def test_safe_mode_rejects_read_request_that_hangs_dispatcher(cluster: Swarm, so
 
 
 def test_safe_mode_ends_automatically_after_false_alarm(cluster: Swarm, source: Path) -> None:
-    (node,) = start_managers(cluster, source, 1)
+    (node,) = start_managers(cluster, source, 1, SHORT_STALLS)
     before = web_tasks(node)
     while not count_lines(node, "safe mode started"):
         seen = count_lines(node, "dispatcher started acting as leader")
@@ -189,7 +191,7 @@ def test_safe_mode_ends_automatically_after_false_alarm(cluster: Swarm, source: 
 
 
 def test_dispatcher_paused_by_sigstop_does_not_trigger_safe_mode(cluster: Swarm, source: Path) -> None:
-    nodes = start_managers(cluster, source, 3, has_real_timers=True)
+    nodes = start_managers(cluster, source, 3, REAL_TIMERS)
 
     def count_elections() -> int:
         return sum(count_lines(node, "became leader") for node in nodes)
