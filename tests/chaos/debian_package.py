@@ -50,7 +50,7 @@ for pid in $({TASKS}); do
 done"""
 
 BEFORE = {
-    "it installs without a network": f"apt-get install -qqy {TRIAL_DIR}/*.deb",
+    "it installs without a network": f"apt-get install -qqy --no-install-recommends {TRIAL_DIR}/*.deb",
     "manual pages and completion are there": "man -w swarmctl supervisor && cd /usr/share"
     " && ls bash-completion/completions/swarmctl zsh/vendor-completions/_swarmctl fish/*/swarmctl.fish",
     "no node runs before you ask for it": "! systemctl is-active swarmbus",
