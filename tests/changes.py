@@ -34,7 +34,7 @@ RULES_FILE_MAX_S = 15.0
 ENVIRONMENT_TESTS = (REPOSITORY_RULES, "tests/smoke/")
 TESTS_BY_PREFIX = {
     ("pyproject.toml", "requirements", "Makefile", "tools/bootstrap", "tests/run.py"): ENVIRONMENT_TESTS,
-    ("tests/conftest.py", "tests/tiers.py", "tests/scheduling.py"): ENVIRONMENT_TESTS,
+    ("tests/conftest.py", "tests/tiers.py", "tests/scheduling.py", "tests/time_limits.py"): ENVIRONMENT_TESTS,
     (".ci/", ".github/", "tests/costs.txt"): (REPOSITORY_RULES,),
     ("Dockerfile", ".dockerignore", "compose.yaml", "tools/container-node"): ("tests/container/",),
     ("tests/golden/",): ("tests/golden/",),

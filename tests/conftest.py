@@ -110,7 +110,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         (time_limits.NOT_FINISHED, "WARNING: not finished: {} tests, which are slow or hang"),
         (NEEDS_ROOT, "not run: {} tests, which need root and `make test-deps`"),
     ):
-        if files := Counter(scheduling.file_of(each.nodeid) for each in skipped if reason in each.longreprtext):
+        if files := Counter(map(scheduling.file_of, {each.nodeid for each in skipped if reason in each.longreprtext})):
             terminalreporter.section(title.format(files.total()))
             for file, count in sorted(files.items()):
                 terminalreporter.write_line(f"{file}: {count}")

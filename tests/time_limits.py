@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import time
 from collections.abc import Generator
 
@@ -13,7 +14,7 @@ from tests.support.waiting import scaled
 NOT_REACHED = "not reached before --start-until"
 NOT_FINISHED = "not finished before --stop-at"
 TEARDOWN_S = 120
-"""The limit for the teardown of a test that has failed."""
+"""The limit for each cleanup step of a test that has failed or timed out."""
 _SETTINGS = pytest.StashKey[Settings]()
 _HAS_FAILED = pytest.StashKey[bool]()
 _STOPS_AT = pytest.StashKey[float]()
@@ -43,9 +44,14 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     return (yield)
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_timeout_set_timer(item: pytest.Item, settings: Settings) -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_timeout_set_timer(item: pytest.Item, settings: Settings) -> Generator[None, object, object]:
+    """Repeat the alarm, because each finalizer and each ``finally`` block can block again."""
     item.stash[_SETTINGS] = settings
+    result = yield
+    if left_s := signal.getitimer(signal.ITIMER_REAL)[0]:
+        signal.setitimer(signal.ITIMER_REAL, left_s, scaled(TEARDOWN_S))
+    return result
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -22,7 +22,7 @@ from swarmbus.kit.runtime.tasks import TaskOwner
 
 RETRY_DELAY_S = 0.05
 LAST_OUTPUT_S = 2.0
-"""How long a session whose input was lost waits for a command that may have finished without it."""
+"""How long a session whose input was lost waits for more output from a command that may not need that input."""
 
 
 class ExecFailed(FailedPrecondition):
@@ -40,7 +40,6 @@ class ExecSession:
         self._sequence = 0
         self._send_lock = asyncio.Lock()
         self._input_error: SwarmError | None = None
-        self._fails_at: float | None = None
         self._reading: asyncio.Timeout | None = None
         self.exit_code: int | None = None
         """The command's exit code, set when its output finishes. None if no command ran or the code is unknown."""
@@ -66,12 +65,14 @@ class ExecSession:
 
     async def _read_output(self) -> ExecOutput | None:
         try:
-            async with asyncio.timeout_at(self._fails_at) as self._reading:
+            async with asyncio.timeout(None if self._input_error is None else LAST_OUTPUT_S) as self._reading:
                 return await anext(self._outputs, None)
         except TimeoutError:
             if self._input_error is None:
                 raise
-            raise ExecFailed(f"the task did not receive all of its input: {self._input_error}") from self._input_error
+            raise ExecFailed(
+                f"the task may not have received all of its input: {self._input_error}"
+            ) from self._input_error
         finally:
             self._reading = None
 
@@ -107,9 +108,9 @@ class ExecSession:
                 except NotFound:
                     raise
                 except SwarmError as error:
-                    self._input_error, self._fails_at = error, asyncio.get_running_loop().time() + LAST_OUTPUT_S
+                    self._input_error = error
                     if self._reading is not None:
-                        self._reading.reschedule(self._fails_at)
+                        self._reading.reschedule(asyncio.get_running_loop().time() + LAST_OUTPUT_S)
                     raise
                 else:
                     return

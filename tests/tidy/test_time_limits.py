@@ -19,7 +19,12 @@ def stuck():
     yield
     threading.Event().wait()
 
-def test_fails(stuck):
+@pytest.fixture
+def also_stuck():
+    yield
+    threading.Event().wait()
+
+def test_fails(stuck, also_stuck):
     assert False
 """
 HANGING_COMMAND = """

@@ -7,9 +7,11 @@ wait on every kind of file. It is a daemon thread, so a pending read doesn't pre
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import select
 import signal
+import stat
 import sys
 import termios
 import threading
@@ -59,7 +61,7 @@ async def _copy_output(session: ExecSession) -> bool:
 async def read_input_chunks() -> AsyncGenerator[bytes, None]:
     """Yield chunks of standard input until EOF. Raises OSError if the input breaks off.
 
-    Input that can't be read at all, as under ``nohup``, is empty.
+    Write-only input, as under ``nohup``, is empty. A terminal that has hung up is at its end.
     """
     loop = asyncio.get_running_loop()
     queue: asyncio.Queue[bytes | OSError] = asyncio.Queue(1)
@@ -73,12 +75,10 @@ async def read_input_chunks() -> AsyncGenerator[bytes, None]:
                     return
 
     threading.Thread(target=read_stdin_into_queue, name="standard-input", daemon=True).start()
-    has_data = False
-    while (result := await queue.get()) and isinstance(result, bytes):
-        has_data = True
+    while result := await queue.get():
+        if isinstance(result, OSError):
+            raise result
         yield result
-    if has_data and isinstance(result, OSError):
-        raise result
 
 
 def _read_stdin() -> bytes | OSError:
@@ -88,7 +88,8 @@ def _read_stdin() -> bytes | OSError:
         except BlockingIOError:  # Another program has made the pipe or terminal nonblocking.
             select.select([sys.stdin], [], [])
         except OSError as error:
-            return error
+            is_hung_up = error.errno == errno.EIO and stat.S_ISCHR(os.fstat(sys.stdin.fileno()).st_mode)
+            return b"" if is_hung_up or error.errno == errno.EBADF else error
 
 
 async def _forward_stdin(session: ExecSession, *, detachable: bool) -> bool:

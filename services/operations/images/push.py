@@ -14,7 +14,7 @@ import asyncio
 import os
 import zlib
 from collections.abc import Awaitable, Callable, Container, Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from pathlib import Path
 from typing import IO, Final, NamedTuple
@@ -392,9 +392,11 @@ async def _upload_via_exec(
     output = {stream: bytearray() for stream in LogStream}
     with source.opened() as archive:
         async with context.client.exec.open(task.id, action) as session, TaskOwner("image") as owner:
-            owner.spawn("archive", _send_chunks(_iter_compressed_chunks(archive, held), session))
+            sending = owner.spawn("archive", _send_chunks(_iter_compressed_chunks(archive, held), session))
             async for chunk in session.output():
                 output[chunk.stream] += chunk.data[:ERROR_CHARACTERS_MAX]
+            if sending.done() and (failure := sending.result()):
+                raise failure
         if session.exit_code:
             raise UploadRejected(output[LogStream.STDERR].decode(errors="replace").strip())
     return output[LogStream.STDOUT].decode(errors="replace").strip()
@@ -416,10 +418,14 @@ def _iter_compressed_chunks(archive: IO[bytes], held: frozenset[str]) -> Iterato
     yield compressor.flush()
 
 
-async def _send_chunks(chunks: Iterator[bytes], session: ExecSession) -> None:
-    try:
-        while (data := await asyncio.to_thread(next, chunks, None)) is not None:
-            await session.write(data)
+async def _send_chunks(chunks: Iterator[bytes], session: ExecSession) -> OSError | None:
+    """Send an archive, and return the error if it can't be read. The store then rejects the truncated stream."""
+    failure = None
+    with suppress(SwarmError):  # The output stream gives the reason.
+        try:
+            while (data := await asyncio.to_thread(next, chunks, None)) is not None:
+                await session.write(data)
+        except OSError as error:
+            failure = error
         await session.close_input()
-    except SwarmError:
-        return  # The remote command has exited, and its output gives the reason.
+    return failure

@@ -15,7 +15,7 @@ from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.progress import Progress, Stage
 
 
-def wait_while_task_exits(task_spec_version: int) -> list[Stage]:
+def wait_while_task_exits(task_spec_version: int, *, is_new: bool = False) -> list[Stage]:
     """Wait for version 2 of a service, and return the stages that were read."""
     status = TaskStatus(state=TaskState.FAILED, exit_code=UNRECOVERABLE_EXIT_CODE)
     stages = []
@@ -27,7 +27,9 @@ def wait_while_task_exits(task_spec_version: int) -> list[Stage]:
 
     client = AsyncMock()
     client.services.get.return_value = Mock(spec_version=2)
-    client.services.tasks.return_value = []
+    client.services.tasks.return_value = (
+        [] if is_new else [Task(id="t", service_id="s", spec_version=task_spec_version)]
+    )
     client.services.progress = progress
     client.tasks.list.return_value = [Task(id="t", service_id="s", spec_version=task_spec_version, status=status)]
     client.last_log_lines.return_value = ["error: the volume belongs to a member"]
@@ -40,6 +42,7 @@ def test_late_exit_of_replaced_spec_does_not_fail_wait(version: int) -> None:
     assert wait_while_task_exits(version)[-1] is Stage.CONVERGED
 
 
-def test_unrecoverable_exit_of_current_spec_fails_wait_with_its_cause() -> None:
+@pytest.mark.parametrize(("version", "is_new"), [(2, False), (3, True)], ids=["same", "written during the wait"])
+def test_unrecoverable_exit_of_current_spec_fails_wait_with_its_cause(version: int, is_new: bool) -> None:
     with pytest.raises(FailedPrecondition, match="main cannot start: the volume belongs to a member"):
-        wait_while_task_exits(2)
+        wait_while_task_exits(version, is_new=is_new)

@@ -10,9 +10,11 @@ from contextlib import asynccontextmanager
 import pytest
 
 from swarmbus.cli.formatting import terminal
+from swarmbus.cli.subcommands import port_forward
 from swarmbus.client.task_exec import Exec, ExecFailed
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, NotFound, Unavailable
-from swarmbus.kit.messages.exec import ExecOutput, OutputChunk, RunCommand
+from swarmbus.kit.messages.exec import ExecOutput, ForwardPort, OutputChunk, RunCommand
+from swarmbus.operations.images import push
 from tests.support.waiting import scaled
 
 
@@ -60,7 +62,7 @@ def _short_wait(monkeypatch):
 
 @pytest.mark.parametrize("error", [DeadlineExceeded("no reply"), Unavailable("no reply")])
 def test_lost_input_fails_session(error):
-    with pytest.raises(ExecFailed, match="did not receive all of its input: no reply"):
+    with pytest.raises(ExecFailed, match="may not have received all of its input: no reply"):
         run(Exec(Cat(error)).run("task", ("cat",), b"rows"))
 
 
@@ -109,9 +111,33 @@ def test_write_only_standard_input_is_empty(monkeypatch):
     assert cat.is_input_closed
 
 
-def test_standard_input_that_breaks_off_fails_without_closing_command_input(monkeypatch):
-    with open(os.devnull, "rb") as file:
-        replace_reads(monkeypatch, file, b"half", OSError(errno.EIO, "Input/output error"))
+@pytest.mark.parametrize("before", [(), (b"half",)])
+def test_standard_input_that_breaks_off_fails_without_closing_command_input(monkeypatch, before):
+    with open(__file__, "rb") as file:
+        replace_reads(monkeypatch, file, *before, OSError(errno.EIO, "Input/output error"))
         with pytest.raises(FailedPrecondition, match="cannot read standard input: Input/output error"):
             run(relay(cat := Cat()))
     assert not cat.is_input_closed
+
+
+def test_forwarded_port_is_closed_when_client_resets_connection():
+    async def forward(cat):
+        reader = asyncio.StreamReader()
+        reader.set_exception(ConnectionResetError())
+        async with Exec(cat).open("task", ForwardPort(port="80")) as session:
+            await port_forward._forward_client_input(reader, session)
+        return cat.is_input_closed
+
+    assert run(forward(Cat()))
+
+
+def test_image_upload_ends_when_archive_is_unreadable():
+    def read_archive():
+        yield b"half"
+        raise OSError(errno.EIO, "Input/output error")
+
+    async def upload(cat):
+        async with Exec(cat).open("task", RunCommand(argv=("cat",), input=True)) as session:
+            return (await push._send_chunks(read_archive(), session)).errno, cat.is_input_closed
+
+    assert run(upload(Cat())) == (errno.EIO, True)

@@ -582,23 +582,26 @@ async def wait_for_members(context: Context, database: Database, *, timeout_s: f
 async def wait_for_service(context: Context, name: str, *, timeout_s: float | None = None) -> None:
     """Wait until a server or an archiver runs. Unlike for other services, an unrecoverable exit ends the wait."""
     client, last = context.client, None
-    version = (await client.services.get(name)).spec_version
-    earlier = {each.id for each in await client.services.tasks(name) if each.status.state.terminal}
+    tasks = await client.services.tasks(name)
+    earlier = {each.id for each in tasks if each.status.state.terminal}
+    replaced = {each.spec_version for each in tasks} - {(await client.services.get(name)).spec_version}
     steps = client.services.progress(name, idle_s=IDLE_S if timeout_s is None else None)
     try:
         async with asyncio.timeout(timeout_s), aclosing(steps):
             async for last in steps:
-                await _raise_if_failed(client, last, earlier, version)
+                await _raise_if_failed(client, last, earlier, replaced)
     except TimeoutError:
         raise build_timeout_error(name, last, timeout_s or 0.0) from None
 
 
-async def _raise_if_failed(client: Client, progress: Progress, earlier: Collection[str], spec_version: int) -> None:
+async def _raise_if_failed(
+    client: Client, progress: Progress, earlier: Collection[str], replaced_versions: set[int]
+) -> None:
     """A task with a replaced spec doesn't count, because the new spec may be the remedy for its failure."""
     if progress.stage is Stage.FAILED:
         raise build_wait_error(progress)
     for task in await client.tasks.list(Filters(service_ids=(progress.service_id,))):
-        is_current = task.id not in earlier and task.spec_version == spec_version
+        is_current = task.id not in earlier and task.spec_version not in replaced_versions
         if is_current and task.status.exit_code == UNRECOVERABLE_EXIT_CODE:
             lines = await client.last_log_lines(task.id, _LOG_LINES)
             cause = f": {lines[-1].removeprefix('error: ')}" if lines else ""
