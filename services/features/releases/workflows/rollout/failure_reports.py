@@ -92,7 +92,7 @@ async def _describe_task_failure(
         image = format_short_image(image) if (image := service.spec.task.container.image) else name
         error.add_note(f"{image} is still running, {progress.done} of {progress.desired} tasks")
     elif progress.stage is not Stage.FAILED and _is_restarted(service, task):
-        error.add_note(f"the cluster keeps retrying; run `swarmctl why {name}` for the current status")
+        error.add_note(f"without a rollback, the cluster keeps retrying: `swarmctl why {name}` shows the status")
     return error
 
 
