@@ -7,6 +7,11 @@ on the worker n2. Archivers and clients run on the manager n1. Each node has its
 
 The baseline is ``pg_basebackup`` with its default flush to disk, and PostgreSQL's own recovery of that copy. It runs in
 the archiver's task, so it has the archiver's route to the server. pgbench runs during both backups.
+
+For lost commits, psql commits the current time up to 100 times per second while the worker is disconnected and killed.
+The figure is the time between the last restored row and the last acknowledged one.
+
+The targets are 15 s for creation, 5 s of lost commits, and twice the baseline plus its replay for a backup or a restore.
 """
 
 from __future__ import annotations
