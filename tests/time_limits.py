@@ -16,7 +16,7 @@ NOT_FINISHED = "not finished before --stop-at"
 TEARDOWN_S = 120
 """The limit for each cleanup step of a test that has failed or timed out."""
 _SETTINGS = pytest.StashKey[Settings]()
-_HAS_FAILED = pytest.StashKey[bool]()
+_IS_TIMER_CANCELED = pytest.StashKey[bool]()
 _STOPS_AT = pytest.StashKey[float]()
 
 
@@ -61,21 +61,24 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+def pytest_runtest_makereport(
+    item: pytest.Item, call: pytest.CallInfo[None]
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    if call.excinfo is not None:  # An alarm while pytest formats the traceback would abort the whole run.
+        item.config.hook.pytest_timeout_cancel_timer(item=item)
+        item.stash[_IS_TIMER_CANCELED] = True
     report = yield
-    if report.failed:
-        item.stash[_HAS_FAILED] = True
-        # A test that is still within its own limit may only be slow. Its traceback shows where it was.
-        if time.time() >= item.stash.get(_STOPS_AT, float("inf")):
-            report.outcome = "skipped"
-            report.longrepr = (str(item.path), item.location[1] or 0, f"{NOT_FINISHED}\n{report.longreprtext}")
+    # A test that is still within its own limit may only be slow. Its traceback shows where it was.
+    if report.failed and time.time() >= item.stash.get(_STOPS_AT, float("inf")):
+        report.outcome = "skipped"
+        report.longrepr = (str(item.path), item.location[1] or 0, f"{NOT_FINISHED}\n{report.longreprtext}")
     return report
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_teardown(item: pytest.Item) -> None:
     """Start the timer again, because pytest-timeout cancels it when a test fails."""
-    if _HAS_FAILED in item.stash and _SETTINGS in item.stash:
+    if _IS_TIMER_CANCELED in item.stash and _SETTINGS in item.stash:
         settings = item.stash[_SETTINGS]._replace(timeout=scaled(TEARDOWN_S))
         item.config.hook.pytest_timeout_cancel_timer(item=item)
         item.config.hook.pytest_timeout_set_timer(item=item, settings=settings)

@@ -1,4 +1,4 @@
-"""A test that hangs can't keep a run from ending, and the report says where it was."""
+"""A test that hangs can't keep a run from ending, and the report shows where it was."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.paths import ROOT
 HANGING_TEARDOWN = """
 import threading, pytest, tests.time_limits
 
-tests.time_limits.TEARDOWN_S = 0.2
+tests.time_limits.TEARDOWN_S = 1
 
 @pytest.fixture
 def stuck():
