@@ -117,6 +117,13 @@ REGRESSIONS = (
     ),
     _regression(
         "services/dispatcher/core/orchestrator/update_progress.py",
+        "a global update moves on when a node is paused while its old task stops",
+        "is_due = is_due or not self._waits_for_next_run(task, tasks)",
+        "pass",
+        "unit/dispatcher/test_update.py::test_global_task_that_is_being_replaced_counts_toward_parallelism_after_its_node_is_paused",
+    ),
+    _regression(
+        "services/dispatcher/core/orchestrator/update_progress.py",
         "consecutive updates keep their tasks and wait for each other's capacity",
         "_get_task_ids(superseded)",
         "_get_task_ids([])",

@@ -873,3 +873,21 @@ def test_failed_task_tolerated_by_update_is_pruned_when_update_completes() -> No
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
     swarm.advance_time(60)
     assert (state_of(swarm), len(swarm.tasks())) == (UpdateState.COMPLETED, 3)
+
+
+def test_global_task_that_is_being_replaced_counts_toward_parallelism_after_its_node_is_paused() -> None:
+    swarm = MemorySwarm(3)
+    swarm.create_service(mode=Global())
+    swarm.settle()
+    swarm.set_image("web", "v2")
+    prepare_new_task(swarm)
+    (new,) = swarm.tasks(where=lambda task: task.desired_state is TaskState.READY)
+    (old,) = swarm.tasks(where=lambda task: task.desired_state is TaskState.SHUTDOWN)
+    swarm.change_node(new.node_id, spec=NodeSpec(availability=Availability.PAUSE))
+    swarm.settle(agents=False)
+    assert swarm.images(swarm.tasks()).count("v2") == 1
+    swarm.end_task(old, TaskState.SHUTDOWN)
+    swarm.settle(agents=False)
+    assert swarm.images(swarm.tasks()).count("v2") == 1
+    swarm.advance_time(10)
+    assert (state_of(swarm), swarm.images(swarm.running())) == (UpdateState.COMPLETED, ["v2"] * 3)

@@ -259,7 +259,7 @@ class Progress:
         if not tasks:
             return _NO_PROGRESS
         if is_global(service.spec) and not _can_replace_global_task(self._view, slot, spec_match):
-            is_starting = any(_is_new_task_starting(task, spec_match) for task in tasks)
+            is_starting = any(self._is_new_task_starting(task, tasks) for task in tasks)
             return SlotProgress(is_in_progress=is_starting, finish=_get_task_ids(filter(is_staged, tasks)))
         pinned_node_id = None if is_global(service.spec) else find_pinned_node(self._view, service, slot)
         if pinned_node_id is not None and not can_node_keep_tasks(self._view.nodes.get(pinned_node_id)):
@@ -319,6 +319,13 @@ class Progress:
         done = _clamp_timestamp(best.status.applied_at or now, now)
         delay_s = 0.0 if ended else get_active_update_config(self._service).delay_s
         return replace(seen, finish=_get_task_ids(old), delayed_until=done + delay_s, done_at=seen.done_at or done)
+
+    def _is_new_task_starting(self, task: Task, tasks: list[Task]) -> bool:
+        is_due = task.desired_state is TaskState.RUNNING or task.status.state < TaskState.READY
+        if task.desired_state is TaskState.READY and not task.attempt:  # It starts when the old task has exited.
+            is_due = is_due or not self._waits_for_next_run(task, tasks)
+        is_starting = is_due and is_task_active(task) and task.status.state < TaskState.RUNNING
+        return is_starting and self._spec_match.matches(task)
 
     def _waits_for_next_run(self, task: Task, tasks: list[Task]) -> bool:
         """Return whether a periodic service's current version has run in a slot, and its next run is far away."""
@@ -456,11 +463,6 @@ def _can_replace_global_task(view: PlannerView, slot: SlotKey, spec_match: TaskS
         and node.status.state in {NodeState.READY, NodeState.UNKNOWN, NodeState.DISCONNECTED}
         and spec_match.can_run_on_node(node)
     )
-
-
-def _is_new_task_starting(task: Task, spec_match: TaskSpecMatcher) -> bool:
-    is_due = task.desired_state is TaskState.RUNNING or task.status.state < TaskState.READY
-    return is_due and is_task_active(task) and task.status.state < TaskState.RUNNING and spec_match.matches(task)
 
 
 def failed_within_monitor_period(task: Task, config: UpdateConfig) -> bool:
