@@ -28,8 +28,8 @@ class Cat:
     async def call(self, _, item):
         self.is_input_closed = item.ended and self.error is None
         if self.is_input_closed or self.exits:
-            pieces = (OutputChunk(data=self.data),)
-            self.outputs.put_nowait(ExecOutput(conversation_id="1", pieces=pieces, done=True, exit_code=0))
+            chunks = (OutputChunk(data=self.data),)
+            self.outputs.put_nowait(ExecOutput(conversation_id="1", pieces=chunks, done=True, exit_code=0))
         if self.error is not None:
             raise self.error
         self.data += item.data
@@ -57,7 +57,7 @@ async def relay(cat):
 
 @pytest.fixture(autouse=True)
 def _short_wait(monkeypatch):
-    monkeypatch.setattr("swarmbus.client.task_exec.LAST_OUTPUT_S", 0.05, raising=False)
+    monkeypatch.setattr("swarmbus.client.task_exec.LAST_OUTPUT_S", 0.05)
 
 
 @pytest.mark.parametrize("error", [DeadlineExceeded("no reply"), Unavailable("no reply")])
