@@ -16,12 +16,12 @@ from swarmbus.agent.drivers.isolation import sandbox
 from swarmbus.client.build import service_spec
 from swarmbus.features.databases.records import Engine
 from swarmbus.features.databases.runtimes.catalog import resolve_runtime_image
-from swarmbus.features.databases.workflows.runtime_downloads import CACHE_VARIABLE, MIRROR_VARIABLE
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.specs import Mount, NetworkAttachmentConfig
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType, TaskState
 from swarmbus.kit.model.workloads.isolation import ADVISORY_READ_ONLY_LABEL
+from swarmbus.operations.packages.downloads import CACHE_VARIABLE, MIRROR_VARIABLE
 from tests.support.hosts.netns import BridgedHosts, unavailable_reason
 from tests.support.hosts.overlay_hosts import missing
 from tests.support.nodes.swarm import Swarm, SwarmNode, clean_environment

@@ -8,15 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.features.databases.runtimes.catalog import LockedPackage
-from swarmbus.features.databases.workflows.runtime_downloads import (
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
+from swarmbus.operations.packages.downloads import (
     CACHE_VARIABLE,
     MIRROR_VARIABLE,
     download_packages,
     get_package_cache,
     get_package_path,
 )
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
+from swarmbus.operations.packages.locks import LockedPackage
 from tests.support.running import run_async
 
 CONTENT = b"package" * 1000

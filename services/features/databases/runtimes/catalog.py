@@ -16,36 +16,14 @@ from swarmbus.features.databases.core.extensions import TRUSTED_BY_RUNTIME
 from swarmbus.features.databases.records import Engine
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.syntax.image_names import CLUSTER_IMAGES_PORT, STACK_IMAGES_PORT, encode_stack_name
-from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.runtime_images import RUNTIME_NAMESPACE, Runtime, RuntimeImage, RuntimePackage
+from swarmbus.operations.packages.locks import LockedRuntime
 
 ENGINE_VERSIONS: Final[Mapping[Engine, tuple[int, ...]]] = {Engine.POSTGRES: (18, 17, 16), Engine.VALKEY: (9,)}
 """The major versions of each engine, newest first. The first is the default."""
-WHEEL_SOURCE: Final = "wheel"
 
 RuntimeChoices = Mapping[str, tuple[Engine, int]]
 """The engine and the major version of each of a task's runtimes, by the runtime's name."""
-
-
-class LockedPackage(Value, frozen=True, kw_only=True):
-    name: str
-    version: str
-    source: str
-    """A subdirectory of the conda-forge channel, such as ``linux-64``, or ``WHEEL_SOURCE`` for the Python index."""
-    file_name: str
-    sha256: str
-    size_bytes: int
-
-    @property
-    def digest(self) -> str:
-        return f"sha256:{self.sha256}"
-
-
-class LockedRuntime(Value, frozen=True, kw_only=True):
-    version: str
-    """The engine's full version, such as ``18.6``."""
-    glibc: tuple[int, int]
-    packages: tuple[LockedPackage, ...]
 
 
 @cache
@@ -55,11 +33,6 @@ def read_lock(engine: Engine, major_version: int) -> Mapping[str, LockedRuntime]
         hint = f"choose one of {', '.join(map(str, ENGINE_VERSIONS[engine]))}"
         raise InvalidArgument.at("version", f"is not a supported version of {engine}", str(major_version), hint=hint)
     return msgspec.json.decode(_read_file(f"{engine}-{major_version}.json"), type=dict[str, LockedRuntime])
-
-
-def read_pip_lock() -> LockedPackage:
-    """Return the conda package of pip, which downloads the wheels."""
-    return msgspec.json.decode(_read_file("pip.json"), type=LockedPackage)
 
 
 def build_runtime_image(runtimes: RuntimeChoices) -> RuntimeImage:

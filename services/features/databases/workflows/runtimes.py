@@ -12,9 +12,9 @@ from swarmbus.features.databases.runtimes.catalog import (
     read_lock,
 )
 from swarmbus.features.databases.runtimes.catalog import resolve_runtime_image as resolve_runtime_image
-from swarmbus.features.databases.workflows.runtime_downloads import MEGABYTE, download_packages, get_package_path
 from swarmbus.operations.context import Context
 from swarmbus.operations.images.runtime_upload import check_runtime_nodes, upload_runtime_image
+from swarmbus.operations.packages.downloads import MEGABYTE, download_packages, get_package_path
 
 
 async def ensure_runtime_image(context: Context, runtimes: RuntimeChoices, stack: str = "") -> str:

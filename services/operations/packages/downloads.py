@@ -26,12 +26,12 @@ from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
 from swarmbus import VERSION
-from swarmbus.features.databases.runtimes.catalog import WHEEL_SOURCE, LockedPackage, read_pip_lock
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import read_chunks
 from swarmbus.kit.runtime.host.system_commands import run_program
 from swarmbus.operations.builders.build_cache import get_cache_directory
+from swarmbus.operations.packages.locks import WHEEL_SOURCE, LockedPackage, read_pip_lock
 
 CACHE_VARIABLE: Final = "SWARMBUS_PACKAGE_CACHE"
 MIRROR_VARIABLE: Final = "SWARMBUS_CONDA_MIRROR"
@@ -44,7 +44,7 @@ PROGRESS_INTERVAL_S: Final = 3.0
 UNUSED_S: Final = 90 * 86400.0
 """A download removes the cached files that haven't been used for this long."""
 MEGABYTE: Final = 1_000_000
-_CONDA_HINT: Final = f"to use a mirror of {CHANNEL}, set {MIRROR_VARIABLE} to its URL"
+CONDA_HINT: Final = f"to use a mirror of {CHANNEL}, set {MIRROR_VARIABLE} to its URL"
 _WHEEL_HINT: Final = "to use a mirror of the Python package index, set PIP_INDEX_URL to its URL"
 
 
@@ -124,9 +124,9 @@ class _CondaDownloads:
                 return
             target.write_bytes(b"")
             if not (reason := self._fetch(url, package, target)):
-                _add_to_cache(target, package, _CONDA_HINT)
+                _add_to_cache(target, package, CONDA_HINT)
                 return
-        raise _build_download_error(url, reason, _CONDA_HINT)
+        raise _build_download_error(url, reason, CONDA_HINT)
 
     def _fetch(self, url: str, package: LockedPackage, target: Path) -> str:
         """Write a response to a file. Return the reason that the transfer failed, or an empty string."""

@@ -1,0 +1,1 @@
+"""Resolves, locks, and downloads packages from conda-forge."""

@@ -1,0 +1,39 @@
+"""Defines locks, which identify the exact package files of a runtime."""
+
+from __future__ import annotations
+
+from importlib.resources import files
+from typing import Final
+
+import msgspec
+
+from swarmbus.kit.model.value import Value
+
+WHEEL_SOURCE: Final = "wheel"
+
+
+class LockedPackage(Value, frozen=True, kw_only=True):
+    name: str
+    version: str
+    source: str
+    """A subdirectory of the conda-forge channel, such as ``linux-64``, or ``WHEEL_SOURCE`` for the Python index."""
+    file_name: str
+    sha256: str
+    size_bytes: int
+
+    @property
+    def digest(self) -> str:
+        return f"sha256:{self.sha256}"
+
+
+class LockedRuntime(Value, frozen=True, kw_only=True):
+    version: str
+    """The full version of the main package, such as ``18.6``."""
+    glibc: tuple[int, int]
+    packages: tuple[LockedPackage, ...]
+
+
+def read_pip_lock() -> LockedPackage:
+    """Return the conda package of pip, which downloads the wheels."""
+    content = files("swarmbus.operations.packages").joinpath("pip.json").read_bytes()
+    return msgspec.json.decode(content, type=LockedPackage)

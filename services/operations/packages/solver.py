@@ -1,0 +1,85 @@
+"""Resolves package specs to the newest packages of conda-forge that run on every supported host."""
+
+from __future__ import annotations
+
+import json
+import platform
+import re
+import sys
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+import msgspec
+
+from swarmbus.kit.errors import FailedPrecondition, NotFound
+from swarmbus.kit.runtime.host.system_commands import run_program
+from swarmbus.operations.builders.build_cache import get_cache_directory
+from swarmbus.operations.packages import solver_process
+from swarmbus.operations.packages.downloads import CHANNEL, CONDA_HINT, get_channel_url
+from swarmbus.operations.packages.locks import LockedPackage, LockedRuntime
+from swarmbus.operations.provision.install_archive import GLIBC_MIN
+
+SUBDIRECTORIES: Final = {"x86_64": "linux-64", "aarch64": "linux-aarch64"}
+"""The channel's subdirectory for each architecture of a Linux node."""
+SOLVER_TIMEOUT_S: Final = 600.0
+_CHANNEL_GLIBC: Final = (2, 17)
+"""The version that packages need if they don't specify one."""
+
+
+class Resolution(NamedTuple):
+    packages: tuple[LockedPackage, ...]
+    """The packages, sorted by name."""
+    glibc: tuple[int, int]
+    """The oldest version of glibc that the packages work with."""
+
+    def to_runtime(self, main_package: str, wheels: Sequence[LockedPackage] = ()) -> LockedRuntime:
+        version = next(each.version for each in self.packages if each.name == main_package)
+        return LockedRuntime(version=version, glibc=self.glibc, packages=(*self.packages, *wheels))
+
+
+async def resolve_packages(specs: Sequence[str], architecture: str) -> Resolution:
+    """Resolve specs such as ``python=3.13``, with their dependencies.
+
+    ``architecture`` is a key of ``SUBDIRECTORIES``, or a subdirectory such as ``osx-arm64``. Raises NotFound if no
+    packages satisfy the specs, and another SwarmError if the channel can't be read.
+    """
+    subdirectory, channel = SUBDIRECTORIES.get(architecture, architecture), get_channel_url()
+    if "-" not in subdirectory:
+        raise NotFound(f"{CHANNEL} has no packages for the architecture {architecture}")
+    request = {
+        "path": sys.path,
+        "channel": channel,
+        "cache": str(get_cache_directory() / "repodata"),
+        "specs": list(specs),
+        "subdirectory": subdirectory,
+        "host": _describe_host(subdirectory),
+    }
+    command = (sys.executable, "-P", solver_process.__file__)
+    try:
+        done = await run_program(command, SOLVER_TIMEOUT_S, stdin=json.dumps(request).encode())
+        if done.returncode == 0:
+            return _parse_records(done.stdout)
+    except (OSError, msgspec.DecodeError) as error:
+        reason = str(error) or "the request timed out"
+    else:
+        reason = done.stderr.strip() or f"the solver exited with code {done.returncode}"
+        if done.returncode == solver_process.UNSOLVABLE_EXIT_CODE:
+            raise NotFound(f"cannot resolve {specs[0]} for {subdirectory} from {CHANNEL}: {reason}")
+    failure = FailedPrecondition(f"cannot read the package index of {channel}: {' '.join(reason.split())}")
+    failure.add_note(CONDA_HINT)
+    raise failure
+
+
+def _describe_host(subdirectory: str) -> dict[str, str]:
+    """Return the versions of conda's virtual packages."""
+    if subdirectory.startswith("osx-"):
+        return {"__unix": "0", "__osx": platform.mac_ver()[0] or "13.5"}
+    return {"__unix": "0", "__linux": "4.18", "__glibc": ".".join(map(str, GLIBC_MIN))}
+
+
+def _parse_records(text: str) -> Resolution:
+    records = msgspec.json.decode(text)
+    needed = [re.match(r"__glibc >=(\d+)\.(\d+)", each) for record in records for each in record.pop("depends")]
+    packages = sorted(msgspec.convert(records, list[LockedPackage]), key=lambda each: each.name)
+    glibc = max(((int(found[1]), int(found[2])) for found in needed if found), default=_CHANNEL_GLIBC)
+    return Resolution(tuple(packages), glibc)
