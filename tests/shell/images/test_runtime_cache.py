@@ -20,7 +20,6 @@ from swarmbus.addons.images.archive import load_archive
 from swarmbus.agent.drivers.api import Rejected
 from swarmbus.agent.drivers.isolation import sandbox
 from swarmbus.agent.drivers.isolation.confinement import find_missing_requirement
-from swarmbus.agent.drivers.isolation.dynamic_users import is_dynamic_user
 from swarmbus.agent.drivers.process.app_cache import UNUSED_S
 from swarmbus.agent.drivers.process.runtime_cache import RUNTIME_LIMITS, RuntimeCache
 from swarmbus.agent.drivers.process.unpack_checks import Limits
@@ -28,6 +27,7 @@ from swarmbus.agent.taskd.processes import find_descendant_pids
 from swarmbus.kit.model.workloads.runtime_images import Runtime, RuntimeImage
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import read_text_or_empty
+from swarmbus.kit.runtime.host.dynamic_users import is_dynamic_user
 from swarmbus.operations.images.runtime_upload import open_runtime_archive
 from tests.support.components.image_nodes import ImageNode, served
 from tests.support.inputs.runtime_packages import PLACEHOLDER, PackageDirectory, build_image

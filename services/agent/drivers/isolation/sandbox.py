@@ -19,7 +19,6 @@ from typing import Final
 from swarmbus.agent.core.task_bundle import NodeFacts, TaskBundle
 from swarmbus.agent.drivers.api import Rejected
 from swarmbus.agent.drivers.docker.devices import GPUS, is_cdi_device, parse_device
-from swarmbus.agent.drivers.isolation.dynamic_users import derive_user_id
 from swarmbus.agent.drivers.isolation.linux_capabilities import MASKED, READ_ONLY, effective_capabilities
 from swarmbus.agent.drivers.isolation.process import (
     build_bubblewrap_device_args,
@@ -39,6 +38,8 @@ from swarmbus.kit.model.specs import Annotations, ContainerSpec, Mount, Platform
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.syntax.image_names import SERVE_IMAGES, SERVE_STACK_IMAGES
 from swarmbus.kit.model.workloads.driver_fields import SANDBOX
+from swarmbus.kit.runtime.host.apparmor import build_profile_args
+from swarmbus.kit.runtime.host.dynamic_users import derive_user_id
 from swarmbus.kit.runtime.host.process_capabilities import can_switch_users
 from swarmbus.kit.runtime.host.system_commands import run_program
 
@@ -196,7 +197,7 @@ def build_sandbox_command(
     """
     expanded = _directories_to_expand(container.mounts)
     covered = [str(path) for path in dict.fromkeys(hidden)]
-    args = [_require_bubblewrap(), "--unshare-pid", "--unshare-ipc"]
+    args = [*_require_bubblewrap(), "--unshare-pid", "--unshare-ipc"]
     if referenced is None:
         args += ["--unshare-uts", "--hostname", container.hostname or bundle.id]
     args += _build_capability_args(container, user)
@@ -234,16 +235,16 @@ def build_sandbox_command(
 
 def build_private_root_args(hostname: str) -> Iterator[str]:
     """Yield the start of a command that creates a sandbox without any of the node's files, for a task with its own user."""
-    yield from (_require_bubblewrap(), "--unshare-pid", "--unshare-ipc", "--unshare-cgroup-try")
+    yield from (*_require_bubblewrap(), "--unshare-pid", "--unshare-ipc", "--unshare-cgroup-try")
     yield from ("--unshare-uts", "--hostname", hostname, "--cap-drop", "ALL")
     yield from ("--cap-add", "CAP_SETGID", "--cap-add", "CAP_SETUID", *_build_kernel_directory_args())
 
 
-def _require_bubblewrap() -> str:
+def _require_bubblewrap() -> tuple[str, ...]:
     program = _find_executable("bwrap")
     if program is None:
         raise Rejected("cannot create the task's sandbox: bubblewrap was uninstalled from this node")
-    return program
+    return *build_profile_args(), program
 
 
 def _build_kernel_directory_args() -> tuple[str, ...]:

@@ -37,7 +37,6 @@ import msgspec
 
 from swarmbus.agent.drivers.api import NoSpace, Rejected
 from swarmbus.agent.drivers.isolation.confinement import build_confined_helper_command, find_missing_requirement
-from swarmbus.agent.drivers.isolation.dynamic_users import derive_user_id
 from swarmbus.agent.drivers.isolation.sandbox import SYSTEM_PATH
 from swarmbus.agent.drivers.process.app_cache import (
     FULL,
@@ -57,6 +56,7 @@ from swarmbus.kit.model.syntax.image_names import find_image_stack, split_image
 from swarmbus.kit.model.workloads.runtime_images import Runtime, RuntimeImage, RuntimePackage
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.files import make_directory, remove_atomically, sync_directory, sync_file_system, write_atomic
+from swarmbus.kit.runtime.host.dynamic_users import derive_user_id
 from swarmbus.kit.wire.codec import prepare_type
 
 RUNTIME_LIMITS: Final = Limits(8 << 30, 200_000)

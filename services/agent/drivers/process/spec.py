@@ -28,7 +28,6 @@ from swarmbus.agent.drivers.isolation.confinement import (
     check_confined_task,
     confine_launch,
 )
-from swarmbus.agent.drivers.isolation.dynamic_users import get_volumes_group_id
 from swarmbus.agent.drivers.isolation.process import IsolationSettings
 from swarmbus.agent.drivers.options import read_options
 from swarmbus.agent.drivers.process import volumes as process_volumes
@@ -46,6 +45,7 @@ from swarmbus.kit.model.workloads.confinement import CONFINED, find_confinement_
 from swarmbus.kit.model.workloads.driver_fields import NONE, find_unsupported_fields, get_non_default_fields
 from swarmbus.kit.model.workloads.leases import TASK_SOCKET_VARIABLE
 from swarmbus.kit.model.workloads.runtime_images import build_runtime_env_vars
+from swarmbus.kit.runtime.host.dynamic_users import get_volumes_group_id
 from swarmbus.kit.runtime.host.process_capabilities import RAISE_LIMITS, can_switch_users, find_missing_capabilities
 
 DRIVER: Final = "process"

@@ -22,10 +22,10 @@ from typing import Final
 from swarmbus.agent.core.task_bundle import TaskBundle
 from swarmbus.agent.drivers.api import Rejected
 from swarmbus.agent.drivers.isolation.argument_paths import find_referenced_host_paths
-from swarmbus.agent.drivers.isolation.dynamic_users import derive_user_id, get_volumes_group_id, is_dynamic_user
 from swarmbus.kit.model.specs import ContainerSpec, Mount
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.workloads.isolation import ADVISORY_READ_ONLY_LABEL, PROCESS_ISOLATION
+from swarmbus.kit.runtime.host.dynamic_users import derive_user_id, get_volumes_group_id, is_dynamic_user
 from swarmbus.kit.runtime.host.process_capabilities import can_switch_users
 
 VARIABLE: Final = "SWARMBUS_VOLUME_"
