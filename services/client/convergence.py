@@ -15,17 +15,19 @@ from swarmbus.kit.model.ids import SpecVersionId, TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import Object, Service, SpecVersion, Task
 from swarmbus.kit.model.specs import Global, GlobalJob, Replicated, ReplicatedJob, RestartPolicy, ServiceSpec
 from swarmbus.kit.model.states import RestartCondition, TaskState, UpdateState
+from swarmbus.kit.model.status.health_summary import SlotKey, get_slot_key
 from swarmbus.kit.model.status.legacy_text import get_status_reason, get_update_reason
 from swarmbus.kit.model.status.progress import Progress, SlotProgress, Stage
 from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.workloads.canary import describe_canary_step, is_waiting_for_promotion
 from swarmbus.kit.model.workloads.completion import Completion, get_completion, get_permitted_completion
+from swarmbus.kit.model.workloads.restarts import is_crash_loop
 from swarmbus.kit.model.workloads.scaling import get_canary_status, get_desired_replicas, is_asleep
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_code, is_task_up_to_date
 from swarmbus.kit.state.transaction import Action
 
 ATTEMPTS_MAX = 10
-"""Waiting stops after this many consecutive failures of a task, although the cluster keeps retrying."""
+"""Waiting stops after this many consecutive exits of a task, or earlier if ``is_crash_loop``. The cluster keeps retrying."""
 Group = tuple[Task, ...]
 """The tasks of one slot, with the current task first."""
 
@@ -63,6 +65,8 @@ class Convergence:
         self._ignore_canary = ignore_canary
         self._is_between_runs = is_between_runs
         self._removed = False
+        self._failures: dict[SlotKey, list[Task]] = {}
+        """The tasks that failed while this tracker watched. The cluster's task history can be shorter."""
         self.canary_spec = canary_spec
         """The spec of the first canary release that was seen. Its update doesn't succeed if another one replaces it."""
         self._record_canary()
@@ -97,6 +101,8 @@ class Convergence:
                     self._tasks.pop(thing.id, None)
                 elif known is None or thing.meta.version >= known.meta.version:
                     self._tasks[thing.id] = thing
+                    if _has_failed(thing) and not (known is not None and _has_failed(known)):
+                        self._failures.setdefault(get_slot_key(thing), []).append(thing)
             case SpecVersion() if thing.service_id == self._service.id and not removed:
                 self._specs[thing.id] = thing
             case _:
@@ -245,20 +251,28 @@ class Convergence:
     def _find_slot_failure(self, groups: tuple[Group, ...]) -> str:
         """Return the reason that a slot won't converge, or an empty string."""
         for group in groups:
-            if (
-                (self._is_job or self._is_between_runs is None)
-                and group[0].attempt >= ATTEMPTS_MAX
-                and not self._is_slot_between_runs(group)
-                and self.has_current_spec(group[0])
-                and not self._is_running_current_spec(group[0])
-            ):
-                why = next((task.status.error for task in group if task.status.error), _CLEAN_EXIT_HINT)
-                return f"a task exited {group[0].attempt} times in a row and is being restarted: {why}"
+            if (self._is_job or self._is_between_runs is None) and (failure := self._describe_crash_loop(group)):
+                return failure
             if self._has_slot_exited_permanently(group) and not self._is_slot_completed(group):
                 status = group[0].status
                 why = status.error or f"its final state is {status.state.name.lower()}"
                 return f"a task failed and its restart policy does not replace it: {why}"
         return ""
+
+    def _describe_crash_loop(self, group: Group) -> str:
+        head = group[0]
+        if not (head.attempt or self._failures) or not self.has_current_spec(head) or self._is_slot_done(group):
+            return ""
+        seen = self._failures.get(get_slot_key(head), ())
+        failures = [task for task in seen if task.job_iteration == head.job_iteration and self.has_current_spec(task)]
+        # A long run resets the number of attempts, but a job that fails after one has not recovered.
+        count = max(head.attempt, len(failures) if self._is_job else 0)
+        # Only a replacement's number of attempts includes the last failure.
+        is_replaced = not head.status.state.terminal
+        if count < ATTEMPTS_MAX and not (is_replaced and is_crash_loop(self._service.spec.task, failures, count)):
+            return ""
+        why = next((task.status.error for task in (*group, *failures[-1:]) if task.status.error), _CLEAN_EXIT_HINT)
+        return f"a task exited {count} times in a row and is being restarted: {why}"
 
     def _has_finished(self, groups: tuple[Group, ...]) -> bool:
         """Return whether a service that is used instead of a job, as is common in Swarm, has completed all tasks."""
@@ -314,6 +328,11 @@ def _count_restarts(policy: RestartPolicy, group: Group) -> int:
     ended_at = head.status.applied_at or head.status.timestamp
     since = ended_at - policy.window_s if policy.window_s else 0.0
     return sum(created_at >= since for created_at in same[1:])
+
+
+def _has_failed(task: Task) -> bool:
+    status = task.status
+    return status.state in {TaskState.FAILED, TaskState.REJECTED} and not get_status_reason(status).is_caused_by_node
 
 
 def _is_desired_running(task: Task) -> bool:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from swarmbus.client.connection import ControlConnection
 from swarmbus.client.convergence import Convergence
-from swarmbus.client.failure_details import describe_finding, fetch_diagnosis, last_log_lines
+from swarmbus.client.failure_details import describe_finding, fetch_diagnosis, format_log_notes, last_log_lines
 from swarmbus.client.watch import OPENED, Watcher, changes_of
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, SwarmError
 from swarmbus.kit.messages import control
@@ -153,7 +153,7 @@ async def _add_diagnosis_to_progress(
         return progress
     reply = await fetch_diagnosis(connection, progress.service_id)
     diagnosed = apply_diagnosis(progress, reply, stalled_s=stalled_s, idle_s=idle_s)
-    return await _add_failed_task_logs(connection, diagnosed) if progress.stage is Stage.FAILED else diagnosed
+    return await _add_failed_task_logs(connection, diagnosed) if diagnosed.stage is Stage.FAILED else diagnosed
 
 
 def needs_diagnosis(progress: Progress, stalled_s: float) -> bool:
@@ -185,6 +185,7 @@ def _confirm_convergence(progress: Progress, reply: WhyReply, *, stalled_s: floa
             message=blocking.short_text + ("" if root is blocking else f", because {root.text}"),
             notes=(f"to fix: {root.remedy}",),
             is_timed_out=is_timed_out and not needs_user,
+            failed_task=reply.failed_task if is_timed_out and not needs_user else "",
         )
     if reply.is_access_change_pending:
         is_timed_out = idle_s is not None and stalled_s >= max(idle_s, ACCESS_CHANGE_S)
@@ -233,9 +234,7 @@ def _diagnose_stall(progress: Progress, findings: Sequence[Issue], *, is_timed_o
 async def _add_failed_task_logs(connection: ControlConnection, progress: Progress) -> Progress:
     failed = progress.failed_task
     log_lines = await last_log_lines(connection, failed) if failed else ()
-    if not log_lines:
-        return progress
-    return replace(progress, notes=(f"last log lines: {' / '.join(log_lines)}", f"full logs: `swarmctl logs {failed}`"))
+    return replace(progress, notes=(*format_log_notes(failed, log_lines), *progress.notes))
 
 
 async def _load_convergence_tracker(

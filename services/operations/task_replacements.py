@@ -7,7 +7,8 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import Final
 
-from swarmbus.kit.errors import DeadlineExceeded, NotFound
+from swarmbus.client.failure_details import add_failure_notes
+from swarmbus.kit.errors import DeadlineExceeded, NotFound, SwarmError
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId, TaskId
@@ -74,6 +75,11 @@ async def wait_until_replaced(
         if not slots or (not lacking and now >= since + STABLE_S):
             return [], since
         await asyncio.sleep(CHECK_INTERVAL_S)
+
+
+async def explain_failed_start(context: Context, error: SwarmError, service: str) -> None:
+    """Add the error and the last log lines of a service's failed task, if it has one, to the error of a wait."""
+    await add_failure_notes(error, context.client.services.tasks(service), context.client.last_log_lines)
 
 
 async def _list_replacements(context: Context, stopped: Sequence[Task]) -> list[tuple[str, list[Task]]]:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from typing import Final
-from zlib import crc32
 
 from msgspec.structs import replace
 
@@ -26,6 +25,7 @@ from swarmbus.kit.model.states import EndpointMode, PublishMode, RestartConditio
 from swarmbus.kit.model.status.legacy_text import get_shutdown_reason, get_status_reason
 from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.storage.local_volumes import find_local_volume_mounts
+from swarmbus.kit.model.workloads.restarts import restart_delay as restart_delay
 from swarmbus.kit.model.workloads.scaling import IDLE_REASON as IDLE_REASON
 from swarmbus.kit.model.workloads.standalone_containers import is_standalone
 from swarmbus.kit.state.view import StoreView
@@ -33,8 +33,6 @@ from swarmbus.kit.state.view import StoreView
 NewId = Callable[[], TaskId]
 """Returns a new task ID."""
 
-BACKOFF_ATTEMPTS_MAX = 64
-"""The number of consecutive restarts after which the restart delay stops increasing."""
 FUTURE_TOLERANCE_S = 60.0
 """A timestamp that is further in the future than this is assumed to come from a wrong clock."""
 CREATED = "created"
@@ -293,21 +291,6 @@ def was_stopped_by_node(task: Task) -> bool:
 def is_job_task(view: PlannerView, task: Task) -> bool:
     service = view.services.get(task.service_id)
     return service is not None and is_job(service.spec)
-
-
-def restart_delay(policy: RestartPolicy, task: Task) -> float:
-    """Return the delay in seconds before a task's replacement starts, with backoff if the policy enables it.
-
-    The jitter is derived from the task's ID, so that every leader computes the same delay.
-    """
-    if policy.delay_s == 0:
-        return 0.0
-    grown = policy.delay_s * policy.backoff_factor ** min(task.attempt, BACKOFF_ATTEMPTS_MAX)
-    delay_s = min(grown, max(policy.delay_max_s, policy.delay_s))
-    if policy.jitter == 0:
-        return delay_s
-    share = crc32(task.id.encode()) / 0xFFFF_FFFF
-    return delay_s * (1 + policy.jitter * (2 * share - 1))
 
 
 def next_restart_attempt(policy: RestartPolicy, task: Task) -> int:

@@ -80,6 +80,8 @@ class StackStore(Value, frozen=True, kw_only=True):
     tasks: tuple[StoreTask, ...] = ()
     starting: int = 0
     """The number of tasks that aren't running yet."""
+    failure: str = ""
+    """The last task's error, if the tasks keep failing on every node."""
 
 
 OPEN_STACK_STORE = declare_leader_call("image.open_stack_store", Empty, StackStore, Owner.DISPATCHER, MANAGERS)

@@ -30,6 +30,7 @@ from swarmbus.addons.images.archive import (
 )
 from swarmbus.addons.images.store import DIGEST, RELATIVE_PATH, BlobStore, store_for_task
 from swarmbus.client.build import service_spec
+from swarmbus.client.failure_details import add_failure_notes
 from swarmbus.client.task_exec import ExecSession
 from swarmbus.kit.errors import (
     FailedPrecondition,
@@ -48,6 +49,7 @@ from swarmbus.kit.model.specs import Platform, PortConfig, ServiceSpec
 from swarmbus.kit.model.states import LogStream, TaskState
 from swarmbus.kit.model.syntax import image_names
 from swarmbus.kit.model.task_declarations import declare_system_task
+from swarmbus.kit.model.workloads.restarts import OWN_RECOVERY_S
 from swarmbus.kit.model.workloads.stack_image_store import STORE_COMMAND, StoreOperation, build_store_ports
 from swarmbus.kit.model.workloads.system_tasks import ImageStore, classify_system_task
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
@@ -55,6 +57,7 @@ from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations.context import Context
 from swarmbus.operations.images.docker_command import ERROR_CHARACTERS_MAX, open_saved_image, run_docker
 from swarmbus.operations.system_services import choose_unused_service_name
+from swarmbus.operations.task_replacements import explain_failed_start
 
 SERVICE: Final = "images"
 ENGINES, NODES = build_store_ports(image_names.CLUSTER_IMAGES_PORT, image_names.CLUSTER_IMAGES_PORT + 1)
@@ -178,8 +181,11 @@ async def upload_image(
         try:
             store = None if local is None or task is not local[0] else local[1]
             digest = await _upload_to_task(context, source, target, task, store, notify)
-        except (UploadRejected, ResourceExhausted) as error:
-            if not candidates:
+        except SwarmError as error:
+            if not candidates or not isinstance(error, UploadRejected | ResourceExhausted):
+                # A store that keeps failing runs just long enough to be selected.
+                tasks = context.client.tasks.list(Filters(id_prefixes=(task.id,)))
+                await add_failure_notes(error, tasks, context.client.last_log_lines)
                 raise
             name = await _get_task_node_name(context, task)
             context.output.print_to_stderr(f"warning: upload to {name} failed, trying another node: {error}")
@@ -269,10 +275,13 @@ async def _open_stack_store(context: Context, stack: str) -> _UploadTarget:
         waited_s = context.clock.monotonic() - started_at
         if len(found.tasks) > 1 or (found.tasks and (not found.starting or waited_s > OTHER_NODES_TIMEOUT_S)):
             return _UploadTarget(found.tasks, image_names.STACK_IMAGES_PORT, stack=stack)
-        if waited_s > READY_TIMEOUT_S:
-            raise FailedPrecondition(
-                "the store for the images of stacks has no running task: ask an admin to run `swarmctl why stack-images`"
+        if waited_s > (OWN_RECOVERY_S if found.failure else READY_TIMEOUT_S):
+            cause = found.failure and f" ({found.failure})"
+            error = FailedPrecondition(
+                f"the store for the images of stacks has no running task{cause}: ask an admin to run `swarmctl why stack-images`"
             )
+            await explain_failed_start(context, error, "stack-images")
+            raise error
         await asyncio.sleep(POLL_INTERVAL_S)
 
 

@@ -9,12 +9,13 @@ from typing import Final
 
 from swarmbus.kit.errors import DeadlineExceeded, NotFound, SwarmError, Unimplemented
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.model.ids import NodeId, ServiceId
+from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.workloads.leases import has_lease
+from swarmbus.kit.model.workloads.restarts import CRASH_LOOP_MIN, RECOVERY_S
 from swarmbus.operations.context import Context
-from swarmbus.operations.task_replacements import START_TIMEOUT_S, is_serving
+from swarmbus.operations.task_replacements import START_TIMEOUT_S, explain_failed_start, is_serving
 from swarmbus.operations.upgrade.plan import get_node_name
 
 CHECK_INTERVAL_S: Final = 0.5
@@ -38,7 +39,9 @@ async def count_running_slots(context: Context) -> dict[ServiceId, int]:
 
 async def wait_for_members(context: Context, node: Node, before: Mapping[ServiceId, int]) -> None:
     """Wait until the slots that a node's upgrade stopped run again. ``before`` is from ``count_running_slots``."""
-    deadline, names = context.clock.monotonic() + START_TIMEOUT_S, list[str]()
+    started_at = context.clock.monotonic()
+    deadline, names = started_at + START_TIMEOUT_S, list[str]()
+    earlier: set[TaskId] | None = None
     while before:
         with suppress(SwarmError):  # The managers may be electing a leader.
             now = await count_running_slots(context)
@@ -49,10 +52,17 @@ async def wait_for_members(context: Context, node: Node, before: Mapping[Service
             if short != names:
                 context.output.print_to_stderr(f"waiting for all tasks of {', '.join(short)} to run again")
             names = short
+            tasks = [task for name in short for task in await context.client.services.tasks(name)]
+            failed = [task for task in tasks if task.status.error and task.status.state.terminal]
+            earlier = {task.id for task in failed} if earlier is None else earlier
+            if sum(task.id not in earlier for task in failed) >= CRASH_LOOP_MIN:
+                deadline = started_at + RECOVERY_S
         if context.clock.monotonic() >= deadline:
             error = DeadlineExceeded(
                 f"{get_node_name(node)} was upgraded, but not all tasks of {', '.join(names) or 'its services'} run again"
             )
+            for name in names:
+                await explain_failed_start(context, error, name)
             error.add_note("run `swarmctl why`, and upgrade the other nodes only after those tasks run")
             raise error
         await asyncio.sleep(CHECK_INTERVAL_S)

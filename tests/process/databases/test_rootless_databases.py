@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import fcntl
+import os
 import shutil
 from collections.abc import Iterator
+from contextlib import ExitStack
 
 import pytest
 
@@ -35,6 +38,15 @@ def test_data_survives_mistakes_and_empty_volume_is_never_filled(cluster: Databa
         cluster.swarmctl("db", "rm", "main", *confirmation, code=2)
     cluster.swarmctl("db", "start", "main")
     assert cluster.sql("main", "table items") == "1"
+
+    cluster.swarmctl("db", "stop", "main")
+    archive = next(cluster.manager.state_dir.glob(f"*/volumes/{volume.removesuffix('_data')}_archive"))
+    with ExitStack() as stack:
+        stack.callback(os.close, lock := os.open(archive, os.O_RDONLY))
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        failure = cluster.swarmctl("db", "start", "main", code=1).stderr
+    assert "another archiver is writing" in failure
+    assert "is not backed up" in failure
 
     cluster.swarmctl("db", "stop", "main")
     for entry in next(cluster.manager.state_dir.glob(f"*/volumes/{volume}")).iterdir():

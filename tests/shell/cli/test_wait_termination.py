@@ -31,6 +31,7 @@ from swarmbus.kit.model.specs import Global
 from swarmbus.kit.model.states import Availability, LogStream, TaskState, UpdateState
 from swarmbus.kit.model.status.issues import PlacementFailure
 from swarmbus.kit.state.transaction import build_update_op
+from swarmbus.operations.task_replacements import explain_failed_start
 from tests.sim.loop import VirtualClock, VirtualLoop, run_virtual
 from tests.support.fakes.control_server import ControlServer, ServedSocket
 from tests.support.fakes.memory_bus import MemoryBus, MemoryNetwork
@@ -143,6 +144,28 @@ def test_failed_update_error_includes_last_log_lines() -> None:
         log_lines, command = caught.value.__notes__
         assert "config error: FLAG is not set" in log_lines
         assert f"swarmctl logs {failed}" in command
+
+    run(work)
+
+
+def test_timeout_and_failed_restart_include_error_and_log_of_failed_task() -> None:
+    async def work(client: Client, server: ControlServer) -> None:
+        service = await client.services.create(service_spec("web", command=("run",)))
+        failed = server.add_task(service, 1, TaskState.FAILED, error="exit code 3")
+        line = LogLine(
+            task_id=failed.id,
+            node_id=NodeId("n1"),
+            service_id=service.id,
+            stream=LogStream.STDERR,
+            data=b"no FLAG",
+            timestamp=1.0,
+        )
+        server.log_batches = [LogBatch(lines=(line,))]
+        with pytest.raises(DeadlineExceeded, match="exit code 3") as caught:
+            await client.services.wait("web", timeout_s=scaled(1))
+        assert caught.value.__notes__[0] == "last log lines: no FLAG"
+        await explain_failed_start(Mock(client=client), error := FailedPrecondition("did not start"), "web")
+        assert error.__notes__[:2] == ["the last task failed: exit code 3", "last log lines: no FLAG"]
 
     run(work)
 

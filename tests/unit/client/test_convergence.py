@@ -24,6 +24,8 @@ from swarmbus.kit.model.specs import (
     ServiceSpec,
 )
 from swarmbus.kit.model.states import RestartCondition, TaskState, UpdateState
+from swarmbus.kit.model.workloads.restarts import restart_delay
+from swarmbus.kit.state.transaction import Action
 from tests.support.fakes.clock_and_ids import ManualClock
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
 
@@ -217,6 +219,50 @@ def test_convergence_fails_when_task_keeps_failing() -> None:
     assert Convergence(service(Replicated()), [*failed, running], []).progress().stage is Stage.CONVERGED
     fixed = service(Replicated(), version=3)
     assert Convergence(fixed, [*failed, again], [template(2, "other")]).progress().stage is Stage.WORKING
+
+
+BACKOFF = RestartPolicy(delay_s=2, backoff_factor=2, delay_max_s=30)
+
+
+@pytest.mark.parametrize("state", [TaskState.FAILED, TaskState.REJECTED])
+@pytest.mark.parametrize(
+    ("command", "policy", "start_s", "earlier", "failures"),
+    [
+        pytest.param("swarmctl", BACKOFF, 1, 0, 4, id="database"),
+        pytest.param("swarmctl", BACKOFF, 600, 0, 3, id="slow database"),
+        pytest.param("swarmctl", BACKOFF, 1, 6, 1, id="database that already failed"),
+        pytest.param("swarmctl", RestartPolicy(), 1, 0, 4, id="image store"),
+        pytest.param("run", RestartPolicy(), 1, 0, 10, id="application"),
+        pytest.param("run", RestartPolicy(), 90, 0, 3, id="never healthy"),
+        pytest.param("run", RestartPolicy(backoff_factor=2), 1, 0, 5, id="backoff"),
+        pytest.param("run", RestartPolicy(max_attempts=20), 90, 0, 10, id="limited attempts"),
+    ],
+)
+def test_crash_loop_ends_wait_once_task_cannot_recover_in_time(
+    state: TaskState, command: str, policy: RestartPolicy, start_s: float, earlier: int, failures: int
+) -> None:
+    head, now = task("t0", 1, TaskState.READY, attempt=earlier), 0.0
+    view = Convergence(service(spec=service_spec("web", command=(command,), restart=policy)), [head], [])
+    for number in range(1, failures + 1):
+        assert view.progress().stage is Stage.WORKING
+        status = TaskStatus(state=state, applied_at=now + start_s, error="no such user")
+        view.absorb(Action.UPDATE, replace(head, status=status))
+        view.absorb(Action.REMOVE, head)  # The rule must not depend on the task history.
+        now += start_s + restart_delay(policy, head)
+        head = task(f"t{number}", 1, TaskState.READY, at=now, attempt=earlier + number)
+        view.absorb(Action.CREATE, head)
+    assert view.progress().stage is Stage.FAILED
+    assert view.progress().message.endswith("no such user")
+
+
+def test_job_that_fails_after_long_runs_ends_wait() -> None:
+    view = Convergence(service(ReplicatedJob()), [], [])
+    for number in range(3):
+        assert view.progress().stage is Stage.WORKING
+        status = TaskStatus(state=TaskState.FAILED, applied_at=number * 400, ran_s=395)
+        view.absorb(Action.UPDATE, task(f"t{number}", 1, TaskState.FAILED, at=number, status=status))
+        view.absorb(Action.CREATE, task(f"t{number + 1}", 1, TaskState.READY, at=number + 1))
+    assert view.progress().stage is Stage.FAILED
 
 
 def test_scheduled_job_is_converged_until_its_first_run() -> None:

@@ -11,6 +11,7 @@ from swarmbus.kit.messages.images import StackStore, StoreTask
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.workloads.restarts import CRASH_LOOP_MIN
 from swarmbus.kit.model.workloads.stack_image_store import SERVICE, build_stack_store_spec
 from swarmbus.kit.model.workloads.system_tasks import StackImageStore, classify_system_task
 from swarmbus.kit.state.view import StoreView
@@ -27,7 +28,9 @@ def ensure_stack_store(view: StoreView, fresh_id: ServiceId, now: float) -> Requ
 
 
 def describe_stack_store(view: StoreView, service: Service) -> StackStore:
-    wanted = [task for task in view.tasks_of_service(service.id).values() if task.desired_state is TaskState.RUNNING]
+    tasks = sorted(view.tasks_of_service(service.id).values(), key=lambda task: task.meta.created_at, reverse=True)
+    wanted = [task for task in tasks if task.desired_state is TaskState.RUNNING]
+    is_failing = all(task.attempt >= CRASH_LOOP_MIN for task in tasks if task.desired_state <= TaskState.RUNNING)
     return StackStore(
         tasks=tuple(
             StoreTask(id=task.id, node_id=task.node_id)
@@ -35,4 +38,5 @@ def describe_stack_store(view: StoreView, service: Service) -> StackStore:
             if task.status.state is TaskState.RUNNING and task.node_id is not None
         ),
         starting=sum(task.status.state < TaskState.RUNNING for task in wanted),
+        failure=next((task.status.error for task in tasks if is_failing and task.status.error), ""),
     )

@@ -41,6 +41,7 @@ from swarmbus.features.databases.task_contract import (
     PREVIOUS_RUNTIME,
     PROGRAM,
     RUNTIME,
+    STATUS_FILE,
     STOP_GRACE_PERIOD_S,
     UNRECOVERABLE_EXIT_CODE,
     Program,
@@ -65,12 +66,14 @@ from swarmbus.kit.model.objects import Network, Secret, Service, Task, get_stack
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Replicated, SecretSpec, ServiceSpec
 from swarmbus.kit.model.states import NodeState, TaskState, UpdateState
+from swarmbus.kit.model.status.health_summary import STEADY_S
 from swarmbus.kit.model.status.progress import IDLE_S, Progress, Stage
 from swarmbus.kit.model.status.volume_availability import describe_unavailability
 from swarmbus.kit.model.storage.local_volumes import NODE_ENGINE_NAME, VolumeKey
 from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN, CONFINEMENT_REQUIREMENTS, is_confined
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import find_pinned_copy, list_volume_copies
+from swarmbus.operations.task_replacements import explain_failed_start
 
 POLL_S: Final = 0.1
 PLACEMENT_WAIT_S: Final = 30.0
@@ -534,6 +537,9 @@ async def _wait_for_primary(context: Context, database: Database, timeout_s: flo
             await wait_for_service(context, database.name, timeout_s=timeout_s)
         except FailedPrecondition as error:
             failure = error
+            with suppress(SwarmError):
+                if definitions.read_origin((await context.client.services.get(database.name)).spec):
+                    return error  # No member has ever run.
         except SwarmError as error:
             return error
         await asyncio.sleep(FAILOVER_WAIT_S)
@@ -579,19 +585,38 @@ async def wait_for_members(context: Context, database: Database, *, timeout_s: f
     await _wait_for_primary(context, database, timeout_s)
 
 
-async def wait_for_service(context: Context, name: str, *, timeout_s: float | None = None) -> None:
+async def wait_for_archiver(context: Context, database: Database, *, timeout_s: float | None = None) -> None:
+    """Wait until an archiver has opened its archive. It has no health check, so even one that fails runs briefly."""
+    name = get_archiver_name(database.name)
+    await wait_for_service(context, name, timeout_s=timeout_s)
+    try:
+        async with asyncio.timeout(STEADY_S):
+            task = await find_archiver_task(context, database)
+            while (await context.client.exec.run(task.id, ("cat", STATUS_FILE)))[0] != 0:  # noqa: ASYNC110 - no event
+                await asyncio.sleep(2 * POLL_S)
+    except (TimeoutError, PermissionDenied):
+        return  # It keeps running, or this user can't check it.
+    except SwarmError:
+        await wait_for_service(context, name, timeout_s=timeout_s, stable_s=STEADY_S)
+
+
+async def wait_for_service(
+    context: Context, name: str, *, timeout_s: float | None = None, stable_s: float = 0.0
+) -> None:
     """Wait until a server or an archiver runs. Unlike for other services, an unrecoverable exit ends the wait."""
     client, last = context.client, None
     tasks = await client.services.tasks(name)
     earlier = {each.id for each in tasks if each.status.state.terminal}
     replaced = {each.spec_version for each in tasks} - {(await client.services.get(name)).spec_version}
-    steps = client.services.progress(name, idle_s=IDLE_S if timeout_s is None else None)
+    steps = client.services.progress(name, stable_s=stable_s, idle_s=IDLE_S if timeout_s is None else None)
     try:
         async with asyncio.timeout(timeout_s), aclosing(steps):
             async for last in steps:
                 await _raise_if_failed(client, last, earlier, replaced)
     except TimeoutError:
-        raise build_timeout_error(name, last, timeout_s or 0.0) from None
+        error = build_timeout_error(name, last, timeout_s or 0.0)
+        await explain_failed_start(context, error, name)
+        raise error from None
 
 
 async def _raise_if_failed(
@@ -599,6 +624,11 @@ async def _raise_if_failed(
 ) -> None:
     """A task with a replaced spec doesn't count, because the new spec may be the remedy for its failure."""
     if progress.stage is Stage.FAILED:
+        if progress.failed_task:
+            # The log lines belong in the message, because a command that removes the failed server drops the hints.
+            progress = replace(
+                progress, message="; ".join((progress.message, *progress.notes[:1])), notes=progress.notes[1:]
+            )
         raise build_wait_error(progress)
     for task in await client.tasks.list(Filters(service_ids=(progress.service_id,))):
         is_current = task.id not in earlier and task.spec_version not in replaced_versions

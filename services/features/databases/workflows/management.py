@@ -181,7 +181,7 @@ async def finish_change(
         return
     try:
         if not await _warn_of_archive_outage(context, database):
-            await lifecycle.wait_for_service(context, archiver, timeout_s=timeout_s)
+            await lifecycle.wait_for_archiver(context, database, timeout_s=timeout_s)
     except FailedPrecondition as error:
         if not await _warn_of_archive_outage(context, database):  # A node can fail during the wait.
             error.add_note(f"{database.name} accepts connections, but is not backed up")

@@ -32,7 +32,7 @@ from swarmbus.kit.model.value import Value
 from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, Workflow
 from swarmbus.operations.local_volumes import get_pinned_volume_key
 from swarmbus.operations.scaling import with_forced_update
-from swarmbus.operations.task_replacements import list_serving_tasks, wait_until_replaced
+from swarmbus.operations.task_replacements import explain_failed_start, list_serving_tasks, wait_until_replaced
 from swarmbus.spec.error_collector import ErrorCollector
 
 
@@ -141,6 +141,7 @@ async def run_backup(context: Context, volume: str, options: BackupOptions, *, d
     unaffected = {each.id for each in await list_serving_tasks(context, (), (key,))} if serving else set()
     if failed := (await wait_until_replaced(context, [each for each in serving if each.id not in unaffected]))[0]:
         error = FailedPrecondition(f"{key.name} was backed up, but {', '.join(failed)} did not start again")
+        await explain_failed_start(context, error, failed[0])
         error.add_note(f"run `swarmctl why {failed[0]}` to see the reason")
         raise error
     return BackupResult(job=job, snapshot=task.status.saved[-1], warning=task.status.error)

@@ -28,7 +28,7 @@ from swarmbus.operations.local_volumes import (
     get_pinned_volume_key,
     list_volume_copies,
 )
-from swarmbus.operations.task_replacements import list_serving_tasks, wait_until_replaced
+from swarmbus.operations.task_replacements import explain_failed_start, list_serving_tasks, wait_until_replaced
 
 MOVES_MAX: Final = 2 * VOLUMES_MAX
 """The maximum number of moves for each node that is being emptied."""
@@ -197,6 +197,7 @@ async def _verify_move(
         )
     if failed:
         error = FailedPrecondition(f"{name} moved to {target.name}, but {', '.join(failed)} did not start there")
+        await explain_failed_start(context, error, failed[0])
         error.add_note(f"run `swarmctl why {failed[0]}` to see the reason")
         error.add_note(f"no data was lost: `swarmctl volume mv {name} {source.name}` moves it back")
         raise error

@@ -7,10 +7,11 @@ from typing import Final
 from swarmbus.features.releases.core.verify_settings import get_verify_settings
 from swarmbus.features.releases.records import ReleasePlan
 from swarmbus.kit.model.specs import ServiceSpec, UpdateConfig
+from swarmbus.kit.model.workloads.restarts import RECOVERY_S
 
 WATCH_S: Final = 15.0
 """How long tasks must run before their release succeeds, unless the user sets another time."""
-DEADLINE_S: Final = 120.0
+DEADLINE_S: Final = RECOVERY_S
 """How long a service has to pass a check, or to recover from a crash, unless the user sets another time."""
 STALL_S: Final = 600.0
 """How long a service can make no progress, beyond the delays in its own spec. Kubernetes has the same default."""

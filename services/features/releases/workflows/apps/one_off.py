@@ -102,6 +102,7 @@ def choose_source_service(app: str, services: Sequence[Service], process: str) -
 
 async def _wait_until_running(context: Context, service: Service) -> TaskId:
     reason = ""
+    notes: tuple[str, ...] = ()
 
     def report_delay() -> None:
         context.output.print_to_stderr(f"starting {service.name}" + (reason and f": {reason}"))
@@ -115,12 +116,15 @@ async def _wait_until_running(context: Context, service: Service) -> TaskId:
                         return slot.task_id
                     reason = slot.reason
                 if progress.ended:
+                    notes = progress.notes
                     reason = reason or (progress.message if progress.stage is Stage.FAILED else "the task exited")
     except TimeoutError:
         raise DeadlineExceeded(f"the one-off task did not start within {START_TIMEOUT_S:g} s: {reason}") from None
     finally:
         timer.cancel()
     error = FailedPrecondition(f"the one-off task did not start, so the command did not run: {reason}")
+    for note in notes[:1]:  # The others refer to the service, which is about to be removed.
+        error.add_note(note)
     if IDLE_COMMAND[0] in reason:
         error.add_note(f"a one-off task requires the program `{IDLE_COMMAND[0]}` in the image")
     raise error
