@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
+import sys
 from contextlib import suppress
-from pathlib import Path
 
 from swarmbus.agent.drivers.isolation import sandbox
 from swarmbus.cli.doctor.findings import DiagnosticFinding, error_finding, ok_finding, warning_finding
+from swarmbus.kit.runtime.host import apparmor
 
-APPARMOR_PROFILE = "/etc/apparmor.d/bwrap-userns-restrict"
-"""The profile that Ubuntu loads since 25.04. It denies capabilities to bubblewrap's children, even for root."""
-_APPARMOR_RESTRICTION = Path("/proc/sys/kernel/apparmor_restrict_unprivileged_userns")
+_LOAD_UBUNTU_PROFILE = (
+    "apt-get install -y apparmor-profiles && cp /usr/share/apparmor/extra-profiles/bwrap-userns-restrict "
+    "/etc/apparmor.d/ && apparmor_parser -r /etc/apparmor.d/bwrap-userns-restrict"
+)
+"""Lets an ordinary user run bubblewrap on Ubuntu 24.04, as later releases do. Its children get no capabilities."""
 _EFFECT = "native processes run without a sandbox, and tasks that require one are rejected"
 
 
@@ -36,19 +40,16 @@ def suggest_remedy(reason: str) -> str:
         return "install the packages bubblewrap and util-linux"
     if "unknown option" in reason.lower():
         return "this bubblewrap is too old: install version 0.5.0 or newer"
-    if reason.startswith("setpriv") and Path(APPARMOR_PROFILE).exists():
+    if apparmor.is_bubblewrap_restricted() and not apparmor.build_profile_args():
         return (
-            f"the AppArmor profile {Path(APPARMOR_PROFILE).name} prevents a sandbox from changing its user: run "
-            f"`ln -s {APPARMOR_PROFILE} /etc/apparmor.d/disable/ && apparmor_parser -R {APPARMOR_PROFILE}` as root"
+            "AppArmor prevents a sandbox from changing its user: to install a profile for the node's sandboxes, run "
+            f"`{shlex.quote(sys.executable)} -P -m {apparmor.__name__} install` as root"
         )
-    if reason.startswith("setpriv"):
-        return "a security module prevents a sandbox from changing its user: look for bwrap or setpriv in the audit log"
+    if reason.startswith("setpriv") or apparmor.build_profile_args():
+        return "a security module may restrict the sandbox: look for bwrap or setpriv in the audit log"
     if os.geteuid() == 0:
         return "root cannot create namespaces here: if the node runs in a container, make the container privileged"
     with suppress(OSError):  # Only Ubuntu's kernels have this setting.
-        if _APPARMOR_RESTRICTION.read_text().strip() == "1":
-            return (
-                "AppArmor restricts user namespaces: run the node as root, or load the profile "
-                f"{Path(APPARMOR_PROFILE).name} from the package apparmor-profiles"
-            )
+        if apparmor.USERNS_RESTRICTION.read_text().strip() == "1":
+            return f"AppArmor restricts user namespaces: run the node as root, or run `{_LOAD_UBUNTU_PROFILE}` as root"
     return "run the node as root, or allow user namespaces (sysctl user.max_user_namespaces)"
