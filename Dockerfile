@@ -22,7 +22,8 @@ RUN python3 -m compileall -q swarmbus \
     && python3 -c 'import swarmbus.supervisor.fork_server as template; template.load()'
 COPY tools/container-node /usr/local/bin/container-node
 RUN printf '#!/bin/sh\nexec python3 -P -m swarmbus.cli.supervisor "$@"\n' > /usr/local/bin/supervisor \
-    && printf '#!/bin/sh\nexec python3 -P -m swarmbus.cli.swarmctl "$@"\n' > /usr/local/bin/swarmctl \
+    && printf '#!/bin/sh\nPYTHONPATH=/opt/swarmbus exec python3 -P -m swarmbus.cli.swarmctl "$@"\n' \
+        > /usr/local/bin/swarmctl \
     && chmod 0755 /usr/local/bin/supervisor /usr/local/bin/swarmctl /usr/local/bin/container-node
 
 ENV PYTHONPATH=/opt/swarmbus \

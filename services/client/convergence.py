@@ -18,7 +18,7 @@ from swarmbus.kit.model.states import RestartCondition, TaskState, UpdateState
 from swarmbus.kit.model.status.health_summary import SlotKey, get_slot_key
 from swarmbus.kit.model.status.legacy_text import get_status_reason, get_update_reason
 from swarmbus.kit.model.status.progress import Progress, SlotProgress, Stage
-from swarmbus.kit.model.status.reasons import ReasonCode
+from swarmbus.kit.model.status.reasons import ReasonCode, describe_reason
 from swarmbus.kit.model.workloads.canary import describe_canary_step, is_waiting_for_promotion
 from swarmbus.kit.model.workloads.completion import Completion, get_completion, get_permitted_completion
 from swarmbus.kit.model.workloads.restarts import is_crash_loop
@@ -148,7 +148,8 @@ class Convergence:
         head = group[0]
         status_reason = get_status_reason(head.status)
         if head.status.state == TaskState.RUNNING:
-            reason = status_reason.detail if status_reason.code is ReasonCode.NOTE else ""
+            is_note = status_reason.code in {ReasonCode.NOTE, ReasonCode.RUNS_AS_ROOT}
+            reason = describe_reason(status_reason) if is_note else ""
         elif head.status.state == TaskState.COMPLETE:
             reason = ""  # The slot has completed, so don't show the errors of its earlier tasks.
         else:

@@ -1,7 +1,7 @@
 """Drops the static server's root privileges.
 
-A node without a sandbox starts the server as root if only root can read swarmbus's installation. No module can be
-imported after the switch, so this module loads those that the server would otherwise load on first use.
+The server starts as root if its service has no isolation. No module can be imported after the switch, so this module
+loads those that the server would otherwise load on first use.
 """
 
 from __future__ import annotations

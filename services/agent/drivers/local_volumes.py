@@ -49,6 +49,7 @@ def make_volumes(
         found[index] = named / each.source if each.source else own / str(index)
         if not found[index].parent.exists():
             make_directory(found[index].parent)
+        restrict_volumes_directory(named)
         if found[index].is_symlink() and not found[index].exists():
             raise Rejected(
                 f"volume {each.source} is a link to {found[index].readlink()}, which doesn't exist: reattach that disk, or "
@@ -57,6 +58,13 @@ def make_volumes(
         found[index].mkdir(mode=0o755, exist_ok=True)
         chown_if_unused(each, found[index], give)
     return found
+
+
+def restrict_volumes_directory(directory: Path) -> None:
+    """Close the directory of the named volumes to other users, no matter which program created it."""
+    with suppress(FileNotFoundError, PermissionError):  # A node without root may not own it.
+        if (mode := directory.stat().st_mode) & 0o067:
+            directory.chmod(mode & 0o710)
 
 
 def chown_if_unused(mount: Mount, volume: Path, set_owner: SetOwner) -> None:

@@ -60,7 +60,7 @@ class TaskSpec(NamedTuple):
     low_ports: bool = False
     """Whether the task may listen on ports below 1024, regardless of its user."""
     network: tuple[str, ...] = ()
-    """Arguments that prefix the command to enter the task's network namespace, before privileges are dropped."""
+    """Arguments that prefix the command to enter the task's network and mount namespaces, before privileges are dropped."""
     environment: str = ""
     """Path of an in-memory file with additional environment variables whose values must not be written to disk.
 

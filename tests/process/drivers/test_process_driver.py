@@ -55,6 +55,7 @@ from swarmbus.kit.model.specs import (
     TaskSpec,
 )
 from swarmbus.kit.model.states import LogStream, PublishMode
+from swarmbus.kit.runtime.host.dynamic_users import get_tasks_group_id
 from tests.support.components.process_tasks import (
     ProcessDriverHarness,
     bundle_of,
@@ -350,7 +351,8 @@ def test_user_groups_directory_and_privileges_are_applied() -> None:
         )
         controller = await shop.running(bundle_of("t1", container))
         await controller.wait()
-        assert await text_of(controller) == ["daemon", "1 4 4242", "/usr", "daemon /usr/sbin", "NoNewPrivs:\t1"]
+        groups = f"1 4 4242 {get_tasks_group_id()}"
+        assert await text_of(controller) == ["daemon", groups, "/usr", "daemon /usr/sbin", "NoNewPrivs:\t1"]
         own = await shop.running(bundle_of("t2", ContainerSpec(command=("sh", "-c", "touch mine && ls"), user="65534")))
         assert (await own.wait()).ok
         assert await text_of(own) == ["mine"]

@@ -15,10 +15,12 @@ import pytest
 from swarmbus.agent.drivers.api import Rejected
 from swarmbus.agent.drivers.isolation import sandbox
 from swarmbus.agent.drivers.isolation.process import IsolationSettings, choose_isolation
-from swarmbus.agent.drivers.process.spec import check_task_supported
+from swarmbus.agent.drivers.process.volumes import adopt_root_volumes
 from swarmbus.kit.model.specs import ContainerSpec, Mount
 from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.storage.local_volumes import PIN_LABEL
 from swarmbus.kit.model.workloads.isolation import PROCESS_ISOLATION
+from swarmbus.kit.runtime.host.system_commands import run_program
 from tests.support.components.process_tasks import NODE, ProcessDriverHarness, bundle_of, run, text_of
 from tests.support.running import run_async
 
@@ -97,26 +99,43 @@ def test_explicit_user_can_write_to_volume(is_sandboxed: bool) -> None:
 
 
 @needs_root
-@pytest.mark.parametrize("user", ["65534", ""])
-def test_task_is_sandboxed_or_rejected_when_its_user_cannot_reach_volume_directory(tmp_path: Path, user: str) -> None:
-    private_dir = tmp_path / "home"
-    private_dir.mkdir(mode=0o700)
-    node = replace(NODE, volumes_dir=str(private_dir / "state" / "worker" / "volumes"))
-    bundle = bundle_of("t1", script("true", DATA, user=user), node=node)
-    isolation = choose_isolation(bundle, "", "/bin")
-    assert isolation is not None
-    assert isolation.sandboxed
-    with pytest.raises(Rejected, match=f"under {private_dir}, which the task's user cannot access; .* one: no bwrap"):
-        check_task_supported(bundle, "no bwrap")
-    check_task_supported(bundle_of("t1", script("true", DATA, user="root"), node=node), "no bwrap")
+def test_uploaded_application_adopts_own_volume_that_root_wrote(tmp_path: Path) -> None:
+    volume, outside = tmp_path / "volume", tmp_path / "outside"
+    (volume / "uploads").mkdir(parents=True)
+    (volume / "uploads/row").touch()
+    outside.touch()
+    (volume / "link").symlink_to(outside)
+    own = msgspec.structs.replace(DATA, labels={PIN_LABEL: "yes"})
+    for container in (
+        script("true", own),
+        script("true", DATA, image="shop:1"),
+        script("true", msgspec.structs.replace(own, read_only=True), image="shop:1"),
+        script("true", own, image="shop:1", isolation="confined"),
+    ):
+        adopt_root_volumes(bundle_of("t1", container), 7, {0: volume})
+        assert volume.stat().st_uid == 0, container
+    adopt_root_volumes(bundle_of("t1", script("true", own, image="shop:1")), 7, {0: volume})
+    assert {each.lstat().st_uid for each in (volume, *volume.rglob("*"))} == {7}
+    assert outside.stat().st_uid == 0
+
+
+@needs_root
+def test_remedy_for_volume_of_root_makes_it_usable() -> None:
+    async def work(shop: ProcessDriverHarness) -> None:
+        text = "cd $SWARMBUS_VOLUME_NOTES && echo x >>list && wc -l <list"
+        assert await run_task(shop, "t1", script(text, DATA, user="root")) == ["1"]
+        with pytest.raises(Rejected, match="belongs to user 0") as error:
+            await run_task(shop, "t2", script(text, DATA))
+        await run_program(("/bin/sh", "-c", str(error.value).split("`")[1]), 10)
+        assert await run_task(shop, "t3", script(text, DATA)) == ["2"]
+
+    run(work)
 
 
 def test_task_with_explicit_user_and_mounts_runs_in_sandbox_when_one_is_available() -> None:
     bundle = bundle_of("t1", script(". $SWARMBUS_CONFIGS_DIR/start.sh", DATA, user="daemon"))
-    assert choose_isolation(bundle, "", "/bin") == IsolationSettings(sandboxed=True)
-    assert choose_isolation(bundle, "no bwrap", "/bin") is None, (
-        "without a sandbox, the task must get the path from a variable"
-    )
+    assert choose_isolation(bundle, "") == IsolationSettings(sandboxed=True)
+    assert choose_isolation(bundle, "no bwrap") is None, "without a sandbox, the task must get the path from a variable"
 
 
 @pytest.mark.parametrize(

@@ -125,9 +125,9 @@ async def logged(controller: Controller, text: str) -> None:
 
 
 @asynccontextmanager
-async def driver_harness() -> AsyncIterator[ProcessDriverHarness]:
+async def driver_harness(parent: Path | None = None) -> AsyncIterator[ProcessDriverHarness]:
     """Yield a loaded driver. Afterward, stop all tasks and check that nothing is left."""
-    with tempfile.TemporaryDirectory(prefix="process-") as name:
+    with tempfile.TemporaryDirectory(prefix="process-", dir=parent) as name:
         state_dir = Path(name)
         make_directory(state_dir / "run")
         harness = ProcessDriverHarness(state_dir)
@@ -143,11 +143,11 @@ async def driver_harness() -> AsyncIterator[ProcessDriverHarness]:
         assert not files.base_directory.exists(), "task files were left behind"
 
 
-def run(work: Callable[[ProcessDriverHarness], Coroutine[None, None, None]]) -> None:
-    """Run an async test with its own driver."""
+def run(work: Callable[[ProcessDriverHarness], Coroutine[None, None, None]], parent: Path | None = None) -> None:
+    """Run an async test with its own driver, whose state directory is in ``parent``."""
 
     async def within() -> None:
-        async with driver_harness() as harness:
+        async with driver_harness(parent) as harness:
             await work(harness)
 
     run_async(within(), timeout_s=50.0)

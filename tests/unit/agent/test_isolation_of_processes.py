@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -11,12 +10,14 @@ import msgspec
 import pytest
 
 from swarmbus.agent.core.task_bundle import NodeFacts, build_bundle
-from swarmbus.agent.drivers.isolation.argument_paths import existing_referenced_paths
-from swarmbus.agent.drivers.isolation.process import IsolationSettings, expose_paths_args
+from swarmbus.agent.drivers.isolation.argument_paths import find_named_paths, may_use_path
+from swarmbus.agent.drivers.isolation.path_exposure import TaskAccess, expose_paths_args
+from swarmbus.agent.drivers.isolation.process import IsolationSettings
 from swarmbus.agent.drivers.isolation.sandbox import build_enter_sandbox_command, build_sandbox_command, may_read_keys
 from swarmbus.agent.drivers.process.prepared_record import PreparedTaskRecord
-from swarmbus.agent.drivers.process.spec import PreparedTaskResources
+from swarmbus.agent.drivers.process.spec import PreparedTaskResources, get_executable_search_path
 from swarmbus.agent.drivers.process.spec import build_taskd_spec as make_process
+from swarmbus.agent.taskd.records import User
 from swarmbus.kit.model.specs import ContainerSpec, Platform, TaskSpec
 from swarmbus.operations.images.push import build_image_store_spec
 from tests.support.fakes.scripted_dispatcher import NODE, make_spec, make_task
@@ -34,7 +35,7 @@ def home_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def mounted_paths(paths: tuple[Path, ...], hidden: tuple[Path, ...] = ()) -> set[str]:
-    arguments = list(expose_paths_args(paths, hidden))
+    arguments = list(expose_paths_args(TaskAccess(User(7, 7), is_sandboxed=True), named=paths, hidden=hidden))
     return {arguments[at + 1] for at, argument in enumerate(arguments) if argument.endswith("bind-try")}
 
 
@@ -45,6 +46,9 @@ def mounted_paths(paths: tuple[Path, ...], hidden: tuple[Path, ...] = ()) -> set
         "cat <{home}/shop/server.py|sort",
         "--file={home}/shop/server.py",
         "~/shop/server.py",
+        "lib:{home}/shop/server.py",
+        "${{FILE:-{home}/shop/server.py}}",
+        "curl https://example.org/a -d @{home}/shop/server.py",
         'exec "$HOME/shop/server.py"',
         "cp x ${{HOME}}/shop/server.py;",
     ],
@@ -55,15 +59,14 @@ def test_paths_are_found_in_arguments_and_environment(home_dir: Path, text: str)
         ContainerSpec(args=("sh", command_text)),
         ContainerSpec(args=("sh",), env=(f"WHERE={command_text}",)),
     ):
-        assert home_dir / "shop/server.py" in existing_referenced_paths(container, "/bin")
+        assert home_dir / "shop/server.py" in find_named_paths(container)
 
 
 def test_sandbox_mounts_project_directory_without_its_siblings(home_dir: Path) -> None:
-    paths = existing_referenced_paths(
-        ContainerSpec(args=("python3", str(home_dir / "shop/server.py")), dir=str(home_dir / "shop/static")), "/bin"
+    paths = find_named_paths(
+        ContainerSpec(args=("python3", str(home_dir / "shop/server.py")), dir=str(home_dir / "shop/static"))
     )
-    if os.geteuid() == 0:
-        assert mounted_paths(paths) == {str(home_dir / "shop")}
+    assert mounted_paths(paths) == {str(home_dir / "shop")}
     assert str(home_dir / "other") not in mounted_paths(paths)
 
 
@@ -72,11 +75,48 @@ def test_sandbox_does_not_mount_project_directory_that_contains_node_state(home_
     assert str(home_dir / "shop") not in mounted_paths((path,), hidden=(home_dir / "shop/state",))
 
 
-@pytest.mark.parametrize("command", [("swarmctl", "db", "task", "serve"), ("sh", "-c", "exec swarmctl static .")])
-def test_task_that_runs_swarmctl_references_whole_virtual_environment(command: tuple[str, ...]) -> None:
-    """If its parent directory also has the node's state, the sandbox would otherwise have only the executables."""
-    assert Path(sys.prefix) in existing_referenced_paths(ContainerSpec(command=command), f"{sys.prefix}/bin")
-    assert Path(sys.prefix) not in existing_referenced_paths(ContainerSpec(command=("echo", "swarmctl")), "/bin")
+@pytest.mark.parametrize(
+    "text",
+    [
+        "mysql://root:pw@db/app",
+        "mongodb+srv://root@db",
+        "jdbc:mysql://root:3306/app",
+        "//root:pw@db/app",
+        "root:pw@tcp(db:3306)/root",
+        "root:pw@/root",
+        "postgres://app:a'b=/root:c@db/app",
+        "postgres://db/app?sslrootcert=/root/ca.pem",
+        "http://[::1]/root",
+        "${SCHEME}://root:pw@db",
+        "https://example.org/~/root",
+        "sqlite:////root/app.db",
+        "file:/root/app.db",
+        "backup@host:/root/copies",
+        '{"url": "redis://root:pw@cache"}',
+        "exec app --database=mysql://root:pw@db/app",
+        'cd "$DATA"/root',
+        "$(pwd)/root",
+        "c2VjcmV0+/root",
+    ],
+)
+def test_url_or_part_of_word_names_no_host_path(text: str) -> None:
+    assert find_named_paths(ContainerSpec(args=("app", text), env=(f"SETTING={text}",))) == ()
+
+
+def test_uploaded_application_names_no_host_path(home_dir: Path) -> None:
+    env = (f"HF_HOME={home_dir}/.cache", "CONF=~/shop/server.py", f"PATH={home_dir}/shop")
+    container = ContainerSpec(image="shop:1", command=("sh", f"{home_dir}/alone.py"), env=env)
+    task = TaskSpec(driver="process", container=container)
+    bundle = build_bundle(make_task(), make_spec(task=task), NodeFacts(id=NODE, hostname="h", platform=Platform()))
+    context = PreparedTaskResources(work_dir=Path("/work"), files={}, isolation=IsolationSettings(uid=7))
+    assert find_named_paths(container) == ()
+    assert str(home_dir) not in get_executable_search_path(container)
+    assert "HOME=/work" in make_process(bundle, (), context).env
+
+
+def test_mount_target_in_url_counts_as_used() -> None:
+    """A node without a sandbox must reject this task, which would otherwise write outside its volume."""
+    assert may_use_path(ContainerSpec(image="shop:1", env=("URL=sqlite:////data/app.db",)), Path("/data"))
 
 
 def test_sandbox_adds_no_mounts_for_system_paths_or_urls_in_arguments() -> None:
@@ -90,7 +130,7 @@ def test_sandbox_adds_no_mounts_for_system_paths_or_urls_in_arguments() -> None:
         "a/b",
         "/proc/1/root",
     )
-    assert mounted_paths(existing_referenced_paths(ContainerSpec(args=arguments), "/bin")) == set()
+    assert mounted_paths(find_named_paths(ContainerSpec(args=arguments))) == set()
 
 
 @pytest.mark.parametrize(
@@ -137,7 +177,7 @@ def assert_work_dir_is_reachable(closed: Path) -> None:
     arguments = build_sandbox_command(
         bundle,
         ContainerSpec(command=("true",)),
-        user=None,
+        user=User(7, 7),
         work_dir=work_dir,
         hidden=(closed / "node",),
         visible=(),

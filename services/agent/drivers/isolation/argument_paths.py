@@ -1,15 +1,17 @@
-"""Finds the host paths that a native process's command references, so that they stay visible inside its sandbox.
+"""Finds the host paths that an admin names in the spec of a native process.
 
-The process driver uses this module. Its only I/O is checking which paths exist.
+A named path widens the task's sandbox, or makes it run as root. So text that only resembles a path doesn't count:
+
+- No part of a URL is a path. ``mysql://root:pw@db/app`` doesn't name ``/root``.
+- A task with an image names no path. Its settings come from a repository, and were often written for a container.
 """
 
 from __future__ import annotations
 
 import os
 import re
-import shutil
-import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
@@ -19,46 +21,48 @@ PATHS_MAX: Final = 1000
 """Maximum number of referenced paths to check."""
 TEMPORARY: Final = Path("/tmp")  # noqa: S108 - the task has a private /tmp, which contains only the host files that the task references
 _NEVER: Final = frozenset(map(Path, ("/proc", "/dev", "/run", "/sys")))
-_PATH_PATTERN: Final = re.compile(r"(?:~|\$HOME|\$\{HOME\}|(?<![\w.}]))/[^\s'\"`:;,|&<>()=*?\[\]{}$\0]*")
-_STATIC_SERVER: Final = re.compile(r"\bswarmctl static\b")
-_INSTALLATION: Final = (Path(sys.executable), Path(sys.prefix), Path(sys.base_prefix), Path(__file__))
-"""The paths that ``swarmctl`` needs. They are private if swarmbus is installed in a home directory."""
-_USER_DIRECTORY_REFERENCE: Final = re.compile(r"(?:~|\$HOME|\$\{HOME\})/")
+_HOME: Final = r"(?:~|\$HOME|\$\{HOME\})"
+_REST: Final = r"/[^\s'\"`:;,|&<>()=*?\[\]{}$\0]*"
+_POSSIBLE_PATH: Final = re.compile(rf"(?:{_HOME}|(?<![\w.}}])){_REST}")
+_NAMED_PATH: Final = re.compile(rf"(?:(?<![^\s'\"`=:;,|&<>(@])|(?<=:-))(?<![\w}})]['\"]){_HOME}?{_REST}")
+"""Matches a path at the start of a word, a value, or a list item."""
+_URL: Final = re.compile(
+    r"(?<![^\s'\"`=;,|&<>(])(?:[\w+.-]+@|(?:file|sqlite3?|jdbc|s?ftp|s3):|//|[\w+.-]+:[^\s@/]{0,256}@)\S*|://\S*",
+    re.IGNORECASE,
+)
+"""Matches up to the next space, because passwords and queries contain any character. Includes ``user@host:/path``."""
 
 
-def existing_referenced_paths(
-    container: ContainerSpec, path: str, excluded_dir: Path | None = None
-) -> tuple[Path, ...]:
-    """Return the existing paths that a task references, its executable first, excluding paths under ``excluded_dir``."""
-    args = (*container.command, *container.args)
-    program = shutil.which(args[0], path=path)
-    own = _INSTALLATION if args[0] == "swarmctl" or _STATIC_SERVER.search(" ".join(args)) else ()
+def find_named_paths(container: ContainerSpec, excluded_dir: Path | None = None) -> tuple[Path, ...]:
+    """Return the existing paths that a task's spec names, excluding paths under ``excluded_dir``."""
     paths: dict[Path, None] = {}
-    for candidate in (*((Path(program),) if program else ()), *find_referenced_host_paths(container), *own):
+    for candidate in _to_paths(_find_names(container)):
         if excluded_dir is not None and excluded_dir in candidate.parents:
             continue
         # If the file doesn't exist, use its parent directory, because the file may be created later.
         existing = candidate if os.path.exists(candidate) else candidate.parent
-        if existing != TEMPORARY and os.path.exists(existing):
-            paths |= dict.fromkeys((existing, Path(os.path.realpath(existing))))
-    return tuple(candidate for candidate in paths if _NEVER.isdisjoint((candidate, *candidate.parents)))
+        if existing != TEMPORARY and os.path.exists(existing) and not _is_kernel_path(existing):
+            paths[existing] = None
+    return tuple(paths)
 
 
-def find_referenced_host_paths(container: ContainerSpec) -> Iterator[Path]:
-    """Yield the paths in a task's directory, command, arguments, and environment, whether or not they exist."""
-    home_dir = os.environ.get("HOME", "/")
-    texts = (container.dir, *container.command, *container.args, *(entry.partition("=")[2] for entry in container.env))
-    found = (name for text in texts for name in _PATH_PATTERN.findall(text))
-    for _, name in zip(range(PATHS_MAX), found, strict=False):
-        yield Path(os.path.normpath(re.sub(r"^(~|\$HOME|\$\{HOME\})", lambda _: home_dir, name)))
+def add_link_targets(paths: Iterable[Path]) -> tuple[Path, ...]:
+    both = dict.fromkeys(each for path in paths for each in (path, Path(os.path.realpath(path))))
+    return tuple(each for each in both if not _is_kernel_path(each))
+
+
+def may_use_path(container: ContainerSpec, directory: Path) -> bool:
+    """Return whether any text in a spec, even a URL, could refer to a directory. This never grants access."""
+    names = (name for text in _list_texts(container) for name in _POSSIBLE_PATH.findall(text))
+    return any(path.is_relative_to(directory) for path in _to_paths(names))
 
 
 def references_user_directory(container: ContainerSpec) -> bool:
-    """Return whether a task's command or environment references the home directory of the agent's user.
+    """Return whether a task names a path relative to the home directory of the agent's user.
 
-    A task that doesn't reference it may be given its own home directory.
+    A task that doesn't may be given its own home directory.
     """
-    return any(_USER_DIRECTORY_REFERENCE.search(text) for text in (*container.command, *container.args, *container.env))
+    return any(not name.startswith("/") for name in _find_names(container))
 
 
 def search_path_directories(path: str) -> Iterator[Path]:
@@ -66,3 +70,26 @@ def search_path_directories(path: str) -> Iterator[Path]:
     return (
         candidate for candidate in map(Path, path.split(":")) if candidate.is_absolute() and os.path.isdir(candidate)
     )
+
+
+def _is_kernel_path(path: Path) -> bool:
+    return not _NEVER.isdisjoint((path, *path.parents))
+
+
+def _list_texts(container: ContainerSpec) -> tuple[str, ...]:
+    return (container.dir, *container.command, *container.args, *(entry.partition("=")[2] for entry in container.env))
+
+
+def _find_names(container: ContainerSpec) -> Iterator[str]:
+    if container.image:
+        return
+    # The program and the working directory are whole paths, even if they contain spaces.
+    yield from filter(os.path.isabs, (container.dir, *(*container.command, *container.args)[:1]))
+    for text in _list_texts(container):
+        yield from _NAMED_PATH.findall(_URL.sub(" ", text))
+
+
+def _to_paths(names: Iterable[str]) -> Iterator[Path]:
+    home_dir = os.environ.get("HOME", "/")
+    for name in islice(names, PATHS_MAX):
+        yield Path(os.path.normpath(re.sub(f"^{_HOME}", lambda _: home_dir, name)))

@@ -27,11 +27,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-import swarmbus
 from swarmbus.agent.core.task_bundle import TaskBundle
 from swarmbus.agent.drivers import syscall_filter
 from swarmbus.agent.drivers.api import Command, Rejected
-from swarmbus.agent.drivers.isolation.process import parent_directory_args
+from swarmbus.agent.drivers.isolation.installation import list_installation_paths
+from swarmbus.agent.drivers.isolation.path_exposure import parent_directory_args
 from swarmbus.agent.drivers.isolation.sandbox import SYSTEM_PATH, build_private_root_args, build_tmpfs_args
 from swarmbus.agent.drivers.process.hosts import merge_hosts_entries
 from swarmbus.agent.drivers.task_network import get_task_network_namespace
@@ -195,13 +195,9 @@ def _build_read_only_args(path: Path) -> Iterator[str]:
 
 
 def _list_installation_paths() -> Iterator[Path]:
-    """Yield the paths of swarmbus and its Python outside the system's directories. Some applications run ``swarmctl``."""
-    prefixes = dict.fromkeys(map(Path, (sys.prefix, sys.base_prefix)))
-    paths = [prefix / name for prefix in prefixes for name in ("bin", "lib", "lib64", "pyvenv.cfg")]
-    paths.append(Path(swarmbus.__file__).parent)
-    for path in paths:
-        if path.exists() and {*_SOFTWARE, *paths}.isdisjoint(path.parents) and path not in _SOFTWARE:
-            yield path
+    """Return the paths of swarmbus and its Python outside the system's directories."""
+    paths = list_installation_paths()
+    return (each for each in paths if {*_SOFTWARE, *paths}.isdisjoint(each.parents) and each not in _SOFTWARE)
 
 
 def _check_mount_points(mounts: tuple[Mount, ...], provided: tuple[Path, ...]) -> None:

@@ -2,8 +2,10 @@
 
 The task runs as an unprivileged user that it shares only with tasks that use the same data, and in a sandbox if the
 node supports one. It can read world-readable files, but not files that only their owner can read. Paths that its
-command references are made visible even if a parent directory is inaccessible, such as a project in root's home
-directory.
+spec names are made visible even if a parent directory is inaccessible, such as a project in root's home directory.
+
+Invariant: such a task runs as root only if its spec names a private path, and the node has no sandbox. The locations of
+swarmbus, of the node's state, and of the programs on the node's search path never change a task's user.
 
 An agent that isn't root can't switch users. Only the sandbox then isolates the task, and without a sandbox the task
 runs unisolated.
@@ -12,15 +14,21 @@ runs unisolated.
 from __future__ import annotations
 
 import os
+import shlex
+import shutil
 import stat
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from swarmbus.agent.core.task_bundle import TaskBundle
-from swarmbus.agent.drivers.isolation.argument_paths import TEMPORARY, existing_referenced_paths
+from swarmbus.agent.drivers.api import Rejected
+from swarmbus.agent.drivers.isolation import path_exposure
+from swarmbus.agent.drivers.isolation.argument_paths import add_link_targets, find_named_paths
+from swarmbus.agent.drivers.isolation.installation import list_installation_paths, runs_swarmctl
+from swarmbus.agent.drivers.isolation.path_exposure import TaskAccess, list_resolution_steps
 from swarmbus.agent.drivers.process.volumes import owner_of_data
 from swarmbus.agent.taskd.launch import find_setpriv
 from swarmbus.agent.taskd.records import User
@@ -29,10 +37,9 @@ from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.confinement import CONFINED
 from swarmbus.kit.model.workloads.driver_fields import NONE, SANDBOX
 from swarmbus.kit.model.workloads.isolation import PROCESS_ISOLATION
+from swarmbus.kit.runtime.host.dynamic_users import is_dynamic_user
+from swarmbus.kit.runtime.host.ownership import list_path_components
 from swarmbus.kit.runtime.host.process_capabilities import can_switch_users
-
-ENTRIES_MAX: Final = 512
-"""If an inaccessible directory has more entries than this, only the paths that the command references are exposed."""
 
 
 class IsolationSettings(Value, frozen=True, kw_only=True):
@@ -53,15 +60,15 @@ def wants_default_isolation(container: ContainerSpec) -> bool:
     return container.isolation == PROCESS_ISOLATION and not container.user and not container.groups
 
 
-def choose_isolation(bundle: TaskBundle, no_sandbox: str, path: str) -> IsolationSettings | None:
+def choose_isolation(bundle: TaskBundle, no_sandbox: str) -> IsolationSettings | None:
     """Choose a task's user and sandbox, or return None to run the task exactly as its spec specifies.
 
-    ``no_sandbox`` is nonempty if this node can't create sandboxes. ``path`` is the executable search path.
+    ``no_sandbox`` is nonempty if this node can't create sandboxes. Raises Rejected.
     """
     container = bundle.container
     if container.isolation == CONFINED:
         return IsolationSettings(sandboxed=True, uid=owner_of_data(bundle))
-    if not wants_default_isolation(container) or (can_switch_users() and find_setpriv() is None):
+    if not wants_default_isolation(container):
         # The task doesn't get the default isolation, so sandbox it only if it has mounts. An unneeded sandbox could
         # hide paths that the task's own files reference. If no sandbox is available, mounts that require one have
         # already been rejected.
@@ -69,53 +76,89 @@ def choose_isolation(bundle: TaskBundle, no_sandbox: str, path: str) -> Isolatio
         return IsolationSettings(sandboxed=True) if needs_sandbox else None
     if not can_switch_users():
         return None if no_sandbox else IsolationSettings(sandboxed=True)
-    volumes_dir = Path(bundle.node.volumes_dir or os.devnull)
-    if no_sandbox and any(
-        _inaccessible_directories(referenced) for referenced in existing_referenced_paths(container, path, volumes_dir)
-    ):
-        # The command references paths that an unprivileged user can't reach, and only a sandbox could expose them. Run
-        # the task without isolation, because it couldn't run otherwise.
+    if find_setpriv() is None:
+        raise Rejected(
+            "cannot run the task as an unprivileged user: this node has no setpriv; install util-linux there, or use "
+            "--isolation none to run the task as root"
+        )
+    if no_sandbox and find_named_private_directory(bundle):
         return None
     return IsolationSettings(sandboxed=not no_sandbox, uid=owner_of_data(bundle))
 
 
-def expose_paths_args(paths: Iterable[Path], hidden: tuple[Path, ...]) -> Iterator[str]:
-    """Yield the bubblewrap arguments that expose these host paths and nothing else, in a sandbox with a private
-    ``/tmp``.
-    """
-    exposed: dict[Path, None] = {}
-    opened: set[Path] = set()
-    for path in paths:
-        directory = path if path.is_dir() else path.parent
-        inaccessible = _inaccessible_directories(path)
-        if not inaccessible or path == TEMPORARY:
+def find_named_private_directory(bundle: TaskBundle) -> Path | None:
+    """Return a directory that keeps an unprivileged task without a sandbox from a path that its spec names."""
+    uid = owner_of_data(bundle)
+    access = TaskAccess(User(uid, uid))
+    for path in list_named_paths(bundle):
+        private = [each for step in list_resolution_steps(path) for each in access.list_private_directories(step)]
+        if not private or any(map(_is_planted, list_path_components(path))):
             continue
-        opened.add(inaccessible[-1])
-        if inaccessible[0] != directory:
-            # The task references a path under a directory that its user can't enter. Expose the whole subdirectory that
-            # contains the path, because that subdirectory is probably the project. If it contains the node's state,
-            # expose only the referenced directory.
-            top = inaccessible[0] / directory.relative_to(inaccessible[0]).parts[0]
-            exposed[directory if any(top in state.parents for state in hidden) else top] = None
-        elif directory == TEMPORARY or len(entries := sorted(directory.iterdir())) > ENTRIES_MAX:
-            exposed[path] = None
-        else:
-            exposed |= dict.fromkeys(entries)
-    for directory in sorted(opened - {TEMPORARY}):
-        yield from ("--perms", "0755", "--tmpfs", str(directory))
-    for path in sorted(exposed):
-        if exposed.keys().isdisjoint(path.parents):
-            yield from parent_directory_args(path)
-            yield from ("--bind-try" if TEMPORARY in path.parents else "--ro-bind-try", str(path), str(path))
+        if not any(map(path.is_relative_to, list_installation_paths())) or not path_exposure.can_create_mount_views():
+            return private[-1]
+    return None
 
 
-def parent_directory_args(path: Path) -> Iterator[str]:
-    """Yield the bubblewrap arguments that make a path's parent directories traversable by all users.
+def _is_planted(path: Path) -> bool:
+    """Return whether a task or any local user may have created a path, which would let them make a task root."""
+    try:
+        uid = path.lstat().st_uid
+        return is_dynamic_user(uid) or (uid != 0 and bool(path.parent.stat().st_mode & stat.S_IWOTH))
+    except OSError:
+        return True
 
-    By default, bubblewrap creates parent directories with permissions as restrictive as those of the mounted path.
+
+def list_named_paths(bundle: TaskBundle) -> tuple[Path, ...]:
+    return find_named_paths(bundle.container, Path(bundle.node.volumes_dir or os.devnull))
+
+
+def find_host_program(container: ContainerSpec, path: str) -> tuple[Path, ...]:
+    """Return the program that a task's command finds on the search path ``path``, and the target if it is a link."""
+    name = (*container.command, *container.args)[0]
+    program = None if "/" in name else shutil.which(name, path=path)
+    return add_link_targets([Path(program)] if program and os.path.isabs(program) else [])
+
+
+def build_mount_view(container: ContainerSpec, user: User | None, state_dir: Path, path: str) -> tuple[str, ...]:
+    """Return the arguments that let a task without a sandbox reach its program, swarmbus, and its own files.
+
+    The result is empty if the task's user can reach them anyway, or if the node can't mount file systems.
     """
-    for directory in reversed(path.parents[:-1]):
-        yield from ("--perms", "0755", "--dir", str(directory))
+    if user is None or user.uid == 0:
+        return ()
+    own = (*list_installation_paths(), state_dir)
+    programs = (each for each in find_host_program(container, path) if not any(map(each.is_relative_to, own)))
+    options = [*path_exposure.expose_paths_args(TaskAccess(user), named=programs, exact=own, hidden=(state_dir,))]
+    return path_exposure.build_mount_view_command(options) if options and path_exposure.can_create_mount_views() else ()
+
+
+def check_files_reachable(container: ContainerSpec, access: TaskAccess, state_dir: Path, path: str) -> None:
+    """Raise Rejected if a task's user can't reach its program, swarmbus, or its own files."""
+    needed = [*list_installation_paths()] if runs_swarmctl(container) else []
+    if unreadable := [str(each) for each in needed if not _is_readable(each, access)]:
+        raise Rejected(
+            "the task's user cannot read this node's installation of swarmbus: run "
+            f"`chmod -R o+rX {shlex.join(unreadable)}` on the node"
+        )
+    if access.is_sandboxed:
+        return
+    if container.image or container.mounts:
+        needed.append(state_dir)
+    candidates = [found for each in path.split(":") if (found := find_host_program(container, each))]
+    if candidates and all(any(map(access.list_private_directories, each)) for each in candidates):
+        needed += candidates[0]
+    steps = (step for each in needed for step in list_resolution_steps(each))
+    private = sorted({str(each) for step in steps for each in access.list_private_directories(step.parent)})
+    if private and not path_exposure.can_create_mount_views():
+        raise Rejected(
+            f"the task's user cannot enter {private[0]}, which has its program or the node's state, and this node "
+            f"cannot mount file systems: run `chmod o+x {shlex.join(private)}` on the node"
+        )
+
+
+def _is_readable(path: Path, access: TaskAccess) -> bool:
+    """Return False for a path of an installation that was created with a umask such as 077."""
+    return access.user is None or not is_dynamic_user(access.user.uid) or bool(path.stat().st_mode & stat.S_IROTH)
 
 
 def build_bubblewrap_device_args() -> Iterator[str]:
@@ -129,17 +172,3 @@ def build_bubblewrap_device_args() -> Iterator[str]:
 
 
 _DEFAULT_DEVICES: Final = frozenset({"null", "zero", "full", "random", "urandom", "tty", "ptmx"})
-
-
-def _inaccessible_directories(path: Path) -> list[Path]:
-    """Return the directories above a path that a task can't enter, nearest first.
-
-    The host's ``/tmp`` counts as inaccessible, because a sandboxed task has its own private ``/tmp``.
-    """
-    directory = path if path.is_dir() else path.parent
-    switches_user = can_switch_users()
-    return [
-        each
-        for each in (directory, *directory.parents)
-        if each == TEMPORARY or (switches_user and not each.stat().st_mode & stat.S_IXOTH)
-    ]

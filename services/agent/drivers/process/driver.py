@@ -16,7 +16,6 @@ All in-memory state can be reloaded from these files or from taskd, so a restart
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import AsyncGenerator
 from functools import partial
 from typing import ClassVar, Final
@@ -34,12 +33,14 @@ from swarmbus.agent.drivers.api import (
 )
 from swarmbus.agent.drivers.isolation import sandbox
 from swarmbus.agent.drivers.isolation.confinement import find_missing_requirement
+from swarmbus.agent.drivers.local_volumes import restrict_volumes_directory
 from swarmbus.agent.drivers.process import task as process_task
 from swarmbus.agent.drivers.process.app_cache import AppCache
 from swarmbus.agent.drivers.process.prepared_record import read_prepared_record, trees_in_use
 from swarmbus.agent.drivers.process.runtime_cache import RuntimeCache
 from swarmbus.agent.drivers.process.spec import OPTIONS
 from swarmbus.agent.drivers.process.standby_copies import StandbyCopies
+from swarmbus.agent.drivers.process.state_access import grant_earlier_tasks_access, grant_tasks_access
 from swarmbus.agent.drivers.process.taskd_client import TaskdClient, has_tasks
 from swarmbus.agent.drivers.task_files import TaskFileStore
 from swarmbus.agent.drivers.task_ports import PortRange
@@ -52,6 +53,25 @@ from swarmbus.kit.runtime.host.process_capabilities import can_switch_users
 FINGERPRINT_RETRY_S: Final = 5.0
 OCI: Final = "oci"
 """The name of the oci driver, whose tasks taskd also supervises."""
+
+
+def _refresh_state_access(context: DriverContext) -> None:
+    """Repair the permissions that an earlier version left, without taking a running task's files from it."""
+    worker_dir = context.state_dir / "worker"
+    restrict_volumes_directory(worker_dir / "volumes")
+    if not can_switch_users():
+        return
+    earlier: set[int] = set()
+    for work_dir in (worker_dir / ProcessDriver.name).glob("*/work"):
+        prepared, uid = read_prepared_record(work_dir.parent), work_dir.stat().st_uid
+        if uid == 0 or prepared is None or (prepared.isolation is not None and prepared.isolation.sandboxed):
+            continue
+        grant_tasks_access(work_dir, context.state_dir)
+        if not prepared.has_tasks_group and not (worker_dir / "tasks" / work_dir.parent.name / "exit.json").exists():
+            earlier.add(uid)
+    if not grant_earlier_tasks_access(earlier, context.state_dir):
+        hint = "restart the native processes that an earlier version started, and then restart the node"
+        context.log.warning("local users can traverse the state directory", hint=hint)
 
 
 class ProcessDriver:
@@ -70,11 +90,8 @@ class ProcessDriver:
             prepared = read_prepared_record(each)
             if prepared is not None:
                 ports.reserve(prepared.ports)
-            work_dir = each / "work"
-            if work_dir.is_dir() and work_dir.stat().st_uid != os.geteuid():
-                # Let the task users traverse the path to the work directory again, because a node resets its state
-                # directory's permissions at startup.
-                process_task.make_traversable(work_dir, context.state_dir)
+        if self.name == ProcessDriver.name:
+            _refresh_state_access(context)
         used = partial(trees_in_use, worker_dir / ProcessDriver.name)
         apps = AppCache(worker_dir / "programs", used, context.clock)
         no_sandbox = await sandbox.unavailable_reason()

@@ -32,6 +32,10 @@ class PreparedTaskRecord(Value, frozen=True, kw_only=True):
     """Directories of the application, as relative paths, to put on the task's PATH."""
     runtimes: dict[str, str] = {}
     """The name of each runtime's directory in the runtime cache, by the runtime's name."""
+    has_tasks_group: bool = False
+    """False if version 0.4.0 or earlier prepared the task. See ``state_access.py``."""
+    private_directory: str = ""
+    """The directory for which the task runs as root, although it has the default isolation."""
 
 
 def read_prepared_record(directory: Path) -> PreparedTaskRecord | None:

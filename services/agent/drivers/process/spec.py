@@ -28,7 +28,13 @@ from swarmbus.agent.drivers.isolation.confinement import (
     check_confined_task,
     confine_launch,
 )
-from swarmbus.agent.drivers.isolation.process import IsolationSettings
+from swarmbus.agent.drivers.isolation.installation import build_installation_env_vars
+from swarmbus.agent.drivers.isolation.process import (
+    IsolationSettings,
+    build_mount_view,
+    find_host_program,
+    list_named_paths,
+)
 from swarmbus.agent.drivers.options import read_options
 from swarmbus.agent.drivers.process import volumes as process_volumes
 from swarmbus.agent.drivers.process.hosts import build_hosts_file_mount
@@ -45,7 +51,7 @@ from swarmbus.kit.model.workloads.confinement import CONFINED, find_confinement_
 from swarmbus.kit.model.workloads.driver_fields import NONE, find_unsupported_fields, get_non_default_fields
 from swarmbus.kit.model.workloads.leases import TASK_SOCKET_VARIABLE
 from swarmbus.kit.model.workloads.runtime_images import build_runtime_env_vars
-from swarmbus.kit.runtime.host.dynamic_users import get_volumes_group_id
+from swarmbus.kit.runtime.host.dynamic_users import get_tasks_group_id, get_volumes_group_id
 from swarmbus.kit.runtime.host.process_capabilities import RAISE_LIMITS, can_switch_users, find_missing_capabilities
 
 DRIVER: Final = "process"
@@ -105,6 +111,7 @@ class PreparedTaskResources(Struct, frozen=True, kw_only=True):
     """Environment variables that point to the task's secret and config directories."""
     hidden: tuple[Path, ...] = ()
     """The node's state directories, which are hidden from a sandboxed task."""
+    state_dir: Path = Path("/")
     volumes: Mapping[int, Path] = field(default_factory=dict)
     """The directories of the task's volume mounts, by mount index."""
     isolation: IsolationSettings | None = None
@@ -176,15 +183,9 @@ def _check_mounts(bundle: TaskBundle, no_sandbox: str) -> None:
     container = bundle.container
     is_none = container.isolation == NONE
     no_sandbox_reason = f"isolation {NONE} disables it" if is_none else f"this node cannot create one: {no_sandbox}"
-    if no_sandbox or is_none:
-        if target := process_volumes.mount_requiring_sandbox(container):
-            hint = "use {{.Task.Volume}} or the SWARMBUS_VOLUME_… variables to locate volumes"
-            raise Rejected(
-                f"container.mounts: mounting at {target} requires a sandbox, but {no_sandbox_reason}; {hint}"
-            )
-        if inaccessible := process_volumes.find_inaccessible_parent_dir(bundle):
-            reason = f"this node's volumes are under {inaccessible}, which the task's user cannot access"
-            raise Rejected(f"container.mounts: {reason}; a sandbox would provide access, but {no_sandbox_reason}")
+    if (no_sandbox or is_none) and (target := process_volumes.mount_requiring_sandbox(container)):
+        hint = "use {{.Task.Volume}} or the SWARMBUS_VOLUME_… variables to locate volumes"
+        raise Rejected(f"container.mounts: mounting at {target} requires a sandbox, but {no_sandbox_reason}; {hint}")
     if not no_sandbox:
         sandbox.check_sandbox(container)
 
@@ -208,6 +209,7 @@ def build_taskd_spec(bundle: TaskBundle, ports: tuple[ChosenPort, ...], context:
     bytes_max, files_max = parse_log_limits(task.driver_options)
     path = get_executable_search_path(container)
     sandbox_args: tuple[str, ...] = ()
+    namespaces = context.network.command if context.network is not None else ()
     visible = (*map(Path, context.files.values()), *([context.python] if context.python is not None else []))
     visible += tuple(dict.fromkeys(context.runtimes.values()))
     if bundle.task_socket:
@@ -235,12 +237,17 @@ def build_taskd_spec(bundle: TaskBundle, ports: tuple[ChosenPort, ...], context:
             referenced=None
             if sandbox.is_sandboxed(container)
             else (
-                *argument_paths.existing_referenced_paths(container, path, Path(bundle.node.volumes_dir or os.devnull)),
+                *find_host_program(container, path),
+                *argument_paths.add_link_targets(list_named_paths(bundle)),
                 *argument_paths.search_path_directories(path),
             ),
         )
-    elif user is not None and any(container.mounts[index].source for index in context.volumes):
-        user = user._replace(groups=(*user.groups, get_volumes_group_id()))
+    elif user is not None:
+        namespaces += build_mount_view(container, user, context.state_dir, path)
+        if user.uid:
+            user = user._replace(groups=(*user.groups, get_tasks_group_id()))
+        if any(container.mounts[index].source for index in context.volumes):
+            user = user._replace(groups=(*user.groups, get_volumes_group_id()))
     spec = TaskSpec(
         id=bundle.id,
         command=(*container.command, *container.args),
@@ -262,14 +269,15 @@ def build_taskd_spec(bundle: TaskBundle, ports: tuple[ChosenPort, ...], context:
         low_ports=context.isolation is not None
         and user is not None
         and any(port.number < FIRST_UNPRIVILEGED_PORT and not port.address for port in ports),
-        network=context.network.command if context.network is not None else (),
+        network=namespaces,
         environment=context.environment,
     )
     return confine_launch(spec, find_secret_env_templates(task)) if is_confined(task) else spec
 
 
 def get_executable_search_path(container: ContainerSpec) -> str:
-    own = dict(entry.partition("=")[::2] for entry in container.env)
+    """Return the directories in which the node looks for a task's program. An uploaded application can't add any."""
+    own = {} if container.image else dict(entry.partition("=")[::2] for entry in container.env)
     return own.get("PATH") or os.environ.get("PATH") or DEFAULT_PATH
 
 
@@ -358,6 +366,7 @@ def _build_environment(
         variables["USER"] = USER_NAME
         if container.isolation == CONFINED or not argument_paths.references_user_directory(container):
             variables["HOME"] = str(context.work_dir)
+    variables |= build_installation_env_vars(container)
     variables |= build_port_env_vars(ports)
     variables |= process_volumes.build_volume_env_vars(bundle)
     variables |= context.files

@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import stat
 from collections.abc import AsyncGenerator, Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -32,7 +31,14 @@ from swarmbus.agent.drivers.isolation.confinement import (
     write_system_files,
 )
 from swarmbus.agent.drivers.isolation.linux_capabilities import effective_capabilities
-from swarmbus.agent.drivers.isolation.process import IsolationSettings, choose_isolation, wants_default_isolation
+from swarmbus.agent.drivers.isolation.path_exposure import TaskAccess
+from swarmbus.agent.drivers.isolation.process import (
+    IsolationSettings,
+    check_files_reachable,
+    choose_isolation,
+    find_named_private_directory,
+    wants_default_isolation,
+)
 from swarmbus.agent.drivers.isolation.sandbox import may_read_keys
 from swarmbus.agent.drivers.local_volumes import chown_if_unused, make_volumes
 from swarmbus.agent.drivers.process import spec as process_spec
@@ -43,9 +49,14 @@ from swarmbus.agent.drivers.process.hosts import write_hosts_file
 from swarmbus.agent.drivers.process.prepared_record import PreparedTaskRecord, read_prepared_record
 from swarmbus.agent.drivers.process.runtime_cache import RuntimeCache
 from swarmbus.agent.drivers.process.standby_copies import StandbyCopies, StandbyCopy
+from swarmbus.agent.drivers.process.state_access import grant_tasks_access
 from swarmbus.agent.drivers.process.taskd_client import TaskdClient
 from swarmbus.agent.drivers.process.user_entries import has_passwd_entry, write_user_entries
-from swarmbus.agent.drivers.process.volumes import check_volume_ownership, grant_group_access_to_volumes
+from swarmbus.agent.drivers.process.volumes import (
+    adopt_root_volumes,
+    check_volume_ownership,
+    grant_group_access_to_volumes,
+)
 from swarmbus.agent.drivers.task_network import get_task_network_namespace
 from swarmbus.agent.drivers.task_ports import (
     FIRST_PORT,
@@ -68,6 +79,7 @@ from swarmbus.kit.model.validation.secret_variables import find_secret_env_templ
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.model.workloads.runtime_images import is_runtime_image
 from swarmbus.kit.runtime.files import make_directory, write_atomic
+from swarmbus.kit.runtime.host.process_capabilities import can_switch_users
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.threads import await_completion
 
@@ -163,7 +175,10 @@ class ProcessController:
         info = await self._fetch_task_info()
         prepared = read_prepared_record(self._directory) or PreparedTaskRecord()
         address = prepared.network.address if prepared.network is not None else ""
-        return api.Observed(pid=info.pid, ports=build_port_statuses(prepared.ports), address=address)
+        note = ""
+        if prepared.private_directory:
+            note = format_reason(Reason(code=ReasonCode.RUNS_AS_ROOT, detail=prepared.private_directory))
+        return api.Observed(pid=info.pid, ports=build_port_statuses(prepared.ports), address=address, word=note)
 
     async def wait(self) -> api.Exit:
         self._raise_if_task_gone()
@@ -320,12 +335,17 @@ class ProcessController:
 
     def _create_task_directory(self, bundle: api.TaskBundle, isolation: IsolationSettings | None) -> None:
         user = process_spec.get_effective_user(bundle.container, isolation)
+        access = TaskAccess(user, is_sandboxed=process_spec.runs_in_sandbox(bundle.container, isolation))
+        if user is not None:
+            path = process_spec.get_executable_search_path(bundle.container)
+            check_files_reachable(bundle.container, access, self._state.state_dir, path)
         work_dir = self._directory / "work"
         make_directory(work_dir)
         volumes = self._ensure_volume_directories(bundle, isolation)
         if isolation is not None and isolation.uid:
+            adopt_root_volumes(bundle, isolation.uid, volumes)
             check_volume_ownership(bundle, isolation.uid, volumes)
-        if volumes and user is not None and not process_spec.runs_in_sandbox(bundle.container, isolation):
+        if volumes and user is not None and not access.is_sandboxed:
             grant_group_access_to_volumes(self._state.volumes_dir)
         if user is not None and is_confined(bundle.spec.task):
             write_system_files(self._directory, bundle, user)
@@ -335,7 +355,12 @@ class ProcessController:
                 self._write_hosts_file(bundle, isolation)
         if user is not None:
             os.chown(work_dir, user.uid, user.gid)
-            make_traversable(work_dir, self._state.state_dir)
+        self._grant_access(work_dir, bundle, isolation)
+
+    def _grant_access(self, path: Path, bundle: api.TaskBundle, isolation: IsolationSettings | None) -> None:
+        has_user = process_spec.get_effective_user(bundle.container, isolation) is not None
+        if has_user and not process_spec.runs_in_sandbox(bundle.container, isolation):
+            grant_tasks_access(path, self._state.state_dir)
 
     def _write_user_entries(self, isolation: IsolationSettings | None) -> None:
         if isolation is not None and isolation.user is not None:
@@ -355,6 +380,7 @@ class ProcessController:
             work_dir=self._directory / "work",
             files=prepared.files,
             hidden=(self._state.state_dir, self._state.run_dir),
+            state_dir=self._state.state_dir,
             volumes=self._ensure_volume_directories(bundle, prepared.isolation),
             isolation=prepared.isolation,
             network=prepared.network,
@@ -368,9 +394,7 @@ class ProcessController:
 
     def _choose_isolation(self, bundle: api.TaskBundle) -> IsolationSettings | None:
         """Choose the task's isolation, and log a warning if the task runs as root and can read a manager's keys."""
-        isolation = choose_isolation(
-            bundle, self._state.no_sandbox, process_spec.get_executable_search_path(bundle.container)
-        )
+        isolation = choose_isolation(bundle, self._state.no_sandbox)
         user = process_spec.get_effective_user(bundle.container, isolation)
         is_root = os.geteuid() == 0 and (user is None or user.uid == 0)
         if is_root and may_read_keys(bundle.container) and (self._state.state_dir / "raft" / "data.key").exists():
@@ -451,8 +475,9 @@ class ProcessController:
         if program.app:
             user = process_spec.get_effective_user(bundle.container, isolation)
             self._state.standby.provide_app_files(self._directory / "work", program.app, user, standby)
-        if program.python and process_spec.get_effective_user(bundle.container, isolation) is not None:
-            make_traversable(self._state.programs.cached_directory_path(program.python), self._state.state_dir)
+        if program.python:
+            self._grant_access(self._state.programs.cached_directory_path(program.python), bundle, isolation)
+        is_exempt = isolation is None and wants_default_isolation(bundle.container) and can_switch_users()
         files = self._write_secrets_and_configs(bundle, ports, isolation)
         prepared = PreparedTaskRecord(
             ports=ports,
@@ -464,6 +489,8 @@ class ProcessController:
             app_env=program.env,
             app_path=program.path,
             runtimes=runtimes,
+            has_tasks_group=True,
+            private_directory=str(find_named_private_directory(bundle) or "") if is_exempt else "",
         )
         write_atomic(self._directory / "prepared.json", msgspec.json.encode(prepared))
 
@@ -555,17 +582,6 @@ class ProcessController:
             return await self._client.wait_for_output_or_exit(self._id, segment, records)
         except NotFound:
             return True
-
-
-def make_traversable(work_dir: Path, state_dir: Path) -> None:
-    """Make the parents of a task's directory traversable, so that a task that runs as another user can reach it.
-
-    The parents still can't be listed, and their other entries are protected by their own permissions.
-    """
-    for directory in work_dir.parents:
-        directory.chmod(stat.S_IMODE(directory.stat().st_mode) | 0o011)
-        if directory == state_dir:
-            return
 
 
 @contextlib.contextmanager

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import stat
 from collections.abc import Mapping
 from pathlib import Path
@@ -21,19 +22,14 @@ from typing import Final
 
 from swarmbus.agent.core.task_bundle import TaskBundle
 from swarmbus.agent.drivers.api import Rejected
-from swarmbus.agent.drivers.isolation.argument_paths import find_referenced_host_paths
+from swarmbus.agent.drivers.isolation.argument_paths import may_use_path
 from swarmbus.kit.model.specs import ContainerSpec, Mount
 from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.storage.local_volumes import PIN_LABEL
 from swarmbus.kit.model.workloads.isolation import ADVISORY_READ_ONLY_LABEL, PROCESS_ISOLATION
 from swarmbus.kit.runtime.host.dynamic_users import derive_user_id, get_volumes_group_id, is_dynamic_user
-from swarmbus.kit.runtime.host.process_capabilities import can_switch_users
 
 VARIABLE: Final = "SWARMBUS_VOLUME_"
-STATE_DEPTH: Final = 2
-"""Number of directory levels from the node's state directory down to the volumes directory.
-
-Tasks can already traverse these levels, so only the directories above them need a permission check.
-"""
 
 
 def build_volume_env_vars(bundle: TaskBundle) -> dict[str, str]:
@@ -48,27 +44,9 @@ def mount_requiring_sandbox(container: ContainerSpec) -> str:
     is_advisory = container.labels.get(ADVISORY_READ_ONLY_LABEL) == "true"
     for mount in container.mounts:
         works_by_path = mount.type is MountType.VOLUME and mount.source and (is_advisory or not mount.read_only)
-        if not works_by_path or _is_mount_target_referenced(container, Path(mount.target)):
+        if not works_by_path or may_use_path(container, Path(mount.target)):
             return mount.target
     return ""
-
-
-def _is_mount_target_referenced(container: ContainerSpec, target: Path) -> bool:
-    return any(target in (path, *path.parents) for path in find_referenced_host_paths(container))
-
-
-def find_inaccessible_parent_dir(bundle: TaskBundle) -> Path | None:
-    """Return the ancestor of the state directory that keeps a task's user from reaching its volumes, or None.
-
-    This happens, for example, if the node runs in root's home directory.
-    """
-    container = bundle.container
-    name = container.user.partition(":")[0]
-    runs_as_agent = name in {"root", "0"} if name else container.isolation != PROCESS_ISOLATION
-    if not can_switch_users() or runs_as_agent or not any(mount.type is MountType.VOLUME for mount in container.mounts):
-        return None
-    above = Path(bundle.node.volumes_dir).parents[STATE_DEPTH:]
-    return next((directory for directory in above if not directory.stat().st_mode & stat.S_IXOTH), None)
 
 
 def owner_of_data(bundle: TaskBundle) -> int:
@@ -96,6 +74,24 @@ def _host_path(bundle: TaskBundle, mount: Mount) -> Path:
     return Path(mount.source if mount.type is MountType.BIND else f"{bundle.node.volumes_dir}/{mount.source}")
 
 
+def adopt_root_volumes(bundle: TaskBundle, uid: int, volumes: Mapping[int, Path]) -> None:
+    """Give a database or an uploaded application its own volumes, if root owns them. Raises OSError.
+
+    Version 0.4.0 and earlier could run these tasks as root. A confined task gets nothing, because an operator controls it.
+    """
+    if not bundle.container.image or bundle.container.isolation != PROCESS_ISOLATION:
+        return
+    for index, volume in volumes.items():
+        mount = bundle.container.mounts[index]
+        if mount.read_only or mount.labels.get(PIN_LABEL) != "yes" or volume.is_symlink() or volume.stat().st_uid:
+            continue
+        for _, directories, files, parent in os.fwalk(volume, topdown=False):
+            for name in (*directories, *files):
+                if os.lstat(name, dir_fd=parent).st_uid == 0:
+                    os.chown(name, uid, uid, dir_fd=parent, follow_symlinks=False)
+        os.chown(volume, uid, uid)  # This comes last, so that the next task finishes an interrupted change.
+
+
 def check_volume_ownership(bundle: TaskBundle, uid: int, volumes: Mapping[int, Path]) -> None:
     """Raise Rejected if a volume belongs to another user and is inaccessible to a task that specifies no user."""
     for index, volume in volumes.items():
@@ -103,6 +99,9 @@ def check_volume_ownership(bundle: TaskBundle, uid: int, volumes: Mapping[int, P
         wanted = stat.S_IROTH | stat.S_IXOTH | (0 if mount.read_only else stat.S_IWOTH)
         if found.st_uid != uid and found.st_mode & wanted != wanted:
             hint = f"give the service --user {found.st_uid}" + ("" if mount.read_only else ", or mount it read-only")
+            if found.st_uid == 0:
+                path = shlex.quote(str(volume.resolve()))
+                hint += f"; to hand it to the task instead, run `chown -R {uid}:{uid} {path}` on the node"
             raise Rejected(f"container.mounts[{index}]: volume {mount.source} belongs to user {found.st_uid}: {hint}")
 
 

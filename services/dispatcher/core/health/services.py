@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from functools import partial
+from itertools import islice
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -22,7 +23,7 @@ from swarmbus.dispatcher.core.health.jobs import diagnose_cron_schedule, diagnos
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer, PlacementResult
 from swarmbus.dispatcher.core.health.ports import find_outage, find_traffic_issues
 from swarmbus.dispatcher.core.health.rejected_writes import why_write_rejected
-from swarmbus.dispatcher.core.health.slots import find_unserved_issue, list_volume_problems
+from swarmbus.dispatcher.core.health.slots import INSPECTED_TASKS_MAX, find_unserved_issue, list_volume_problems
 from swarmbus.dispatcher.core.health.suspects import find_crash_cause
 from swarmbus.dispatcher.core.health.task_reports import find_status_issues, find_unsaved_database_issues
 from swarmbus.dispatcher.core.health.tasks import diagnose_task
@@ -45,14 +46,18 @@ from swarmbus.dispatcher.core.tasks import (
     is_global,
     is_job,
     is_task_active,
+    is_task_running,
 )
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import BAD, WARN
+from swarmbus.kit.model.status.legacy_text import get_status_reason
+from swarmbus.kit.model.status.reasons import ReasonCode, describe_reason
 from swarmbus.kit.model.workloads.completion import Completion, get_permitted_completion
 from swarmbus.kit.model.workloads.constraints import parse_constraints
+from swarmbus.kit.model.workloads.isolation import PROCESS_ISOLATION
 from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 
 
@@ -98,6 +103,23 @@ def find_service_issues(context: IssueContext, service: Service) -> Iterator[Iss
     yield from find_volume_issues(context, problems)
     yield from find_status_issues(context, service)
     yield from find_unsaved_database_issues(context, service)
+    yield from _find_root_task_issue(context, service)
+
+
+def _find_root_task_issue(context: IssueContext, service: Service) -> Iterator[Issue]:
+    """Report a native process that runs as root, although its spec doesn't request that."""
+    if service.spec.task.container.isolation != PROCESS_ISOLATION:
+        return
+    for task in islice(context.state.tasks_of_service(service.id).values(), INSPECTED_TASKS_MAX):
+        if is_task_running(task) and (reason := get_status_reason(task.status)).code is ReasonCode.RUNS_AS_ROOT:
+            text = f"service {service.name} {describe_reason(reason)}, because its node has no sandbox"
+            remedy = (
+                "move the files, or repair the sandbox with `supervisor doctor` on that node; to keep running as root, "
+                f"run `swarmctl service update --user root {service.name}`"
+            )
+            since = task.status.applied_at
+            yield build_service_issue("service", service, WARN, text, "root", since=since, remedy=remedy)
+            return
 
 
 def _find_second_server_issue(context: IssueContext, service: Service) -> Iterator[Issue]:

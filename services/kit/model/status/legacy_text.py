@@ -53,7 +53,9 @@ _NODE_MESSAGES = {
     ReasonCode.RESTARTING: "restarting, expected by {expected_by}",
     ReasonCode.DUPLICATE_IDENTITY: "two machines have the identity of this node: {detail}",
 }
-_FORMATS = _ERRORS | _WAITS | _SHUTDOWNS | _NODE_MESSAGES
+_NOTES = {ReasonCode.RUNS_AS_ROOT: "runs as root to reach a path in {detail}"}
+"""The formats of the note in the ``TaskStatus.message`` of a running task."""
+_FORMATS = _ERRORS | _NOTES | _WAITS | _SHUTDOWNS | _NODE_MESSAGES
 _OPTIONAL_DETAIL = compile_lazily(r"(: \{detail\}| \(\{detail\}\))$")
 """Matches the end of a format that is omitted if there is no detail."""
 _FIELD_PATTERNS = {"exit_code": r"\d{1,10}", "subject": r"\S+"}
@@ -122,7 +124,11 @@ def get_status_reason(status: TaskStatus) -> Reason:
         return NO_REASON
     if (started := _STARTED.fullmatch(status.message)) is not None:
         image, digest, note = started.groups("")
-        return Reason(code=ReasonCode.NOTE, subject=digest, detail=image + note) if note else Reason(subject=digest)
+        return (
+            replace(_parse_reason(image + note, _NOTES, ReasonCode.NOTE), subject=digest)
+            if note
+            else Reason(subject=digest)
+        )
     return _parse_reason(status.message, _WAITS if status.state is TaskState.NEW else {}, ReasonCode.NOTE)
 
 

@@ -48,6 +48,8 @@ class ReasonCode(StrEnum):
     """The task was stopped to free resources for the service ``subject``."""
     IDLE = "idle"
     """The task was stopped because its service scaled to zero."""
+    RUNS_AS_ROOT = "runs-as-root"
+    """The task runs as root, because it names a path in the private directory ``detail`` and has no sandbox."""
 
     RESTARTING = "restarting"
     """The node announced a restart, and is ``expected_by`` a certain time."""
@@ -123,6 +125,7 @@ _DESCRIPTIONS = {
     ReasonCode.DIRECTORY_MISSING: "this node lacks the data that the service had in {detail} on node {subject}",
     ReasonCode.PREEMPTED: "preempted by service {subject}",
     ReasonCode.IDLE: "idle",
+    ReasonCode.RUNS_AS_ROOT: "runs as root to reach a path in {detail}",
     ReasonCode.RESTARTING: "restarting",
     ReasonCode.DUPLICATE_IDENTITY: "two hosts are using this node's identity: {detail}",
 }

@@ -32,6 +32,11 @@ def get_volumes_group_id() -> int:
     return _get_dynamic_uid_range()[0]
 
 
+def get_tasks_group_id() -> int:
+    """Return the group whose members may traverse the node's state directory."""
+    return _get_dynamic_uid_range()[0] - 1
+
+
 @cache
 def _get_dynamic_uid_range() -> tuple[int, int]:
     """Return the first ID and the size of the range of dynamic user IDs.

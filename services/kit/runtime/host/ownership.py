@@ -41,7 +41,7 @@ def find_ownership_problem(path: Path, *, is_shared: bool = False, below: Path =
     """
     end = Path(os.path.realpath(path))
     closed: list[Path] = []
-    for component in _path_components(path):
+    for component in list_path_components(path):
         if (
             component in below.parents
             or any(each in component.parents for each in closed)
@@ -65,7 +65,7 @@ def find_ownership_problem(path: Path, *, is_shared: bool = False, below: Path =
     return ""
 
 
-def _path_components(path: Path) -> Iterator[Path]:
+def list_path_components(path: Path) -> Iterator[Path]:
     """Yield every directory and symbolic link that resolving a path traverses, and the final target."""
     at, left, links = Path("/"), [*reversed(path.absolute().parts[1:])], 0
     yield at
