@@ -68,6 +68,8 @@ KERNEL = _cached("kernel", KERNEL_OPTIONS) / "linux"
 DISK = _cached("system", PACKAGES, DISK_SIZE, *ENGINE_PROGRAMS) / "disk"
 ENGINE = DISK.with_name("engine")
 """The directory of ``ENGINE_PROGRAMS``."""
+APPARMOR = _cached("apparmor")
+"""A root directory with AppArmor's parser. Debian 12's is too old for the rules that Ubuntu uses."""
 UV_CACHE = CACHE / "uv"
 """The packages for the server's Python. `swarmctl init` would download them, but tests have no network."""
 
@@ -86,6 +88,12 @@ def build_system(source: str, work: Path, result: Path) -> None:
         program = shutil.which(name, path=f"{root}/usr/sbin:{root}/usr/bin")
         shutil.copy(program or root / name, result / ENGINE.name / name)
     _run("mke2fs", "-q", "-t", "ext4", "-E", "lazy_itable_init=0", "-d", root, result / DISK.name, DISK_SIZE)
+
+
+def build_apparmor(source: str, work: Path, result: Path) -> None:
+    """Unpack AppArmor without installing it, so that no profile is loaded."""
+    options = ("--variant=extract", f"--aptopt={STALE_INDEX} false", "--include=apparmor,apparmor-profiles,base-files")
+    _run("unshare", "--mount", "mmdebstrap", *options, SUITE, result, source)
 
 
 def build_kernel(source: str, work: Path, result: Path) -> None:
@@ -139,12 +147,12 @@ def _run(*command: str | Path, cwd: Path | None = None) -> str:
     return done.stdout
 
 
-def _find_source() -> str:
-    """Return the line of sources.list for ``SUITE`` on this host's mirror."""
+def find_source(suite: str) -> str:
+    """Return the line of sources.list for a suite on this host's mirror."""
     mirrors = _run("apt-get", "indextargets", "--format", "$(REPO_URI)", "Label: Debian").split()
     if not mirrors or platform.machine() != "x86_64":
         raise OSError("it needs Debian on x86-64, after `apt-get update`")
-    return f"deb [signed-by={KEYRING}] {mirrors[0]} {SUITE} main"
+    return f"deb [signed-by={KEYRING}] {mirrors[0]} {suite} main"
 
 
 def _build_part(directory: Path, build: Callable[[str, Path, Path], None]) -> None:
@@ -155,13 +163,13 @@ def _build_part(directory: Path, build: Callable[[str, Path, Path], None]) -> No
         work = Path(name)
         work.chmod(0o755)  # apt downloads as another user
         (work / "result").mkdir()
-        build(_find_source(), work, work / "result")
+        build(find_source(SUITE), work, work / "result")
         (work / "result").rename(directory)
 
 
 def main() -> int:
     """Build the missing parts, remove outdated ones, and return the exit code."""
-    parts = {KERNEL.parent: build_kernel, DISK.parent: build_system}
+    parts = {APPARMOR: build_apparmor, KERNEL.parent: build_kernel, DISK.parent: build_system}
     CACHE.mkdir(exist_ok=True)
     for outdated in set(CACHE.iterdir()) - {*parts, UV_CACHE}:
         shutil.rmtree(outdated)
