@@ -25,6 +25,7 @@ from swarmbus.operations.builders.go import prepare_go
 from swarmbus.operations.builders.node.language import prepare_node
 from swarmbus.operations.builders.python.package_changes import names_only_known_packages
 from swarmbus.operations.builders.python.toolchain import prepare_python
+from swarmbus.operations.builders.runtime_libraries import add_runtime_libraries
 from swarmbus.operations.builders.source_files import walk_files
 from swarmbus.operations.builders.toolchain import PLACEHOLDER, BuildRequest, Language, Toolchain
 from swarmbus.spec.apps.command_tokens import list_command_tokens
@@ -61,7 +62,7 @@ _TEMPLATE: Final = re.compile(r"\{\{(?:(?!\}\}).)*\}\}", re.DOTALL)
 
 def prepare_toolchains(request: BuildRequest) -> list[Toolchain]:
     """Return the toolchain of each language that an application uses."""
-    return [toolchain for language in LANGUAGES if (toolchain := language(request)) is not None]
+    return add_runtime_libraries(request, [found for language in LANGUAGES if (found := language(request)) is not None])
 
 
 def build_app_files(request: BuildRequest, toolchains: Sequence[Toolchain]) -> tuple[Path, Sequence[str]]:

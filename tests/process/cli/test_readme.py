@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import shutil
-import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,11 +16,10 @@ from tests.support.manual import Shell, run_page, steps
 from tests.support.nodes.swarm import command_of, processes_of
 from tests.support.paths import ROOT
 from tests.support.third_party.database_runtimes import download_runtime
-from tests.support.third_party.python_trees import INTERPRETER, NATIVE_ARCH, full_version
+from tests.support.third_party.language_runtimes import MISSING, build_offline_environment
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.system, pytest.mark.timeout(400)]
-WHEELS = Path(sys.prefix) / "django-wheels"
 IS_POLLED = re.compile("swarmctl (why|db ls)").match
 # These commands prompt in a terminal.
 WITHOUT_TERMINAL = {
@@ -33,26 +31,15 @@ WITHOUT_TERMINAL = {
 @pytest.fixture
 def shell() -> Iterator[Shell]:
     """A shell in a copy of the examples. Its HOME has a short path, for the node's sockets."""
-    if INTERPRETER is None or not WHEELS.is_dir() or shutil.which("curl") is None:
+    if MISSING or shutil.which("curl") is None:
         pytest.skip("run `make test-deps` for curl, Python, and the example's wheels")
     download_runtime(Engine.POSTGRES, 18)
     with tempfile.TemporaryDirectory(prefix="readme-") as name:
         home = Path(name)
         home.chmod(0o755)  # The database runs as another user.
-        # The tests have only one version of Python.
-        shutil.copytree(ROOT / "examples/todo", home / "examples/todo", ignore=shutil.ignore_patterns(".python-*"))
-        python = home / "interpreters" / f"cpython-{full_version()}-linux-{NATIVE_ARCH}-gnu"
-        shutil.copytree(INTERPRETER, python, symlinks=True)
-        environment = {
-            "HOME": name,
-            "SWARM_SOCKET": str(home / "swarm/n1/control.sock"),
-            "XDG_CACHE_HOME": str(home / "cache"),
-            "UV_PYTHON_INSTALL_DIR": str(python.parent),
-            "UV_PYTHON_DOWNLOADS": "never",
-            "UV_OFFLINE": "1",
-            "UV_FIND_LINKS": str(WHEELS),
-        }
-        shell = Shell(home, environment)
+        shutil.copytree(ROOT / "examples/todo", home / "examples/todo")
+        environment = {"HOME": name, "SWARM_SOCKET": str(home / "swarm/n1/control.sock")}
+        shell = Shell(home, environment | build_offline_environment(home))
         try:
             shell.run("cd")
             yield shell

@@ -38,6 +38,11 @@ def package(**fields: object) -> dict[str, str]:
     return {"package.json": json.dumps(fields)}
 
 
+@pytest.fixture(autouse=True)
+def _without_conda_forge(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SWARMBUS_CONDA_MIRROR", (tmp_path / "missing").as_uri())
+
+
 @pytest.fixture
 def mirror(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A release mirror, on a host that has no Node.js."""

@@ -22,8 +22,11 @@ from swarmbus.kit.errors import Unavailable
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.kit.runtime.files import READ_BYTES
 from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
+from swarmbus.operations.builders.binaries import find_system_requirements
 from swarmbus.operations.builders.build_cache import compute_cache_key, get_or_build_directory
+from swarmbus.operations.builders.elf_edits import add_library_path
 from swarmbus.operations.builders.node.version_ranges import Version, format_version, parse_version
+from swarmbus.operations.builders.runtime_libraries import SUPPLIED_LIBRARIES
 from swarmbus.operations.builders.toolchain import BuildRequest
 
 MIRROR_VARIABLE: Final = "NODEJS_ORG_MIRROR"
@@ -33,6 +36,8 @@ TIMEOUT_S: Final = 20.0
 DOWNLOAD_BYTES_MAX: Final = 256 << 20
 _ARCHITECTURES: Final = {"x86_64": "x64", "aarch64": "arm64"}
 _NPM: Final = "lib/node_modules/npm"
+_LAYOUT: Final = 1
+"""Change this whenever a code change makes the same installation produce another runtime."""
 _DESCRIBE: Final = (
     "JSON.stringify([process.execPath, process.version, process.release.lts || '', Object.keys(process.config.variables)"
     ".some(name => name.startsWith('node_shared') && String(process.config.variables[name]) === 'true')])"
@@ -50,6 +55,9 @@ class NodeInstallation(NamedTuple):
     portable_architecture: str = ""
     """The architecture of the Linux nodes that can run a copy of it. Empty if it needs this host's libraries."""
     lts_name: str = ""
+    wanted: str = ""
+    """The range or alias of the versions that the application accepts."""
+    is_from_conda: bool = False
 
     @property
     def npm_directory(self) -> Path | None:
@@ -73,6 +81,7 @@ def find_local_node(directory: Path) -> NodeInstallation | None:
         )
         path, version, lts_name, uses_shared_libraries = json.loads(output)
         binary = read_binary_platform(Path(path))
+        uses_shared_libraries |= bool(find_system_requirements([Path(path)], SUPPLIED_LIBRARIES)[1])
     except (OSError, ValueError, subprocess.SubprocessError):
         return None
     prefix = Path(path).parent.parent
@@ -151,13 +160,23 @@ def copy_runtime(request: BuildRequest, node: NodeInstallation) -> Path:
 
     def copy_files(staging: Path) -> None:
         (staging / "bin").mkdir()
-        shutil.copy(node.executable, staging / "bin/node")
+        if node.is_from_conda:
+            # Use a separate directory, because the application's Python can have other versions of the same libraries.
+            ignored = shutil.ignore_patterns("include", "node_modules", "ossl-modules")
+            shutil.copytree(node.prefix, staging / "lib/nodejs", symlinks=True, ignore=ignored)
+            (staging / "bin/node").symlink_to("../lib/nodejs/bin/node")
+        else:
+            shutil.copyfile(node.executable, staging / "bin/node")
+            (staging / "bin/node").chmod(0o755)
+            add_library_path(staging / "bin/node")
         unused = shutil.ignore_patterns("*.md", "*.html", "man", "__pycache__")
         shutil.copytree(node.prefix / _NPM, staging / _NPM, symlinks=True, ignore=unused)
         for name in ("npm", "npx"):
             (staging / "bin" / name).symlink_to(f"../{_NPM}/bin/{name}-cli.js")
 
-    key = compute_cache_key(node.executable, node.version, node.executable.stat().st_size, read_npm_version(node))
+    key = compute_cache_key(
+        _LAYOUT, node.executable, node.version, node.executable.stat().st_size, read_npm_version(node)
+    )
     return get_or_build_directory(request.cache / "node", key, request.clock, copy_files)
 
 

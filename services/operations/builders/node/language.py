@@ -23,16 +23,19 @@ from swarmbus.operations.builders.build_cache import compute_cache_key, get_or_b
 from swarmbus.operations.builders.build_step import TIMEOUT_S, select_host_variables
 from swarmbus.operations.builders.cancelable_process import run_cancelable
 from swarmbus.operations.builders.node.distributions import (
-    MIRROR_VARIABLE,
     NodeInstallation,
-    choose_release,
     copy_runtime,
-    download_node,
     find_local_node,
     link_executables,
     read_npm_version,
 )
 from swarmbus.operations.builders.node.fixed_port import with_port_redirection
+from swarmbus.operations.builders.node.installation_sources import (
+    MIRROR_HINT,
+    ensure_host_node,
+    ensure_portable_node,
+    is_acceptable_release,
+)
 from swarmbus.operations.builders.node.native_modules import format_version_remedy, list_native_module_remedies
 from swarmbus.operations.builders.node.package_managers import (
     PackageInstaller,
@@ -228,7 +231,8 @@ def _prepare_package(request: BuildRequest) -> Toolchain | None:
         ((), (), ()) if is_prebuilt else _list_commands(request, project, manager, node.version, prunes=keeps_modules)
     )
     warnings += [_PREBUILT_WARNING] if is_prebuilt else _collect_lock_warnings(request, package, manager)
-    source = f" with packages from {manager.lock}" if install and manager.lock else ""
+    source = " from conda-forge" if node.is_from_conda else ""
+    source += f" with packages from {manager.lock}" if install and manager.lock else ""
     adapters = {each.sveltekit_adapter for each in project.packages.values()}
     # SvelteKit's adapter-auto builds a Node.js server only if it detects a platform that needs one.
     build_env = {"NPM_CONFIG_AUDIT": "false", "NPM_CONFIG_FUND": "false"} | (
@@ -291,29 +295,22 @@ def _find_unmet_minimum(request: BuildRequest, version: Version) -> tuple[str, s
     return "", ""
 
 
-def _is_acceptable_release(wanted: str, version: Version, lts_name: str) -> bool:
-    """Return whether a release matches a range or an alias of nvm. Raises ValueError."""
-    if wanted.lower().startswith("lts"):
-        return bool(lts_name) and wanted[4:].lower() in {"", "*", lts_name.lower()}
-    return wanted in {"node", "latest", "stable", "current", "system"} or satisfies_range(version, wanted)
-
-
 def _choose_node(request: BuildRequest, package: NodePackage, warnings: list[str]) -> NodeInstallation:
-    """Return the Node.js to build with: this host's if it is acceptable, and otherwise an official release."""
+    """Return the Node.js to build with: this host's if it is acceptable, and otherwise a downloaded one."""
     local = find_local_node(request.directory)
     local = local if local is not None and local.npm_directory is not None else None
     if text := request.env.get(NODE_VERSION, "").strip():
         # An unusable value isn't an error, because the variable may have been set for another purpose.
         try:
-            return _install_named_version(request, text, local)
-        except ValueError:
+            with suppress(ValueError):
+                if (named := ensure_host_node(request, text, local)) is not None:
+                    return named
             warnings.append(f"{NODE_VERSION} is ignored, because {text[:40]!r} matches no Node.js release")
         except (Unavailable, FailedPrecondition) as error:
             warnings.append(f"{NODE_VERSION} is ignored, because {text[:40]!r} cannot be installed: {error}")
     wanted, source = _read_required_version(request, package)
     if local is not None and not wanted:
         wanted, source = _find_unmet_minimum(request, local.version)
-    is_acceptable = partial(_is_acceptable_release, wanted)
 
     def reject(reason: str) -> InvalidArgument:
         major = local.version[0] if local else _SUGGESTED_MAJOR
@@ -321,19 +318,13 @@ def _choose_node(request: BuildRequest, package: NodePackage, warnings: list[str
         return InvalidArgument.at(source or PACKAGE_JSON, reason, wanted, hint)
 
     try:
-        is_acceptable((0, 0, 0), "")
+        is_acceptable_release(wanted, (0, 0, 0), "")
     except ValueError:
         raise reject("is not a valid Node.js version") from None
-    if local is not None and is_acceptable(local.version, local.lts_name):
-        return local
     try:
-        if (version := choose_release(request, is_acceptable)) is None:
-            raise reject("matches no Node.js release")
-        return download_node(request, version)
+        node = ensure_host_node(request, wanted, local)
     except Unavailable as error:
-        remedy = (
-            f"install Node.js {wanted}".rstrip() + f" and npm on this computer, or set {MIRROR_VARIABLE} to a mirror"
-        )
+        remedy = f"install Node.js {wanted}".rstrip() + f" and npm on this computer; or, {MIRROR_HINT}"
         if local is None:
             missing = FailedPrecondition(f"the application needs Node.js, which is not installed: {error}")
             missing.add_note(remedy)
@@ -342,30 +333,21 @@ def _choose_node(request: BuildRequest, package: NodePackage, warnings: list[str
             f"{source} requires Node.js {wanted}, but {format_version(local.version)} is used instead: {error}; {remedy}"
         )
         return local
-
-
-def _install_named_version(request: BuildRequest, wanted: str, local: NodeInstallation | None) -> NodeInstallation:
-    """Return a Node.js of this version. Raises ValueError if there is no such release."""
-    is_acceptable = partial(_is_acceptable_release, wanted)
-    if local is not None and is_acceptable(local.version, local.lts_name):
-        return local
-    if (version := choose_release(request, is_acceptable)) is None:
-        raise ValueError(wanted)
-    return download_node(request, version)
+    if node is None:
+        raise reject("matches no Node.js release")
+    return node
 
 
 def _bundle_runtimes(request: BuildRequest, node: NodeInstallation, warnings: list[str]) -> dict[str, Path]:
     """Return the build's Node.js version for each architecture, or nothing if the nodes must provide Node.js."""
     try:
         return {
-            name: copy_runtime(
-                request, node if node.portable_architecture == name else download_node(request, node.version, name)
-            )
+            name: copy_runtime(request, ensure_portable_node(request, node, name))
             for name in request.choose_architectures().nodes
         }
     except Unavailable as error:
         warnings.append(
-            f"Node.js {node.version[0]} must be installed on the nodes, because it can't be uploaded: {error}"
+            f"Node.js {node.version[0]} must be installed on the nodes, because it can't be uploaded: {error}; {MIRROR_HINT}"
         )
         return {}
 
@@ -387,6 +369,8 @@ def _select_registry_variables(request: BuildRequest, node: NodeInstallation) ->
     # Point node-gyp at the installed Node.js headers, so that it compiles native modules without downloading them.
     if (node.prefix / "include/node/common.gypi").exists():
         variables["npm_package_config_node_gyp_nodedir"] = variables["npm_config_nodedir"] = str(node.prefix)
+    if node.is_from_conda:  # For --openssl-legacy-provider, which webpack 4 needs.
+        variables["OPENSSL_MODULES"] = str(node.prefix / "lib/ossl-modules")
     named = set(re.findall(r"\$\{?(\w+)", _read_registry_settings(request)))
     own = {name: value for name, value in os.environ.items() if _HOST_VARIABLES.fullmatch(name) or name in named}
     overridden = {name.upper() for name in own}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import subprocess
 from pathlib import Path
@@ -25,6 +26,9 @@ class Interpreter(NamedTuple):
     program: Path
     target: Target
     """The interpreter's version and ABI, on the deploying host."""
+    request: str = ""
+    """The versions that the application accepts, in uv's format."""
+    is_from_conda: bool = False
 
     @property
     def name(self) -> str:
@@ -38,7 +42,11 @@ def find_interpreter(request: str) -> Interpreter | None:
         found = run_uv("python", "find", "--no-project", "--no-config", "--system", "--managed-python", request)
     except UvFailed:
         return None
-    program = Path(found).resolve()
+    return describe_interpreter(Path(found))
+
+
+def describe_interpreter(program: Path) -> Interpreter:
+    program = program.resolve()
     output = subprocess.run((program, "-I", "-S", "-c", _DESCRIBE), capture_output=True, check=True).stdout
     (major, minor, patch), implementation, soabi = json.loads(output)
     first, second, *_ = soabi.split("-")
@@ -47,17 +55,17 @@ def find_interpreter(request: str) -> Interpreter | None:
     return Interpreter(program, target)
 
 
-def ensure_interpreter(request: str) -> Interpreter:
+def ensure_interpreter(request: str, *, retries: int = 3) -> Interpreter:
     """Return an interpreter that satisfies a request, installing it if necessary. Raises UvFailed."""
     if (found := find_interpreter(request)) is None:
-        run_uv("python", "install", "--no-config", request)
+        _install(retries, request)
         found = find_interpreter(request)
     if found is None:
         raise UvFailed(f"uv installed Python {request}, but cannot run it")
     return found
 
 
-def ensure_interpreter_directory(interpreter: Interpreter, architecture: str) -> Path:
+def ensure_interpreter_directory(interpreter: Interpreter, architecture: str, *, retries: int = 3) -> Path:
     """Return the directory of the same interpreter for Linux nodes, installed next to the local one. Raises UvFailed.
 
     If ``architecture`` is empty, return the local interpreter's directory.
@@ -65,5 +73,9 @@ def ensure_interpreter_directory(interpreter: Interpreter, architecture: str) ->
     local = interpreter.program.parent.parent
     directory = local.with_name(f"{interpreter.name}-linux-{architecture}-gnu") if architecture else local
     if not directory.exists():
-        run_uv("python", "install", "--no-config", "--install-dir", str(local.parent), directory.name)
+        _install(retries, "--install-dir", str(local.parent), directory.name)
     return directory
+
+
+def _install(retries: int, *args: str) -> None:
+    run_uv("python", "install", "--no-config", *args, env={"UV_HTTP_RETRIES": str(retries), **os.environ})

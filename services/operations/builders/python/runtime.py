@@ -19,14 +19,15 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 from packaging.utils import canonicalize_name
 
-from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.errors import InvalidArgument, Unavailable
 from swarmbus.operations.builders.binaries import find_system_requirements
 from swarmbus.operations.builders.build_cache import compute_cache_key, get_or_build_directory, hash_files
 from swarmbus.operations.builders.python.distributions import Package, Target, get_host_architecture, select_wheel
 from swarmbus.operations.builders.python.django_hook import build_django_hook
 from swarmbus.operations.builders.python.drivers import Addition, list_driver_additions
 from swarmbus.operations.builders.python.fixed_port import build_port_hook
-from swarmbus.operations.builders.python.interpreters import Interpreter, ensure_interpreter_directory
+from swarmbus.operations.builders.python.interpreter_sources import MIRROR_HINT, ensure_node_interpreter
+from swarmbus.operations.builders.python.interpreters import Interpreter
 from swarmbus.operations.builders.python.project_files import list_entered_directories, read_pyproject_table
 from swarmbus.operations.builders.python.requirements_file import RequirementList, parse_requirement
 from swarmbus.operations.builders.python.resolver import Resolution, Resolver
@@ -52,7 +53,6 @@ _LAYOUT: Final = 2
 _EXCLUDED: Final = shutil.ignore_patterns(
     *("__pycache__", "test", "tests", "idlelib", "ensurepip", "include", "share", "config-*", "*.a", "site-packages")
 )
-_NO_PYTHON: Final = "No download found for request"
 _SETUPTOOLS: Final = "setuptools<81"
 """The releases that have pkg_resources, which older packages import without declaring a dependency on it."""
 _IMPORTS_PKG_RESOURCES: Final = re.compile(rb"(?m)^[ \t]*(?:import|from) pkg_resources\b")
@@ -99,12 +99,11 @@ class RuntimeBuilder:
                 target, resolution = newer, other
         plan = RuntimePlan(target=target, unusable=resolution.unusable)
         try:
-            plan.interpreter_dir = ensure_interpreter_directory(self._interpreter, architecture)
-        except UvFailed as error:
-            if _NO_PYTHON not in error.stderr:
-                raise
-            remedy = "select another Python version in .python-version"
-            plan.unusable.append(UnusablePackage("", "uv", f"has no {self._interpreter.name} on {{nodes}}", remedy))
+            plan.interpreter_dir = ensure_node_interpreter(self._request, self._interpreter, architecture)
+        except Unavailable as error:
+            remedy = f"select another Python version in .python-version; {MIRROR_HINT}"
+            label, reason = f"Python {target.full_version}", f"cannot be installed for {{nodes}}: {error}"
+            plan.unusable.append(UnusablePackage("", label, reason, remedy))
             return plan
         for package in resolution.packages:
             if (wheel := select_wheel(package, target)) is not None:

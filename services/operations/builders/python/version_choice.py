@@ -11,9 +11,15 @@ from typing import Final, NamedTuple
 from packaging.specifiers import InvalidSpecifier, SpecifierSet
 from packaging.version import InvalidVersion, Version
 
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Unavailable
 from swarmbus.operations.builders.python.distributions import Package, Target, select_wheel
-from swarmbus.operations.builders.python.interpreters import Interpreter, ensure_interpreter, find_interpreter
+from swarmbus.operations.builders.python.interpreter_sources import (
+    MIRROR_HINT,
+    OLDEST_MINOR,
+    ensure_app_interpreter,
+    find_app_interpreter,
+)
+from swarmbus.operations.builders.python.interpreters import Interpreter
 from swarmbus.operations.builders.python.package_date import compute_newest_minor
 from swarmbus.operations.builders.python.pipenv import read_pipenv_python_version
 from swarmbus.operations.builders.python.poetry import parse_constraint
@@ -24,14 +30,11 @@ from swarmbus.operations.builders.python.project_files import (
     read_toml,
 )
 from swarmbus.operations.builders.python.resolver import Resolver
-from swarmbus.operations.builders.python.unusable_packages import summarize_output
 from swarmbus.operations.builders.python.workspace import Workspace
 from swarmbus.operations.builders.uv import UvFailed
 
 DEFAULT_MINOR: Final = 14
 """Python 3.14 is preferred. It is a constant so that every computer selects the same version for an application."""
-OLDEST_MINOR: Final = 8
-"""Python 3.8 is the oldest version that uv can download for every platform."""
 VERSION_VARIABLE: Final = "PYTHON_VERSION"
 _OLD_CODE_MINOR: Final = 9
 """Python 3.9 is the last version with the aliases, such as ``collections.Mapping``, that code for Python 2 uses."""
@@ -81,18 +84,18 @@ def choose_interpreter(workspace: Workspace, resolver: Resolver, architectures: 
     allowed = _read_version_range(workspace.project, resolver.file)
     text = workspace.request.env.get(VERSION_VARIABLE, "").strip()
     if not text:
-        return _choose_from_files(workspace.directory, allowed, resolver, architectures)
+        return _choose_from_files(workspace, allowed, resolver, architectures)
     # An unusable value isn't an error, because the variable may have been set for another purpose.
     problem = "is not a Python version such as 3.12"
     if (number := _NUMBERED.fullmatch(text)) and number[1].startswith("3."):
         try:
-            choice = _install_named_version(VERSION_VARIABLE, number[1])
+            choice = _install_named_version(workspace, VERSION_VARIABLE, number[1])
             if allowed.find_alternative(choice.interpreter.target.full_version) is not None:
                 return choice
             problem = f"does not satisfy the project's requirement {allowed.text}"
         except FailedPrecondition:
             problem = "cannot be installed"
-    choice = _choose_from_files(workspace.directory, allowed, resolver, architectures)
+    choice = _choose_from_files(workspace, allowed, resolver, architectures)
     return choice._replace(
         warnings=(f"{VERSION_VARIABLE} is ignored, because {text[:40]!r} {problem}", *choice.warnings)
     )
@@ -120,10 +123,10 @@ def _format_remedy(minor: int) -> str:
 
 
 def _choose_from_files(
-    directory: Path, allowed: _VersionRange, resolver: Resolver, architectures: Sequence[str]
+    workspace: Workspace, allowed: _VersionRange, resolver: Resolver, architectures: Sequence[str]
 ) -> VersionChoice:
     named, warnings = [], []
-    for file, text in _list_named_versions(directory, resolver.file):
+    for file, text in _list_named_versions(workspace.directory, resolver.file):
         if number := _NUMBERED.fullmatch(text):
             if number[1] != "3":
                 named += [(file, number[1])]
@@ -132,14 +135,14 @@ def _choose_from_files(
         else:
             warnings.append(f"{file} is ignored, because {text[:40]!r} is not a Python version such as 3.12")
     if not named:
-        return _choose_supported_version(allowed, resolver, architectures)._replace(warnings=tuple(warnings))
+        return _choose_supported_version(workspace, allowed, resolver, architectures)._replace(warnings=tuple(warnings))
     (file, request), *others = named
     warnings += [
         f"{other} specifies Python {text}, but {file} takes precedence"
         for other, text in others
         if text.split(".")[:2] != request.split(".")[:2]
     ]
-    choice = _install_named_version(file, request)
+    choice = _install_named_version(workspace, file, request)
     if allowed.find_alternative(choice.interpreter.target.full_version) is None:
         reason = f"specifies Python {request}, but the project requires Python {allowed.text}"
         remedies = [f", or {_format_remedy(each.version[1])}" for each in _list_candidates(allowed)[:1]]
@@ -179,8 +182,8 @@ def _read_version_range(directory: Path, dependency_file: Path | None) -> _Versi
     return _VersionRange(str(text or poetry), alternatives)
 
 
-def _install_named_version(file: str, request: str) -> VersionChoice:
-    """Install the named version. If uv can't provide it, use the closest one, with a warning."""
+def _install_named_version(workspace: Workspace, file: str, request: str) -> VersionChoice:
+    """Install the named version. If it is unavailable, use the closest one, with a warning."""
     requests = [request]
     if _NUMBERED.fullmatch(request):
         release = Version(request).release
@@ -191,8 +194,8 @@ def _install_named_version(file: str, request: str) -> VersionChoice:
     errors = []
     for each in dict.fromkeys(requests):
         try:
-            interpreter = ensure_interpreter(each)
-        except UvFailed as error:
+            interpreter = ensure_app_interpreter(workspace.request, each)
+        except Unavailable as error:
             errors.append(error)
             continue
         if not errors:
@@ -204,7 +207,7 @@ def _install_named_version(file: str, request: str) -> VersionChoice:
 
 
 def _choose_supported_version(
-    allowed: _VersionRange, resolver: Resolver, architectures: Sequence[str]
+    workspace: Workspace, allowed: _VersionRange, resolver: Resolver, architectures: Sequence[str]
 ) -> VersionChoice:
     candidates = _list_candidates(allowed)
     if not candidates:
@@ -213,12 +216,13 @@ def _choose_supported_version(
     if resolver.date is not None:
         newest = compute_newest_minor(resolver.date)
         candidates.sort(key=lambda each: max(each.version[1], min(newest, DEFAULT_MINOR)))
+    find = partial(find_app_interpreter, workspace.request)
     # Use any allowed interpreter that is already installed. It can resolve packages for the other Python versions too,
     # which avoids downloading them.
-    first = next((found for each in candidates if (found := find_interpreter(each.request)) is not None), None)
+    first = next((found for each in candidates if (found := find(each.request)) is not None), None)
     try:
-        python = (first or ensure_interpreter(candidates[0].request)).program
-    except UvFailed as error:
+        python = (first or ensure_app_interpreter(workspace.request, candidates[0].request)).program
+    except Unavailable as error:
         raise _installation_error(f"Python 3.{candidates[0].version[1]}", error, "check your connection") from None
     probe = partial(_find_unsupported_packages, resolver, python, architectures)
     best, limited_by = _find_best_candidate(candidates, probe)
@@ -228,9 +232,9 @@ def _choose_supported_version(
     if not limited_by and resolver.date is not None:
         reason = f"the closest to {resolver.date}"
     try:
-        interpreter = ensure_interpreter(best.request)
-    except UvFailed:
-        installed = {each: found for each in candidates if (found := find_interpreter(each.request)) is not None}
+        interpreter = ensure_app_interpreter(workspace.request, best.request)
+    except Unavailable:
+        installed = {each: found for each in candidates if (found := find(each.request)) is not None}
         interpreter = installed[_find_best_candidate(list(installed), probe)[0]]
         reason = f"uv cannot download 3.{best.version[1]}"
     return VersionChoice(interpreter, f"{reason}; use .python-version to select another")
@@ -305,8 +309,8 @@ def _is_too_old(package: Package, minor: int) -> bool:
     return any(Version(package.version) < Version(before) and minor > newest for before, newest in limits)
 
 
-def _installation_error(subject: str, error: UvFailed, remedy: str) -> FailedPrecondition:
-    lines = summarize_output(error.stderr or str(error)).splitlines()
-    failed = FailedPrecondition(f"cannot install {subject}: uv python install: {'; '.join(lines[-2:])}")
+def _installation_error(subject: str, error: Unavailable, remedy: str) -> FailedPrecondition:
+    failed = FailedPrecondition(f"cannot install {subject}: {error}")
     failed.add_note(f"{remedy}; `uv python list` shows the available versions")
+    failed.add_note(MIRROR_HINT)
     return failed
