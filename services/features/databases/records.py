@@ -116,6 +116,8 @@ class Database(Value, frozen=True, kw_only=True):
     """The prefix that the stack file's ``depends_on`` gives its variables, if a deployment created the database."""
     has_network: bool = False
     """Whether the database has an overlay network of its own, which attached services join."""
+    lacks_host_name: bool = False
+    """Whether the name isn't a valid host name, and the server has no alias that is. Read from the spec, never stored."""
     is_confined: bool = False
     is_highly_available: bool = False
     """The user's choice. ``Instance.generation`` has the state, which differs during a conversion or an upgrade."""

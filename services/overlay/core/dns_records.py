@@ -6,6 +6,7 @@ For a service named ``web``:
 - ``tasks.web`` resolves to its tasks.
 - ``web.1`` resolves to the task in slot 1, whether or not that task is healthy.
 
+A service whose name isn't a valid host name also has the one from ``to_host_name``, which counts as a full name.
 A task's name and hostname resolve to that task. A name can be qualified with a network, as in ``web.shop_default``,
 which is useful for a task on several networks.
 
@@ -38,6 +39,7 @@ from swarmbus.kit.messages.dns import Question
 from swarmbus.kit.messages.overlay import OverlayNetwork, OverlayService, OverlayTask, build_service_key
 from swarmbus.kit.model.ids import NetworkId, TaskId
 from swarmbus.kit.model.networking.engine_names import to_engine_network_name
+from swarmbus.kit.model.networking.host_names import is_derived_host_name, to_host_name
 from swarmbus.kit.model.networking.ip_addresses import unmap_address
 from swarmbus.overlay.core.kernel_state import list_task_addresses
 
@@ -132,6 +134,8 @@ class ClusterDnsRecords:
         task_addresses = ResolvedAddresses(list_task_addresses(service, tasks), TASK_TTL_S)
         virtual = ResolvedAddresses(service.addresses, SERVICE_TTL_S) if service.addresses else task_addresses
         _add_dns_names(names, service.stack, service.names, virtual)
+        if service.names and (host := to_host_name(service.names[0])) != service.names[0]:
+            _add_dns_names(names, service.stack, (host,), virtual)
         _add_dns_names(names, service.stack, [TASKS + name for name in service.names], task_addresses)
         self._owners |= dict.fromkeys(service.addresses, service.names[0] if service.names else service.id)
 
@@ -215,7 +219,7 @@ def may_be_cluster_name(name: dns.Names, networks: Iterable[OverlayNetwork]) -> 
     """
     whole = ".".join(name)
     is_on_network = any(each.name and whole.endswith(f".{each.name.lower()}") for each in networks)
-    return len(name) == 1 or (len(name) == 2 and name[-1].isdecimal()) or is_on_network
+    return len(name) == 1 or (len(name) == 2 and name[-1].isdecimal()) or is_on_network or is_derived_host_name(whole)
 
 
 def parse_reverse_dns_name(name: dns.Names) -> str | None:

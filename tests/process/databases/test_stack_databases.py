@@ -105,7 +105,7 @@ def test_stack_database_serves_containers_and_processes_and_outlives_stack(clust
     url = cluster.run("db", "url", "shop_db").split()[0]
     web, worker = cluster.read_environment("shop_web"), cluster.read_environment("shop_worker")
     assert worker["DATABASE_URL"] == url
-    assert web["DATABASE_URL"] == f"postgresql://app:{worker['PGPASSWORD']}@shop_db:5432/app"
+    assert web["DATABASE_URL"] == f"postgresql://app:{worker['PGPASSWORD']}@shop-db.8023470e.internal:5432/app"
     services = cluster.list_services("shop_")
     assert len(services["shop_web"].spec.task.networks) == 2
     assert not services["shop_web"].spec.depends_on
@@ -131,8 +131,8 @@ def test_stack_database_serves_containers_and_processes_and_outlives_stack(clust
     )
     (step,) = json.JSONDecoder().raw_decode(cluster.plan("shop", again, "--json"))[0]["steps"]
     urls = {each.partition("=")[0]: each for each in step["spec"]["task"]["container"]["env"]}
-    assert urls["DATABASE_URL"].endswith("@shop_db:5432/app")
-    assert urls["LOGS_URL"].endswith("@shop_logs:5432/app")
+    assert urls["DATABASE_URL"].endswith("@shop-db.8023470e.internal:5432/app")
+    assert urls["LOGS_URL"].endswith("@shop-logs.eee1ff47.internal:5432/app")
     cluster.deploy("shop", renamed.replace("postgres", "{engine: postgres, name: db}"))
     assert cluster.read_environment("shop_web")["DATABASE_URL"] == web["DATABASE_URL"]
     assert cluster.base.sql("shop_db", "SELECT kept FROM orders") == "[1,2]"
@@ -215,8 +215,8 @@ def test_operator_deploys_only_databases_of_own_stack(cluster: Cluster) -> None:
     cluster.run("db", "attach", "--stable=0s", "shared_cache", "team")
     cluster.deploy("team", file.replace("depends_on", "environment: {A: b}, depends_on"), user="team")
     variables = cluster.read_environment("team_web")
-    assert variables["REDIS_URL"].endswith("@team_cache:6379")
-    assert variables["SHARED_CACHE_URL"].endswith("@shared_cache:6379")
+    assert variables["REDIS_URL"].endswith("@team-cache.d5baa8a8.internal:6379")
+    assert variables["SHARED_CACHE_URL"].endswith("@shared-cache.6272de53.internal:6379")
     cluster.run("db", "detach", "--stable=0s", "shared_cache", "team")
     assert "SHARED_CACHE_URL" not in cluster.read_environment("team_web")
 

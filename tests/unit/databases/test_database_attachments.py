@@ -70,10 +70,14 @@ def request(
 @pytest.mark.parametrize(
     ("service", "address", "networks"),
     [
-        ("image: a", "shop_db:5432", ["shop_default", "network-id"]),
+        ("image: a", "shop-db.8023470e.internal:5432", ["shop_default", "network-id"]),
         ("image: a, network_mode: host", "127.0.0.1:30000", []),
         ("x-driver: process, command: a", "127.0.0.1:30000", []),
-        ("x-driver: process, command: a, networks: [default]", "shop_db:5432", ["shop_default", "network-id"]),
+        (
+            "x-driver: process, command: a, networks: [default]",
+            "shop-db.8023470e.internal:5432",
+            ["shop_default", "network-id"],
+        ),
     ],
 )
 def test_attachment_is_valid_repeatable_and_removable(service: str, address: str, networks: list[str]) -> None:
@@ -228,8 +232,17 @@ def test_templates_add_and_override_variables_and_are_removable() -> None:
     first = replace(LINK, templates=parse_templates(["DB_HOST", "DB_PASS", "DB_USERNAME", "POSTGRES_DB", "DB=old"]))
     second = replace(LINK, templates={"DB": "postgres", "DATABASE_URL": "x://{user}:{password}@{host}:{port}/{name}"})
     attached = set_attachments(spec, [first, second], CATALOG, None)
-    expected = {"DB_HOST": "shop_db", "DB_PASS": PASSWORD, "DB_USERNAME": "app", "POSTGRES_DB": "app", "DB": "postgres"}
-    expected |= {"DATABASE_URL": f"x://app:{PASSWORD}@shop_db:5432/app", "PGHOST": "shop_db"}
+    expected = {
+        "DB_HOST": "shop-db.8023470e.internal",
+        "DB_PASS": PASSWORD,
+        "DB_USERNAME": "app",
+        "POSTGRES_DB": "app",
+        "DB": "postgres",
+    }
+    expected |= {
+        "DATABASE_URL": f"x://app:{PASSWORD}@shop-db.8023470e.internal:5432/app",
+        "PGHOST": "shop-db.8023470e.internal",
+    }
     assert expected.items() <= read_environment(attached).items()
     assert not validate_service_spec(attached)
     assert set_attachments(attached, list_attached_databases(attached), CATALOG, None) == attached

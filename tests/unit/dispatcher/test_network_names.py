@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.ids import NetworkId, ServiceId
+from swarmbus.kit.model.networking.host_names import to_host_name
 from swarmbus.kit.model.objects import Network, Service
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import (
@@ -86,6 +87,7 @@ def test_ordinary_service_deploys_on_shared_network(name: str, hostname: str) ->
         ("localhost", "reserved"),
         ("0123456789ab", "reserved"),
         ("tasks.db", "could shadow another name"),
+        (to_host_name("shop_later"), "could shadow another name"),
         ("api.example.org", "could shadow another name"),
     ],
 )
@@ -98,6 +100,12 @@ def test_dns_name_of_another_service_cannot_be_used_as_name_alias_or_hostname(na
     ):
         with pytest.raises(InvalidArgument, match=reason):
             deploy(each)
+
+
+def test_service_can_have_its_own_host_name_as_alias_on_shared_network() -> None:
+    deploy(spec("site_web", "proxy", alias=to_host_name("site_web")))
+    with pytest.raises(InvalidArgument, match="could shadow another name"):
+        deploy(spec("site_web", "proxy", alias=to_host_name("site_api")))
 
 
 @pytest.mark.parametrize("hostname", ["cart-{{.Task.Slot}}", "front-1{{.Task.Slot}}"])

@@ -24,6 +24,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from swarmbus.kit.errors import Problem
+from swarmbus.kit.model.networking.host_names import to_host_name
 from swarmbus.kit.model.networking.network_drivers import is_overlay
 from swarmbus.kit.model.objects import Network, Service, get_stack_name
 from swarmbus.kit.model.security.stack_ownership import StackOwnership
@@ -112,7 +113,7 @@ def find_dns_name_conflicts(
             reason = f"the name is taken on network {network.name}"
         elif name in neighbors.shadowed:
             reason = f"the name is taken on another network of a service on network {network.name}"
-        elif "." in name.text:
+        elif "." in name.text and name != _DnsName(to_host_name(spec.annotations.name)):
             reason, hint = (
                 f"contains a dot, so it could shadow another name on network {network.name}",
                 "remove the dot, or ask an admin",

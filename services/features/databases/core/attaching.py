@@ -229,6 +229,19 @@ def describe_expiry(database: Database, stack: str) -> str:
     )
 
 
+def describe_invalid_host(database: Database, clients: Iterable[ServiceSpec]) -> str:
+    """Return a warning if one of a database's clients gets a host that isn't a valid host name, or an empty string."""
+    if not (
+        database.lacks_host_name
+        and any(each.task.networks or each.task.driver not in WITHOUT_ENGINE for each in clients)
+    ):
+        return ""
+    return (
+        f"the URL of database {database.name} has an invalid host name, which Rails and Java reject; to get a valid "
+        f"one, run `swarmctl db update {database.name}`, which restarts the database, and then repeat this command"
+    )
+
+
 def _needs_network(spec: ServiceSpec) -> bool:
     """Return whether a service has its own network namespace, in which the node's loopback address isn't reachable."""
     task = spec.task

@@ -13,6 +13,7 @@ _SETTINGS: Final = (
     "declared_as",
     "variable_prefix",
     "is_highly_available",
+    "lacks_host_name",
     "is_public",
     "memory_bytes",
     "constraints",

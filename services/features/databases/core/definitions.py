@@ -40,6 +40,7 @@ from swarmbus.features.databases.records import (
     UpgradeOrigin,
 )
 from swarmbus.features.databases.task_contract import PROGRAM, Program
+from swarmbus.kit.model.networking.host_names import to_host_name
 from swarmbus.kit.model.objects import Network, Secret, Service, SpecVersion, get_stack_name
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
 from swarmbus.kit.model.specs import Mount, PortConfig, Replicated, ServiceSpec
@@ -274,7 +275,10 @@ def parse_database(spec: ServiceSpec) -> Database:
         raise InvalidDefinition(f"has a database definition with an invalid value for {setting}")
     if setting := find_mismatch(database, spec):
         raise InvalidDefinition(f"does not have the {setting} of its database definition")
-    return replace(database, remote_backup=remote_backup, is_stopped=spec.mode == Replicated(replicas=0))
+    host = to_host_name(database.name)
+    lacks_host_name = database.has_network and any(host not in (database.name, *x.aliases) for x in spec.task.networks)
+    is_stopped = spec.mode == Replicated(replicas=0)
+    return replace(database, remote_backup=remote_backup, is_stopped=is_stopped, lacks_host_name=lacks_host_name)
 
 
 def _parse_remote_backup(label: str | None) -> RemoteBackup | None:

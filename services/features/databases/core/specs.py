@@ -55,6 +55,7 @@ from swarmbus.features.databases.task_contract import ArchiverSettings, MemberAd
 from swarmbus.kit.errors import Problem
 from swarmbus.kit.model import specs
 from swarmbus.kit.model.ids import NetworkId, NodeId, SecretId
+from swarmbus.kit.model.networking.host_names import to_host_name
 from swarmbus.kit.model.networking.network_rules import OVERLAY
 from swarmbus.kit.model.retained_objects import RETAINED_LABEL
 from swarmbus.kit.model.stacks import STACK_LABEL
@@ -183,7 +184,7 @@ def build_server_spec(
 ) -> specs.ServiceSpec:
     """Return the spec of a database's server. ``node_id`` selects the node on which a new volume is created."""
     base = build_annotations(database, database.name)
-    labels = {**base.labels, DEFINITION_LABEL: _encode(replace(database, remote_backup=None))}
+    labels = {**base.labels, DEFINITION_LABEL: _encode(replace(database, remote_backup=None, lacks_host_name=False))}
     if database.remote_backup is not None:
         labels[REMOTE_BACKUP_LABEL] = _encode(database.remote_backup)
     if origin is not None:
@@ -213,7 +214,9 @@ def build_server_spec(
     memory = specs.Resources(memory_bytes=database.memory_bytes)
     ingress = specs.IngressConfig(idle_timeout_s=0.0, addresses=() if database.is_public else (LOOPBACK,))
     port = specs.PortConfig(target_port=ENGINE_PORTS[database.engine], published_port=database.port, ingress=ingress)
-    aliases = (database.declared_as,) if database.declared_as else ()
+    aliases: tuple[str, ...] = (database.declared_as,) if database.declared_as else ()
+    if (host := _get_host(database)) != database.name:
+        aliases += (host,)  # Nodes of version 0.4.0 don't derive this name.
     task = replace(
         task,
         container=container,
@@ -365,10 +368,14 @@ def _encode(value: Value) -> str:
     return msgspec.json.encode(value, order="deterministic").decode()
 
 
+def _get_host(database: Database) -> str:
+    return database.name if database.lacks_host_name else to_host_name(database.name)
+
+
 def get_address(database: Database, *, is_on_network: bool) -> tuple[str, int]:
     """Return the host and port for a client that can join the database's network, or that uses its node's network."""
     if is_on_network and database.has_network:
-        return database.name, ENGINE_PORTS[database.engine]
+        return _get_host(database), ENGINE_PORTS[database.engine]
     return LOOPBACK, database.port
 
 

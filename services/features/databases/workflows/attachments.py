@@ -95,6 +95,11 @@ async def attach_database(
         await check_not_preview(context, target.stack, name)
     elif warning := attaching.describe_expiry(database, target.stack):
         context.output.print_to_stderr(f"warning: {warning}")
+    if database.lacks_host_name:
+        found = await context.client.services.list()
+        clients = (x.spec for x in found if get_stack_name(x) == target.stack and target.service in {"", x.name})
+        if warning := attaching.describe_invalid_host(database, clients):
+            context.output.print_to_stderr(f"warning: {warning}")
     if not target.stack:
         await _update_service(
             context, target.service, catalog, lambda old: _add_link(old, database, prefix, templates), deployment

@@ -22,6 +22,7 @@ from swarmbus.features.databases.workflows.remote_backup import (
 )
 from swarmbus.features.databases.workflows.status import DatabaseStatus, fetch_statuses
 from swarmbus.kit.errors import AlreadyExists, DeadlineExceeded, FailedPrecondition, InvalidArgument, NotFound, reject
+from swarmbus.kit.model.networking.host_names import to_host_name
 from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
@@ -111,6 +112,12 @@ async def run_update(context: Context, name: str, settings: Settings, *, timeout
     if existing.declared_as and database != existing:
         context.output.print_to_stderr(
             f"warning: the file of stack {existing.stack} declares {name}, so its next deployment can revert this change"
+        )
+    # A new alias restarts the server, which a user who changes only a setting such as the history doesn't expect.
+    if existing.lacks_host_name and settings == Settings():
+        database = replace(database, lacks_host_name=False)
+        context.output.print_to_stderr(
+            f"adding the host name {to_host_name(name)}, which applications get at their next deployment or `db attach`"
         )
     if settings.is_highly_available is None and (obstacle := await describe_conversion_obstacle(context, database)):
         context.output.print_to_stderr(f"warning: {obstacle}")

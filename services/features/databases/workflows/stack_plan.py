@@ -396,8 +396,14 @@ class _DeploymentPlanner:
             )
         for name in sorted(used - self._existing.keys() - self._steps.keys()):
             yield f"database {name} was removed, or you have no access to it, so its attachments are kept unchanged"
-        attached = (self._existing[name] for name in sorted(used & self._existing.keys()))
-        yield from filter(None, (attaching.describe_expiry(each, stack.name) for each in attached))
+        for name in sorted(used & self._existing.keys()):
+            database = self._existing[name]
+            clients = (spec for spec in services if any(x.name == name for x in list_attached_databases(spec)))
+            warnings = (
+                attaching.describe_expiry(database, stack.name),
+                attaching.describe_invalid_host(database, clients),
+            )
+            yield from filter(None, warnings)
         listed = {each.annotations.name for each in services}
         for request in (each for each in self._requests if each.service and each.service not in listed):
             yield f"database {request.name} is attached to {request.service}, which is not in the file"
