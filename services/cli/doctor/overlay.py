@@ -16,10 +16,10 @@ from swarmbus.kit.errors import SwarmError, Unavailable
 from swarmbus.kit.messages import overlay
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.messages.overlay import OverlayPeer, OverlayStatus
+from swarmbus.kit.model.firewall.rules import DEVICE_PREFIX
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.runtime.host.overlay_support import missing_overlay_requirement
 from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed, find_command_path, run
-from swarmbus.overlay.shell.forwarding import DEVICE_PREFIX
 from swarmbus.overlay.shell.kernel import TASK_ROUTE, KernelNetworking
 from swarmbus.overlay.shell.namespaces import get_namespace_path as place_of
 

@@ -11,12 +11,11 @@ import asyncio
 import json
 from pathlib import Path
 
+from swarmbus.kit.model.firewall.rules import DEVICE_PREFIX
 from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed, run
 from swarmbus.overlay.core.nftables_rules import CLOSED, FORWARDING, blocked_forwarding_rules
 
 SWITCH = Path("/proc/sys/net/ipv4/ip_forward")
-DEVICE_PREFIX = "sb"
-"""The name prefix of overlay network devices."""
 
 
 class IpForwarding:

@@ -1,7 +1,7 @@
 """Explains what a node waits for, and detects its issues.
 
-A node has an issue if it is down, two hosts use its identity, its Docker engine is stopped, its disk space is low, or
-its certificate is about to expire.
+A node has an issue if it is down, two hosts use its identity, its Docker engine is stopped, its disk space is low, its
+firewall blocks forwarding, or its certificate is about to expire.
 """
 
 from __future__ import annotations
@@ -30,11 +30,14 @@ from swarmbus.dispatcher.core.health.volumes import (
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView, can_node_keep_tasks
 from swarmbus.dispatcher.core.tasks import (
     is_standalone_container_task,
+    is_task_active,
 )
 from swarmbus.dispatcher.core.volume_protection import get_volume_protection
 from swarmbus.kit.messages.diagnosis import DIRECTORY_UNREACHABLE
 from swarmbus.kit.messages.issues import Issue
+from swarmbus.kit.model.firewall.forwarding import explain_blocked_forwarding, list_reported_chains
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.networking.network_drivers import is_overlay
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import TaskSpec
 from swarmbus.kit.model.states import Availability, NodeState, Reachability
@@ -89,6 +92,19 @@ def find_node_issues(context: IssueContext, node: Node) -> Iterator[Issue]:
         yield _build_engine_issue(node)
     if not is_node_down(node):
         yield from _find_disk_space_issues(context, node)
+        yield from _find_forwarding_issues(context, node)
+
+
+def _find_forwarding_issues(context: IssueContext, node: Node) -> Iterator[Issue]:
+    """A firewall that blocks forwarding is an issue only while the node has a task that it affects."""
+    for chain in list_reported_chains(node.description.engine.plugins):
+        tasks = filter(is_task_active, context.state.tasks.get_node_tasks(node.id).values())
+        networks = (context.state.networks.get(each.network_id) for task in tasks for each in task.networks)
+        if any(each and is_overlay(each) and not each.spec.internal for each in networks):
+            name, (problem, remedy) = node.name or node.id, explain_blocked_forwarding(chain)
+            text, remedy = f"node {name}: {problem}", f"as root on {name}, run: {remedy}"
+            issue = _build_node_issue("node", node, WARN, 0.0, text, remedy)
+            yield replace(issue, id=f"{node.id}:firewall-{chain.replace(' ', '-')}")
 
 
 def find_condition_issue(context: IssueContext, node_ids: Iterable[NodeId | None], task_spec: TaskSpec) -> Issue | None:

@@ -14,7 +14,9 @@ from ipaddress import ip_network
 from typing import Final, NamedTuple
 
 ALL_PORTS: Final = (1 << 65536) - 2
-CONTAINER_DEVICES: Final = ("sb", "br-", "docker")
+DEVICE_PREFIX: Final = "sb"
+"""The start of the name of each network device that swarmbus creates on a host."""
+CONTAINER_DEVICES: Final = (DEVICE_PREFIX, "br-", "docker")
 """The prefixes of the overlay's devices and of Docker's bridges."""
 NAMED_SET: Final = "@"
 """The value that stands for the addresses in a set whose elements weren't read."""

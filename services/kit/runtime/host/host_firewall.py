@@ -12,6 +12,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
+from swarmbus.kit.model.firewall.forwarding import build_forwarding_report
 from swarmbus.kit.model.firewall.iptables import has_docker_nat, parse_iptables
 from swarmbus.kit.model.firewall.nftables import (
     has_iptables_rules,
@@ -19,7 +20,7 @@ from swarmbus.kit.model.firewall.nftables import (
     list_needed_sets,
     parse_nftables,
 )
-from swarmbus.kit.model.firewall.report import build_firewall_report
+from swarmbus.kit.model.firewall.report import ENTRIES_MAX, build_firewall_report
 from swarmbus.kit.model.firewall.rules import BaseChain
 from swarmbus.kit.runtime.files import read_text_or_empty
 from swarmbus.kit.runtime.host.address_monitor import read_uplink_device
@@ -55,7 +56,7 @@ def _has_legacy_tables(family: str) -> bool:
 
 
 async def read_firewall_report() -> tuple[str, ...]:
-    """Return the engine plugins that report the blocked ports, or none without root. Raises SystemCommandFailed."""
+    """Return the engine plugins that report what is blocked, or none without root. Raises SystemCommandFailed."""
     if not can_read_firewall():
         return ()
     rules = _HostRules()
@@ -64,8 +65,10 @@ async def read_firewall_report() -> tuple[str, ...]:
     except (LookupError, TypeError, ValueError) as error:
         raise SystemCommandFailed(f"cannot interpret the firewall rules: {error!r}") from error
     if not rules.chains:
-        return ()
-    return await asyncio.to_thread(build_firewall_report, rules.chains.values(), read_uplink_device(), rules.docker_nat)
+        return rules.forwarding[:ENTRIES_MAX]
+    device = read_uplink_device()
+    ports = await asyncio.to_thread(build_firewall_report, rules.chains.values(), device, rules.docker_nat)
+    return (*ports, *rules.forwarding)[:ENTRIES_MAX]
 
 
 async def _list_nftables(*arguments: str) -> list[dict[str, Any]]:
@@ -78,6 +81,7 @@ class _HostRules:
         self.chains: dict[str, BaseChain] = {}
         """The chains by their location in the kernel, because both nft and iptables can list a chain."""
         self.docker_nat: set[int] = set()
+        self.forwarding: tuple[str, ...] = ()
 
     async def read(self) -> None:
         has_nft = find_command_path("nft") is not None
@@ -88,6 +92,7 @@ class _HostRules:
                 sets += await _list_nftables("list", *path)
         self.chains = {each.tool: each for each in parse_nftables(ruleset, sets)}
         self.docker_nat = list_docker_nat_versions(ruleset)
+        self.forwarding = build_forwarding_report(ruleset)
         for version, family, program in _FAMILIES:
             if not has_nft or any(each.startswith(f"nft {family} ") for each in self.chains):
                 for each in await self._read_iptables(program, "nft", version):

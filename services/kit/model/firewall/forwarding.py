@@ -1,0 +1,62 @@
+"""Finds the firewall chains that block traffic from tasks on overlay networks to external networks.
+
+In nftables, one chain can drop a packet that another chain accepts, so a swarmbus rule can't override other chains. A
+node's firewall report has the entry ``HostFirewall/egress/FAMILY TABLE CHAIN`` for each of them.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from typing import Any, Final
+
+import msgspec
+
+from swarmbus.kit.model.firewall.report import HOST_FIREWALL_PREFIX, select_firewall_report
+from swarmbus.kit.model.firewall.rules import DEVICE_PREFIX
+
+_PREFIX: Final = f"{HOST_FIREWALL_PREFIX}egress/"
+_ENTRY: Final = re.compile(rf"{_PREFIX}((?:ip|inet)(?: \w[\w.-]*){{2}})", re.ASCII)
+"""Admits no shell syntax, because admins run the remedy as root."""
+_IPTABLES_CHAIN: Final = "ip filter FORWARD"
+"""The overlay process adds its own exception to this chain when it starts."""
+_BLOCKING_VERDICTS: Final = {"drop", "reject"}
+
+
+def list_blocking_chains(ruleset: list[dict[str, Any]], *, has_ipv6: bool = False) -> Iterator[str]:
+    """Yield the path of each nftables forward chain that drops packets by default and has no exception for swarmbus.
+
+    A chain is assumed to have an exception if any rule in its table mentions a swarmbus network device. ``has_ipv6`` is
+    set if a task forwards IPv6 packets through the host.
+    """
+    rules = [each["rule"] for each in ruleset if "rule" in each]
+    for chain in (each["chain"] for each in ruleset if each.get("chain", {}).get("hook") == "forward"):
+        if chain["family"] == "ip6" and not has_ipv6:
+            continue
+        table = (chain["family"], chain["table"])
+        table_rules = [each for each in rules if (each["family"], each["table"]) == table]
+        last: list[dict[str, Any]] = next(
+            (each["expr"] for each in reversed(table_rules) if each["chain"] == chain["name"]), []
+        )
+        is_blocking = chain.get("policy") == "drop" or (bool(last) and set(last[0]) <= _BLOCKING_VERDICTS)
+        if is_blocking and f'"{DEVICE_PREFIX}'.encode() not in msgspec.json.encode(table_rules):
+            yield " ".join((*table, chain["name"]))
+
+
+def build_forwarding_report(ruleset: list[dict[str, Any]]) -> tuple[str, ...]:
+    entries = (_PREFIX + each for each in list_blocking_chains(ruleset) if each != _IPTABLES_CHAIN)
+    return tuple(filter(_ENTRY.fullmatch, entries))
+
+
+def list_reported_chains(plugins: Iterable[str]) -> list[str]:
+    return [found[1] for found in map(_ENTRY.fullmatch, select_firewall_report(plugins)) if found]
+
+
+def explain_blocked_forwarding(chain: str) -> tuple[str, str]:
+    """Return the problem, and the remedy for root."""
+    problem = f"firewall chain {chain} blocks forwarding: tasks on overlay networks cannot reach external networks"
+    if "firewalld" in chain:
+        trust = f"firewall-cmd --permanent --zone=trusted --add-interface={DEVICE_PREFIX}+"
+        return problem, f"{trust} && firewall-cmd --reload"
+    rules = (f"nft insert rule {chain} {side} '\"{DEVICE_PREFIX}*\"' accept" for side in ("iifname", "oifname"))
+    return problem, f"{' && '.join(rules)}; then add the same rules to the firewall's configuration file"
