@@ -70,6 +70,7 @@ def test_rules_match_only_gateway_listen_addresses() -> None:
         "meta nfproto ipv4 ip daddr { 10.0.0.7, 10.0.0.8 } fib daddr type local"
     ]
     assert rules(port(task("a")), hosts=("fd00::7",)) == []
+    assert rules(port(task("a")), hosts=("127.0.0.1",)) == [], "only other hosts' packets reach these rules"
     assert rules(port(task("a")), hosts=()) == [], "a port without listen addresses must have no rules"
 
 

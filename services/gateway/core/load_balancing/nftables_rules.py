@@ -105,7 +105,8 @@ def _build_route_rules(route: Route, node_id: str, hosts: Sequence[str]) -> Iter
             for ip in _parse_rule_addresses((each.addr,))
             if ip.version == version
         ]
-        addresses = [ip for ip in _parse_rule_addresses(hosts) if ip.version == version]
+        # A rule for 127.0.0.1 would forward a neighbor's packets to that address before the kernel can drop them.
+        addresses = [ip for ip in _parse_rule_addresses(hosts) if ip.version == version and not ip.is_loopback]
         if not endpoints or not addresses:
             continue
         is_everywhere = any(ip.is_unspecified for ip in addresses)
