@@ -9,9 +9,18 @@ import csv
 import re
 from collections.abc import Iterable
 from datetime import datetime
+from ipaddress import IPv6Address, ip_address
+
+from msgspec.structs import replace
 
 from swarmbus.client.mounts import mount as mount
-from swarmbus.kit.model.networking.ingress import HEADER_OPTIONS, OPTION_ALIASES, OPTIONS, apply_ingress_options
+from swarmbus.kit.model.networking.ingress import (
+    ANY_ADDRESSES,
+    HEADER_OPTIONS,
+    OPTION_ALIASES,
+    OPTIONS,
+    apply_ingress_options,
+)
 from swarmbus.kit.model.specs import IngressConfig, PortConfig, Ulimit
 from swarmbus.kit.model.states import Protocol, PublishMode
 from swarmbus.kit.model.syntax.value_parsing import make_enum_parser as make_enum_parser
@@ -80,25 +89,67 @@ def port(text: str, path: str) -> PortConfig:
     """Parse a published port.
 
     The short forms are ``8080:80`` and ``8080:80/udp``. With ``80``, ``:80``, or ``0:80``, the cluster chooses the
-    published port. The long form is ``published=8080,target=80,protocol=tcp,mode=ingress,name=http``, plus the options
-    in ``kit/model/ingress``.
+    published port. A listen address comes first, as in ``127.0.0.1:8080:80`` or ``[::1]::80``. The long form is
+    ``published=8080,target=80,protocol=tcp,mode=ingress,name=http``, plus the options in ``kit/model/ingress``.
     """
     if "=" in text:
         return _parse_long_port_syntax(text, path)
-    numbers, _, protocol = text.partition("/")
-    published, _, target = numbers.rpartition(":")
-    if ":" in published or published.count("."):
-        reject_value(
-            path,
-            "cannot include a listen address in the short form",
-            text,
-            "use published=PORT,target=PORT,address=ADDRESS, or published:target to listen on all addresses",
-        )
+    ingress, published, target, protocol = _split_short_port_syntax(text, path)
     return PortConfig(
         target_port=_parse_port_number(target, path, text),
         published_port=_parse_published_port(published, path, text),
-        protocol=parse_enum(Protocol, protocol or "tcp", path),
+        protocol=protocol,
+        ingress=ingress,
     )
+
+
+def _split_short_port_syntax(text: str, path: str) -> tuple[IngressConfig, str, str, Protocol]:
+    """Split ``[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]``."""
+    numbers, _, protocol = text.partition("/")
+    host, _, target = numbers.rpartition(":")
+    address, _, published = host.rpartition(":")
+    if "." in published or "]" in published:
+        hint = "use ADDRESS:PUBLISHED:TARGET, or ADDRESS::TARGET for any free port"
+        reject_value(path, "has a listen address, but only one port", text, hint)
+    ingress = IngressConfig(addresses=parse_listen_address(address, path))
+    return ingress, published, target, parse_enum(Protocol, protocol or "tcp", path)
+
+
+def parse_listen_address(text: str, path: str) -> tuple[str, ...]:
+    """Parse a port's address into ``IngressConfig.addresses``. An empty address means all addresses."""
+    if not text:
+        return ()
+    hint = "use an address such as 127.0.0.1 or [::1], or omit it to listen on all addresses"
+    try:
+        address = ip_address(text[1:-1] if text.startswith("[") and text.endswith("]") else text)
+    except ValueError:
+        reject_value(path, "has a listen address that is not an IP address", text, hint)
+    if isinstance(address, IPv6Address):
+        address = address.ipv4_mapped or address
+    if address.is_multicast or "%" in text or (isinstance(address, IPv6Address) and address.is_link_local):
+        reject_value(path, "cannot listen on a multicast or link-local address", text, hint)
+    return (str(address),)
+
+
+def combine_listen_addresses(given: Iterable[PortConfig]) -> tuple[PortConfig, ...]:
+    """Combine ports that differ only in their addresses, such as one for IPv4 and one for IPv6.
+
+    A port for 127.0.0.1 is never absorbed by one for all addresses. Both remain, so validation rejects them.
+    """
+    found: list[PortConfig] = []
+    positions: dict[PortConfig, int] = {}
+    for each in given:
+        index = positions.setdefault(replace(each, ingress=replace(each.ingress, addresses=())), len(found))
+        if index == len(found) or not (found[index].ingress.addresses or each.ingress.addresses):
+            found.append(each)
+            continue
+        both = dict.fromkeys(x for one in (found[index], each) for x in one.ingress.addresses or ANY_ADDRESSES)
+        if any(ANY_ADDRESSES[":" in address] in both for address in both.keys() - ANY_ADDRESSES):
+            found.append(each)
+        else:
+            addresses = () if both.keys() == {*ANY_ADDRESSES} else tuple(both)
+            found[index] = replace(each, ingress=replace(each.ingress, addresses=addresses))
+    return tuple(found)
 
 
 def ports(text: str, path: str) -> tuple[PortConfig, ...]:
@@ -107,24 +158,22 @@ def ports(text: str, path: str) -> tuple[PortConfig, ...]:
     ``8080-8082:80-82`` publishes three ports, and ``8080-8082:80`` maps three ports to one target. With ``80-82``, the
     cluster chooses the published ports.
     """
-    numbers, _, protocol = text.partition("/")
-    published, _, target = numbers.rpartition(":")
-    if "=" in text or "-" not in numbers or ":" in published:
+    if "=" in text or "-" not in text:
         return (port(text, path),)
-    targets = _parse_port_range(target, path, text)
-    sources = _parse_port_range(published, path, text) if published not in {"", "0"} else [0] * len(targets)
+    ingress, published, target, protocol = _split_short_port_syntax(text, path)
+    targets = parse_port_range(target, path, text)
+    sources = parse_port_range(published, path, text) if published not in {"", "0"} else [0] * len(targets)
     if len(targets) == 1:
         targets *= len(sources)
     if len(sources) != len(targets):
         reject_value(path, "has two ranges of different lengths", text)
-    kind = parse_enum(Protocol, protocol or "tcp", path)
     return tuple(
-        PortConfig(target_port=to, published_port=source, protocol=kind)
+        PortConfig(target_port=to, published_port=source, protocol=protocol, ingress=ingress)
         for source, to in zip(sources, targets, strict=True)
     )
 
 
-def _parse_port_range(numbers: str, path: str, whole_text: str) -> list[int]:
+def parse_port_range(numbers: str, path: str, whole_text: str) -> list[int]:
     first, dash, last = numbers.partition("-")
     start = _parse_port_number(first, path, whole_text)
     end = _parse_port_number(last, path, whole_text) if dash else start

@@ -11,6 +11,7 @@ from swarmbus.client.client import Client
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.networking.port_policies import find_bypass_warnings
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import TaskState
@@ -58,8 +59,10 @@ def with_forced_update(spec: ServiceSpec) -> ServiceSpec:
 
 
 async def list_spec_notices(client: Client, spec: ServiceSpec, old: ServiceSpec | None = None) -> tuple[str, ...]:
-    """Return the notices about the volumes and the autoscaling of a service that is about to get this spec."""
+    """Return the notices about the volumes, ports, and autoscaling of a service that is about to get this spec."""
     notices = (*await client.volumes.notices(spec), *await list_scaling_warnings(client, [spec]))
+    if any(port.ingress.addresses for port in spec.endpoint.ports):
+        notices += tuple(find_bypass_warnings([spec], await client.nodes.list(stale=True)))
     if old is not None and old.autoscale is not None and spec.autoscale is None:
         name = spec.annotations.name
         notices += (f"{name} no longer autoscales; to suspend autoscaling instead, use `swarmctl service scale`",)

@@ -10,7 +10,7 @@ from swarmbus.spec.stack import (
     build,
     container,
     deploy,
-    file,
+    include,
     mounts,
     networks,
     ports,
@@ -23,7 +23,8 @@ from tests.tidy.reference_pages import RENDERED, page, table
 
 HIDDEN_ALIASES = {"x-keep"}
 SUPPORTED: Mapping[str, Iterable[str]] = {
-    "Top level": file.TOP_KEYS,
+    "Top level": include.TOP_KEYS,
+    "An entry of `include`": include.INCLUDE_KEYS,
     "A service": service.list_service_keys(),
     "`build` of a container": build.KEYS,
     "`build` of a native process": build.DIRECTORY_KEYS,
@@ -51,7 +52,6 @@ SUPPORTED: Mapping[str, Iterable[str]] = {
 REJECTED: Mapping[str, Mapping[str, str]] = {
     "Top level": unsupported_keys.TOP,
     "A service": unsupported_keys.SERVICE,
-    "A service's port": unsupported_keys.PORT,
     "A service's volume": mounts.UNSUPPORTED_MOUNT_KEYS,
     "A volume's `bind`": mounts.UNSUPPORTED_BIND_KEYS,
     "A service's network": networks.UNSUPPORTED_ATTACHMENT_KEYS,

@@ -122,7 +122,9 @@ class CommandParser(CheckingParser):
 
     def _reject_unknown(self, argument: str) -> NoReturn:
         if not argument.startswith("-"):
-            raise UsageError(f"unexpected argument {argument!r}", f"see `{self.prog} --help`")
+            name, equals, _ = argument.partition("=")  # A variable's value may be a secret.
+            redacted = f"{name}=…" if equals else name
+            raise UsageError(f"unexpected argument {redacted!r}", f"see `{self.prog} --help`")
         flag = argument.partition("=")[0]
         reason = explain_unsupported_flag(self.prog.partition(" ")[2], flag)
         if reason:

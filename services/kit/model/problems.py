@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+import re
+
 from swarmbus.kit.errors import Problem
 
 FOUND_MAX = 500
 """Maximum number of reported errors. The user sees further errors after fixing these."""
 _VALUE_LENGTH_MAX = 80
+
+
+def format_variable_name(text: str) -> str:
+    """Return the name at the start of a variable's entry. Whatever the separator is, the rest may be a secret."""
+    name, *rest = re.split(r"[^\w.-]", text, maxsplit=1)
+    return f"{name}…" if rest else name
 
 
 class Problems:

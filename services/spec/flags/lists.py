@@ -33,7 +33,7 @@ ItemT = TypeVar("ItemT")
 
 def apply_list_flags(reading: ErrorCollector, spec: ServiceSpec, flags: argparse.Namespace) -> ServiceSpec:
     """Return the spec with the additions and removals from the flags applied."""
-    ports = tuple(chain(*reading.parse_each(parsing.ports, flags.publish_add, "--publish")))
+    ports = parsing.combine_listen_addresses(chain(*reading.parse_each(parsing.ports, flags.publish_add, "--publish")))
     removed_keys = {
         (port.target_port, port.protocol) for port in reading.parse_each(parsing.port, flags.publish_rm, "--publish-rm")
     }
@@ -202,7 +202,9 @@ def read_env_file_lines(reading: ErrorCollector, name: str, path: str) -> list[s
         if line and not line.startswith("#"):
             lines.append(line)
             if not re.match(r"[^=\s]+(=|$)", line):
-                reading.add_error(f"{name}:{number}", "must have the form NAME=value", line)
+                reading.add_error(
+                    f"{name}:{number}", "must have the form NAME=value", hint="remove export and the spaces around ="
+                )
     return lines
 
 

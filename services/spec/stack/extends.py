@@ -6,9 +6,8 @@ from typing import TYPE_CHECKING
 
 import yaml
 
-from swarmbus.kit.errors import InvalidArgument
 from swarmbus.spec.stack.merge import merge_yaml_nodes
-from swarmbus.spec.stack.yaml_nodes import YamlElement, parse_yaml
+from swarmbus.spec.stack.yaml_nodes import Project, YamlElement, get_project
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -59,28 +58,16 @@ class ExtendsResolver:
 
     def _of_same_file(self, extends: YamlElement) -> YamlElement | None:
         """Return the file that contains the ``extends`` key. Merged files count as one file."""
-        name = extends.node.start_mark.name
-        if name in self._get_source_file_names():
+        if get_project(extends.node) is get_project(self._top.node):
             return self._top
-        return self._load_yaml_file(extends, extends.stack.reader.resolve_path("", name))
-
-    def _get_source_file_names(self) -> set[str]:
-        return {
-            self._top.node.start_mark.name,
-            *(value.start_mark.name for _, value in _get_mapping_entries(self._top.node)),
-        }
+        return self._load_yaml_file(extends, extends.stack.reader.resolve_path("", extends.node.start_mark.name))
 
     def _load_referenced_file(self, element: YamlElement) -> YamlElement | None:
         path = element.resolve_path(element.as_text(), "copy the base service into this file, and remove file:")
         return None if path is None else self._load_yaml_file(element, path)
 
     def _load_yaml_file(self, element: YamlElement, path: Path) -> YamlElement | None:
-        try:
-            node = parse_yaml(element.stack.reader.read_text(path, element.source_location), str(path))
-        except InvalidArgument as error:
-            element.stack.reading.problems += error.problems
-            return None
-        return YamlElement(stack=element.stack, node=node, path="")
+        return element.load_file(path, Project(environment=element.environment, base_file=str(path)))
 
 
 def _get_mapping_entries(node: yaml.Node) -> list[tuple[yaml.Node, yaml.Node]]:

@@ -31,6 +31,10 @@ class FileReader:
         """
         raise PermissionDenied(_DENIED)
 
+    def is_file(self, path: Path) -> bool:
+        """Return whether a path is an accessible regular file. Raises PermissionDenied."""
+        raise PermissionDenied(_DENIED)
+
     def read_bytes(self, path: Path) -> bytes:
         """Return a file's content. Raises OSError or PermissionDenied."""
         raise PermissionDenied(_DENIED)

@@ -18,6 +18,9 @@ class LocalFileReader(FileReader):
     def resolve_path(self, stack_file: str, name: str) -> Path:
         return Path(stack_file).parent / os.path.expanduser(name)
 
+    def is_file(self, path: Path) -> bool:
+        return os.path.isfile(path)
+
     def read_bytes(self, path: Path) -> bytes:
         return read_file(path)
 

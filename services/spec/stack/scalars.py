@@ -96,22 +96,21 @@ def read_environment(element: YamlElement | None) -> dict[str, str]:
     if element is None:
         return {}
     found: dict[str, str] = {}
-    outside = element.stack.environment
     if element.is_mapping:
         for name, value in element.as_mapping().items():
             if not value.is_null:
                 found[name] = value.as_text()
                 if value.node.tag.endswith((":int", ":float")) and _REWRITTEN_NUMBER.fullmatch(value.node.value):
                     value.stack.differences.append(f"{value.source_location} keeps its leading or trailing zeros")
-            elif name in outside:
-                found[name] = outside[name]
+            elif name in value.environment:
+                found[name] = value.environment[name]
         return found
     for item in element.items():
         name, equals, value_text = item.as_text().partition("=")
         if equals:
             found[name] = value_text
-        elif name in outside:
-            found[name] = outside[name]
+        elif name in item.environment:
+            found[name] = item.environment[name]
     return found
 
 

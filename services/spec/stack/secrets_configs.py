@@ -104,9 +104,9 @@ def _load_content(fields: Mapping[str, YamlElement], source: str) -> bytes:
     if source == "content":
         return given.encode()
     if source == "environment":
-        if given not in element.stack.environment:
+        if given not in element.environment:
             element.add_error("the variable is not set", given)
-        return element.stack.environment.get(given, "").encode()
+        return element.environment.get(given, "").encode()
     path = element.resolve_path(given, "put the data in content:, or create the object first and set external: true")
     try:
         return b"" if path is None else element.stack.reader.read_bytes(path)

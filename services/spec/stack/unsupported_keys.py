@@ -16,7 +16,6 @@ _PULL_POLICY_REASON = "each deployment resolves image names once (--resolve-imag
 LINKS = "services on the same network reach each other by name"
 
 TOP: Mapping[str, str] = {
-    "include": "pass several files with -c to merge them in order",
     "models": "swarmbus doesn't run models",
 }
 SERVICE: Mapping[str, str] = {
@@ -81,9 +80,6 @@ EXTENSION_KEYS: Mapping[str, str] = {
 
 A misplaced key is an error, because it would otherwise be ignored silently.
 """
-PORT: Mapping[str, str] = {
-    "host_ip": "every node serves a published port; restrict addresses with x-ingress: {address: ADDRESS}",
-}
 
 
 def list_extension_keys() -> Mapping[str, str]:

@@ -1,4 +1,4 @@
-"""Wraps YAML nodes with their file and line, for error messages. This is the only module that imports PyYAML.
+"""Wraps YAML nodes with their file and line, for error messages.
 
 Scalars are read as written (``yes`` remains the string ``yes``), and variables are interpolated as in Compose.
 """
@@ -6,16 +6,17 @@ Scalars are read as written (``yes`` remains the string ``yes``), and variables 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from io import StringIO
 from typing import TYPE_CHECKING, TypeVar
 
 import yaml
 from msgspec import Struct, field
 
-from swarmbus.kit.errors import InvalidArgument, PermissionDenied, Problem, reject
+from swarmbus.kit.errors import InvalidArgument, PermissionDenied
 from swarmbus.spec.error_collector import ErrorCollector, Parse
 from swarmbus.spec.stack.file_reader import FileReader
+from swarmbus.spec.stack.interpolation import Substitution, UnsetVariables, interpolate
 from swarmbus.spec.stack.unsupported_keys import list_extension_keys
 from swarmbus.spec.suggestions import did_you_mean, find_closest_name
 
@@ -32,8 +33,6 @@ WRITTEN_NODES_MAX = 10_000
 """The maximum number of keys and values for ``parse_written_nodes``. They determine the parser's time."""
 RESET, OVERRIDE = "!reset", "!override"
 """Compose's merge tags. ``!reset`` removes a value, and ``!override`` replaces it without merging."""
-UnsetVariables = dict[str, str]
-"""Collects each unset variable that was replaced with an empty string, with the location of its first use."""
 NO_KEYS: Mapping[str, str] = {}
 _TAGS = {
     RESET,
@@ -46,15 +45,6 @@ The type tags make no difference, because scalars are always read as text.
 """
 OWN_SIMILARITY_MIN = 0.85
 """The minimum similarity for an ``x-`` key to be reported as a probable misspelling of a swarmbus key."""
-NESTED_MAX = 4
-"""The maximum nesting depth of variable defaults."""
-
-
-def _build_default_value_regex(depth: int) -> str:
-    """Return the pattern for the text after ``:-``, which can contain balanced braces and nested variables."""
-    return r"(?:[^{}]|\{" + _build_default_value_regex(depth - 1) + r"\})*" if depth else "[^{}]*"
-
-
 _Loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 _Dumper = getattr(yaml, "CSafeDumper", yaml.SafeDumper)
 """The YAML loader and dumper. PyYAML's C implementation is used if it is available, because it is ten times as fast."""
@@ -62,12 +52,43 @@ _TEXT = "tag:yaml.org,2002:str"
 _UNLIMITED_WIDTH = 1 << 30
 _DOCKER_NUMBER = re.compile(r"[-+]?(?:0[oOxXbB][0-9a-fA-F_]+|[0-9._]+(?:[eE][-+]?[0-9]+)?)")
 """Matches text that Docker's YAML parser may read as a number. PyYAML doesn't quote all of it, such as ``1e3``."""
-_VARIABLE = re.compile(
-    r"\$(?:(?P<dollar>\$)|(?P<bare>[A-Za-z_]\w*)|\{(?P<name>[A-Za-z_]\w*)(?:(?P<how>:?[-?+])(?P<word>"
-    + _build_default_value_regex(NESTED_MAX)
-    + r"))?\}|(?P<wrong>.?))",
-    re.DOTALL,
-)
+_VARIABLE_ENTRY = re.compile(r"\.(?:environment|args)[.\[]|^x-")
+"""Matches the key path of a variable's value. Top-level extension keys often hold variables for several services."""
+
+
+class Project(Struct, frozen=True, kw_only=True):
+    """The variables and the directory of a file that is included or extended."""
+
+    environment: Mapping[str, str]
+    base_file: str
+    """Paths are relative to the directory of this file."""
+
+
+class _ProjectMark(yaml.Mark):
+    """A node's position and project. Merging retains marks, so one service can have values from several projects."""
+
+    def __init__(self, mark: yaml.Mark, project: Project) -> None:
+        super().__init__(mark.name, mark.index, mark.line, mark.column, None, 0)
+        self.project = project
+
+
+def get_project(node: yaml.Node) -> Project | None:
+    """Return a node's project, or None for the files that the user passed."""
+    return node.start_mark.project if isinstance(node.start_mark, _ProjectMark) else None
+
+
+def get_environment(node: yaml.Node, default: Mapping[str, str]) -> Mapping[str, str]:
+    project = get_project(node)
+    return default if project is None else project.environment
+
+
+def _set_project(node: yaml.Node, project: Project) -> None:
+    if get_project(node) is not None:  # An alias refers to this node.
+        return
+    node.start_mark = _ProjectMark(node.start_mark, project)
+    if isinstance(node, yaml.CollectionNode):
+        for child in node.value:
+            _set_project(child[1] if isinstance(node, yaml.MappingNode) else child, project)
 
 
 class StackParseContext(Struct, frozen=True, kw_only=True):
@@ -84,6 +105,8 @@ class StackParseContext(Struct, frozen=True, kw_only=True):
     """Warnings about ignored keys, with their locations."""
     differences: list[str] = field(default_factory=list)
     """Notes about values that ``docker stack deploy`` reads differently."""
+    substitutions: dict[str, Substitution] = field(default_factory=dict)
+    """The scalars that errors must not quote, by location."""
 
 
 class YamlElement(Struct, frozen=True, kw_only=True):
@@ -97,6 +120,11 @@ class YamlElement(Struct, frozen=True, kw_only=True):
         mark = self.node.start_mark
         line = f"{mark.name}:{mark.line + 1}"
         return f"{line}: {self.path}" if self.path else line
+
+    @property
+    def environment(self) -> Mapping[str, str]:
+        """The variables of the project that this element was written in."""
+        return get_environment(self.node, self.stack.environment)
 
     def add_error(self, reason: str, value: object = "", hint: str = "") -> None:
         if self.is_mapping or self.is_list or not self._has_error:
@@ -156,7 +184,8 @@ class YamlElement(Struct, frozen=True, kw_only=True):
         found: dict[str, YamlElement] = {}
         for key_node, node in self.node.value:
             key = str(key_node.value)
-            element = YamlElement(stack=self.stack, node=node, path=f"{self.path}.{key}" if self.path else key)
+            name = _format_key(key)
+            element = YamlElement(stack=self.stack, node=node, path=f"{self.path}.{name}" if self.path else name)
             if node.tag == RESET:
                 continue
             if names is not None and key not in names:
@@ -208,28 +237,47 @@ class YamlElement(Struct, frozen=True, kw_only=True):
             self.add_error("must be a single value")
             return ""
         if self.node.tag not in _TAGS:
-            self.add_error("has an unsupported tag", self.node.tag, "remove the tag")
+            self.add_error("has an unsupported tag", hint="remove the tag, or quote a value that starts with !")
             return ""
         text = "" if self.is_null else str(self.node.value)
+        if "$" not in text:
+            return text
+        where, is_private = self.source_location, bool(_VARIABLE_ENTRY.search(self.path))
+        inserted: dict[str, str] = {}
         try:
-            return interpolate(text, self.stack.environment, self.source_location, self.stack.unset)
+            filled = interpolate(
+                text, self.environment, where, self.stack.unset, is_private=is_private, inserted=inserted
+            )
         except InvalidArgument as error:
             if not self._has_error:
                 self.stack.reading.problems += error.problems
             return ""
+        if inserted:
+            self.stack.substitutions[where] = Substitution(self.path, text, filled, inserted)
+        return filled
+
+    def load_file(self, path: Path, project: Project) -> YamlElement | None:
+        """Return the root of the file that this element refers to. If that fails, add an error and return None."""
+        try:
+            node = parse_yaml(self.stack.reader.read_text(path, self.source_location), str(path))
+        except InvalidArgument as error:
+            self.stack.reading.problems += error.problems
+            return None
+        _set_project(node, project)
+        return YamlElement(stack=self.stack, node=node, path="")
 
     def resolve_path(self, name: str, hint: str) -> Path | None:
         """Return the path for a name in this element. If the reader rejects it, add an error and return None.
 
-        The name is relative to the first merged file, or to the file that is extended. ``hint`` explains how to do
+        The name is relative to the first merged file, or to the element's project. ``hint`` explains how to do
         without the path.
         """
-        file = self.node.start_mark.name
+        project = get_project(self.node)
         if "\0" in name:
             self.add_error("must not contain a null character", name)
             return None
         try:
-            return self.stack.reader.resolve_path(self.stack.files[0] if file in self.stack.files else file, name)
+            return self.stack.reader.resolve_path(self.stack.files[0] if project is None else project.base_file, name)
         except PermissionDenied as error:
             self.add_error(error.message, name, hint)
             return None
@@ -270,7 +318,7 @@ def parse_yaml(content: str, name: str) -> yaml.Node:
         mark = error.problem_mark or error.context_mark
         lines = content.rstrip().split("\n")
         number = len(lines) if mark is None else min(mark.line + 1, len(lines))
-        reason = f"is not valid YAML: {error.problem or error.context}"
+        reason = f"is not valid YAML: {_describe_yaml_error(error)}"
         hint = _suggest_yaml_fix("\n".join(lines[max(0, number - 2) : number]))
         raise InvalidArgument.at(f"{name}:{number}", reason, hint=hint) from None
     except (yaml.YAMLError, RecursionError) as error:
@@ -329,6 +377,9 @@ def parse_written_nodes(content: str) -> list[WrittenNode]:
                     parents.append(node)
             if len(parents) > DEPTH_MAX:
                 raise InvalidArgument(f"the file is nested deeper than {DEPTH_MAX} levels")
+    except yaml.MarkedYAMLError as error:
+        line = f" in line {error.problem_mark.line + 1}" if error.problem_mark else ""
+        raise InvalidArgument(f"the file is not valid YAML: {_describe_yaml_error(error)}{line}") from None
     except yaml.YAMLError as error:
         raise InvalidArgument(f"the file is not valid YAML: {error}") from None
     return parents[0].children
@@ -349,9 +400,15 @@ def _collect_entries(node: WrittenNode, budget: int) -> int:
     return count
 
 
-def list_optional_variables(text: str) -> Iterator[str]:
-    """Yield the name of each variable that has a default or an alternative value, so that it may be unset."""
-    return (match["name"] for match in _VARIABLE.finditer(text) if (match["how"] or "").endswith(("-", "+")))
+def _describe_yaml_error(error: yaml.MarkedYAMLError) -> str:
+    """Return an error without its line's text, or its alias, anchor, or tag, which can be an unquoted password."""
+    return re.sub(r"""(alias|anchor|handle) ['"].*""", r"\1", str(error.problem or error.context))
+
+
+def _format_key(key: str) -> str:
+    """Return a key for a message. A misplaced ``NAME=value`` can be read as a key."""
+    name, equals, _ = key.partition("=")
+    return f"{name}=…" if equals else name
 
 
 def _suggest_yaml_fix(lines: str) -> str:
@@ -377,7 +434,10 @@ def dump_yaml(element: YamlElement, *, interpolates: bool, is_unicode: bool = Tr
                 if path.startswith(".services.") and path.endswith(".depends_on"):
                     remaining = [(key, _with_default_condition(value)) for key, value in remaining]
                 pairs = [
-                    (_copy_scalar_with_text(key, key.value), copy_and_interpolate(value, f"{path}.{key.value}"))
+                    (
+                        _copy_scalar_with_text(key, key.value),
+                        copy_and_interpolate(value, f"{path}.{_format_key(key.value)}"),
+                    )
                     for key, value in remaining
                 ]
                 return yaml.MappingNode("tag:yaml.org,2002:map", pairs)
@@ -471,7 +531,7 @@ def _merge_mapping_entries(node: yaml.MappingNode) -> list[tuple[yaml.Node, yaml
         elif not isinstance(key, yaml.ScalarNode):
             raise yaml.MarkedYAMLError(problem="a mapping key must be a scalar", problem_mark=key.start_mark)
         elif key.value in own:
-            problem = f"duplicate key {key.value!r}"
+            problem = f"duplicate key {_format_key(key.value)!r}"
             raise yaml.MarkedYAMLError(problem=problem, problem_mark=key.start_mark)
         else:
             own[key.value] = (key, value)
@@ -486,52 +546,3 @@ def _get_merge_key_entries(node: yaml.Node) -> dict[str, tuple[yaml.Node, yaml.N
             raise yaml.MarkedYAMLError(problem="the merge key << requires a mapping", problem_mark=source.start_mark)
         found = {**{str(key.value): (key, value) for key, value in source.value}, **found}
     return found
-
-
-def interpolate(text: str, environment: Mapping[str, str], where: str, unset: UnsetVariables | None = None) -> str:
-    """Expand ``$NAME``, ``${NAME}``, ``${NAME:-default}``, ``${NAME:?message}``, and ``${NAME:+other}``.
-
-    ``$$`` is a literal dollar sign, and a default can contain variables. An unset variable without a default is an
-    error, because silently using an empty value would be more harmful. With ``unset``, it is empty, and recorded there.
-    """
-    problems: list[Problem] = []
-
-    def substitute_match(match: re.Match[str]) -> str:
-        if match["dollar"]:
-            return "$"
-        name = match["bare"] or match["name"]
-        if name is None:
-            reason = "has a dollar sign that doesn't start a variable"
-            problems.append(Problem(path=where, reason=reason, value=text, hint="use $$ for a literal dollar sign"))
-            return ""
-        try:
-            return _expand_variable(name, match["how"] or "", match["word"] or "", environment, where, unset)
-        except InvalidArgument as error:
-            problems.extend(error.problems)
-            return ""
-
-    filled = _VARIABLE.sub(substitute_match, text)
-    reject(problems)
-    return filled
-
-
-def _expand_variable(
-    name: str, operator: str, operand: str, environment: Mapping[str, str], where: str, unset: UnsetVariables | None
-) -> str:
-    value = environment.get(name)
-    is_set = bool(value) if operator.startswith(":") else value is not None
-    match operator[-1:]:
-        case "-":
-            return (value or "") if is_set else interpolate(operand, environment, where, unset)
-        case "+":
-            return interpolate(operand, environment, where, unset) if is_set else ""
-        case _ if is_set:
-            return value or ""
-        case "" if unset is not None:
-            unset.setdefault(name, where)
-            return ""
-        case _:
-            reason = operand or f"the variable {name} is not set"
-            hint = f"set it, or use ${{{name}:-DEFAULT}}"
-            hint += "" if operator else "; with --allow-unset-variables, it is empty as in Compose"
-            raise InvalidArgument.at(where, reason, hint=hint)

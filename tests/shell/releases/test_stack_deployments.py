@@ -248,6 +248,49 @@ def test_unset_variable_is_warning_only_with_flag_that_error_names(
     assert "--allow-unset-variables" not in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(
+    "command", ["stack deploy -d -c stack.yaml s", "stack config -c stack.yaml", "deploy -d --name s"]
+)
+def test_ignored_dotenv_file_causes_warning_with_working_remedy(
+    served: ControlServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Text, command: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("EXPORTED", "1")
+    Path(".env").write_text("BARE=secret\nKEY=secret\nEXPORTED=secret\nUNUSED=secret\n")
+    Path("stack.yaml").write_text("services: {web: {image: x, environment: [BARE, 'A=${KEY:-public}$EXPORTED']}}")
+    assert main(command.split()) == 0
+    (warning,) = (line for line in capsys.readouterr().err.splitlines() if ".env" in line)
+    names = "KEY" if "config" in command else "BARE, KEY"
+    assert warning.startswith(f"warning: .env is ignored, but sets {names}, which the stack file uses; ")
+    assert main([*command.split(), *warning.partition(" add ")[2].split()]) == 0
+    output = capsys.readouterr()
+    assert "is ignored" not in output.err
+    assert "A=secret1" in f"{output.out} {[each.spec for each in served.state.services.values()]}"
+    Path("stack.yaml").write_text("services: {web: {image: $KEY}}")
+    assert main(command.split()) == CommandExitCode.USAGE
+    assert "add --env-file .env" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "env set a KEY= secret",
+        "env set a KEY:secret",
+        "env unset a KEY=secret",
+        "env ls a KEY=secret",
+        "deploy --name a --env-file .env",
+    ],
+)
+def test_misplaced_variable_is_rejected_without_its_value(
+    served: ControlServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Text, command: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path(".env").write_text("KEY=secret")
+    Path("Procfile").write_text("worker: sleep 1")
+    assert main(command.split()) == CommandExitCode.USAGE
+    assert "secret" not in str(capsys.readouterr())
+
+
 def test_python_workflows_allow_unset_variables_in_stack_and_env_files(served: ControlServer, tmp_path: Path) -> None:
     (tmp_path / "stack.yaml").write_text("services: {web: {image: '${PREFIX}x:1', env_file: web.env}}\n")
     (tmp_path / "web.env").write_text("URL=${BASE}/app\n")

@@ -110,6 +110,9 @@ def test_uploaded_stack_file_causes_no_host_access(node: WebHarness, tmp_path: P
     assert empty.error == "stack file: is empty\n"
     rejected, accesses = run_audited(node, EVERY_PATH.replace("PATH", str(tmp_path)), *arguments)
     assert (rejected.error.count("cannot use a local path"), accesses - baseline) == (len(PATH_KEYS), set())
+    include = f"include: [{{path: [{tmp_path}], project_directory: /, env_file: x}}, x]"
+    rejected, accesses = run_audited(node, include, *arguments)
+    assert ("cannot use a local path" in rejected.error, accesses - baseline) == (True, set())
     accepted, accesses = run_audited(node, NO_PATHS, *arguments)
     assert (accepted.exit_code, accepted.error, accesses - baseline) == (0, "", set())
     assert accepted.output

@@ -76,10 +76,10 @@ secrets.template_driver
 configs.name configs.file configs.environment configs.content configs.external configs.external.name configs.labels configs.template_driver
 """
 _REJECTED = """
-include models
+models
 services.gpus.options
 services.deploy.resources.reservations.devices.options services.networks.gw_priority services.networks.interface_name services.networks.ipv4_address
-services.networks.ipv6_address services.networks.link_local_ips services.networks.mac_address services.networks.priority services.ports.host_ip
+services.networks.ipv6_address services.networks.link_local_ips services.networks.mac_address services.networks.priority
 services.volumes.bind.selinux services.volumes.image
 networks.enable_ipv4 networks.ipam.options
 """
@@ -209,6 +209,7 @@ SERVICE_CASES |= {
     "services.ports.published": ("ports: [{target: 80, published: '81'}]", "endpoint.ports.0.published_port", 81),
     "services.ports.protocol": ("ports: [{target: 80, protocol: udp}]", "endpoint.ports.0.protocol", Protocol.UDP),
     "services.ports.mode": ("ports: [{target: 80, mode: host}]", "endpoint.ports.0.publish_mode", PublishMode.HOST),
+    "services.ports.host_ip": ("ports: [{target: 80, host_ip: '::1'}]", "endpoint.ports.0.ingress.addresses", ("::1",)),
     "services.ports.name": ("ports: [{target: 80, name: a}]", "endpoint.ports.0.name", "a"),
     "services.ports.app_protocol": (
         "ports: [{target: 80, app_protocol: http}]",
@@ -424,6 +425,14 @@ SERVICE_CASES |= {
 
 TOP_LEVEL_CASES: dict[str, tuple[str, str, object]] = {
     "version": ("version: '3.9'", "services.0.annotations.name", "s_web"),
+    "include": ("include: [other.yaml]", "services.0.task.container.hostname", "other"),
+    "include.path": ("include: [{path: other.yaml}]", "services.0.task.container.hostname", "other"),
+    "include.env_file": ("include: [{path: scoped.yaml, env_file: a.env}]", "services.0.task.container.env", ("A=$1",)),
+    "include.project_directory": (
+        "include: [{path: scoped.yaml, project_directory: /p}]",
+        f"services.0.{MOUNT}source",
+        "/p/d",
+    ),
     "name": ("name: other", "name", "s"),
     "services": ("", "services.0.annotations.name", "s_web"),
     "networks": ("networks: {a: }", "networks.0.name", "s_a"),

@@ -242,11 +242,13 @@ def test_backslash_in_double_quotes_is_removed_only_for_escapes(written: str, me
 
 def test_raw_env_file_is_read_verbatim(tmp_path: Path) -> None:
     file = tmp_path / "raw.env"
-    reading = ErrorCollector()
-    file.write_text("# comment\nA='x' # y \nHERE\nNOT\nexport B=1\n")
-    found = read_env_file(LOCAL_FILES, file, "env_file", {"HERE": "here"}, reading, raw=True)
-    assert found == {"A": "'x' # y ", "HERE": "here"}
-    assert [problem.path for problem in reading.problems] == [f"{file}:5"]
+    files = [("f", f"services: {{web: {{image: x, env_file: [{{path: {file}, format: raw}}]}}}}")]
+    file.write_text("# comment\nA='x' # y \nHERE\nNOT\n")
+    (found,) = parse_stack_files(files, "s", {"HERE": "here"}, reader=LOCAL_FILES).services
+    assert found.task.container.env == ("A='x' # y ", "HERE=here")
+    file.write_text("A=1\nexport B=1\n")
+    with pytest.raises(InvalidArgument, match=r"raw\.env:2: "):
+        parse_stack_files(files, "s", {}, reader=LOCAL_FILES)
 
 
 def test_env_variable_name_can_contain_colon(tmp_path: Path) -> None:
@@ -257,7 +259,7 @@ def test_variable_without_value_is_inherited_from_environment(tmp_path: Path) ->
     assert variables(tmp_path, "HERE\nNOT") == ({"HERE": "here"}, [])
 
 
-@pytest.mark.parametrize("line", ["A='open", "A='x' y", "=x", "A b=c", "A=$NOT", "A=5$"])
+@pytest.mark.parametrize("line", ["A='open", "A='x' y", "=x", "A b=c", "A=$NOT", "A=5${"])
 def test_invalid_env_file_line_is_rejected_with_location(line: str, tmp_path: Path) -> None:
     _, (problem,) = variables(tmp_path, f"# comment\nB=1\n{line}\n")
     assert problem.startswith("some.env:3: ")

@@ -329,8 +329,8 @@ def test_plain_text_and_valid_templates_are_accepted(text: str) -> None:
 
 
 def test_template_error_names_unknown_field() -> None:
-    (problem,) = validate_service_spec(with_container(env=("A={{.Names}}",)))
-    assert ".Names" in problem.reason
+    (problem,) = validate_service_spec(with_container(env=("A={{.Task.Names}}",)))
+    assert ".Task.Names" in problem.reason
     assert ".Node.Hostname" in problem.hint
 
 

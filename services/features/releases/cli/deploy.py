@@ -14,7 +14,13 @@ from swarmbus.cli.framework.command_context import Context, print_error_with_hin
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.parser import SETTING, CommandParser, add_boolean_flag, add_hidden_flag_alias
+from swarmbus.cli.framework.parser import (
+    SETTING,
+    CommandParser,
+    add_boolean_flag,
+    add_hidden_flag_alias,
+    add_repeatable_flag,
+)
 from swarmbus.cli.subcommands.image_resolution import add_image_arguments, parse_image_resolve_mode
 from swarmbus.features.releases.cli import stack
 from swarmbus.features.releases.cli.deploy_command import (
@@ -76,6 +82,7 @@ def _add_arguments(parser: CommandParser) -> None:
         help="deploy even if a different application already has this name, and replace that application",
     )
     add_hidden_flag_alias(parser, "--take-over", "--replace")
+    add_repeatable_flag(parser, "--env-file", metavar="FILE", help="file of variables for the stack file")
     stack.add_unset_variables_flag(parser)
     add_image_arguments(parser)
     stack.add_ttl_flag(parser)
@@ -89,7 +96,7 @@ def _add_arguments(parser: CommandParser) -> None:
         parser.declare_ignored("--detach", "--quiet", "--timeout", "--stable", "--failure-action", with_flag=other)
     for other in ("--print", "--rollback", "--to"):
         parser.declare_ignored("--with-registry-auth", "--resolve-image", "--no-resolve-image", with_flag=other)
-        parser.declare_ignored("--allow-unset-variables", "--setup", with_flag=other)
+        parser.declare_ignored("--env-file", "--allow-unset-variables", "--setup", with_flag=other)
 
 
 def _validate_flags(flags: argparse.Namespace) -> None:
@@ -131,6 +138,7 @@ async def _deploy_application(context: Context, flags: argparse.Namespace) -> Co
     options = DeployOptions(
         name=flags.name or "",
         environment=os.environ,
+        env_files=tuple(map(Path, flags.env_file)),
         allows_unset_variables=flags.allow_unset_variables,
         prune=flags.prune,
         take_over=flags.replace,
@@ -170,6 +178,7 @@ async def _deploy_application(context: Context, flags: argparse.Namespace) -> Co
 
 def _create_offer(context: Context, flags: argparse.Namespace) -> SetupOffer:
     arguments = ["swarmctl", "deploy", "--setup", *(f"--compose-file={each}" for each in flags.compose_file)]
+    arguments += [f"--env-file={each}" for each in flags.env_file]
     for name in _REPEATED_FLAGS:
         if value := getattr(flags, name.replace("-", "_")):
             arguments += [f"--{name}"] if value is True else [f"--{name}", value]

@@ -25,6 +25,7 @@ from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.features.releases.workflows.stack.variables_record import AppVariables, fetch_variables
 from swarmbus.kit.errors import InvalidArgument, NotFound
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.problems import format_variable_name
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.spec.error_collector import ErrorCollector
@@ -63,10 +64,13 @@ async def _set_variables(context: Context, flags: argparse.Namespace) -> Command
         changes |= values
     reading.raise_if_errors()
     given: dict[str, str] = {}
-    for entry in flags.variables:
+    for index, entry in enumerate(flags.variables):
         name, equals, value = entry.partition("=")
         if not equals and name not in os.environ:
-            raise InvalidArgument.at(name or "NAME", "has no value, and is not set locally", hint="use NAME=VALUE")
+            # A later argument can be the rest of the preceding value.
+            where = f"variable {index + 1}" if index else format_variable_name(name) or "NAME"
+            hint = "use NAME=VALUE, and quote a value that has spaces"
+            raise InvalidArgument.at(where, "has no value, and is not set locally", hint=hint)
         value = value if equals else os.environ[name]
         if given.setdefault(name, value) != value:
             raise InvalidArgument.at(name, "is given twice with different values", hint="remove one of them")

@@ -40,9 +40,8 @@ from swarmbus.features.releases.workflows.stack.apply import (
 from swarmbus.features.releases.workflows.stack.options import (
     DeployOptions,
     load_stack,
+    open_stack_variables,
     read_stack_file,
-    read_stack_variables,
-    report_unset_variables,
 )
 from swarmbus.features.releases.workflows.stack.retained import list_retained_objects
 from swarmbus.features.releases.workflows.stack.retained_variables import prepare_removal, remove_other_variables
@@ -245,10 +244,10 @@ def _add_config_arguments(parser: CommandParser) -> None:
 
 async def _print_merged_stack_file(context: Context, flags: argparse.Namespace) -> None:
     options = _build_environment_options(flags)
-    with report_unset_variables(context, options) as unset:
-        environment = read_stack_variables(options, unset)
+    sources = _read_compose_files(context, flags)
+    async with open_stack_variables(context, options, sources[0][0]) as (environment, unset):
         text = render_merged_stack_file(
-            _read_compose_files(context, flags),
+            sources,
             environment,
             interpolates=not flags.skip_interpolation,
             is_unicode=context.output.supports_unicode,

@@ -13,7 +13,8 @@ from typing import Final, NamedTuple
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry, without_digest
-from swarmbus.spec.stack.yaml_nodes import WrittenNode, list_optional_variables, parse_written_nodes
+from swarmbus.spec.stack.interpolation import list_optional_variables
+from swarmbus.spec.stack.yaml_nodes import WrittenNode, parse_written_nodes
 
 _PASSES: Final = 3
 """An edit to an anchored value also changes the services that refer to it, which the next pass corrects."""

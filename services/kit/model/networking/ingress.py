@@ -128,6 +128,8 @@ _HTTP_LISTS: Mapping[str, str] = {
     **HEADER_OPTIONS,
 }
 """Options of HTTP ports. Setting any of them enables HTTP on the port."""
+ANY_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104 - only compared
+"""The wildcard addresses of IPv4 and IPv6."""
 OPTIONS = (
     "http",
     *_HTTP_LISTS,

@@ -8,7 +8,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from swarmbus.kit.model.networking.ingress import COOKIE, HEADER_OPTIONS, LABELS, effective_port, get_tls_secret_names
+from swarmbus.kit.model.networking.ingress import (
+    ANY_ADDRESSES,
+    COOKIE,
+    HEADER_OPTIONS,
+    LABELS,
+    effective_port,
+    get_tls_secret_names,
+)
 from swarmbus.kit.model.objects import Node, Service
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig, PortConfig, ServiceSpec
 from swarmbus.kit.model.states import Protocol, PublishMode
@@ -155,9 +162,8 @@ def find_bypass_warnings(specs: Iterable[ServiceSpec], nodes: Iterable[Node]) ->
     """Yield a warning for each service with a restricted port whose tasks may accept direct connections."""
     exposed = [each for each in nodes if FIREWALL_PLUGIN not in each.description.engine.plugins]
     for spec in specs:
-        if not any(
-            is_restricted(effective_port(port, spec.annotations.labels).ingress) for port in spec.endpoint.ports
-        ):
+        ports = (effective_port(port, spec.annotations.labels).ingress for port in spec.endpoint.ports)
+        if not any({*x.addresses} - {*ANY_ADDRESSES} or x.task_socket or list_access_controls(x) for x in ports):
             continue
         warning = f"warning: clients can bypass the access controls of {spec.annotations.name}"
         if spec.task.driver_options.get("network") == "host":

@@ -27,7 +27,7 @@ from swarmbus.kit.model.networking.network_rules import (
     check_networking_config,
     check_task_networks,
 )
-from swarmbus.kit.model.problems import Problems
+from swarmbus.kit.model.problems import Problems, format_variable_name
 from swarmbus.kit.model.states import DataPlane, EndpointMode, MountType, Protocol, PublishMode
 from swarmbus.kit.model.storage.local_volumes import check_pin_label
 from swarmbus.kit.model.storage.volume_copies import check_volume_copy_settings
@@ -372,7 +372,7 @@ def _check_driver_requirements(problems: Problems, path: str, task: specs.TaskSp
 def _check_container_spec(problems: Problems, path: str, container: specs.ContainerSpec) -> None:
     for index, entry in enumerate(container.env):
         if not _ENV.fullmatch(entry):
-            problems.add(f"{path}.env[{index}]", "is not NAME=value", entry)
+            problems.add(f"{path}.env[{index}]", "is not NAME=value", format_variable_name(entry))
     problems.check_minimum(f"{path}.stop_grace_period_s", container.stop_grace_period_s, 0)
     problems.check_minimum(f"{path}.pids_limit", container.pids_limit, -1)
     problems.check_minimum(f"{path}.shm_size_bytes", container.shm_size_bytes, 0, "0 means the engine's default")

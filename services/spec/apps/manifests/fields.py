@@ -8,6 +8,7 @@ from collections.abc import Container, Mapping
 from typing import Any, Final
 
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.model.problems import format_variable_name
 from swarmbus.kit.model.workloads.app_variables import RELEASE_COMMAND
 from swarmbus.spec.apps.manifests.model import APP_NAME
 
@@ -52,7 +53,7 @@ class IgnoredSettings:
         if name == "PORT":
             self.reject("env.PORT", "the cluster assigns the port")
         elif not name or "=" in name or _CONTROL_CHARACTER.search(name) or re.search("[\0\ud800-\udfff]", value):
-            self.reject(f"the variable {name!r}", "its name or value is invalid")
+            self.reject(f"the variable {format_variable_name(name)!r}", "its name or value is invalid")
         else:
             return True
         return False

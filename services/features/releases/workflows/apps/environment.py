@@ -31,6 +31,7 @@ from swarmbus.features.releases.workflows.stack.unsaved_databases import (
 )
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound, SwarmError, Unimplemented
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.problems import format_variable_name
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Dependency, ServiceSpec
 from swarmbus.kit.model.states import DependencyCondition
@@ -332,7 +333,7 @@ def check_variables(changes: Changes) -> None:
     for name, value in changes.items():
         if not _NAME.fullmatch(name):
             hint = "use letters, digits, and _, and start with a letter or _"
-            raise InvalidArgument.at("NAME", "is not a valid variable name", repr(name.partition("=")[0]), hint)
+            raise InvalidArgument.at("NAME", "is not a valid variable name", repr(format_variable_name(name)), hint)
         if value is None:
             continue
         if "\0" in value or any("\ud800" <= each <= "\udfff" for each in value):

@@ -130,6 +130,9 @@ async def _load_app(
     for note in found.notes:
         context.output.print_to_stderr(note)
     file = await load_stack(context, sources, options, default_stack_name(directory))
+    if options.env_files and found.programs:
+        hint = f"to set the application's variables, run `swarmctl env set {file.name} --env-file FILE`"
+        raise InvalidArgument.at("--env-file", "only applies to a stack file", hint=hint)
     file = replace(file, used_variables=found.used_variables)
     existing = await list_stack_services(context, file.name)
     file = await asyncio.to_thread(_with_origin_labels, directory, file, existing, replaces=options.take_over)

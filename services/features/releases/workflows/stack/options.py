@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+import shlex
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
 from typing import IO, Final
 
@@ -23,9 +24,9 @@ from swarmbus.operations.context import Context
 from swarmbus.spec.error_collector import ErrorCollector
 from swarmbus.spec.stack.file import StackFile, parse_stack_files
 from swarmbus.spec.stack.file_reader import NO_FILES, FileReader
+from swarmbus.spec.stack.interpolation import UnsetVariables, Variables
 from swarmbus.spec.stack.local_files import LOCAL_FILES
 from swarmbus.spec.stack.variables import read_env_file
-from swarmbus.spec.stack.yaml_nodes import UnsetVariables
 from swarmbus.spec.text_files import make_unreadable_file_problem
 
 DEFAULT_PATH: Final = "default"
@@ -120,25 +121,46 @@ def read_stack_file(name: str, stream: IO[bytes] | None = None) -> tuple[str, st
         raise InvalidArgument.of((make_unreadable_file_problem(error, "", name),)) from None
 
 
-@contextmanager
-def report_unset_variables(context: Context, options: DeployOptions) -> Iterator[UnsetVariables | None]:
-    """Yield the parsers' ``unset`` argument, and then warn about its variables, which can also explain an error."""
-    unset: UnsetVariables = {}
+@asynccontextmanager
+async def open_stack_variables(
+    context: Context, options: DeployOptions, stack_file: str
+) -> AsyncIterator[tuple[Variables, UnsetVariables | None]]:
+    """Yield the parsers' ``environment`` and ``unset`` arguments.
+
+    Then warn about the variables that the stack file lacked, which can also explain an error.
+    """
+    unset: UnsetVariables | None = {} if options.allows_unset_variables else None
+    given = await asyncio.to_thread(_read_stack_variables, options, unset)
+    variables = Variables(given)
     try:
-        yield unset if options.allows_unset_variables else None
+        yield variables, unset
     finally:
-        for name, where in unset.items():
+        for name, where in (unset or {}).items():
             context.output.print_to_stderr(f"warning: {where}: the variable {name} is not set, so it is empty")
+        path = Path(stack_file).parent / ".env"
+        if names := await asyncio.to_thread(_list_ignored_variables, path, given, variables):
+            context.output.print_to_stderr(
+                f"warning: {path} is ignored, but sets {', '.join(names)}, which the stack file uses; to read it, add "
+                f"--env-file {shlex.quote(str(path))}{' before the other env files' if options.env_files else ''}"
+            )
 
 
-def read_stack_variables(options: DeployOptions, unset: UnsetVariables | None = None) -> Mapping[str, str]:
+def _list_ignored_variables(path: Path, given: Mapping[str, str], used: Variables) -> list[str]:
+    """Return the used variables that an env file would change. Compose reads ``.env``, but Docker Swarm doesn't."""
+    reader = _select_file_reader()
+    lookups = [(name, value) for name, value in used.lookups if name not in given]
+    if not lookups or reader is NO_FILES or not reader.is_file(path):
+        return []
+    ignored = read_env_file(reader, path, "", given, ErrorCollector(), unset={})
+    return sorted({name for name, value in lookups if ignored.get(name, value) != value})
+
+
+def _read_stack_variables(options: DeployOptions, unset: UnsetVariables | None) -> Mapping[str, str]:
     """Return the variables for stack files. As in Compose, the environment overrides the env files."""
-    reading = ErrorCollector()
+    reading, reader = ErrorCollector(), _select_file_reader()
     found: dict[str, str] = {}
     for path in options.env_files:
-        found.update(
-            read_env_file(_select_file_reader(), path, "--env-file", options.environment, reading, unset=unset)
-        )
+        found |= read_env_file(reader, path, "--env-file", options.environment, reading, unset=unset, earlier=found)
     reading.raise_if_errors()
     return {**found, **options.environment}
 
@@ -153,15 +175,13 @@ async def load_stack(
     if options.environment or options.with_registry_auth:
         _reject_for_user("environment variables or registry logins")
     reader = _select_file_reader()
-    with report_unset_variables(context, options) as unset:
-        environment = await asyncio.to_thread(read_stack_variables, options, unset)
-        profiles = [*options.profiles, *filter(None, environment.get("COMPOSE_PROFILES", "").split(","))]
+    async with open_stack_variables(context, options, sources[0][0]) as (environment, unset):
         file = await asyncio.to_thread(
             parse_stack_files,
             sources,
             options.name,
             environment,
-            profiles=profiles,
+            profiles=options.profiles,
             reader=reader,
             default_name=default_name,
             unset=unset,
