@@ -284,6 +284,26 @@ def test_archiver_removes_failed_backups_and_expired_history(lab: Lab) -> None:
     assert lab.restore_rows() == ["a"]
 
 
+def test_archive_does_not_grow_while_first_backup_keeps_failing() -> None:
+    with DatabaseServer() as server, DatabaseArchiver(server.create()) as archiver:
+        (server.data / "unreadable").touch(mode=0)
+        archiver.start()
+        for _ in range(3):
+            assert "unreadable" in archiver.fail_program("back-up")[1]
+        assert "unreadable" in archiver.wait_for_warning("backup-failed").message
+        useless = {each.name for each in find_segments(archiver.volume)}
+        assert useless
+
+        def is_deleted_by_next_attempt() -> bool:
+            archiver.fail_program("back-up")
+            return useless.isdisjoint(each.name for each in find_segments(archiver.volume))
+
+        wait_until(is_deleted_by_next_attempt, "the WAL of the failed attempts is deleted", 60)
+        (server.data / "unreadable").unlink()
+        archiver.run_program("back-up")
+        assert archiver.run_program("test-restore").startswith(b"restored and checked")
+
+
 def test_restic_snapshots_of_live_archive_are_restorable(lab: Lab) -> None:
     repository = make_task_directory(lab.choose_path())
 

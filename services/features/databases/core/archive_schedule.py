@@ -76,6 +76,17 @@ def select_expired_backups(
     return manifest.backups[: manifest.backups.index(old_enough[-1])] if old_enough else ()
 
 
+def find_useless_lsn(manifest: Manifest, coverage: Coverage) -> int:
+    """Return the position before which the next attempt at a first base backup deletes the WAL, or 0.
+
+    Without a base backup, WAL restores nothing and never expires, and each failed attempt adds segments. The last
+    commit remains, because the archiver compares it with the server's WAL.
+    """
+    if manifest.backups or not manifest.backup_job.error or coverage.last_commit is None:
+        return 0
+    return manifest.limit_to_acknowledged(coverage.last_commit.lsn)
+
+
 def estimate_test_bytes(backup: BaseBackup, last_lsn: int) -> int:
     """Return the free space that a test restore needs. Replayed WAL is assumed to double the data at most."""
     return backup.size_bytes + min(last_lsn - backup.start_lsn, backup.size_bytes + _REPLAY_BYTES) + RESERVE_BYTES

@@ -58,6 +58,7 @@ from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import make_directory, write_atomic
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 
+_CERTIFICATE_DIRECTORIES: Final = ("/etc/ssl/certs", "/etc/pki/tls/certs")
 SSH_KEY: Final = "SSH_KEY"
 KNOWN_HOSTS: Final = "SSH_KNOWN_HOSTS"
 CHECK_SAMPLE_SIZE: Final = "5%"
@@ -162,6 +163,11 @@ class ResticRepository:
             "RESTIC_CACHE_DIR": str(self._cache),
             "RESTIC_PROGRESS_FPS": "1",
         }
+        if runtime:
+            # The host's ssh and CA certificates take precedence, because an admin may have configured them.
+            self._environment["PATH"] = f"{environment.get('PATH', os.defpath)}:{runtime}/bin"
+            if not any(any(Path(each).glob("*")) for each in _CERTIFICATE_DIRECTORIES):
+                self._environment.setdefault("SSL_CERT_FILE", f"{runtime}/ssl/cacert.pem")
         self._environment["RESTIC_REPOSITORY"] = self._build_repository_url(parse_destination(where), port)
         self._seen = self._cache / f"{name}.repository"
         """A local file that stores the destination at which the repository was last opened, to detect a missing

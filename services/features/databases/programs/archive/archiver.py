@@ -245,7 +245,8 @@ class Archiver:
             )
             _log.info("base backup started")
             listed_ids = [backup.id for backup in self._manifest.backups]
-            self._backup = self._threads.submit(self._barman.take_backup, history, listed_ids)
+            useless_lsn = schedule.find_useless_lsn(self._manifest, self._coverage)
+            self._backup = self._threads.submit(self._barman.take_backup, history, listed_ids, useless_lsn)
             for waiter in waiters:
                 waiter.is_served = True
         if self._test is None and self._cleanup is None:

@@ -8,8 +8,6 @@ Invariants:
 
 from __future__ import annotations
 
-import os
-import pwd
 import shutil
 from collections.abc import Collection
 from contextlib import suppress
@@ -26,11 +24,12 @@ from swarmbus.features.databases.core.archive_timelines import RECEIVER_NAME
 from swarmbus.features.databases.programs.archive.files import Archive, list_directory, list_segment_files
 from swarmbus.features.databases.programs.archive.server_session import ServerSession
 from swarmbus.features.databases.programs.archive.tools import Child, Tools
+from swarmbus.features.databases.programs.server.task import find_user_name
 from swarmbus.features.databases.records import ARCHIVE_SLOT, ARCHIVER_ROLE
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, ResourceExhausted, Unavailable
 from swarmbus.kit.model.syntax.time_format import format_size
 from swarmbus.kit.runtime.clock import SystemClock
-from swarmbus.kit.runtime.files import make_directory, remove_atomically
+from swarmbus.kit.runtime.files import make_directory, remove_atomically, write_atomic
 
 _COMMAND: Final = ("python", "-P", "-m", "barman.cli", "--config", "barman.conf")
 _SERVER: Final = "server"
@@ -66,7 +65,7 @@ class Barman:
         connection = f"user={ARCHIVER_ROLE} dbname=postgres keepalives_idle=30 keepalives_interval=10"
         lines = (
             "[barman]",
-            f"barman_user = {_find_user_name()}",
+            f"barman_user = {find_user_name()}",
             "barman_home = /proc/self/cwd/archive",
             "barman_lock_directory = /proc/self/cwd",
             # Only the log, which then goes to standard error, names the check that prevented a backup.
@@ -85,26 +84,40 @@ class Barman:
             "worm_mode = on",
         )
         (work_dir / "barman.conf").write_text("\n".join(lines) + "\n")
+        # Barman runs `file` to recognize encrypted WAL, which an archive never has. The runtimes of 0.4.0 lack it.
+        write_atomic(work_dir / "file", b"#!/bin/sh\necho data\n", mode=0o700)
+        self._variables = {"PATH": f"{tools.search_path}:/proc/self/cwd"}
 
     def _run(self, *arguments: str) -> None:
         self._tools.run(
-            *_COMMAND, "--quiet", *arguments, _SERVER, directory=self._work_dir, timeout_s=_COMMAND_TIMEOUT_S
+            *_COMMAND,
+            "--quiet",
+            *arguments,
+            _SERVER,
+            directory=self._work_dir,
+            variables=self._variables,
+            timeout_s=_COMMAND_TIMEOUT_S,
         )
 
     def start_receiver(self) -> Child:
         """Start streaming WAL. The receiver exits when its connection closes."""
-        return self._tools.start(*_COMMAND, "receive-wal", _SERVER, directory=self._work_dir)
+        return self._tools.start(*_COMMAND, "receive-wal", _SERVER, directory=self._work_dir, variables=self._variables)
 
     def file_finished_segments(self) -> None:
         self._run("archive-wal")
 
-    def take_backup(self, history: History, listed_ids: Collection[str]) -> BaseBackup:
-        """Take a base backup, which is durable on return. Raises a SwarmError or OSError."""
+    def take_backup(self, history: History, listed_ids: Collection[str], useless_lsn: int) -> BaseBackup:
+        """Delete the WAL before ``useless_lsn``, and take a durable base backup. Raises a SwarmError or OSError."""
         self.remove_unlisted_backups(listed_ids)
+        if useless_lsn:
+            with suppress(Unavailable):  # If Barman can't run, the backup reports why.
+                self.remove_wal_before(history, useless_lsn // history.segment_bytes)
         with ServerSession(self._tools) as session:
             self._require_free_space(session.read_data_bytes() + RESERVE_BYTES)
         try:
-            with self._tools.start(*_COMMAND, "backup", _SERVER, directory=self._work_dir) as child:
+            with self._tools.start(
+                *_COMMAND, "backup", _SERVER, directory=self._work_dir, variables=self._variables
+            ) as child:
                 self._watch_backup(child, listed_ids)
                 if child.process.returncode:
                     # If the server is gone, this raises a clearer error than Barman's.
@@ -176,13 +189,6 @@ class Barman:
             if directory.parent == self._archive.wals and not list_directory(directory):
                 directory.rmdir()
         self._run("rebuild-xlogdb")
-
-
-def _find_user_name() -> str:
-    try:
-        return pwd.getpwuid(os.getuid()).pw_name
-    except KeyError:
-        raise FailedPrecondition(f"Barman needs a name for user ID {os.getuid()}, which has no passwd entry") from None
 
 
 def _measure_directory(directory: Path) -> int:

@@ -100,10 +100,11 @@ class Tools:
 
     def __init__(self, runtime: Path, variables: Mapping[str, str] | None = None) -> None:
         self._bin = runtime.absolute() / "bin"
+        self.search_path = f"{self._bin}:/usr/bin:/bin"
         # The programs' output is parsed, so it must not depend on the task's locale, time zone, or PG* variables.
         self._environment = {
             **{name: value for name, value in os.environ.items() if not name.startswith(("PG", "PYTHON", "BARMAN"))},
-            "PATH": f"{self._bin}:/usr/bin:/bin",
+            "PATH": self.search_path,
             "LC_ALL": "C",
             "TZ": "UTC",
             "PYTHONUTF8": "1",

@@ -21,7 +21,14 @@ from swarmbus.features.databases.programs.server.postgres_process import (
     write_client_authentication,
 )
 from swarmbus.features.databases.programs.server.postgres_setup import create_database, create_extension, set_up_roles
-from swarmbus.features.databases.programs.server.task import ServerTask, get_runtime, get_variable, log, run_tool
+from swarmbus.features.databases.programs.server.task import (
+    ServerTask,
+    find_user_name,
+    get_runtime,
+    get_variable,
+    log,
+    run_tool,
+)
 from swarmbus.features.databases.programs.server.volume import (
     lock_volume,
     measure_directory,
@@ -87,6 +94,7 @@ def check_major_version(task: ServerTask, data: Path, expected: int) -> None:
 
 
 def _run_initdb(task: ServerTask, data: Path) -> None:
+    find_user_name()  # The error of initdb has no remedy.
     # Text search and pg_trgm classify characters with libc. With the locale C, they would ignore all but ASCII.
     run_tool(
         *(task.runtime / "bin/initdb", "--pgdata", data, "--username", SUPERUSER, "--no-sync", "--data-checksums"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pwd
 import shutil
 import subprocess
 import sys
@@ -94,6 +95,17 @@ def decode_variable(name: str, kind: type[_T]) -> _T:
 
 def get_runtime(name: str) -> Path:
     return Path(get_variable(f"SWARMBUS_RUNTIME_{name.upper()}"))
+
+
+def find_user_name() -> str:
+    """Return the name of this task's user, which initdb and Barman require. Raises FailedPrecondition."""
+    try:
+        return pwd.getpwuid(os.getuid()).pw_name
+    except KeyError:
+        raise FailedPrecondition(
+            f"user ID {os.getuid()} has no passwd entry, because the task has neither a sandbox nor nss_wrapper; run "
+            "`supervisor doctor` on its node to see what the sandbox needs"
+        ) from None
 
 
 def read_password(file_name: str) -> str:
