@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
+import ssl
 import sys
 import tarfile
 import threading
@@ -45,6 +46,7 @@ UNUSED_S: Final = 90 * 86400.0
 """A download removes the cached files that haven't been used for this long."""
 MEGABYTE: Final = 1_000_000
 CONDA_HINT: Final = f"to use a mirror of {CHANNEL}, set {MIRROR_VARIABLE} to its URL"
+_TRUST_HINT: Final = "to trust the CA of a proxy or a mirror, set SSL_CERT_FILE to a file with its certificate"
 _WHEEL_HINT: Final = "to use a mirror of the Python package index, set PIP_INDEX_URL to its URL"
 
 
@@ -67,6 +69,21 @@ def get_channel_url() -> str:
     from rattler import Channel  # noqa: PLC0415 - it is large, and only a download needs it
 
     return Channel(CHANNEL).base_url.rstrip("/")
+
+
+def find_fallback_certificates() -> str | None:
+    """Return certifi's CA file if neither the user nor this Python has one, as with python.org's for macOS."""
+    paths = ssl.get_default_verify_paths()
+    is_chosen = os.environ.get(paths.openssl_cafile_env) or os.environ.get(paths.openssl_capath_env)
+    if is_chosen or paths.cafile or (paths.capath and any(Path(paths.capath).glob("*.0"))):
+        return None
+    import certifi  # noqa: PLC0415 - only a download needs it
+
+    return certifi.where()
+
+
+def create_tls_context() -> ssl.SSLContext:
+    return ssl.create_default_context(cafile=find_fallback_certificates())
 
 
 async def download_packages(packages: Sequence[LockedPackage], title: str, report: Callable[[str], None]) -> None:
@@ -98,6 +115,7 @@ class _CondaDownloads:
     def __init__(self, channel_url: str, scratch: Path) -> None:
         self._channel_url = channel_url
         self._scratch = scratch
+        self._tls = create_tls_context()
         self._received_bytes: dict[str, int] = {}
         self._stopped = threading.Event()
 
@@ -126,13 +144,16 @@ class _CondaDownloads:
             if not (reason := self._fetch(url, package, target)):
                 _add_to_cache(target, package, CONDA_HINT)
                 return
-        raise _build_download_error(url, reason, CONDA_HINT)
+        raise _build_download_error(url, reason, _TRUST_HINT if "CERTIFICATE_VERIFY_FAILED" in reason else CONDA_HINT)
 
     def _fetch(self, url: str, package: LockedPackage, target: Path) -> str:
         """Write a response to a file. Return the reason that the transfer failed, or an empty string."""
         request = Request(url, headers={"User-Agent": f"swarmbus/{VERSION}"})  # noqa: S310 - the scheme is checked
         try:
-            with urlopen(request, timeout=READ_TIMEOUT_S) as response, target.open("wb") as file:  # noqa: S310
+            with (
+                urlopen(request, timeout=READ_TIMEOUT_S, context=self._tls) as response,  # noqa: S310
+                target.open("wb") as file,
+            ):
                 for chunk in read_chunks(response, package.size_bytes + 1):
                     if self._stopped.is_set():
                         return "canceled"

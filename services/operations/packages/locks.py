@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from importlib.resources import files
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
@@ -17,8 +17,9 @@ class LockedPackage(Value, frozen=True, kw_only=True):
     version: str
     source: str
     """A subdirectory of the conda-forge channel, such as ``linux-64``, or ``WHEEL_SOURCE`` for the Python index."""
-    file_name: str
-    sha256: str
+    file_name: Annotated[str, msgspec.Meta(pattern=r"\A\w[\w.+!-]*\Z")]
+    sha256: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]
+    """Like ``file_name``, this becomes a path in the user's cache, and can come from a mirror or a cluster."""
     size_bytes: int
 
     @property

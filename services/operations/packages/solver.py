@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import platform
 import re
 import sys
@@ -15,7 +16,7 @@ from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.runtime.host.system_commands import run_program
 from swarmbus.operations.builders.build_cache import get_cache_directory
 from swarmbus.operations.packages import solver_process
-from swarmbus.operations.packages.downloads import CHANNEL, CONDA_HINT, get_channel_url
+from swarmbus.operations.packages.downloads import CHANNEL, CONDA_HINT, find_fallback_certificates, get_channel_url
 from swarmbus.operations.packages.locks import LockedPackage, LockedRuntime
 from swarmbus.operations.provision.install_archive import GLIBC_MIN
 
@@ -55,8 +56,10 @@ async def resolve_packages(specs: Sequence[str], architecture: str) -> Resolutio
         "host": _describe_host(subdirectory),
     }
     command = (sys.executable, "-P", solver_process.__file__)
+    certificates = find_fallback_certificates()
+    env = {**os.environ, "SSL_CERT_FILE": certificates} if certificates else None
     try:
-        done = await run_program(command, SOLVER_TIMEOUT_S, stdin=json.dumps(request).encode())
+        done = await run_program(command, SOLVER_TIMEOUT_S, stdin=json.dumps(request).encode(), env=env)
         if done.returncode == 0:
             return _parse_records(done.stdout)
     except (OSError, msgspec.DecodeError) as error:

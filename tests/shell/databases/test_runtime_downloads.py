@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import hashlib
+import ssl
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import certifi
 import pytest
 
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.operations.packages.downloads import (
     CACHE_VARIABLE,
     MIRROR_VARIABLE,
+    create_tls_context,
     download_packages,
     get_package_cache,
     get_package_path,
@@ -54,6 +57,18 @@ def test_package_is_downloaded_only_if_cache_lacks_intact_copy(mirrored: Path) -
     mirrored.unlink()
     assert not download()
     assert get_package_path(PACKAGE).read_bytes() == CONTENT
+
+
+def test_download_trusts_certifi_only_without_other_certificates(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    paths = ssl.get_default_verify_paths()._replace(cafile=None, capath=str(tmp_path))
+    monkeypatch.setattr(ssl, "get_default_verify_paths", lambda: paths)
+    for name in ("SSL_CERT_FILE", "SSL_CERT_DIR"):
+        monkeypatch.delenv(name, raising=False)
+    assert create_tls_context().get_ca_certs() == ssl.create_default_context(cafile=certifi.where()).get_ca_certs()
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "chosen.pem"))
+    assert create_tls_context().get_ca_certs() == []
 
 
 def test_concurrent_downloads_share_package_cache() -> None:
