@@ -1,32 +1,38 @@
 """Provisions hosts as nodes in four steps: check, install, start, and wait for the node to join the cluster.
 
+On a host that is already a node, the same steps repair the installation and start that node.
+
 Invariants: each step reports what it did or why it failed, and rerunning the same command resumes from that step.
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
 import shlex
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
 import msgspec
 
+from swarmbus import VERSION
 from swarmbus.kit.bus.ports import format_address
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, SwarmError
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.states import NodeState, Role
 from swarmbus.operations.context import Context
+from swarmbus.operations.provision import remote_install, remote_repair
 from swarmbus.operations.provision.host_python import upload_python
 from swarmbus.operations.provision.install_archive import TargetPlatform, build_archive, find_unsupported_reason
 from swarmbus.operations.provision.reachability import NewNode, check_reachability, suggest_manager_fixes
 from swarmbus.operations.provision.remote_host import PythonMissing, RemoteHost
 from swarmbus.operations.provision.remote_install import INSTALL_DIR
-from swarmbus.operations.provision.system_packages import install_packages, set_up_engine
+from swarmbus.operations.provision.system_packages import prepare_system, set_up_engine
 from swarmbus.operations.ssh.addresses import REMOTE_SOCKET, NodeLogin
 from swarmbus.operations.ssh.command import PYTHON_MIN
 from swarmbus.operations.ssh.known_nodes import clear_learned_managers, edit_known_nodes
 from swarmbus.operations.ssh.tunnel import open_tunnel
+from swarmbus.operations.upgrade import cgroup_repair, discovery, remote_upgrade
 
 READY_TIMEOUT_S = 60.0
 CHECK_INTERVAL_S = 0.5
@@ -35,7 +41,18 @@ _STATE_DIR = "SWARMBUS_STATE_DIR"
 _LISTEN = "SWARMBUS_LISTEN_REMOTE_API"
 _ADDRESSES = {_LISTEN, "SWARMBUS_ADVERTISE_REMOTE_API"}
 _PORT = 4242
+_REPAIR_SCRIPT = (remote_install, cgroup_repair, discovery, remote_upgrade, remote_repair)
 Report = Callable[[str], None]
+
+
+class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of an existing node's installation, as reported by ``remote_repair.diagnose``."""
+
+    damage: str = ""
+    blocker: str = ""
+    version: str = ""
+    """The version that last used the node's state, if it is known."""
+    certificate: str = ""
 
 
 class HostInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -47,9 +64,11 @@ class HostInfo(msgspec.Struct, frozen=True, kw_only=True):
     is_taken: bool
     state_dir: str
     is_node: bool
-    cluster_id: str
     unreached: dict[str, str]
     ports_taken: list[int]
+    diagnosis: Diagnosis = Diagnosis()
+    is_state_missing: bool = False
+    """Whether the host's settings name a state directory of the user's choice, which has no node."""
     sudo_error: str = ""
     """The reason that a user other than root can't use sudo, if sudo is installed."""
     lone_address: str = ""
@@ -73,19 +92,38 @@ class NodeStartResult(msgspec.Struct, frozen=True, kw_only=True):
     role: str = ""
     control: str = ""
     """The node's control socket, if it isn't at the default path."""
+    options: dict[str, str] = {}
+    """The variables of a node that was started as a detached process."""
+    has_lost_options: bool = False
+    """Whether an existing node was started, and the host had no record of its options."""
+    is_locked: bool = False
 
 
 def find_join_blocker(info: HostInfo, cluster_id: str) -> str:
     """Return the reason that a host can't join this cluster, with a remedy, or an empty string if it can join."""
-    if info.is_node and info.installed and info.cluster_id != cluster_id:
-        return f"the host is a node of another cluster: run `{info.home}/bin/supervisor leave` on it to remove it"
-    if info.is_node and not info.installed:
+    found = info.diagnosis
+    if info.is_node and not discovery.certificate_has_node_id(found.certificate, cluster_id):
+        repair = "repair it with `swarmctl init`, and " if found.damage else ""
         return (
-            f"{info.state_dir} on the host contains a node's state, but swarmbus is not installed in {info.home}: "
-            "start the node the same way as before"
+            f"the host is a node of another cluster: {repair}run `{info.home}/bin/supervisor leave` on it to remove it"
         )
-    if info.is_taken:
-        return f"{info.home} on the host contains other files: move it out of the way"
+    if found.blocker:
+        return f"cannot repair the installation ({found.damage}), because {found.blocker}"
+    if found.damage and _parse_version(found.version) > _parse_version(VERSION):
+        return (
+            f"cannot repair the installation ({found.damage}), because that would downgrade the node to {VERSION}: "
+            f"run this command with swarmbus {found.version} or newer"
+        )
+    if info.is_state_missing:
+        return (
+            f"the configured state directory {info.state_dir} contains no node: mount or restore it, or create a new "
+            f"node with `-- --state-dir {info.state_dir}`"
+        )
+    if info.is_taken and not info.is_node:
+        return (
+            f"{info.home} on the host contains other files, and {info.state_dir} contains no node: to repair a node, "
+            f"add `-- --state-dir DIR`; to create one, move {info.home} out of the way"
+        )
     if not info.installed and not info.needs_python and (why := find_unsupported_reason(info.system)):
         return f"{why}. Alternatively, install swarmbus in {info.home} on the host, and run this command again"
     if info.ports_taken:
@@ -96,6 +134,10 @@ def find_join_blocker(info: HostInfo, cluster_id: str) -> str:
         alternative = "or, if they are reachable at another address, start them with --advertise-remote-api HOST:PORT"
         return f"the host cannot reach any manager: {tried}. Allow it to connect to the managers' ports, {alternative}"
     return ""
+
+
+def _parse_version(text: str) -> list[int]:
+    return [int(each) for each in re.findall(r"\d+", text)[:3]]
 
 
 async def add_node(context: Context, target: str, role: Role, settings: Mapping[str, str], *, engine: bool) -> Node:
@@ -195,9 +237,12 @@ def _prepare_host(
 
     def check() -> HostInfo:
         info = host.run_step("check", HostInfo, settings=dict(settings), managers=managers)
+        if info.is_node:
+            found = host.with_script(*_REPAIR_SCRIPT).run_step("diagnose", Diagnosis, state_dir=info.state_dir)
+            info = msgspec.structs.replace(info, diagnosis=found, installed="" if found.damage else info.installed)
         reaches_manager = any(address not in info.unreached for address in managers)
         relevant = msgspec.structs.replace(info, unreached={}) if reaches_manager else info
-        if why := find_join_blocker(relevant, cluster_id or info.cluster_id):
+        if why := find_join_blocker(relevant, cluster_id):
             error = FailedPrecondition(f"{host}: {why}")
             if relevant.unreached and not info.is_node:
                 for hint in firewall_hints:
@@ -214,13 +259,9 @@ def _prepare_host(
     return info
 
 
-def _install_system_packages(host: RemoteHost, info: HostInfo, report: Report) -> None:
-    packages = install_packages(host, report)
-    if packages.installed and info.is_node:
-        report("  hint: restart the node to use the new packages")
-    if "bwrap" not in packages.missing and (found := host.run_step("check_sandbox", dict[str, str]))["problem"]:
-        report(f"warning: {found['problem']}")
-        report(f"  hint: {found['remedy']}")
+def _run_and_report(host: RemoteHost, verb: str, report: Report, archive: bytes = b"", **request: object) -> None:
+    for note in host.run_step(verb, dict[str, list[str]], archive, **request)["notes"]:
+        report(note)
 
 
 def _install_node(host: RemoteHost, info: HostInfo, with_engine: bool, report: Report) -> None:
@@ -230,13 +271,22 @@ def _install_node(host: RemoteHost, info: HostInfo, with_engine: bool, report: R
         report(
             "  hint: for overlay networks, systemd, and a user for each task, connect as root or allow sudo without a password"
         )
-    if not info.installed:
+    found, repairer = info.diagnosis, host.with_script(*_REPAIR_SCRIPT)
+    if found.damage:
+        report(f"the installation is broken: {found.damage}")
+        upgrade = "" if found.version in {"", VERSION} else f", which upgrades it from {found.version}"
+        report(f"reinstalling swarmbus {VERSION} in {info.home} for the node in {info.state_dir}{upgrade}")
+        _run_and_report(repairer, "repair", report, build_archive(system=info.system), state_dir=info.state_dir)
+    elif not info.installed:
         report(f"installing swarmbus in {info.home}")
-        host.run_step("install", dict[str, str], build_archive(system=info.system))
+        _run_and_report(host, "install", report, build_archive(system=info.system))
     # Install system packages afterward, because they can add a Python other than the one that the archive is for.
     if with_engine:
         set_up_engine(host, report)
-    _install_system_packages(host, info, report)
+    if prepare_system(host, report) and info.is_node and not found.damage:
+        report("  hint: restart the node to use what was installed")
+    if info.is_node:
+        _run_and_report(repairer, "recover", report, state_dir=info.state_dir, is_repaired=bool(found.damage))
 
 
 def _start_node(
@@ -252,13 +302,23 @@ def _start_node(
         started = host.run_step("start", NodeStartResult, settings={**settings, **join_settings}, token=token)
     except FailedPrecondition as error:
         error.add_note(f"swarmbus is installed in {info.home} on the host; fix the problem and run this command again")
+        if info.is_node:
+            error.add_note("if the cluster's other managers are down too, first run `swarmctl init` for each of them")
         raise
+    if info.is_node and started.by:
+        report("started the node with its existing identity and data")
+    if started.has_lost_options:
+        report("warning: the host had no record of the node's options, so only those of this command apply")
+    if started.is_locked:
+        unlock = f"{info.home}/bin/supervisor unlock --state-dir {started.state_dir}"
+        raise FailedPrecondition(f"{host}: the node is locked: run `{unlock}` on the host, and run this command again")
     with edit_known_nodes() as known:
         known.remember_login(started.node_id, NodeLogin(host.target, started.control or REMOTE_SOCKET))
     if started.by == "itself":
-        given = "".join(f"{name}={shlex.quote(text)} " for name, text in settings.items() if name != _STATE_DIR)
+        options = {name: text for name, text in started.options.items() if name not in {_STATE_DIR, *join_settings}}
+        given = "".join(f"{name}={shlex.quote(text)} " for name, text in options.items())
         start_command = f"{given}{info.home}/bin/supervisor up --detach -d {started.state_dir}"
         report(f"systemd does not manage the node, so start it after each boot with `{start_command}`")
-    elif info.is_node and settings.keys() - {_STATE_DIR}:
+    elif info.is_node and settings.keys() - {_STATE_DIR} and not started.has_lost_options:
         report("the node keeps its current options: to change them, restart it with the new options")
     return started

@@ -1,4 +1,4 @@
-"""Uploads a Python to a host whose own is missing or too old. It is one of uv's interpreters, as for applications.
+"""Uploads a Python to a host whose own is missing or too old. It has the same sources as an application's.
 
 The steps are shell commands, because the host may have no Python to run a script with. The interpreter is stored next
 to the installation, which is a virtual environment of it, so an upgrade replaces the installation as on any other host.
@@ -17,11 +17,18 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.operations.builders.python.interpreters import ensure_interpreter, ensure_interpreter_directory
-from swarmbus.operations.builders.python.unusable_packages import summarize_output
+from swarmbus.kit.errors import FailedPrecondition, Unavailable
+from swarmbus.kit.runtime.clock import SystemClock
+from swarmbus.operations.builders.architectures import TargetArchitectures
+from swarmbus.operations.builders.build_cache import get_cache_directory
+from swarmbus.operations.builders.python.interpreter_sources import (
+    MIRROR_HINT,
+    ensure_app_interpreter,
+    ensure_node_interpreter,
+)
 from swarmbus.operations.builders.python.version_choice import DEFAULT_MINOR
-from swarmbus.operations.builders.uv import UvFailed, find_uv
+from swarmbus.operations.builders.toolchain import BuildRequest
+from swarmbus.operations.builders.uv import find_uv
 from swarmbus.operations.provision.install_archive import (
     COMPRESSION,
     TargetPlatform,
@@ -29,7 +36,8 @@ from swarmbus.operations.provision.install_archive import (
     reset_ownership,
 )
 from swarmbus.operations.provision.remote_host import RemoteHost
-from swarmbus.operations.provision.remote_install import INSTALL_DIR, PYTHON_SUFFIX, RESPONSE_PREFIX
+from swarmbus.operations.provision.remote_install import INSTALL_DIR, RESPONSE_PREFIX
+from swarmbus.operations.provision.remote_python import PYTHON_SUFFIX
 from swarmbus.operations.ssh.command import PYTHON_MIN
 
 VERSION: Final = (3, min(sys.version_info.minor, DEFAULT_MINOR))
@@ -83,13 +91,20 @@ def upload_python(host: RemoteHost, report: Callable[[str], None]) -> None:
         remedy = "install uv on this computer, or reinstall swarmbus with its `deploy` extra"
         raise _build_error(f"{problem}, and uploading one requires uv", remedy, system)
     report(f"{problem}: uploading Python {version} for swarmbus")
+    machine = system.platform.machine
+    request = BuildRequest(
+        directory=Path(),
+        files=(),
+        cache=get_cache_directory(),
+        clock=SystemClock(),
+        choose_architectures=lambda: TargetArchitectures({machine: (str(host),)}),
+        report=report,
+    )
     try:
-        interpreter = ensure_interpreter(version)
-        directory = ensure_interpreter_directory(interpreter, system.platform.machine)
-    except UvFailed as error:
-        reason = "; ".join(summarize_output(error.stderr or str(error)).splitlines()[-2:])
-        remedy = f"check that `uv python install {version}` works on this computer"
-        raise _build_error(f"cannot download Python {version} for {host}: {reason}", remedy, system) from None
+        interpreter = ensure_app_interpreter(request, version)
+        directory = ensure_node_interpreter(request, interpreter, machine)
+    except Unavailable as error:
+        raise _build_error(f"cannot download Python {version} for {host}: {error}", MIRROR_HINT, system) from None
     try:
         installed = host.run_shell(_INSTALL, build_python_archive(directory, interpreter.program.name))
     except FailedPrecondition as error:

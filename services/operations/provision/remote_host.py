@@ -14,8 +14,9 @@ from typing import Any, TypeVar
 import msgspec
 
 from swarmbus.kit.errors import FailedPrecondition, Unavailable
+from swarmbus.kit.runtime.host import apparmor
 from swarmbus.kit.wire.codec import prepare_type
-from swarmbus.operations.provision import remote_install
+from swarmbus.operations.provision import remote_install, remote_python
 from swarmbus.operations.ssh import command
 from swarmbus.operations.ssh.addresses import SSH
 
@@ -38,7 +39,7 @@ class RemoteHost:
         Without ``is_interactive``, a login that needs a prompt fails.
         """
         self.target = target.removeprefix(SSH)
-        self._script = command.bundle_modules_as_script(modules or (remote_install,))
+        self._script = command.bundle_modules_as_script((apparmor, remote_python, *(modules or (remote_install,))))
         self._is_interactive = is_interactive
         self._may_prompt = False
 

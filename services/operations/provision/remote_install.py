@@ -20,14 +20,21 @@ import subprocess
 import sys
 import tarfile
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from swarmbus.kit.runtime.host.apparmor import install_profile
+from swarmbus.operations.provision.remote_python import (
+    PYTHON_SUFFIX,
+    get_python_dir,
+    keep_python,
+    list_missing_files,
+    set_location,
+)
+
 INSTALL_DIR = "/opt/swarmbus"
-PYTHON_SUFFIX = ".python"
-"""Appended to the installation directory for the directory of an uploaded Python. See ``host_python.py``."""
 STATE = "/var/lib/swarmbus"
 SETTINGS = Path("/etc/default/swarmbus")
 TOKEN = Path("/run/swarmbus-join.token")
@@ -52,19 +59,15 @@ PACKAGE_LOCK_INTERVAL_S = 2.0
 _PACKAGE_LOCKED = r"Could not get lock|locked by another process|System management is locked"
 """The messages of apt, dpkg, and zypper when another process has the lock. dnf waits for its lock."""
 _COMPILED_IMPORTS = "import cryptography.x509, msgpack, msgspec, pydantic, zmq"
-_SANDBOX_CHECK = "import asyncio, msgspec; from swarmbus.cli.doctor.sandbox import check_sandbox_support as check;"
-_SANDBOX_CHECK += "found = msgspec.to_builtins(asyncio.run(check()));"
-_SANDBOX_CHECK += "'mend' in found and print(found['what'], found['mend'], sep=chr(10))"
+SANDBOX_CHECK = "import asyncio, msgspec; from swarmbus.cli.doctor.sandbox import check_sandbox_support as check;"
+SANDBOX_CHECK += "found = msgspec.to_builtins(asyncio.run(check()));"
+SANDBOX_CHECK += "'mend' in found and print(found['what'], found['mend'], sep=chr(10))"
 """Python code that prints what is wrong with sandboxes, and the fix. With a release that has no check, it fails silently.
 
 It uses wire names, because they are the same in every release.
 """
-_CLUSTER = "import sys; from pathlib import Path; from swarmbus.kit.bus.identity import look_at_identity as look;"
-_CLUSTER += "print(look(Path(sys.argv[1])).cluster_id)"
-"""Python code that prints a node's cluster ID.
-
-It runs with whichever swarmbus release is installed on the host, so it must use only names that exist in every release.
-"""
+_FIREWALL = "import asyncio; from swarmbus.kit.runtime.host.host_firewall import read_firewall_report as read;"
+_FIREWALL += "print(*asyncio.run(read()), sep=chr(10))"
 
 
 def handle_stdin_request(verbs: Mapping[str, Callable[[dict[str, Any]], dict[str, Any]]]) -> None:
@@ -86,18 +89,48 @@ def install_dir() -> Path:
     return Path(INSTALL_DIR) if is_root() else Path.home() / ".local" / "share" / "swarmbus"
 
 
-def get_python_dir(home: Path) -> Path:
-    return home.with_name(home.name + PYTHON_SUFFIX)
+def get_unit_file(home: Path) -> Path:
+    return home / "lib" / "systemd" / "system" / UNIT
 
 
 def get_link_dir() -> Path:
     return Path("/usr/local/bin") if is_root() else Path.home() / ".local" / "bin"
 
 
+def get_settings_file() -> Path:
+    """Return the file with the options that the node was installed with. For root, it is the unit's environment file."""
+    return SETTINGS if is_root() else install_dir().with_suffix(".settings")
+
+
+def read_settings() -> dict[str, str]:
+    text = get_settings_file().read_text() if get_settings_file().exists() else ""
+    found = re.findall(rf"""(?m)^\s*({PREFIX}\w+)\s*=\s*(["']?)(.*?)\2\s*$""", text)
+    return {name: re.sub(r"\\(.)", r"\1", value) for name, _, value in found}
+
+
+def write_settings(settings: dict[str, str]) -> None:
+    """Set variables in the settings file, and drop the join options of a cluster that this host has left."""
+    file, replaced = get_settings_file(), {*settings, PREFIX + "JOIN_ADDR", PREFIX + "JOIN_TOKEN_FILE"}
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.touch(0o600)
+    lines = [line for line in file.read_text().splitlines() if line.partition("=")[0].strip() not in replaced]
+    lines += [f"{name}={quote_systemd_value(text)}" for name, text in settings.items()]
+    file.write_text("\n".join([*lines, ""]))
+
+
+def is_lasting_option(name: str) -> bool:
+    """Return whether a variable is an option of the node that isn't a secret, and isn't meant for a single start."""
+    return bool(re.fullmatch(rf"{PREFIX}(?!JOIN_TOKEN|UNLOCK_KEY$|FORCE_NEW_CLUSTER)\w+", name))
+
+
 def get_state_dir(settings: dict[str, str]) -> Path:
-    given = settings.get(PREFIX + "STATE_DIR")
-    own = Path(STATE) if is_root() else Path.home() / ".local" / "state" / "swarmbus"
-    return Path(given) if given else own
+    """Return the state directory that the settings specify, or else the settings file, or else the default."""
+    given = settings.get(PREFIX + "STATE_DIR") or read_settings().get(PREFIX + "STATE_DIR")
+    return Path(given) if given else get_default_state_dir()
+
+
+def get_default_state_dir() -> Path:
+    return Path(STATE) if is_root() else Path.home() / ".local" / "state" / "swarmbus"
 
 
 def has_systemd() -> bool:
@@ -113,21 +146,19 @@ def inspect_host(request: dict[str, Any]) -> dict[str, Any]:
     """Report the state of the host without changing it."""
     settings = request["settings"]
     program = install_dir() / "bin" / "supervisor"
-    certificates = get_state_dir(settings) / "certificates"
-    is_node = has_node_identity(get_state_dir(settings))
-    cluster_id = ""
-    if is_node and program.exists():
-        cluster_id = run_and_get_output(str(install_dir() / "bin" / "python3"), "-P", "-c", _CLUSTER, str(certificates))
+    state = get_state_dir(settings)
+    is_node, installed = has_node_identity(state), run_and_get_output(str(program), "--version")
+    is_expected = state != get_default_state_dir() and PREFIX + "STATE_DIR" not in settings
     return {
         "system": describe_platform(sys.version_info[:2]),
         "is_python_suitable": is_python_suitable(),
         "sudo_error": "" if is_root() or not shutil.which("sudo") else run_and_get_error("sudo", "-n", "true"),
         "home": str(install_dir()),
-        "installed": run_and_get_output(str(program), "--version") if program.exists() else "",
-        "is_taken": install_dir().exists() and not program.exists() and any(install_dir().iterdir()),
-        "state_dir": str(get_state_dir(settings)),
+        "installed": installed,
+        "is_taken": not installed and install_dir().exists() and any(install_dir().iterdir()),
+        "state_dir": str(state),
         "is_node": is_node,
-        "cluster_id": cluster_id,
+        "is_state_missing": is_expected and not is_node and not (state / LEFT_MARKER).exists(),
         "unreached": {
             address: why for address in request["managers"] for why in [probe_manager_connection(address)] if why
         },
@@ -137,10 +168,11 @@ def inspect_host(request: dict[str, Any]) -> dict[str, Any]:
 
 
 def is_python_suitable() -> bool:
-    """Return whether this Python is a final release and, for root's node, isn't one that a user has uploaded."""
+    """Return whether this Python is a complete, final release and, for root's node, isn't part of a user's installation."""
     base = Path(sys.base_prefix)
-    is_users = is_root() and base.name.endswith(PYTHON_SUFFIX) and base.stat().st_uid != 0
-    return sys.version_info.releaselevel == "final" and not is_users
+    is_ours = base.name.endswith(PYTHON_SUFFIX) or base.parent.name == "swarmbus"
+    is_users = is_root() and is_ours and base.stat().st_uid != 0
+    return sys.version_info.releaselevel == "final" and not is_users and not list_missing_files(base)
 
 
 def describe_platform(python: Sequence[int]) -> list[Any]:
@@ -210,63 +242,75 @@ def run_package_command(*command: str) -> subprocess.CompletedProcess[str]:
         select.select([], [], [], PACKAGE_LOCK_INTERVAL_S)
 
 
-def check_sandbox(request: dict[str, Any]) -> dict[str, Any]:
-    """Report the reason that the installed release can't use sandboxes, and the fix. Both are empty if it can."""
-    output = run_and_get_output(str(install_dir() / "bin" / "python3"), "-P", "-c", _SANDBOX_CHECK)
-    problem, _, remedy = output.partition("\n")
-    return {"problem": problem, "remedy": remedy}
+def set_up_sandbox(request: dict[str, Any]) -> dict[str, Any]:
+    """Install the AppArmor profile if the host needs it, and report the sandbox probe and the host's firewall."""
+    profile = install_sandbox_profile()
+    problem = run_and_get_output(str(install_dir() / "bin" / "python3"), "-P", "-c", SANDBOX_CHECK)
+    return {"profile": profile, "problem": problem, "firewall": read_firewall_report()}
+
+
+def install_sandbox_profile() -> str:
+    """Return a line for the user, if any. A failure is a warning, because the node also runs without sandboxes."""
+    try:
+        return install_profile()
+    except OSError as error:
+        return f"warning: cannot install the AppArmor profile for sandboxes: {error}"
+
+
+def read_firewall_report() -> list[str]:
+    """Return the host's firewall report, which is empty if the installed release has none."""
+    return run_and_get_output(str(install_dir() / "bin" / "python3"), "-P", "-c", _FIREWALL).splitlines()
 
 
 def install(request: dict[str, Any]) -> dict[str, Any]:
     """Install the archive. The installation directory must be missing or empty."""
     final = install_dir()
-    final.parent.mkdir(parents=True, exist_ok=True)
-
-    def create_virtualenv(staging: Path) -> None:
-        subprocess.run([sys.executable, "-m", "venv", "--without-pip", str(staging)], check=True, capture_output=True)
-        for name in PROGRAMS:
-            entry_point = "main" if name == "supervisor" else "command"
-            program = staging / "bin" / name
-            program.write_text(
-                f"#!{final}/bin/python3\nfrom swarmbus.cli.{name} import {entry_point}\n\n{entry_point}()\n"
-            )
-            program.chmod(0o755)
-
-    install_atomically(final, create_virtualenv)
+    with stage_installation(final, create_virtualenv) as (staging, warning):
+        os.replace(str(staging), str(final))
     link_executables(final / "bin")
-    return {}
+    return {"notes": [f"warning: {warning}"] if warning else []}
 
 
-def install_atomically(final: Path, prepare: Callable[[Path], object], old: Path | None = None) -> None:
-    """Install the archive in a staging directory, verify that it runs, and move it to ``final``.
+def create_virtualenv(staging: Path) -> None:
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", str(staging)], check=True, capture_output=True)
+    for name in PROGRAMS:
+        entry_point = "main" if name == "supervisor" else "command"
+        program = staging / "bin" / name
+        program.write_text(
+            f"#!{install_dir()}/bin/python3\nfrom swarmbus.cli.{name} import {entry_point}\n\n{entry_point}()\n"
+        )
+        program.chmod(0o755)
 
-    ``prepare`` creates the staging directory. If ``old`` is given, the existing installation is moved there.
+
+def find_startup_error(home: Path) -> str:
+    python = str(home / "bin" / "python3")
+    why = run_and_get_error(python, *SUPERVISOR, "--version")
+    return why or run_and_get_error(python, "-P", "-c", _COMPILED_IMPORTS)
+
+
+@contextmanager
+def stage_installation(final: Path, prepare: Callable[[Path], object]) -> Iterator[tuple[Path, str]]:
+    """Install the archive in a staging directory, which ``prepare`` creates, and verify that it runs.
+
+    Yield that directory, which the caller moves to ``final``, and a warning or an empty string.
     """
     staging = final.with_name(final.name + ".new")
     shutil.rmtree(str(staging), ignore_errors=True)
+    umask = os.umask(0o022)  # Tasks run the installation's programs as other users.
     try:
         prepare(staging)
         extract_archive(staging)
-        python = str(staging / "bin" / "python3")
-        why = run_and_get_error(python, *SUPERVISOR, "--version")
-        why = why or run_and_get_error(python, "-P", "-c", _COMPILED_IMPORTS)
+        warning = keep_python(staging)
+        set_location(staging, staging)
+        why = find_startup_error(staging)
         if why:
             sys.exit(f"the uploaded swarmbus does not run on the host: {why}")
-        run_command(
-            python,
-            "-m",
-            "compileall",
-            "-q",
-            "-s",
-            str(staging),
-            "-p",
-            str(final),
-            str(find_site_packages(staging) / "swarmbus"),
-        )
-        if old is not None:
-            os.replace(str(final), str(old))
-        os.replace(str(staging), str(final))
+        paths = ("-s", str(staging), "-p", str(final), str(find_site_packages(staging) / "swarmbus"))
+        run_command(str(staging / "bin" / "python3"), "-m", "compileall", "-q", *paths)
+        set_location(staging, final)
+        yield staging, warning
     finally:
+        os.umask(umask)
         shutil.rmtree(str(staging), ignore_errors=True)
     # Apply SELinux's labels for the final paths, because new files only inherit the label of their directory.
     run_and_get_output("restorecon", "-R", "-i", str(final), str(get_python_dir(final)))
@@ -296,7 +340,7 @@ def extract_archive(staging: Path) -> None:
                 remove_package(packages, name)
             # The archive is trusted, because it comes from the cluster's administrator.
             archive.extract(member, str(packages))
-    unit = staging / "lib" / "systemd" / "system" / UNIT
+    unit = get_unit_file(staging)
     unit.parent.mkdir(parents=True, exist_ok=True)
     os.replace(str(packages / UNIT), str(unit))
 
@@ -324,14 +368,19 @@ def start_node(request: dict[str, Any]) -> dict[str, Any]:
     state = get_state_dir(settings)
     settings[PREFIX + "STATE_DIR"] = str(state)
     program = str(install_dir() / "bin" / "supervisor")
-    by = ""
-    if get_node_status(program, state).get("state") != "ready":
+    by, stage = "", get_node_status(program, state).get("state")
+    is_saved = get_settings_file().exists() and get_state_dir({}).resolve() == state.resolve()
+    has_lost_options = not stage and has_node_identity(state) and not is_saved
+    if stage != "ready":
         by = "systemd" if has_systemd() else "itself"
         launch = start_with_systemd if by == "systemd" else start_detached
         launch(program, state, settings, request["token"])
     status = get_node_status(program, state)
     return {
         "by": by,
+        "has_lost_options": has_lost_options,
+        "is_locked": status.get("state") == "locked",
+        "options": settings if by == "itself" else {},
         "node_id": status.get("node_id", ""),
         "role": status.get("role", ""),
         "state_dir": str(state),
@@ -339,13 +388,24 @@ def start_node(request: dict[str, Any]) -> dict[str, Any]:
     }
 
 
+def is_other_node_configured(state: Path) -> bool:
+    return get_state_dir({}).resolve() != state.resolve() and has_node_identity(get_state_dir({}))
+
+
 def start_detached(program: str, state: Path, settings: dict[str, str], token: str) -> None:
-    if token:
-        settings[PREFIX + "JOIN_TOKEN_FILE"] = "-"
+    """Start the node in the background. Its saved options are added to ``settings``, which are saved in turn."""
+    owns_file = not is_other_node_configured(state)
+    for name, text in read_settings().items() if owns_file else ():
+        if is_lasting_option(name) and (name != PREFIX + "JOIN_ADDR" or has_node_identity(state)):
+            settings.setdefault(name, text)
+    variables = {**os.environ, **settings, **({PREFIX + "JOIN_TOKEN_FILE": "-"} if token else {})}
     state.parent.mkdir(parents=True, exist_ok=True)
-    why = run_and_get_error(program, "up", "--detach", env={**os.environ, **settings}, input=token + "\n")
+    why = run_and_get_error(program, "up", "--detach", env=variables, input=token + "\n")
     if why:
         sys.exit(why)
+    if owns_file:
+        with suppress(OSError):  # The node runs anyway, and a later repair reports that the options are missing.
+            write_settings(settings)
 
 
 def quote_systemd_value(text: str) -> str:
@@ -357,6 +417,8 @@ def start_with_systemd(program: str, state: Path, settings: dict[str, str], toke
     """Enable and start the node's systemd unit. If a new node doesn't become ready, undo the changes."""
     before = SETTINGS.read_text() if SETTINGS.exists() else None
     is_new = not has_node_identity(state)
+    if not is_new and is_other_node_configured(state):
+        sys.exit(f"{UNIT} runs the node in {get_state_dir({})}: start the node in {state} the same way as before")
     if token:
         settings[PREFIX + "JOIN_TOKEN_FILE"] = str(TOKEN)
         TOKEN.unlink() if TOKEN.exists() else None
@@ -364,21 +426,12 @@ def start_with_systemd(program: str, state: Path, settings: dict[str, str], toke
             file.write(token + "\n")
     if is_new:
         (state / LEFT_MARKER).unlink() if (state / LEFT_MARKER).exists() else None
-        # Also drop the join options of a cluster that this host has left.
-        replaced = {*settings, PREFIX + "JOIN_ADDR", PREFIX + "JOIN_TOKEN_FILE"}
-        other_lines = [line for line in (before or "").splitlines() if line.partition("=")[0].strip() not in replaced]
-        SETTINGS.parent.mkdir(parents=True, exist_ok=True)
-        lines = [*other_lines, *(f"{name}={quote_systemd_value(text)}" for name, text in settings.items()), ""]
-        SETTINGS.touch(0o600)
-        SETTINGS.write_text("\n".join(lines))
+    # With another state directory in its settings, the unit would create a new cluster.
+    if is_new or before is None or get_state_dir({}).resolve() != state.resolve():
+        write_settings(settings)
     try:
-        unit = (
-            str(install_dir() / "lib" / "systemd" / "system" / UNIT)
-            if run_and_get_error("systemctl", "cat", UNIT)
-            else UNIT
-        )
         started_at = f"@{int(time.time())}"  # noqa: TID251 - the swarmbus clock isn't installed yet
-        why = run_and_get_error("systemctl", "enable", "--now", unit) or wait_ready(program, state)
+        why = enable_unit("--now") or wait_ready(program, state)
         why = why and (find_last_exit_reason(started_at) or why)
         if why and is_new:
             run_command("systemctl", "disable", "--now", UNIT)
@@ -389,11 +442,18 @@ def start_with_systemd(program: str, state: Path, settings: dict[str, str], toke
         TOKEN.unlink() if TOKEN.exists() else None
 
 
+def enable_unit(*options: str) -> str:
+    """Enable the unit, with the installation's file if systemd has none. Return an error message or an empty string."""
+    run_command("systemctl", "daemon-reload")
+    unit = str(get_unit_file(install_dir())) if run_and_get_error("systemctl", "cat", UNIT) else UNIT
+    return run_and_get_error("systemctl", "enable", *options, unit)
+
+
 def wait_ready(program: str, state: Path) -> str:
-    """Wait until the node is ready. Return an error message on failure, or an empty string on success."""
+    """Wait until the node is ready or locked. Return an error message on failure, or an empty string on success."""
     end = time.monotonic() + READY_TIMEOUT_S  # noqa: TID251 - the swarmbus clock isn't installed yet
     while time.monotonic() < end:  # noqa: TID251 - the swarmbus clock isn't installed yet
-        if get_node_status(program, state).get("state") == "ready":
+        if get_node_status(program, state).get("state") in ("ready", "locked"):
             return ""
         if not run_and_get_error("systemctl", "is-failed", "--quiet", UNIT):
             break
@@ -444,7 +504,7 @@ if __name__ == "__main__":
     handle_stdin_request(
         {
             "check": inspect_host,
-            "check_sandbox": check_sandbox,
+            "sandbox": set_up_sandbox,
             "install": install,
             "start": start_node,
         }

@@ -21,8 +21,7 @@ from typing import Any
 from swarmbus.operations.provision.remote_install import (
     CONNECT_TIMEOUT_S,
     handle_stdin_request,
-    install_dir,
-    run_and_get_output,
+    read_firewall_report,
 )
 
 LISTEN_MAX_S = 600.0
@@ -30,9 +29,6 @@ UDP_ATTEMPTS = 5
 PARALLELISM = 128
 REFUSED = "connection refused"
 OTHER_HOST = "another host or program responds"
-_FIREWALL = "import asyncio; from swarmbus.kit.runtime.host.host_firewall import read_firewall_report as read;"
-_FIREWALL += "print(*asyncio.run(read()), sep=chr(10))"
-"""Python code that prints the host's firewall report. With a release that has no such report, it fails silently."""
 
 
 def find_source_address(host: str) -> str:
@@ -64,8 +60,7 @@ def listen(request: dict[str, Any]) -> dict[str, Any]:
             continue
         opened.append([port, protocol])
         threading.Thread(target=serve, args=(listener, token), daemon=True).start()
-    firewall = run_and_get_output(str(install_dir() / "bin" / "python3"), "-P", "-c", _FIREWALL)
-    return {"address": source, "opened": opened, "in_use": in_use, "firewall": firewall.splitlines()}
+    return {"address": source, "opened": opened, "in_use": in_use, "firewall": read_firewall_report()}
 
 
 def serve(listener: socket.socket, token: bytes) -> None:

@@ -17,28 +17,29 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from swarmbus.kit.runtime.host.apparmor import remove_profile
 from swarmbus.operations.provision.remote_install import (
     DROP_IN,
     INSTALL_DIR,
     LEFT_MARKER,
-    PREFIX,
     PROGRAMS,
-    SETTINGS,
     SUPERVISOR,
     UNIT,
     get_last_error_line,
     get_link_dir,
-    get_python_dir,
+    get_settings_file,
     get_state_dir,
     handle_stdin_request,
     has_node_identity,
     has_systemd,
     install_dir,
     is_root,
+    read_settings,
     run_and_get_error,
     run_and_get_output,
     run_command,
 )
+from swarmbus.operations.provision.remote_python import get_python_dir
 from swarmbus.operations.upgrade.discovery import discover_local_nodes
 
 MOUNT_TABLE = Path("/proc/self/mountinfo")
@@ -53,13 +54,14 @@ def uninstall(request: dict[str, Any]) -> dict[str, Any]:
     configured = get_state_dir(settings)
     state = Path(request["state_dir"] or configured).resolve()
     is_installed = (home / "bin" / "supervisor").exists()
-    copies = [home.with_name(f"{home.name}.{suffix}") for suffix in ("old", "replaced", "new")]
+    copies = [home.with_name(f"{home.name}.{suffix}") for suffix in ("broken", "old", "replaced", "new")]
     check_can_uninstall(home, state, configured.resolve())
     check_no_mounts(home, *copies, get_python_dir(home))
     is_destroyed = has_node_identity(state) and leave_cluster(home, state, settings, request)
     if request["volumes"]:
         check_no_mounts(state / "worker")
     remove_unit()
+    remove_profile()
     links = [get_link_dir() / name for name in PROGRAMS]
     paths = [link for link in links if link.resolve() == home.resolve() / "bin" / link.name] + copies
     if is_installed:
@@ -71,8 +73,8 @@ def uninstall(request: dict[str, Any]) -> dict[str, Any]:
             paths += [state / "worker"]
         paths += [state.with_name(f"{state.name}.log"), state / "https.pem", state / "control.sock"]
     if is_root():
-        paths += [DROP_IN, SETTINGS]
-    for path in paths:
+        paths += [DROP_IN]
+    for path in (*paths, get_settings_file()):
         remove_path(path)
     for directory in (state / "worker" / "volumes", state / "worker", Path("/run/swarmbus"), DROP_IN.parent):
         with suppress(OSError):  # Keep a directory that isn't empty.
@@ -94,13 +96,6 @@ def list_standby_services() -> str:
     """Return the names of the Docker Swarm services that a migration stopped, if this host is one of its managers."""
     command = ("docker", "service", "ls", "--filter=label=swarmbus.migration", "--format={{.Name}}")
     return ", ".join(run_and_get_output("timeout", "10", *command).split())
-
-
-def read_settings() -> dict[str, str]:
-    """Return the node's variables from the unit's environment file."""
-    text = SETTINGS.read_text() if is_root() and SETTINGS.exists() else ""
-    found = re.findall(rf"""(?m)^\s*({PREFIX}\w+)\s*=\s*(["']?)(.*?)\2\s*$""", text)
-    return {name: re.sub(r"\\(.)", r"\1", value) for name, _, value in found}
 
 
 def check_can_uninstall(home: Path, state: Path, configured: Path) -> None:

@@ -7,6 +7,7 @@ from typing import Final
 
 import msgspec
 
+from swarmbus.kit.model.firewall.forwarding import explain_blocked_forwarding, list_reported_chains
 from swarmbus.operations.provision import remote_install, remote_packages
 from swarmbus.operations.provision.remote_host import RemoteHost
 
@@ -38,6 +39,32 @@ class PackagesResult(msgspec.Struct, frozen=True, kw_only=True):
     reason: str
     command: str
     """The command that installs the missing packages, or empty if the package manager is unknown."""
+
+
+class SandboxResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of ``remote_install.set_up_sandbox``."""
+
+    profile: str
+    problem: str
+    firewall: list[str]
+
+
+def prepare_system(host: RemoteHost, report: Callable[[str], None]) -> bool:
+    """Install what tasks need, and warn about what still restricts them. Return whether anything was installed."""
+    packages, found = install_packages(host, report), host.run_step("sandbox", SandboxResult)
+    report_sandbox(found.profile, "" if "bwrap" in packages.missing else found.problem, report)
+    for problem, remedy in map(explain_blocked_forwarding, list_reported_chains(found.firewall)):
+        report(f"warning: {problem}")
+        report(f"  hint: as root on the host, run: {remedy}")
+    return bool(packages.installed or (found.profile and not found.problem))
+
+
+def report_sandbox(profile: str, problem: str, report: Callable[[str], None]) -> None:
+    """Report the result of ``install_sandbox_profile``, and the output of ``SANDBOX_CHECK``."""
+    if profile:
+        report(profile)
+    for label, line in zip(("warning", "  hint"), problem.splitlines(), strict=False):
+        report(f"{label}: {line}")
 
 
 def set_up_engine(host: RemoteHost, report: Callable[[str], None]) -> None:

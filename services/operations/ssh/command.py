@@ -167,7 +167,7 @@ def _build_bootstrap(length: int) -> str:
             'try() { p=$(command -v "$1") && "$p" -IS -c "import json, sys; v = sys.hexversion; sys.exit($2)" 2>/dev/null; }',
             f'old="v < {major << 24 | minor << 16} or v % 256 < 240"',
             f'find_python() {{ for n in {" ".join(dict.fromkeys(names))}; do try $n "$old" && return; done',
-            'for h in /opt/swarmbus "$HOME/.local/share/swarmbus"; do for d in "$h" "$h.python"',
+            'for h in /opt/swarmbus "$HOME/.local/share/swarmbus"; do for d in "$h.python" "$h"',
             'do { [ -O "$d" ] || [ "$(stat -Lc %u "$d" 2>/dev/null)" = 0 ]; } && try "$d/bin/python3" "$old" && return',
             "done; done",
             f'try python3 "v < {3 << 24 | 7 << 16}"; }}',

@@ -55,7 +55,7 @@ def discover_local_nodes() -> Iterator[LocalNode]:
 
 
 def _verify_node_process(agent: Path, python: str) -> LocalNode | None:
-    if not os.path.isabs(python) or not _is_on_host(agent):
+    if not os.path.isabs(python) or not is_on_host(agent):
         return None
     owner = get_process_owner(agent)
     run_dir = Path(os.readlink(str(agent / "cwd")))
@@ -69,13 +69,21 @@ def _verify_node_process(agent: Path, python: str) -> LocalNode | None:
         return None
     pid, uid = _get_socket_peer_credentials(run_dir, "supervisor.sock")
     supervisor = Path("/proc", str(pid))
-    if uid != owner[0] or int(_read_proc_status(agent)["PPid"]) != pid or not _is_on_host(supervisor):
+    if uid != owner[0] or int(_read_proc_status(agent)["PPid"]) != pid or not is_on_host(supervisor):
         return None
     certificate = _read_small_file(state_dir / "certificates" / "swarm-node.crt", owner[0])
     return LocalNode(python, state_dir, pid, owner, certificate.decode(errors="replace"))
 
 
-def _is_on_host(process: Path) -> bool:
+def find_supervisor(state_dir: Path) -> Path | None:
+    """Return the process that runs the node in a trusted state directory, even if it can't start its agent."""
+    try:
+        return Path("/proc", str(_get_socket_peer_credentials(state_dir / "run", "supervisor.sock")[0]))
+    except OSError:
+        return None
+
+
+def is_on_host(process: Path) -> bool:
     """Return whether a process runs on the host rather than in a container.
 
     This compares root directories instead of mount namespaces, because systemd may give a node its own mount namespace.

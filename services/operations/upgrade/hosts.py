@@ -26,9 +26,11 @@ from swarmbus.operations.provision.install_archive import (
     SOURCE,
     build_archive,
     can_use_local_packages,
+    find_unsupported_reason,
     third_party_entries,
 )
 from swarmbus.operations.provision.remote_host import RemoteHost
+from swarmbus.operations.provision.system_packages import report_sandbox
 from swarmbus.operations.ssh.addresses import SSH, NodeLogin, parse_ssh_target
 from swarmbus.operations.ssh.known_nodes import edit_known_nodes, guess_targets, list_host_names, load_known_nodes
 from swarmbus.operations.upgrade import cgroup_repair, discovery, lease_services, remote_upgrade
@@ -170,6 +172,8 @@ class NodeUpgrader:
         with ThreadPoolExecutor(DISCOVERY_PARALLELISM) as pool:
             problems = list(filter(None, pool.map(self._locate_node_over_ssh, remote_nodes, candidates)))
         hints = ["to specify how a node is reached, use --ssh NODE=[USER@]HOST[:PORT]"] if problems else []
+        if any(node.id not in self._hosts and not has_rejoined(node) for node in nodes):
+            hints.append("to start a stopped node and repair its installation, run `swarmctl node add [USER@]HOST`")
         self._remember_logins()
         found = [(node, self._hosts[node.id][1]) for node in nodes if node.id in self._hosts]
         problems += [
@@ -201,11 +205,14 @@ class NodeUpgrader:
         return is_current and not self.needs_recovery(node)
 
     def _is_release_installed(self, running: RunningNode) -> bool:
-        """Return whether a host already has this release and the same dependencies as the local host.
+        """Return whether a host already has this release, the local host's dependencies, and its own Python.
 
         Dependencies are compared because one of them may have been patched locally. Those of a .deb or a checkout are
         managed separately and aren't compared.
         """
+        can_install = running.kind == "environment" and running.may_restart
+        if running.needs_python_copy and can_install and not find_unsupported_reason(running.system):
+            return False
         code = {name for name in self._dependency_digests if not name.endswith(".dist-info")}
         # Compare dependencies only on the same platform, because compiled packages differ between platforms.
         is_alike = running.kind == "environment" and can_use_local_packages(running.system)
@@ -248,8 +255,10 @@ class NodeUpgrader:
         else:
             self._report(f"{get_node_name(node)}: restarting")
         request = {"node": structs.asdict(running), "brings": bool(archive), "release": self._release.digest}
-        if warning := host.run_step("upgrade", dict[str, str], archive, **request, unlock_key=unlock_key)["warning"]:
-            self._report(f"warning: {get_node_name(node)}: {warning}")
+        result = host.run_step("upgrade", dict[str, str], archive, **request, unlock_key=unlock_key)
+        if result["warning"]:
+            self._report(f"warning: {get_node_name(node)}: {result['warning']}")
+        report_sandbox(result["profile"], result["problem"], self._report)
 
     @cached_property
     def _dependency_digests(self) -> dict[str, str]:

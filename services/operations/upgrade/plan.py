@@ -42,6 +42,8 @@ class RunningNode(Struct, frozen=True, kw_only=True):
     """
     has_previous: bool = False
     """Whether an interrupted upgrade has left the previous release on the host."""
+    needs_python_copy: bool = False
+    """Whether the installation has no copy of the host's Python, or an outdated one."""
 
 
 class TargetRelease(Struct, frozen=True, kw_only=True):

@@ -25,6 +25,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +33,7 @@ from swarmbus.operations.provision.remote_install import (
     CHECK_INTERVAL_S,
     INSTALL_DIR,
     PREFIX,
+    SANDBOX_CHECK,
     SUPERVISOR,
     UNIT,
     describe_platform,
@@ -39,12 +41,14 @@ from swarmbus.operations.provision.remote_install import (
     get_last_error_line,
     handle_stdin_request,
     has_systemd,
-    install_atomically,
+    install_sandbox_profile,
     run_and_get_error,
     run_and_get_output,
     run_command,
     run_package_command,
+    stage_installation,
 )
+from swarmbus.operations.provision.remote_python import COPY, find_python_to_copy
 from swarmbus.operations.upgrade.cgroup_repair import find_unit_cgroup, read_unit_state_dir, repair_unit
 from swarmbus.operations.upgrade.discovery import (
     LocalNode,
@@ -125,6 +129,7 @@ def describe_running_node(node: LocalNode, wanted: dict[str, str]) -> dict[str, 
             ],
             "runs": compute_package_digest(releases[-1] / "swarmbus") if releases else "",
             "has_previous": sibling_path(install_dir.resolve(), "old").is_dir(),
+            "needs_python_copy": find_python_to_copy(install_dir) is not None,
         }
     version = [*map(int, re.findall(r"\d+", libraries.name)), 0, 0]
     unit, may_restart = find_systemd_unit(Path("/proc", str(pid))) if pid else (UNIT, True)
@@ -246,6 +251,11 @@ def upgrade(request: dict[str, Any]) -> dict[str, Any]:
     node = request["node"]
     install_dir = Path(node["home"])
     old, replaced = sibling_path(install_dir, "old"), sibling_path(install_dir, "replaced")
+    if (
+        node["kind"] == "environment"
+        and run_as_user(node["owner"], "env", node["python"], "-c", "import ssl").returncode
+    ):
+        sys.exit(f"{node['python']} no longer runs: to repair the installation, run `swarmctl node add [USER@]HOST`")
     lock_installation(install_dir)
     start = make_restart_function(node)
 
@@ -266,6 +276,7 @@ def upgrade(request: dict[str, Any]) -> dict[str, Any]:
     warning = repair_unit(node["unit"], Path(node["state_dir"])) if node["unit"] and not node["owner"][0] else ""
     if request["brings"]:
         modify_installation(install)
+    profile = "" if node["owner"][0] else install_sandbox_profile()
     why = start(request["unlock_key"])
     if why and (request["brings"] or is_resumed):
         modify_installation(lambda: roll_back(install_dir, old))
@@ -277,7 +288,11 @@ def upgrade(request: dict[str, Any]) -> dict[str, Any]:
         sys.exit(why)
     if old.exists():
         modify_installation(lambda: discard(old))
-    return {"warning": warning}
+    with use_file_permissions_of(node["owner"][0]):
+        if request["brings"] and node["kind"] == "environment" and find_python_to_copy(install_dir):
+            warning += "; cannot copy the host's Python, so a distribution upgrade may stop the node"
+    problem = run_as_user(node["owner"], node["python"], "-P", "-c", SANDBOX_CHECK).stdout.strip()
+    return {"warning": warning.lstrip("; "), "profile": profile, "problem": problem}
 
 
 def lock_installation(install_dir: Path) -> None:
@@ -333,7 +348,9 @@ def roll_back(install_dir: Path, old: Path) -> None:
 
 def install_release(install_dir: Path, old: Path, request: dict[str, Any]) -> None:
     """Replace the installed release and keep it as ``old``. Other packages, such as drivers, are preserved."""
-    install_atomically(install_dir, lambda fresh: shutil.copytree(str(install_dir), str(fresh), symlinks=True), old)
+    with stage_installation(install_dir, partial(shutil.copytree, install_dir, symlinks=True)) as (staging, _):
+        os.replace(str(install_dir), str(old))
+        os.replace(str(staging), str(install_dir))
 
 
 def install_package(install_dir: Path, old: Path, request: dict[str, Any]) -> None:
@@ -365,7 +382,8 @@ def find_package_mismatch(package: Path, files: Path, install_dir: Path, release
     if compute_package_digest(swarmbus) != release:
         return "the package contains a different version than the host that you are upgrading from"
     python = swarmbus.parents[1].name
-    if not (install_dir / "lib" / python).is_dir():
+    bundled = str(swarmbus.parents[3] / COPY / "bin" / python)
+    if not (install_dir / "lib" / python).is_dir() and not run_and_get_output(bundled, "--version"):
         return f"the package is built for {python}, so it is for a different Debian release"
     return ""
 

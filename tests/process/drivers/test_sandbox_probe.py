@@ -15,24 +15,29 @@ from pathlib import Path
 import pytest
 
 from swarmbus.agent.drivers.isolation import sandbox
+from swarmbus.kit.runtime.host import apparmor
+from tests.support.fakes.apparmor import SIMULATE_UBUNTU
+from tests.support.hosts.server_image import APPARMOR
 from tests.support.running import run_async
 from tests.support.waiting import scaled
 
 pytestmark = [pytest.mark.process, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 WITHOUT_CAPABILITIES = """#!/bin/bash
+test -z "$PROFILE" || exec {real} "$@"
 options=()
 while [ "$1" != -- ]; do options+=("$1"); shift; done
 exec {real} "${{options[@]}}" --cap-drop ALL "$@"
 """
-"""A bubblewrap whose children have no capabilities, as under Ubuntu's AppArmor profile."""
+"""A bubblewrap whose children have no capabilities, as under Ubuntu's AppArmor profile, unless it runs in another one."""
 WITHOUT_OPTION = """#!/bin/sh
 test "$1" != --help || {{ {real} --help | grep -v -e {option}; exit 0; }}
 case " $* " in *" {option}"*) echo "{name}: Unknown option {option}" >&2; exit 1 ;; esac
 exec {real} "$@"
 """
+INSTALL_PROFILE = f"{sys.executable} -P -m {apparmor.__name__} install"
 _HOST = """
 mount --bind "$1/bin" /usr/local/sbin
-mount -t overlay overlay -o "lowerdir=$1/etc:/etc" /etc
+test ! -e "$1/setup" || . "$1/setup"
 shift
 exec "$@"
 """
@@ -76,8 +81,6 @@ def observe_host(directory: Path, name: str, wrapper: str, option: str = "") -> 
     (directory / "bin").mkdir()
     (directory / "bin" / name).write_text(wrapper.format(real=shutil.which(name), name=name, option=option))
     (directory / "bin" / name).chmod(0o755)
-    (directory / "etc/apparmor.d").mkdir(parents=True)
-    (directory / "etc/apparmor.d/bwrap-userns-restrict").touch()
     done = subprocess.run(
         ("unshare", "--mount", "sh", "-ec", _HOST, "sh", directory, sys.executable, "-c", _REPORT),
         env={**os.environ, "TMPDIR": "/var/tmp"},  # A task without a sandbox must be able to reach its directory.
@@ -91,22 +94,47 @@ def observe_host(directory: Path, name: str, wrapper: str, option: str = "") -> 
 
 
 @pytest.mark.parametrize(
-    ("wrapper", "option", "remedy"),
+    ("wrapper", "setup", "remedy"),
     [
-        (WITHOUT_CAPABILITIES, "", "apparmor_parser -R /etc/apparmor.d/bwrap-userns-restrict"),
-        (WITHOUT_OPTION, "--perms", "install version 0.5.0 or newer"),
+        (WITHOUT_CAPABILITIES, SIMULATE_UBUNTU, f"`{INSTALL_PROFILE}` as root"),
+        (WITHOUT_OPTION, "", "install version 0.5.0 or newer"),
     ],
     ids=["apparmor", "old-bubblewrap"],
 )
 def test_unusable_sandbox_is_reported_and_rejects_tasks_that_require_it(
-    tmp_path: Path, wrapper: str, option: str, remedy: str
+    tmp_path: Path, wrapper: str, setup: str, remedy: str
 ) -> None:
-    seen = observe_host(tmp_path, "bwrap", wrapper, option)
+    (tmp_path / "setup").write_text(setup)
+    seen = observe_host(tmp_path, "bwrap", wrapper, "--perms")
     assert seen["doctor"].startswith("warning: native processes run without a sandbox")
     assert remedy in seen["doctor"]
     assert int(seen["default"]) != 0, "the task still has its own user"
     assert "rejected: container.isolation: this node cannot create a sandbox" in seen["required"]
     assert "native processes run without a sandbox" in seen["log"]
+
+
+def test_sandbox_works_under_apparmor_after_suggested_command(tmp_path: Path) -> None:
+    (tmp_path / "setup").write_text(f"{SIMULATE_UBUNTU}\n{INSTALL_PROFILE} >&2")
+    seen = observe_host(tmp_path, "bwrap", WITHOUT_CAPABILITIES)
+    assert "installed the AppArmor profile /etc/apparmor.d/swarmbus-sandbox" in seen["log"]
+    assert seen["doctor"].startswith("fine")
+    assert (int(seen["default"]) != 0, seen["required"]) == (True, "0")
+
+
+@pytest.mark.skipif(not APPARMOR.exists(), reason="needs AppArmor's parser: run `make test-deps`")
+def test_apparmor_profile_compiles_and_has_rules_of_upstream_profile_except_user_namespaces() -> None:
+    def parse(profile: str, *options: str) -> set[str]:
+        parser = ("chroot", APPARMOR, "/usr/sbin/apparmor_parser", "--skip-kernel-load", "--skip-cache")
+        command = (*parser, "--kernel-features=/etc/apparmor.d/abi/4.0", *options)
+        done = subprocess.run(command, input=profile, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stderr
+        return {line.removeprefix("allow ") for line in done.stdout.splitlines() if line.endswith(",")}
+
+    parse(apparmor.PROFILE)
+    upstream = next(APPARMOR.rglob("bwrap-userns-restrict")).read_text()
+    assert "profile unpriv_bwrap " in upstream, "a node detects the restriction by this name"
+    ours, theirs = parse(apparmor.PROFILE, "--debug"), parse(upstream, "--debug")
+    assert (ours - theirs, theirs - ours) == ({"deny userns,"}, {"userns,"})
 
 
 def test_sandbox_can_be_entered_when_nsenter_lacks_wdns(tmp_path: Path) -> None:

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import shutil
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,7 +10,7 @@ import pytest
 from tests.support.fakes import unit_keeper
 from tests.support.hosts.ports import free_remote_api
 from tests.support.hosts.ssh_machine import MISSING, SshMachine
-from tests.support.nodes.swarm import SWARMCTL, Swarm, clean_environment
+from tests.support.nodes.swarm import Swarm
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.skipif(MISSING != "", reason=MISSING), pytest.mark.timeout(900)]
@@ -23,38 +20,25 @@ FILES = "find /opt /etc/default /var/lib /usr/local/bin /run/swarmbus /run/unit/
 
 @pytest.fixture
 def host(tmp_path: Path) -> Iterator[SshMachine]:
-    programs = tmp_path / "programs"
-    programs.mkdir()
-    for name in ("systemctl", "journalctl"):
-        Path(shutil.copy(unit_keeper.__file__, programs / name)).chmod(0o755)
-    with SshMachine(tmp_path / "m1", "m1", programs) as machine:
+    with SshMachine(tmp_path / "m1", "m1", unit_keeper.install_systemd(tmp_path / "programs")) as machine:
         yield machine
-
-
-def swarmctl(host: SshMachine, *args: str, fails: bool = False) -> str:
-    variables = {"PATH": f"{host.bin}:{os.environ['PATH']}", "XDG_CONFIG_HOME": str(host.directory)}
-    done = subprocess.run(
-        (*SWARMCTL, *args), env=clean_environment() | variables, capture_output=True, text=True, check=False
-    )
-    assert bool(done.returncode) == fails, done.stderr
-    return done.stdout + done.stderr
 
 
 def test_uninstall_of_last_manager_needs_confirmation_and_keeps_volumes(host: SshMachine) -> None:
     before = host.run(FILES)
-    swarmctl(host, "init", "m1", "--", "--listen-remote-api", free_remote_api())
+    host.swarmctl("init", "m1", "--", "--listen-remote-api", free_remote_api())
     mount = ("--mount", "type=volume,source=data,target=/data")
     script = "echo row >/data/table; exec sleep 9999"
-    swarmctl(host, "service", "create", "--name", "db", "--driver", "process", *mount, "--", "sh", "-c", script)
+    host.swarmctl("service", "create", "--name", "db", "--driver", "process", *mount, "--", "sh", "-c", script)
     table = f"cat {STATE}/worker/volumes/data/table"
     wait_until(lambda: host.run(f"{table} || true") == "row\n", "the task has written its volume")
 
-    rejection = swarmctl(host, "uninstall", "--force", "m1", fails=True)
+    rejection = host.swarmctl("uninstall", "--force", "m1", fails=True)
     assert "confirm with --destroy-cluster" in rejection
     assert "`swarmctl volume key`" in rejection
-    assert f"the node in {STATE} uses" in swarmctl(host, "uninstall", "--state-dir", "/run/other", "m1", fails=True)
-    assert "db" in swarmctl(host, "service", "ls")
-    output = swarmctl(host, "uninstall", "--destroy-cluster", "m1")
+    assert f"the node in {STATE} uses" in host.swarmctl("uninstall", "--state-dir", "/run/other", "m1", fails=True)
+    assert "db" in host.swarmctl("service", "ls")
+    output = host.swarmctl("uninstall", "--destroy-cluster", "m1")
     assert f"kept {STATE}/worker\n" in output
     assert "removed the context m1" in output
     assert host.run(table) == "row\n"
@@ -65,9 +49,9 @@ def test_uninstall_of_last_manager_needs_confirmation_and_keeps_volumes(host: Ss
 
     share = f"{STATE}/worker/volumes/share"
     host.run(f"mkdir {share} && mount -t tmpfs none {share}")
-    assert f"{share} is a mount point" in swarmctl(host, "uninstall", "--volumes", "m1", fails=True)
+    assert f"{share} is a mount point" in host.swarmctl("uninstall", "--volumes", "m1", fails=True)
     host.run(f"umount {share}")
-    swarmctl(host, "uninstall", "--volumes", "m1")
+    host.swarmctl("uninstall", "--volumes", "m1")
     assert host.run(FILES) == before
 
 
@@ -76,16 +60,16 @@ def test_host_that_left_creates_no_cluster_at_boot_and_uninstall_demotes_manager
 ) -> None:
     before = host.run(FILES)
     options = ("--", "--hostname", "m1", "--listen-remote-api", free_remote_api())
-    swarmctl(host, "init", "m1", *options)
+    host.swarmctl("init", "m1", *options)
     host.run("/opt/swarmbus/bin/supervisor leave --force; systemctl restart swarmbus.service || true")
     assert "this host has left its cluster" in host.run("journalctl")
     host.run(f"systemctl is-failed swarmbus.service && test ! -e {STATE}/certificates/swarm-node.crt")
 
     with Swarm(tmp_path) as swarm:
         first = swarm.start("n1")
-        swarmctl(host, "-s", first.control_socket, "node", "add", "--role", "manager", "m1", *options)
+        host.swarmctl("-s", first.control_socket, "node", "add", "--role", "manager", "m1", *options)
         wait_until(lambda: "Reachable" in first.swarmctl("node", "ls"), "the new manager has a vote")
-        assert "could lose its quorum" in swarmctl(host, "uninstall", "--force", "m1", fails=True)
+        assert "could lose its quorum" in host.swarmctl("uninstall", "--force", "m1", fails=True)
         host.run("/opt/swarmbus/bin/swarmctl uninstall --local --volumes")
         assert first.swarmctl("node", "ls", "-q").split() == [first.status().node_id]
     assert host.run(FILES) == before

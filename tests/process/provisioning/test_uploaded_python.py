@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import subprocess
 import sys
@@ -13,7 +12,7 @@ import pytest
 from swarmbus.operations.builders.uv import find_uv
 from tests.support.hosts.ports import free_remote_api
 from tests.support.hosts.ssh_machine import MISSING, SshMachine
-from tests.support.nodes.swarm import SWARMCTL, clean_environment
+from tests.support.third_party import language_runtimes
 from tests.support.third_party.python_trees import INTERPRETER, uv_environment
 
 pytestmark = [
@@ -51,26 +50,22 @@ def copy_programs(host: SshMachine) -> None:
     shutil.copytree(host.directory.with_name("programs"), host.path("/run/programs"))
 
 
-def swarmctl(host: SshMachine, variables: dict[str, str], *args: str, fails: bool = False) -> str:
-    own = {"PATH": f"{host.bin}:{os.environ['PATH']}", "XDG_CONFIG_HOME": str(host.directory)}
-    environment = clean_environment() | variables | own
-    done = subprocess.run((*SWARMCTL, *args), env=environment, capture_output=True, text=True, check=False)
-    assert bool(done.returncode) == fails, done.stderr
-    return done.stdout + done.stderr
-
-
+@pytest.mark.skipif(language_runtimes.MISSING != "", reason=language_runtimes.MISSING)
 def test_sudo_user_installs_upgrades_and_uninstalls_node_on_host_without_python(tmp_path: Path) -> None:
-    uv = uv_environment(tmp_path)
+    mirrored = language_runtimes.build_offline_environment(tmp_path)
+    mirrored["SWARMBUS_PACKAGE_CACHE"] = str(language_runtimes.HOST_CACHE)
     with create_host(tmp_path, "ana", FAILING) as host:
         copy_programs(host)
         options = ("--hostname", "m1", "--listen-remote-api", free_remote_api())
-        assert "in /opt/swarmbus.python" in swarmctl(host, uv, "init", "m1", "--", *options)
-        assert "uploading" not in swarmctl(host, {}, "init", "m1")
+        output = host.swarmctl("init", "m1", "--", *options, variables=mirrored)
+        assert "from conda-forge" in output
+        assert "in /opt/swarmbus.python" in output
+        assert "uploading" not in host.swarmctl("init", "m1")
         assert host.run("find /opt -mindepth 1 ! -type l '(' ! -user root -o -perm /022 ')'") == ""
         host.run("sudo sed -i '$a # an older release' /opt/swarmbus/lib/python3*/site-packages/swarmbus/public.py")
-        assert "installing swarmbus in /opt/swarmbus" in swarmctl(host, {}, "node", "upgrade")
-        assert "Ready" in swarmctl(host, {}, "node", "ls")
-        swarmctl(host, {}, "uninstall", "--destroy-cluster", "m1")
+        assert "installing swarmbus in /opt/swarmbus" in host.swarmctl("node", "upgrade")
+        assert "Ready" in host.swarmctl("node", "ls")
+        host.swarmctl("uninstall", "--destroy-cluster", "m1")
         assert host.run("ls /opt") == ""
 
 
@@ -80,21 +75,25 @@ def test_init_uploads_python_without_tar_for_user_without_root_when_python_is_pr
         copy_programs(host)
         as_root = (host.bin / "ssh", "root@m1", "mount --bind /dev/null $(command -v tar)")
         subprocess.run(as_root, check=True)
-        output = swarmctl(host, uv, "init", "m1", "--", "--listen-remote-api", free_remote_api())
+        output = host.swarmctl("init", "m1", "--", "--listen-remote-api", free_remote_api(), variables=uv)
         assert "in /run/home/.local/share/swarmbus.python" in output
         assert "warning: cannot install tar: only root can install packages" in output
         assert "apt-get install -y --no-remove tar` as root" in output
-        assert "Ready" in swarmctl(host, {}, "node", "ls")
+        assert "Ready" in host.swarmctl("node", "ls")
 
 
 def test_init_changes_nothing_when_host_with_old_python_is_unsuitable_or_download_fails(tmp_path: Path) -> None:
     offline = {"UV_PYTHON_INSTALL_DIR": str(tmp_path / "none"), "UV_OFFLINE": "1", "UV_CACHE_DIR": str(tmp_path / "uv")}
+    offline |= dict.fromkeys(("SWARMBUS_PACKAGE_CACHE", "XDG_CACHE_HOME"), str(tmp_path / "cache"))
+    offline["SWARMBUS_CONDA_MIRROR"] = "http://127.0.0.1:1"
     with create_host(tmp_path, "ana", PYTHON_39) as host:
         copy_programs(host)
         taken = ("--listen-remote-api", f"127.0.0.1:{host.port}")
-        assert "ports already in use" in swarmctl(host, offline, "init", "m1", "--", *taken, fails=True)
+        assert "ports already in use" in host.swarmctl("init", "m1", "--", *taken, fails=True, variables=offline)
         host.run("""echo 'ID="amzn"\nVERSION_ID="2023"' > ~/os; sudo mount --bind ~/os /etc/os-release""")
-        output = swarmctl(host, offline, "init", "m1", "--", "--listen-remote-api", free_remote_api(), fails=True)
+        output = host.swarmctl(
+            "init", "m1", "--", "--listen-remote-api", free_remote_api(), fails=True, variables=offline
+        )
         assert "cannot download Python" in output
         assert "`dnf install -y python3.12` as root" in output
         assert host.run("ls /opt") == ""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -14,7 +13,7 @@ from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.operations.upgrade.hosts import create_upgrade_host
 from swarmbus.operations.upgrade.plan import RunningNode
-from tests.support.fakes import unit_keeper
+from tests.support.fakes.unit_keeper import install_systemd
 from tests.support.hosts.ports import free_remote_api
 from tests.support.hosts.ssh_machine import MISSING, SshMachine
 from tests.support.nodes.installed_nodes import broken_release
@@ -29,20 +28,11 @@ sed -i '$a raise RuntimeError("this release is broken")' {PACKAGE}/supervisor/sh
 """Leaves a host as an upgrade does that is interrupted after it has installed a broken release."""
 
 
-def systemd(directory: Path) -> Path:
-    """Return a directory with stub systemd executables."""
-    directory.mkdir()
-    for name in ("systemctl", "journalctl"):
-        shutil.copy(unit_keeper.__file__, directory / name)
-        (directory / name).chmod(0o755)
-    return directory
-
-
 @pytest.mark.timeout(900)  # all of swarmbus is uploaded to the host twice
 def test_locked_manager_is_upgraded_and_rolled_back_when_release_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with Swarm(tmp_path) as swarm, SshMachine(tmp_path / "m2", "m2", systemd(tmp_path / "programs")) as machine:
+    with Swarm(tmp_path) as swarm, SshMachine(tmp_path / "m2", "m2", install_systemd(tmp_path / "programs")) as machine:
         monkeypatch.setenv("PATH", str(machine.bin), prepend=":")
         monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
         first = swarm.node("n1", "--autolock").start(wait=False)
@@ -89,7 +79,7 @@ def test_locked_manager_is_upgraded_and_rolled_back_when_release_fails(
 
 @pytest.mark.timeout(900)
 def test_interrupted_upgrade_is_rolled_back_or_completed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with Swarm(tmp_path) as swarm, SshMachine(tmp_path / "m2", "m2", systemd(tmp_path / "programs")) as machine:
+    with Swarm(tmp_path) as swarm, SshMachine(tmp_path / "m2", "m2", install_systemd(tmp_path / "programs")) as machine:
         monkeypatch.setenv("PATH", str(machine.bin), prepend=":")
         monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
         first = swarm.start("n1")

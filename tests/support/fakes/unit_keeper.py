@@ -11,6 +11,7 @@ import json
 import os
 import select
 import shlex
+import shutil
 import signal
 import socket
 import subprocess
@@ -26,6 +27,14 @@ LINK, LOADED, STATE, JOURNAL, INVOCATIONS = (
 KEEPER, NOTIFY, GROUP = STATE_DIR / "keeper", STATE_DIR / "notify", STATE_DIR / "group"
 NAME = "swarmbus.service"
 TIMEOUT_S = 120.0
+
+
+def install_systemd(directory: Path) -> Path:
+    """Create a directory with this file as systemd's executables, and return it."""
+    directory.mkdir()
+    for name in ("systemctl", "journalctl"):
+        Path(shutil.copy(__file__, directory / name)).chmod(0o755)
+    return directory
 
 
 def main(program: str, arguments: list[str]) -> int:
@@ -50,11 +59,11 @@ def main(program: str, arguments: list[str]) -> int:
         LOADED.unlink(missing_ok=True)
     if verb == "enable" and not LINK.exists():
         LINK.write_text(names[0] if "/" in names[0] else f"/lib/systemd/system/{NAME}")
-    if verb in {"enable", "daemon-reload"}:
+    if verb in {"enable", "daemon-reload"} and LINK.exists():
         LOADED.write_text(Path(LINK.read_text()).read_text())
     if verb in {"restart", "stop", "disable"}:
         stop()
-    return start() if verb in {"restart", "enable"} else 0
+    return start() if verb == "restart" or (verb == "enable" and "--now" in options) else 0
 
 
 def state() -> dict[str, Any]:

@@ -19,6 +19,7 @@ from typing import Self
 
 from swarmbus.kit.runtime.host.system_commands import find_command_path
 from tests.support.hosts.ports import free_port
+from tests.support.nodes.swarm import SWARMCTL, clean_environment
 from tests.support.waiting import scaled, wait_until
 
 SSHD = shutil.which("sshd", path="/usr/sbin:/sbin:/usr/bin")
@@ -31,6 +32,8 @@ MISSING = (
 _BARE = """
 for place in /run /opt /etc/default /var/lib; do mount -t tmpfs none $place; done
 test ! -d /etc/systemd/system || mount -t tmpfs none /etc/systemd/system
+test ! -d /sys/kernel/security || mount -t tmpfs none /sys/kernel/security
+test ! -d /etc/apparmor.d || mount -t tmpfs none /etc/apparmor.d
 mkdir /run/sshd /run/bin
 cp -a /usr/local/bin/. /run/bin
 mount --bind /run/bin /usr/local/bin
@@ -153,6 +156,14 @@ class SshMachine:
         )
         assert done.returncode == 0, done.stderr
         return done.stdout
+
+    def swarmctl(self, *args: str, fails: bool = False, variables: Mapping[str, str] = MappingProxyType({})) -> str:
+        """Run a local swarmctl that reaches this host and has its own contexts. Returns its output and its errors."""
+        own = {"PATH": f"{self.bin}:{os.environ['PATH']}", "XDG_CONFIG_HOME": str(self.directory)}
+        environment = {**clean_environment(), **variables, **own}
+        done = subprocess.run((*SWARMCTL, *args), env=environment, capture_output=True, text=True, check=False)
+        assert bool(done.returncode) == fails, done.stderr
+        return done.stdout + done.stderr
 
     def path(self, path: str) -> Path:
         """Return a path through which the test can access a file of the host."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from base64 import b64encode
 from pathlib import Path
 
 import pytest
@@ -9,13 +10,14 @@ from msgspec.structs import replace
 
 from swarmbus.cli.framework.parser import UsageError
 from swarmbus.cli.subcommands.node_add import parse_supervisor_options
-from swarmbus.operations.provision.add_node import HostInfo, find_join_blocker
+from swarmbus.operations.provision.add_node import Diagnosis, HostInfo, find_join_blocker
 from swarmbus.operations.provision.install_archive import (
     can_use_local_packages,
     detect_local_platform,
     parse_required_glibc,
 )
 from swarmbus.operations.provision.remote_install import quote_systemd_value, remove_package
+from swarmbus.operations.upgrade.remote_upgrade import upgrade
 
 BARE = HostInfo(
     system=detect_local_platform(),
@@ -24,10 +26,20 @@ BARE = HostInfo(
     is_taken=False,
     state_dir="/var/lib/swarmbus",
     is_node=False,
-    cluster_id="",
     unreached={},
     ports_taken=[],
 )
+
+
+def existing_node(cluster_id: bytes = b"ours", **found: str) -> HostInfo:
+    certificate = f"-----BEGIN CERTIFICATE-----\n{b64encode(cluster_id).decode()}\n-----END CERTIFICATE-----"
+    return replace(BARE, is_node=True, diagnosis=Diagnosis(certificate=certificate, **found))
+
+
+def test_upgrade_suggests_repair_when_interpreter_is_gone(tmp_path: Path) -> None:
+    node = {"home": f"{tmp_path}/home", "python": f"{tmp_path}/home/bin/python3", "kind": "environment"}
+    with pytest.raises(SystemExit, match="to repair the installation, run `swarmctl node add"):
+        upgrade({"node": {**node, "owner": [0, 0]}})
 
 
 def test_settings_are_quoted_for_systemd() -> None:
@@ -69,15 +81,19 @@ def test_host_with_older_glibc_gets_no_local_packages_and_is_rejected_below_mini
 
 def test_node_setup_accepts_fresh_host_and_existing_node_of_same_cluster() -> None:
     assert find_join_blocker(BARE, "ours") == ""
-    node = replace(BARE, installed="swarmbus 0.1.0", is_node=True, cluster_id="ours", unreached={"m1:4242": "gone"})
+    node = replace(existing_node(version="99.0.0"), installed="swarmbus 99.0.0", unreached={"m1:4242": "gone"})
     assert find_join_blocker(node, "ours") == ""
+    assert find_join_blocker(replace(existing_node(damage="gone", version="0.3.0"), is_taken=True), "ours") == ""
 
 
 @pytest.mark.parametrize(
     ("found", "expected"),
     [
-        (replace(BARE, installed="swarmbus 0.1.0", is_node=True, cluster_id="theirs"), "node of another cluster"),
-        (replace(BARE, is_node=True), "start the node the same way as before"),
+        (existing_node(b"theirs"), "node of another cluster"),
+        (existing_node(b"theirs", damage="gone"), "node of another cluster: repair it"),
+        (existing_node(damage="gone", version="0.100.0"), "with swarmbus 0.100.0 or newer"),
+        (existing_node(damage="gone", blocker="it is a Debian package"), "because it is a Debian package"),
+        (replace(BARE, is_state_missing=True), "mount or restore it"),
         (replace(BARE, is_taken=True), "contains other files"),
         (replace(BARE, system=BARE.system._replace(libc="musl")), "Alternatively, install swarmbus in"),
         (replace(BARE, ports_taken=[4242, 4244]), "ports already in use on the host: 4242, 4244"),

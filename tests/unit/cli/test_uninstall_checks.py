@@ -70,6 +70,7 @@ def test_uninstall_of_cluster_warns_about_standby_services(monkeypatch: pytest.M
         "leave_cluster": lambda *_: True,
         "is_root": lambda: False,
         "remove_unit": lambda: None,
+        "remove_profile": lambda: None,
         "remove_path": lambda _: None,
         "run_and_get_output": lambda *command: "shop_db\nshop_web" if "docker" in command else "",
     }
