@@ -91,7 +91,7 @@ def test_release_command_runs_once_per_version_and_retries_after_failure(
     first = pair[0]
     directory = tmp_path / "shop"
     directory.mkdir()
-    with TemporaryDirectory(dir="/tmp") as database:
+    with TemporaryDirectory(dir="/var/tmp") as database:
         Path(database).chmod(0o755)  # tasks run as their own users
         release = f"release: test -e {database}/there"
         (directory / "Procfile").write_text(f"web: python3 -m http.server $PORT\n{release}\n", encoding="utf-16")

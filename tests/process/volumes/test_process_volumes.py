@@ -15,7 +15,7 @@ import pytest
 from swarmbus.agent.drivers.api import Rejected
 from swarmbus.agent.drivers.isolation import sandbox
 from swarmbus.agent.drivers.isolation.process import IsolationSettings, choose_isolation
-from swarmbus.agent.drivers.process.volumes import adopt_root_volumes
+from swarmbus.agent.drivers.process.volumes import adopt_root_files
 from swarmbus.kit.model.specs import ContainerSpec, Mount
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL
@@ -99,11 +99,13 @@ def test_explicit_user_can_write_to_volume(is_sandboxed: bool) -> None:
 
 
 @needs_root
-def test_uploaded_application_adopts_own_volume_that_root_wrote(tmp_path: Path) -> None:
+@pytest.mark.parametrize("owner", [0, 7])
+def test_uploaded_application_adopts_own_volume_that_root_wrote(tmp_path: Path, owner: int) -> None:
     volume, outside = tmp_path / "volume", tmp_path / "outside"
     (volume / "uploads").mkdir(parents=True)
     (volume / "uploads/row").touch()
     outside.touch()
+    os.chown(volume, owner, owner)
     (volume / "link").symlink_to(outside)
     own = msgspec.structs.replace(DATA, labels={PIN_LABEL: "yes"})
     for container in (
@@ -112,9 +114,9 @@ def test_uploaded_application_adopts_own_volume_that_root_wrote(tmp_path: Path) 
         script("true", msgspec.structs.replace(own, read_only=True), image="shop:1"),
         script("true", own, image="shop:1", isolation="confined"),
     ):
-        adopt_root_volumes(bundle_of("t1", container), 7, {0: volume})
-        assert volume.stat().st_uid == 0, container
-    adopt_root_volumes(bundle_of("t1", script("true", own, image="shop:1")), 7, {0: volume})
+        adopt_root_files(bundle_of("t1", container), 7, {0: volume}, tmp_path / "records")
+        assert (volume / "uploads").stat().st_uid == 0, container
+    adopt_root_files(bundle_of("t1", script("true", own, image="shop:1")), 7, {0: volume}, tmp_path / "records")
     assert {each.lstat().st_uid for each in (volume, *volume.rglob("*"))} == {7}
     assert outside.stat().st_uid == 0
 

@@ -12,7 +12,7 @@ import pytest
 from swarmbus.agent.core.task_bundle import NodeFacts, build_bundle
 from swarmbus.agent.drivers.isolation.argument_paths import find_named_paths, may_use_path
 from swarmbus.agent.drivers.isolation.path_exposure import TaskAccess, expose_paths_args
-from swarmbus.agent.drivers.isolation.process import IsolationSettings
+from swarmbus.agent.drivers.isolation.process import IsolationSettings, list_referenced_paths, list_software_paths
 from swarmbus.agent.drivers.isolation.sandbox import build_enter_sandbox_command, build_sandbox_command, may_read_keys
 from swarmbus.agent.drivers.process.prepared_record import PreparedTaskRecord
 from swarmbus.agent.drivers.process.spec import PreparedTaskResources, get_executable_search_path
@@ -20,6 +20,7 @@ from swarmbus.agent.drivers.process.spec import build_taskd_spec as make_process
 from swarmbus.agent.taskd.records import User
 from swarmbus.kit.model.specs import ContainerSpec, Platform, TaskSpec
 from swarmbus.operations.images.push import build_image_store_spec
+from tests.support.components.process_tasks import bundle_of
 from tests.support.fakes.scripted_dispatcher import NODE, make_spec, make_task
 
 
@@ -46,7 +47,10 @@ def mounted_paths(paths: tuple[Path, ...], hidden: tuple[Path, ...] = ()) -> set
         "cat <{home}/shop/server.py|sort",
         "--file={home}/shop/server.py",
         "~/shop/server.py",
-        "lib:{home}/shop/server.py",
+        "/lib:{home}/shop/server.py",
+        "unix:{home}/shop/server.py",
+        "[{home}/shop/server.py]",
+        "user=a@example.org,key={home}/shop/server.py",
         "${{FILE:-{home}/shop/server.py}}",
         "curl https://example.org/a -d @{home}/shop/server.py",
         'exec "$HOME/shop/server.py"',
@@ -91,6 +95,9 @@ def test_sandbox_does_not_mount_project_directory_that_contains_node_state(home_
         "https://example.org/~/root",
         "sqlite:////root/app.db",
         "file:/root/app.db",
+        "backup:/root/copies",
+        "backup@[::1]:/root/copies",
+        "jdbc:sqlite:/root/app.db",
         "backup@host:/root/copies",
         '{"url": "redis://root:pw@cache"}',
         "exec app --database=mysql://root:pw@db/app",
@@ -112,6 +119,20 @@ def test_uploaded_application_names_no_host_path(home_dir: Path) -> None:
     assert find_named_paths(container) == ()
     assert str(home_dir) not in get_executable_search_path(container)
     assert "HOME=/work" in make_process(bundle, (), context).env
+
+
+def test_uploaded_application_gets_programs_on_search_path_without_their_project(home_dir: Path) -> None:
+    programs = home_dir / "shop/.venv/bin"
+    programs.mkdir(parents=True)
+    bundle = bundle_of("t1", ContainerSpec(image="shop:1", command=("sh",)))
+    assert list_referenced_paths(bundle, str(programs)) == ()
+    assert [each for each in list_software_paths(bundle.container, str(programs)) if home_dir in each.parents] == [
+        programs
+    ]
+
+
+def test_search_path_with_relative_first_item_names_its_paths(home_dir: Path) -> None:
+    assert find_named_paths(ContainerSpec(args=("app",), env=(f"PYTHONPATH=lib:{home_dir}",))) == (home_dir,)
 
 
 def test_mount_target_in_url_counts_as_used() -> None:

@@ -24,13 +24,13 @@ _NEVER: Final = frozenset(map(Path, ("/proc", "/dev", "/run", "/sys")))
 _HOME: Final = r"(?:~|\$HOME|\$\{HOME\})"
 _REST: Final = r"/[^\s'\"`:;,|&<>()=*?\[\]{}$\0]*"
 _POSSIBLE_PATH: Final = re.compile(rf"(?:{_HOME}|(?<![\w.}}])){_REST}")
-_NAMED_PATH: Final = re.compile(rf"(?:(?<![^\s'\"`=:;,|&<>(@])|(?<=:-))(?<![\w}})]['\"]){_HOME}?{_REST}")
+_NAMED_PATH: Final = re.compile(rf"(?:(?<![^\s'\"`=:;,|&<>(@\[])|(?<=:-))(?<![\w}})]['\"]){_HOME}?{_REST}")
 """Matches a path at the start of a word, a value, or a list item."""
+_SEARCH_PATH_NAME: Final = re.compile(r"(?:[A-Z]*|LD_LIBRARY_|NODE_|GEM_)PATH")
 _URL: Final = re.compile(
-    r"(?<![^\s'\"`=;,|&<>(])(?:[\w+.-]+@|(?:file|sqlite3?|jdbc|s?ftp|s3):|//|[\w+.-]+:[^\s@/]{0,256}@)\S*|://\S*",
-    re.IGNORECASE,
+    r"(?<![^\s'\"`=;,|&<>(\[])(?://|[\w+.-]+:[^\s@/]{0,256}@|(?!unix:)(?:[\w+.@-]+:)+~?/)\S*|(?:://|\]:/)\S*"
 )
-"""Matches up to the next space, because passwords and queries contain any character. Includes ``user@host:/path``."""
+"""Matches up to the next space, because passwords and queries contain any character. Includes ``host:/path``."""
 
 
 def find_named_paths(container: ContainerSpec, excluded_dir: Path | None = None) -> tuple[Path, ...]:
@@ -77,7 +77,10 @@ def _is_kernel_path(path: Path) -> bool:
 
 
 def _list_texts(container: ContainerSpec) -> tuple[str, ...]:
-    return (container.dir, *container.command, *container.args, *(entry.partition("=")[2] for entry in container.env))
+    variables = (entry.partition("=")[::2] for entry in container.env)
+    # The first item of a list such as PYTHONPATH=lib:/root/lib isn't a host's name.
+    values = (f":{value}" if _SEARCH_PATH_NAME.fullmatch(name) else value for name, value in variables)
+    return (container.dir, *container.command, *container.args, *values)
 
 
 def _find_names(container: ContainerSpec) -> Iterator[str]:

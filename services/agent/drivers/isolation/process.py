@@ -26,7 +26,7 @@ import msgspec
 from swarmbus.agent.core.task_bundle import TaskBundle
 from swarmbus.agent.drivers.api import Rejected
 from swarmbus.agent.drivers.isolation import path_exposure
-from swarmbus.agent.drivers.isolation.argument_paths import add_link_targets, find_named_paths
+from swarmbus.agent.drivers.isolation.argument_paths import add_link_targets, find_named_paths, search_path_directories
 from swarmbus.agent.drivers.isolation.installation import list_installation_paths, runs_swarmctl
 from swarmbus.agent.drivers.isolation.path_exposure import TaskAccess, list_resolution_steps
 from swarmbus.agent.drivers.process.volumes import owner_of_data
@@ -90,7 +90,7 @@ def find_named_private_directory(bundle: TaskBundle) -> Path | None:
     """Return a directory that keeps an unprivileged task without a sandbox from a path that its spec names."""
     uid = owner_of_data(bundle)
     access = TaskAccess(User(uid, uid))
-    for path in list_named_paths(bundle):
+    for path in _list_named_paths(bundle):
         private = [each for step in list_resolution_steps(path) for each in access.list_private_directories(step)]
         if not private or any(map(_is_planted, list_path_components(path))):
             continue
@@ -108,15 +108,36 @@ def _is_planted(path: Path) -> bool:
         return True
 
 
-def list_named_paths(bundle: TaskBundle) -> tuple[Path, ...]:
+def _list_named_paths(bundle: TaskBundle) -> tuple[Path, ...]:
     return find_named_paths(bundle.container, Path(bundle.node.volumes_dir or os.devnull))
 
 
 def find_host_program(container: ContainerSpec, path: str) -> tuple[Path, ...]:
-    """Return the program that a task's command finds on the search path ``path``, and the target if it is a link."""
+    """Return the program that a task's command finds on the search path ``path``, and the target if it is a link.
+
+    A task with an image brings its own program.
+    """
     name = (*container.command, *container.args)[0]
-    program = None if "/" in name else shutil.which(name, path=path)
+    program = None if container.image or "/" in name else shutil.which(name, path=path)
     return add_link_targets([Path(program)] if program and os.path.isabs(program) else [])
+
+
+def list_software_paths(container: ContainerSpec, path: str) -> tuple[Path, ...]:
+    """Return the paths of swarmbus. A task with an image also gets the programs on the search path, and their libraries.
+
+    Their parent directories stay hidden, because those can be an admin's project.
+    """
+    programs = (each for each in search_path_directories(path if container.image else "") if each.name == "bin")
+    found = (each.with_name(name) for each in programs for name in ("bin", "lib", "pyvenv.cfg"))
+    return (*list_installation_paths(), *filter(os.path.exists, found))
+
+
+def list_referenced_paths(bundle: TaskBundle, path: str) -> tuple[Path, ...]:
+    """Return the host paths that a task's default sandbox shows with their project directories."""
+    if bundle.container.image:
+        return ()
+    named = add_link_targets(_list_named_paths(bundle))
+    return (*find_host_program(bundle.container, path), *named, *search_path_directories(path))
 
 
 def build_mount_view(container: ContainerSpec, user: User | None, state_dir: Path, path: str) -> tuple[str, ...]:
@@ -126,7 +147,7 @@ def build_mount_view(container: ContainerSpec, user: User | None, state_dir: Pat
     """
     if user is None or user.uid == 0:
         return ()
-    own = (*list_installation_paths(), state_dir)
+    own = (*list_software_paths(container, path), state_dir)
     programs = (each for each in find_host_program(container, path) if not any(map(each.is_relative_to, own)))
     options = [*path_exposure.expose_paths_args(TaskAccess(user), named=programs, exact=own, hidden=(state_dir,))]
     return path_exposure.build_mount_view_command(options) if options and path_exposure.can_create_mount_views() else ()

@@ -19,7 +19,6 @@ from typing import Final
 from swarmbus.agent.core.task_bundle import NodeFacts, TaskBundle
 from swarmbus.agent.drivers.api import Rejected
 from swarmbus.agent.drivers.docker.devices import GPUS, is_cdi_device, parse_device
-from swarmbus.agent.drivers.isolation.installation import list_installation_paths
 from swarmbus.agent.drivers.isolation.linux_capabilities import MASKED, READ_ONLY, effective_capabilities
 from swarmbus.agent.drivers.isolation.path_exposure import TaskAccess, expose_paths_args, parent_directory_args
 from swarmbus.agent.drivers.isolation.process import build_bubblewrap_device_args
@@ -184,6 +183,7 @@ def build_sandbox_command(
     visible: Iterable[Path],
     volumes: Mapping[int, Path],
     referenced: Iterable[Path] | None = None,
+    software: Iterable[Path] = (),
 ) -> tuple[str, ...]:
     """Return the arguments that prefix a command to run it in a sandbox.
 
@@ -191,7 +191,7 @@ def build_sandbox_command(
     - ``hidden`` are the node's state directories, and ``visible`` are directories that stay visible anyway, read-only.
     - ``volumes`` are the directories of volume mounts, by mount index.
     - ``referenced`` is set for a task that didn't request a sandbox, and lists the host paths that its command references.
-      Such a task sees those paths, swarmbus, the node's host name, and the devices that every user can access.
+      Such a task sees those paths, ``software``, the node's host name, and the devices that every user can access.
     """
     expanded = _directories_to_expand(container.mounts)
     covered = [str(path) for path in dict.fromkeys(hidden)]
@@ -208,7 +208,7 @@ def build_sandbox_command(
         args += expose_paths_args(
             TaskAccess(user, is_sandboxed=True),
             named=referenced,
-            exact=list_installation_paths(),
+            exact=software,
             hidden=tuple(map(Path, covered)),
         )
     for path in covered:

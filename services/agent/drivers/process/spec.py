@@ -32,8 +32,8 @@ from swarmbus.agent.drivers.isolation.installation import build_installation_env
 from swarmbus.agent.drivers.isolation.process import (
     IsolationSettings,
     build_mount_view,
-    find_host_program,
-    list_named_paths,
+    list_referenced_paths,
+    list_software_paths,
 )
 from swarmbus.agent.drivers.options import read_options
 from swarmbus.agent.drivers.process import volumes as process_volumes
@@ -234,13 +234,8 @@ def build_taskd_spec(bundle: TaskBundle, ports: tuple[ChosenPort, ...], context:
             hidden=context.hidden,
             visible=visible,
             volumes=context.volumes,
-            referenced=None
-            if sandbox.is_sandboxed(container)
-            else (
-                *find_host_program(container, path),
-                *argument_paths.add_link_targets(list_named_paths(bundle)),
-                *argument_paths.search_path_directories(path),
-            ),
+            referenced=None if sandbox.is_sandboxed(container) else list_referenced_paths(bundle, path),
+            software=list_software_paths(container, path),
         )
     elif user is not None:
         namespaces += build_mount_view(container, user, context.state_dir, path)

@@ -53,7 +53,7 @@ from swarmbus.agent.drivers.process.state_access import grant_tasks_access
 from swarmbus.agent.drivers.process.taskd_client import TaskdClient
 from swarmbus.agent.drivers.process.user_entries import has_passwd_entry, write_user_entries
 from swarmbus.agent.drivers.process.volumes import (
-    adopt_root_volumes,
+    adopt_root_files,
     check_volume_ownership,
     grant_group_access_to_volumes,
 )
@@ -164,6 +164,7 @@ class ProcessController:
             raise api.Failed("cannot start the task: start was called before prepare")
         self._restore_missing_files(prepared)
         spec = self._build_taskd_spec(prepared)
+        await self._adopt_root_files(prepared.isolation)
         if self._require_bundle().task_socket and spec.user is not None and not spec.sandbox:
             self._files.grant_socket_to_user(self._id, spec.user.uid)
         with as_driver_errors():
@@ -343,7 +344,6 @@ class ProcessController:
         make_directory(work_dir)
         volumes = self._ensure_volume_directories(bundle, isolation)
         if isolation is not None and isolation.uid:
-            adopt_root_volumes(bundle, isolation.uid, volumes)
             check_volume_ownership(bundle, isolation.uid, volumes)
         if volumes and user is not None and not access.is_sandboxed:
             grant_group_access_to_volumes(self._state.volumes_dir)
@@ -527,6 +527,17 @@ class ProcessController:
             if wanted.type is MountType.CLUSTER and not mount.read_only:
                 chown_if_unused(mount, Path(mount.source), set_owner)
         return make_volumes(mounts, named=self._state.volumes_dir, own=own, give=set_owner)
+
+    async def _adopt_root_files(self, isolation: IsolationSettings | None) -> None:
+        bundle = self._require_bundle()
+        if isolation is None or not isolation.uid or not bundle.container.mounts:
+            return
+        volumes = self._ensure_volume_directories(bundle, isolation)
+        records = self._state.volumes_dir.with_name("adopted-volumes")
+        try:
+            await asyncio.to_thread(adopt_root_files, bundle, isolation.uid, volumes, records)
+        except OSError as error:
+            raise api.Failed(f"cannot give the files of a volume to the task's user: {error}") from error
 
     def _set_volume_owner(
         self, bundle: api.TaskBundle, isolation: IsolationSettings | None, mount: Mount, volume: Path
