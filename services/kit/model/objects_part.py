@@ -46,6 +46,8 @@ class ObjectsPart(FeaturePart, frozen=True, kw_only=True):
     """The kinds of resources whose payload is never returned, not even to an admin. They are also unlisted."""
     public_resource_kinds: tuple[str, ...] = ()
     """The kinds of resources that are never redacted. Viewers don't see the payload of any other kind."""
+    shared_resource_kinds: tuple[str, ...] = ()
+    """Further public kinds, which even a user who is limited to certain stacks can list."""
 
 
 @cache
@@ -60,7 +62,12 @@ def list_system_secret_types() -> tuple[SystemSecretType, ...]:
 
 @cache
 def list_public_resource_kinds() -> frozenset[str]:
-    return frozenset(kind for part in load_parts(ObjectsPart) for kind in part.public_resource_kinds)
+    return list_shared_resource_kinds().union(*(part.public_resource_kinds for part in load_parts(ObjectsPart)))
+
+
+@cache
+def list_shared_resource_kinds() -> frozenset[str]:
+    return frozenset(kind for part in load_parts(ObjectsPart) for kind in part.shared_resource_kinds)
 
 
 @cache

@@ -19,7 +19,7 @@ from swarmbus.operations.context import Context
 from swarmbus.operations.images.push import ImageUploadSource, upload_image
 
 
-def check_runtime_nodes(nodes: Iterable[Node], image: RuntimeImage, title: str) -> None:
+def check_runtime_nodes(nodes: Iterable[Node], image: RuntimeImage, title: str, hint: str = "") -> None:
     """Raise FailedPrecondition if no node can install an image, so that the user doesn't wait for a pending task."""
     described = [node.description for node in nodes if node.description.platform.architecture]
     architectures = {normalize_architecture(each.platform.architecture) for each in described}
@@ -29,7 +29,7 @@ def check_runtime_nodes(nodes: Iterable[Node], image: RuntimeImage, title: str) 
             f"cannot run {title}: it is available only for {' and '.join(sorted(image.runtimes))}, and the nodes have "
             f"{' and '.join(sorted(architectures))}"
         )
-        error.add_note("add a node with that architecture, or run a container image as an ordinary service")
+        error.add_note(hint or "add a node with that architecture, or run a container image as an ordinary service")
         raise error
     if matching and not any(RUNTIME_PLUGIN in each.engine.plugins for each in matching):
         error = FailedPrecondition(f"cannot run {title}: no node can install runtimes")

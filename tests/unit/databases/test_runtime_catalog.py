@@ -5,7 +5,6 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from swarmbus.features.databases.core.placement import ENGINE_ARCHITECTURES
 from swarmbus.features.databases.records import Engine
 from swarmbus.features.databases.runtimes.catalog import (
     ENGINE_VERSIONS,
@@ -13,6 +12,7 @@ from swarmbus.features.databases.runtimes.catalog import (
     read_lock,
     resolve_runtime_image,
 )
+from swarmbus.features.databases.runtimes.requirements import has_required_tools
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import EngineDescription, Node, NodeDescription
@@ -23,17 +23,20 @@ from swarmbus.operations.images.runtime_upload import check_runtime_nodes
 
 POSTGRES = {"database": (Engine.POSTGRES, 18)}
 NEEDED = {
-    Engine.POSTGRES: {"postgresql", "pgvector", "python", "psycopg2", "barman", "restic", "nss_wrapper"},
+    Engine.POSTGRES: {"postgresql", "pgvector", "python", "psycopg2", "barman", "restic", "file"},
     Engine.VALKEY: {"valkey-server", "restic"},
 }
 
 
 @pytest.mark.parametrize(("engine", "major"), [(each, major) for each in Engine for major in ENGINE_VERSIONS[each]])
 def test_runtime_lock_has_engine_and_its_tools(engine: Engine, major: int) -> None:
-    assert tuple(read_lock(engine, major)) == ENGINE_ARCHITECTURES
+    assert (
+        "nss_wrapper" in {each.name for each in read_lock(engine, major)["x86_64"].packages} or engine is Engine.VALKEY
+    )
     for locked in read_lock(engine, major).values():
         assert locked.version.startswith(f"{major}.")
         assert {each.name for each in locked.packages} >= NEEDED[engine]
+        assert has_required_tools(engine, locked)
     image = build_runtime_image({"database": (engine, major)})
     assert msgspec.json.decode(image.encode_config(), type=RuntimeImage) == image
 

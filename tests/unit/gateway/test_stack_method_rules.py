@@ -43,7 +43,7 @@ def test_admin_methods_are_unavailable_to_stack_scoped_users(name: str) -> None:
 
 
 def test_method_without_rule_is_denied_to_stack_scoped_users() -> None:
-    for name in ("control.invented_tomorrow", "control.list_resources"):
+    for name in ("control.invented_tomorrow", "control.get_resource"):
         with pytest.raises(PermissionDenied, match=r"ci is limited to the stacks site, pr-\*, and"):
             get_stack_access_rule(name, CI)
 

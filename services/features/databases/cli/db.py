@@ -22,7 +22,7 @@ from swarmbus.cli.framework.parser import (
 )
 from swarmbus.cli.subcommands.exec import get_command_exit_code, parse_command_env
 from swarmbus.client import parsing
-from swarmbus.features.databases.cli import attach, output, recipe, recovery, task
+from swarmbus.features.databases.cli import attach, engines, output, recipe, recovery, task
 from swarmbus.features.databases.core.definitions import has_archiver
 from swarmbus.features.databases.records import HISTORY_DAYS, Database
 from swarmbus.features.databases.task_contract import PROGRAM, Program
@@ -165,13 +165,16 @@ async def _create_database(context: Context, flags: argparse.Namespace) -> Comma
 def _add_update_arguments(parser: CommandParser) -> None:
     _add_name_argument(parser)
     _add_setting_flags(parser)
+    add_boolean_flag(parser, "--allow-downgrade", help="install the locked minor version even if it is older")
     parser.declare_clearable("--constraint", "--backup-to")
 
 
 async def _update_database(context: Context, flags: argparse.Namespace) -> None:
     settings, timeout_s = await _read_settings(context, flags), _read_timeout(flags)
     context.output.on_interrupt = f"to finish updating {flags.name}, run the same command again"
-    database = await management.run_update(context, flags.name, settings, timeout_s=timeout_s)
+    database = await management.run_update(
+        context, flags.name, settings, timeout_s=timeout_s, allows_downgrade=flags.allow_downgrade
+    )
     await _finish(context, database, waits=not flags.detach, timeout_s=timeout_s, needs_all_members=flags.ha == "true")
 
 
@@ -383,6 +386,7 @@ COMMANDS: Final = (
     ),
     *recovery.COMMANDS,
     *attach.COMMANDS,
+    *engines.COMMANDS,
     *recipe.COMMANDS,
     *task.COMMANDS,
 )

@@ -13,7 +13,8 @@ from swarmbus.dispatcher.core.volume_protection import VolumeOwner
 from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.core.member_issues import find_member_issues
 from swarmbus.features.databases.core.member_replacement import has_other_primary, is_dispensable
-from swarmbus.features.databases.core.placement import can_run_database
+from swarmbus.features.databases.core.placement import can_run_database, list_architectures
+from swarmbus.features.databases.core.runtime_versions import read_image_versions
 from swarmbus.features.databases.core.unfinished import describe_unfinished
 from swarmbus.features.databases.records import DEFINITION_LABEL, ORIGIN_LABEL, Database, Engine, Operation
 from swarmbus.kit.messages.issues import Issue
@@ -71,8 +72,23 @@ def find_database_issues(context: IssueContext, service: Service) -> Iterator[Is
         yield from _find_unfinished_changes(context.view, service, database)
         yield from _find_unfinished_replacement(context, service, database)
         yield from _find_missing_job(context, service, database)
+    yield from _find_incomplete_runtime(context, service, database)
     yield from _find_newer_volumes(context, service, database)
     yield from _find_shared_node(context.view, service, database)
+
+
+def _find_incomplete_runtime(context: IssueContext, server: Service, database: Database) -> Iterator[Issue]:
+    """Give the remedy that an archiver of 0.4.0 doesn't report. It keeps running after its node's upgrade."""
+    archiver = _find_archiver(context.view, database)
+    if archiver is None or context.task_reports is None:
+        return
+    if list(read_image_versions(database.engine, archiver.spec.task.container.image)) != [database.engine]:
+        return
+    reports = context.task_reports.list_reports(archiver, context.now)
+    if any(warning.code == "backup-failed" for each in reports for warning in each.report.warnings):
+        text = f"database {database.name} has the runtime of 0.4.0, whose backups fail on a node without `file`"
+        remedy = f"run `swarmctl db update {database.name}`, which restarts it"
+        yield build_service_issue("backup", server, WARN, text, "runtime", since=server.meta.updated_at, remedy=remedy)
 
 
 def _find_unfinished_changes(view: StoreView, server: Service, database: Database) -> Iterator[Issue]:
@@ -252,7 +268,8 @@ def _find_shared_node(view: StoreView, server: Service, database: Database) -> I
     pinned = [found for each in volumes if (found := view.find_pinned_volume(VolumeKey(engine="", name=each)))]
     if len(pinned) < 2 or pinned[0].node_id != pinned[1].node_id or any(each.move for each in pinned):
         return
-    others = [each for each in view.nodes.values() if each.id != pinned[0].node_id and can_run_database(each, database)]
+    able = (each for each in view.nodes.values() if can_run_database(each, database, list_architectures(server.spec)))
+    others = [each for each in able if each.id != pinned[0].node_id]
     if others:
         target = min(others, key=lambda each: (each.name, each.id))
         text = f"database {database.name} has its data and its backups on the same node"

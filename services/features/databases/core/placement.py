@@ -10,6 +10,7 @@ from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
 from swarmbus.kit.model.objects import Node
+from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import Availability, NodeState, Role
 from swarmbus.kit.model.validation.secret_variables import SECRET_VARIABLES_PLUGIN
 from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN
@@ -17,13 +18,20 @@ from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfie
 from swarmbus.kit.model.workloads.leases import LEASE_PLUGIN
 from swarmbus.kit.model.workloads.runtime_images import RUNTIME_PLUGIN
 
-ENGINE_ARCHITECTURES: Final = ("x86_64",)
-"""The architectures that the lock files of the engines cover. A test compares the two."""
 MANAGERS_MIN: Final = 3
 """With fewer managers, the loss of one host can cost the quorum, without which there is no failover."""
 
 
-def can_run_database(node: Node, database: Database) -> bool:
+def get_architecture(node: Node) -> str:
+    return normalize_architecture(node.description.platform.architecture)
+
+
+def list_architectures(spec: ServiceSpec) -> tuple[str, ...]:
+    """Return the architectures that the runtime of a server or an archiver has packages for."""
+    return tuple(each.architecture for each in spec.task.placement.platforms)
+
+
+def can_run_database(node: Node, database: Database, architectures: Sequence[str]) -> bool:
     """Return whether a node can take a new archiver of a database. The server's constraints don't apply to it."""
     plugins = node.description.engine.plugins
     return (
@@ -31,7 +39,7 @@ def can_run_database(node: Node, database: Database) -> bool:
         and node.spec.availability is Availability.ACTIVE
         and "process" in node.description.drivers
         and RUNTIME_PLUGIN in plugins
-        and normalize_architecture(node.description.platform.architecture) in ENGINE_ARCHITECTURES
+        and (get_architecture(node) in architectures or not architectures)
         and (OVERLAY_PLUGIN in plugins or not database.has_network)
         and (CONFINEMENT_PLUGIN in plugins or not database.is_confined)
     )
@@ -52,7 +60,7 @@ def check_managers(nodes: Iterable[Node], name: str) -> None:
         raise error
 
 
-def check_high_availability(nodes: Iterable[Node], database: Database) -> None:
+def check_high_availability(nodes: Iterable[Node], database: Database, architectures: Sequence[str] = ()) -> None:
     """Raise FailedPrecondition if a cluster can't run a database's members, or couldn't fail over between them."""
     current = sorted((each for each in nodes if each.backed_up_at is None), key=lambda each: (each.name, each.id))
     managers = [each for each in current if each.role is Role.MANAGER]
@@ -69,7 +77,8 @@ def check_high_availability(nodes: Iterable[Node], database: Database) -> None:
     if older := [each for each in current if LEASE_PLUGIN not in each.description.engine.plugins]:
         reason = f"every node must run a version with leases, unlike {_join_names(older, ', ')}"
         raise _build_error(database, reason, "run `swarmctl node upgrade`, or remove the nodes that are gone")
-    able, constraints = [each for each in current if can_run_database(each, database)], database.constraints
+    able = [each for each in current if can_run_database(each, database, architectures)]
+    constraints = database.constraints
     eligible = [each for each in able if satisfies_all_constraints(each, parse_constraints(constraints))]
     if len(able) < MEMBERS:
         unable = _join_names([each for each in current if each not in able], ", ")

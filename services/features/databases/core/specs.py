@@ -35,7 +35,6 @@ from swarmbus.features.databases.core.definitions import (
 )
 from swarmbus.features.databases.core.definitions import read_database as read_database
 from swarmbus.features.databases.core.extensions import ALLOWED_EXTENSIONS, is_extension_name
-from swarmbus.features.databases.core.placement import ENGINE_ARCHITECTURES
 from swarmbus.features.databases.core.variable_templates import PASSWORD_MARK, expand_template
 from swarmbus.features.databases.records import (
     ADMIN_LABEL,
@@ -87,6 +86,8 @@ class References(Value, frozen=True, kw_only=True):
     """The stored objects that a database's services refer to."""
 
     image: str
+    architectures: tuple[str, ...] = ()
+    """The architectures that the image has packages for. Without any, the services can run on every node."""
     secret_ids: Mapping[str, SecretId]
     """By the name of the secret."""
     network_id: NetworkId | None = None
@@ -353,7 +354,7 @@ def _build_task(
         labels={ADVISORY_READ_ONLY_LABEL: "true"} if program is Program.SERVE else {},
     )
     networks = () if references.network_id is None else (specs.NetworkAttachmentConfig(target=references.network_id),)
-    platforms = tuple(specs.Platform(os="linux", architecture=each) for each in ENGINE_ARCHITECTURES)
+    platforms = tuple(specs.Platform(os="linux", architecture=each) for each in references.architectures)
     placement = specs.Placement(max_replicas=1, platforms=platforms)
     return specs.TaskSpec(
         driver="process", container=container, restart=_RESTART, placement=placement, networks=networks

@@ -17,6 +17,7 @@ from swarmbus.features.databases.records import Database, EmptyOrigin, Engine
 from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS
 from swarmbus.features.databases.workflows import lifecycle, management
 from swarmbus.features.databases.workflows.attachments import check_running, fetch_catalog, select_requests
+from swarmbus.features.databases.workflows.runtimes import fetch_stored_locks
 from swarmbus.features.databases.workflows.stack_plan import list_written_objects
 from swarmbus.features.releases.core.attachments import AttachmentRequest
 from swarmbus.features.releases.core.setup.model import DatabaseSetup, KnownDatabase
@@ -121,8 +122,9 @@ async def plan_databases(
             attaching.set_attachments(spec, [attaching.to_link(request)], planned, None)
     new = [database for database, is_new in steps if is_new]
     volumes = (VolumeKey(engine="", name=each.instance.data_volume) for each in new if each.is_preview)
+    locks = await fetch_stored_locks(context) if new else {}
     return DatabaseSetupPlan(
-        objects=tuple(spec for each in new for spec in list_written_objects(each, catalog, is_new=True)),
+        objects=tuple(spec for each in new for spec in list_written_objects(each, catalog, locks, is_new=True)),
         volumes=tuple(get_volume_reference_names(each)[1] for each in volumes),
         entries=entries,
         create=partial(_create_databases, context, steps),

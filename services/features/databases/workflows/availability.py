@@ -24,6 +24,7 @@ from swarmbus.features.databases.core.placement import check_high_availability
 from swarmbus.features.databases.records import Database, Instance
 from swarmbus.features.databases.task_contract import PROGRAM, Program
 from swarmbus.features.databases.workflows import lifecycle, removal
+from swarmbus.features.databases.workflows.runtimes import fetch_architectures
 from swarmbus.features.databases.workflows.temporary_tasks import run_temporary_task
 from swarmbus.kit.errors import Conflict, FailedPrecondition
 from swarmbus.kit.model.objects import Task
@@ -71,7 +72,7 @@ async def check_conversion(context: Context, database: Database) -> None:
         error.add_note("`swarmctl db ls` shows how to finish it")
         raise error
     if not database.instance.generation:
-        check_high_availability(await context.list_nodes(), database)
+        check_high_availability(await context.list_nodes(), database, await fetch_architectures(context, database))
     elif outage := await lifecycle.describe_member_outage(context, database.instance.data_volume):
         error = FailedPrecondition(f"database {name} can become single only on its first member, but {outage}")
         error.add_note(f"try again when that member has returned or has been replaced: see `swarmctl why {name}`")

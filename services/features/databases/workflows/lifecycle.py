@@ -24,7 +24,7 @@ from swarmbus.client.waiting import build_timeout_error, build_wait_error
 from swarmbus.features.databases.core import definitions, specs
 from swarmbus.features.databases.core.concurrent_changes import merge_settings
 from swarmbus.features.databases.core.definitions import get_archiver_name, has_archiver, is_member, read_database
-from swarmbus.features.databases.core.placement import can_run_database, check_managers
+from swarmbus.features.databases.core.placement import can_run_database, check_managers, list_architectures
 from swarmbus.features.databases.records import (
     DEFINITION_LABEL,
     MEMBERS,
@@ -38,15 +38,13 @@ from swarmbus.features.databases.records import (
 from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS
 from swarmbus.features.databases.task_contract import (
     LEASE_S,
-    PREVIOUS_RUNTIME,
     PROGRAM,
-    RUNTIME,
     STATUS_FILE,
     STOP_GRACE_PERIOD_S,
     UNRECOVERABLE_EXIT_CODE,
     Program,
 )
-from swarmbus.features.databases.workflows.runtimes import ensure_runtime_image
+from swarmbus.features.databases.workflows.runtimes import ensure_database_image, keeps_newer_runtime
 from swarmbus.kit.errors import (
     AlreadyExists,
     Conflict,
@@ -265,6 +263,7 @@ async def apply_database(
     *,
     server_node: NodeId | None = None,
     refresh_runtime: bool = False,
+    allows_downgrade: bool = False,
     replaces: Instance | None = None,
     base: Database | None = None,
     version: int | None = None,
@@ -273,8 +272,8 @@ async def apply_database(
 
     ``origin`` and ``server_node`` apply only if the server doesn't have this instance yet. If it has other data, that
     must be the instance ``replaces``, whose server and archiver are stopped first, and whose volumes remain. A server
-    keeps its minor version unless ``refresh_runtime`` is set. For a stopped database, the call returns after the server
-    has exited.
+    keeps its minor version unless ``refresh_runtime`` is set, and a newer one unless ``allows_downgrade`` is set too. For
+    a stopped database, the call returns after the server has exited.
 
     ``base`` is the definition from which the caller derived this one. Settings that another command has changed since
     then are kept. With ``version``, the server's service must not have changed at all.
@@ -299,6 +298,8 @@ async def apply_database(
     has_instance = current is not None and definitions.has_same_volumes(current.instance, database.instance)
     if server is not None and has_instance:
         origin = definitions.read_origin(server.spec)
+        if refresh_runtime and not allows_downgrade:
+            refresh_runtime = not await keeps_newer_runtime(context, database, server)
     # A server with a source mount may also have the previous major version in its image.
     if (
         server is not None
@@ -306,11 +307,12 @@ async def apply_database(
         and not refresh_runtime
         and (origin or not definitions.find_source_mount(server.spec))
     ):
-        image = server.spec.task.container.image
+        image, architectures = server.spec.task.container.image, list_architectures(server.spec)
     else:
-        image = await _ensure_image(context, database, origin)
+        image, architectures = await ensure_database_image(context, database, origin)
     references = specs.References(
         image=image,
+        architectures=architectures,
         secret_ids={
             name: (await _ensure_secret(context, database, name, server)).id
             for name in specs.list_secret_files(database)
@@ -325,7 +327,8 @@ async def apply_database(
         await wait_until_stopped(context, database.name)  # The archiver must receive the server's last commits.
     if has_archiver(database):
         if isinstance(origin, UpgradeOrigin):
-            references = replace(references, image=await _ensure_image(context, database, None))
+            image, architectures = await ensure_database_image(context, database, None)
+            references = replace(references, image=image, architectures=architectures)
         is_changed |= await _apply_archiver(context, database, references)
     return is_changed
 
@@ -360,14 +363,6 @@ async def _check_change(
             raise FailedPrecondition(
                 f"database {other.name} runs on volume {data}: run `swarmctl db stop {other.name}`"
             )
-
-
-async def _ensure_image(context: Context, database: Database, origin: Origin | None) -> str:
-    runtimes = {RUNTIME: (database.engine, database.instance.major_version)}
-    if isinstance(origin, UpgradeOrigin):
-        runtimes[PREVIOUS_RUNTIME] = (database.engine, origin.major_version)
-    # Only a confined process can run an image from a stack's part of the store.
-    return await ensure_runtime_image(context, runtimes, definitions.get_image_stack(database))
 
 
 async def _ensure_secret(context: Context, database: Database, name: str, server: Service | None) -> Secret:
@@ -456,7 +451,9 @@ async def _apply_server(
 async def _apply_archiver(context: Context, database: Database, references: specs.References) -> bool:
     avoided = None
     if not database.is_stopped and await find_volume_node(context, database.instance.archive_volume) is None:
-        eligible = [each.id for each in await context.list_nodes() if can_run_database(each, database)]
+        eligible = [
+            each.id for each in await context.list_nodes() if can_run_database(each, database, references.architectures)
+        ]
         avoided = await _wait_for_server_node(context, database) if len(eligible) > 1 else None
     spec = specs.build_archiver_spec(database, references, avoided_node_id=avoided)
     for _ in range(_CONFLICTS_MAX):

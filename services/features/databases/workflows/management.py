@@ -20,6 +20,7 @@ from swarmbus.features.databases.workflows.remote_backup import (
     start_first_backup,
     wait_for_backup,
 )
+from swarmbus.features.databases.workflows.runtimes import fetch_architectures
 from swarmbus.features.databases.workflows.status import DatabaseStatus, fetch_statuses
 from swarmbus.kit.errors import AlreadyExists, DeadlineExceeded, FailedPrecondition, InvalidArgument, NotFound, reject
 from swarmbus.kit.model.networking.host_names import to_host_name
@@ -102,8 +103,10 @@ async def run_creation(
     return database
 
 
-async def run_update(context: Context, name: str, settings: Settings, *, timeout_s: float | None = None) -> Database:
-    """Store a database's new settings and this release's minor version. ``finish_change`` is the next step."""
+async def run_update(
+    context: Context, name: str, settings: Settings, *, timeout_s: float | None = None, allows_downgrade: bool = False
+) -> Database:
+    """Store a database's new settings and the locked minor version. ``finish_change`` is the next step."""
     existing = await lifecycle.get_database(context, name)
     database = settings.apply(existing)
     await check_settings(context, database, existing)
@@ -119,6 +122,8 @@ async def run_update(context: Context, name: str, settings: Settings, *, timeout
         context.output.print_to_stderr(
             f"adding the host name {to_host_name(name)}, which applications get at their next deployment or `db attach`"
         )
+    if allows_downgrade:
+        await lifecycle.apply_database(context, existing, refresh_runtime=True, allows_downgrade=True, base=existing)
     if settings.is_highly_available is None and (obstacle := await describe_conversion_obstacle(context, database)):
         context.output.print_to_stderr(f"warning: {obstacle}")
         await lifecycle.apply_database(context, database, refresh_runtime=True, base=existing)
@@ -264,7 +269,7 @@ async def check_settings(context: Context, database: Database, existing: Databas
         if definitions.is_converting(database):
             await availability.check_conversion(context, database)
     elif database.is_highly_available and not has_same_constraints:
-        check_high_availability(await context.list_nodes(), database)
+        check_high_availability(await context.list_nodes(), database, await fetch_architectures(context, database))
     if has_same_constraints:
         return
     constraints = parse_constraints(database.constraints)

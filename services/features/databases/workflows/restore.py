@@ -31,6 +31,7 @@ from swarmbus.features.databases.workflows.management import finish_change
 from swarmbus.features.databases.workflows.promote import copy_settings
 from swarmbus.features.databases.workflows.remote_backup import Repository
 from swarmbus.features.databases.workflows.removal import drop_log_hint, remove_database
+from swarmbus.features.databases.workflows.runtimes import fetch_architectures
 from swarmbus.kit.errors import (
     AlreadyExists,
     FailedPrecondition,
@@ -377,7 +378,8 @@ def _format_locations(repositories: Mapping[RemoteCopy, Repository]) -> str:
 async def _restore_copy(
     context: Context, new: Database, repository: Repository, copy: RemoteCopy, at: float | None
 ) -> RestoreResult:
-    constraints = [f"node.id!={each.id}" for each in await context.list_nodes() if not can_run_database(each, new)]
+    nodes, architectures = await context.list_nodes(), await fetch_architectures(context, new)
+    constraints = [f"node.id!={each.id}" for each in nodes if not can_run_database(each, new, architectures)]
     context.output.print_to_stderr(f"downloading the copy of {format_timestamp(copy.at)} from {repository.to}")
     if new.engine is Engine.POSTGRES:
         download = definitions.get_download_volume(new.name)

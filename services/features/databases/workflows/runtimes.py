@@ -1,20 +1,149 @@
-"""Puts the runtime image of a database into the cluster's image store, from which nodes install it."""
+"""Chooses the runtime image of a database, and puts it into the cluster's image store, from which nodes install it."""
 
 from __future__ import annotations
 
 from collections.abc import Container
+from typing import Final
 
-from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS as ENGINE_VERSIONS
+import msgspec
+
+from swarmbus.features.databases.core import definitions
+from swarmbus.features.databases.core.placement import get_architecture, list_architectures
+from swarmbus.features.databases.core.runtime_versions import Versions, list_newer, read_image_versions
+from swarmbus.features.databases.objects import LOCK_KIND
+from swarmbus.features.databases.records import Database, Engine, Origin, UpgradeOrigin
 from swarmbus.features.databases.runtimes.catalog import (
+    ENGINE_VERSIONS,
+    Lock,
     RuntimeChoices,
+    StoredLocks,
     build_runtime_image,
+    choose_lock,
+    get_main_versions,
     name_runtime_image,
     read_lock,
+    resolve_runtime_image,
 )
-from swarmbus.features.databases.runtimes.catalog import resolve_runtime_image as resolve_runtime_image
+from swarmbus.features.databases.task_contract import PREVIOUS_RUNTIME, RUNTIME
+from swarmbus.kit.errors import FailedPrecondition, PermissionDenied
+from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.model.objects import Service
 from swarmbus.operations.context import Context
 from swarmbus.operations.images.runtime_upload import check_runtime_nodes, upload_runtime_image
 from swarmbus.operations.packages.downloads import MEGABYTE, download_packages, get_package_path
+
+_UPDATE_HINT: Final = "as an admin, run `swarmctl db update-engines`"
+
+
+def name_stored_lock(engine: Engine, major_version: int) -> str:
+    return f"{LOCK_KIND}:{engine}-{major_version}"
+
+
+async def fetch_stored_locks(context: Context) -> StoredLocks:
+    """Return the cluster's locks. They are resources, which only admins can write."""
+    try:
+        payloads = {x.name: x.spec.payload for x in await context.client.resources.list(Filters(kinds=(LOCK_KIND,)))}
+    except PermissionDenied:  # A node with 0.4.0 shows no resources to a user who is limited to stacks.
+        return {}
+    locks = {}
+    for engine, versions in ENGINE_VERSIONS.items():
+        for major in versions:
+            try:
+                if payload := payloads.get(name_stored_lock(engine, major)):
+                    locks[engine, major] = msgspec.json.decode(payload, type=Lock)
+            except msgspec.DecodeError:
+                context.output.print_to_stderr(
+                    f"warning: the stored lock of {engine}:{major} is unreadable, and is ignored: {_UPDATE_HINT}"
+                )
+    return locks
+
+
+def get_lock(database: Database, stored: StoredLocks) -> Lock:
+    return choose_lock(database.engine, database.instance.major_version, stored)
+
+
+async def fetch_architectures(context: Context, database: Database) -> tuple[str, ...]:
+    """Return the architectures on which a database can run once it has the current lock."""
+    return tuple(sorted(get_lock(database, await fetch_stored_locks(context))))
+
+
+def resolve_database_image(database: Database, stored: StoredLocks) -> str:
+    runtimes = {RUNTIME: (database.engine, database.instance.major_version)}
+    return resolve_runtime_image(runtimes, definitions.get_image_stack(database), stored=stored)
+
+
+def get_locked_versions(database: Database, stored: StoredLocks) -> Versions:
+    return get_main_versions(database.engine, *get_lock(database, stored).values())
+
+
+def find_update(database: Database, server: Service, stored: StoredLocks) -> list[str] | None:
+    """Return the newer main packages that a server can get. Returns None if it is current, or would be downgraded."""
+    image = server.spec.task.container.image
+    running = read_image_versions(database.engine, image)
+    if not running or database.instance.major_version not in ENGINE_VERSIONS[database.engine]:
+        return None
+    locked = get_locked_versions(database, stored)
+    is_current = image.partition("@")[2] == resolve_database_image(database, stored).partition("@")[2]
+    return None if is_current or list_newer(running, locked) else list_newer(locked, running)
+
+
+async def _describe_downgrade(context: Context, database: Database, service: Service) -> str:
+    """Return what a service's runtime has and the database's lock lacks, or an empty string."""
+    stored = await fetch_stored_locks(context)
+    running = read_image_versions(database.engine, service.spec.task.container.image)
+    in_use = {*map(get_architecture, await context.list_nodes())} & {*list_architectures(service.spec)}
+    dropped = (f"packages for {each}" for each in sorted(in_use - get_lock(database, stored).keys()))
+    return " and ".join((*list_newer(running, get_locked_versions(database, stored)), *dropped))
+
+
+async def keeps_newer_runtime(context: Context, database: Database, server: Service) -> bool:
+    """Return whether the lock would downgrade a server, and print a warning if so."""
+    if lost := await _describe_downgrade(context, database, server):
+        context.output.print_to_stderr(
+            f"warning: {database.name} keeps its runtime, because the lock lacks {lost}: {_UPDATE_HINT}, or run "
+            f"`swarmctl db update {database.name} --allow-downgrade`"
+        )
+    return bool(lost)
+
+
+async def ensure_database_image(
+    context: Context, database: Database, origin: Origin | None
+) -> tuple[str, tuple[str, ...]]:
+    """Return the image of a database's lock, and its architectures. Warns if the data has had a newer runtime."""
+    runtimes = {RUNTIME: (database.engine, database.instance.major_version)}
+    if isinstance(origin, UpgradeOrigin):
+        runtimes[PREVIOUS_RUNTIME] = (database.engine, origin.major_version)
+    stored = await fetch_stored_locks(context)
+    architectures = tuple(build_runtime_image(runtimes, stored).runtimes)
+    volumes = {*definitions.list_instance_volumes(database.instance), definitions.get_source_volume(origin)}
+    await _check_volume_nodes(context, database, volumes, architectures)
+    locked, lost = get_locked_versions(database, stored), set[str]()
+    for service in await context.client.services.list():
+        if volumes.intersection(definitions.list_mounted_volumes(service.spec)):
+            lost.update(list_newer(read_image_versions(database.engine, service.spec.task.container.image), locked))
+    if lost:
+        context.output.print_to_stderr(f"warning: {database.name} is downgraded from {' and '.join(sorted(lost))}")
+    if newer := list_newer(get_main_versions(database.engine, *read_lock(*runtimes[RUNTIME]).values()), locked):
+        context.output.print_to_stderr(f"warning: the stored lock lacks {' and '.join(newer)}: {_UPDATE_HINT}")
+    # Only a confined process can run an image from a stack's part of the store.
+    return await ensure_runtime_image(context, runtimes, definitions.get_image_stack(database)), architectures
+
+
+async def _check_volume_nodes(
+    context: Context, database: Database, volumes: Container[str], architectures: Container[str]
+) -> None:
+    """Raise FailedPrecondition if a task could never start, because its volume is on a node without packages."""
+    described = (each for each in await context.list_nodes() if get_architecture(each))
+    if not (others := {each.id: each for each in described if get_architecture(each) not in architectures}):
+        return
+    for volume in (each.volume for each in await context.client.volumes.list_local()):
+        if volume.kept and volume.name in volumes and (node := others.get(volume.node_id)):
+            error = FailedPrecondition(
+                f"database {database.name} needs volume {volume.name} on {node.name}, but its engine's lock has no "
+                f"packages for {get_architecture(node)}"
+            )
+            error.add_note(_UPDATE_HINT)
+            raise error
 
 
 async def ensure_runtime_image(context: Context, runtimes: RuntimeChoices, stack: str = "") -> str:
@@ -23,11 +152,12 @@ async def ensure_runtime_image(context: Context, runtimes: RuntimeChoices, stack
     Only the packages that the cluster lacks are downloaded and uploaded. ``stack`` selects that stack's part of the
     image store, whose images run only confined. If it is empty, the cluster's own store is used, which needs an admin.
     """
-    image = build_runtime_image(runtimes)
-    title = name_runtime_image(runtimes).rpartition("/")[2]
-    locks = (lock for choice in runtimes.values() for lock in read_lock(*choice).values())
+    stored = await fetch_stored_locks(context)
+    image = build_runtime_image(runtimes, stored)
+    title = name_runtime_image(runtimes, stored).rpartition("/")[2].partition("_")[0]
+    locks = (lock for choice in runtimes.values() for lock in choose_lock(*choice, stored).values())
     locked = {package.digest: package for lock in locks for package in lock.packages}
-    check_runtime_nodes(await context.list_nodes(), image, title)
+    check_runtime_nodes(await context.list_nodes(), image, title, _UPDATE_HINT)
 
     async def fetch_packages(held: Container[str]) -> None:
         missing = [locked[each.digest] for each in image.list_packages() if each.digest not in held]
@@ -37,4 +167,4 @@ async def ensure_runtime_image(context: Context, runtimes: RuntimeChoices, stack
 
     paths = {digest: get_package_path(package) for digest, package in locked.items()}
     port = await upload_runtime_image(context, image, paths, fetch_packages, stack=stack)
-    return resolve_runtime_image(runtimes, stack, port=port)
+    return resolve_runtime_image(runtimes, stack, stored=stored, port=port)

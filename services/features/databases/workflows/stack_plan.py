@@ -27,11 +27,17 @@ from swarmbus.features.databases.core.declarations import (
     describe_changes,
     describe_conversion,
 )
+from swarmbus.features.databases.core.placement import list_architectures
 from swarmbus.features.databases.records import MEMBERS, Database, EmptyOrigin, Engine
-from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS, resolve_runtime_image
-from swarmbus.features.databases.task_contract import RUNTIME
+from swarmbus.features.databases.runtimes.catalog import StoredLocks
 from swarmbus.features.databases.workflows import availability, lifecycle, management, remote_backup
 from swarmbus.features.databases.workflows.attachments import check_running, fetch_catalog, select_requests
+from swarmbus.features.databases.workflows.runtimes import (
+    fetch_stored_locks,
+    find_update,
+    get_lock,
+    resolve_database_image,
+)
 from swarmbus.features.releases.core.attachments import Attachment, AttachmentRequest
 from swarmbus.features.releases.records import VariableChanges
 from swarmbus.features.releases.workflows.stack import variables_record
@@ -48,7 +54,6 @@ from swarmbus.kit.model.storage.local_volumes import (
     get_volume_key,
     get_volume_reference_names,
 )
-from swarmbus.kit.model.syntax.image_names import split_image
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.operations.admin_only import fetch_admin_only
@@ -129,6 +134,7 @@ class _DeploymentPlanner:
         self._unapproved = set(stack.variables.unapproved)
         self._steps: dict[str, _Step] = {}
         self._notices: list[str] = []
+        self._locks: StoredLocks | None = None
 
     async def build_plan(self) -> ProviderPlan:
         context, file, stack = self._context, self._file, self._stack
@@ -269,12 +275,16 @@ class _DeploymentPlanner:
         changes = [] if old is None else [*describe_changes(old, new)]
         converts = old is not None and definitions.is_converting(new)
         repairs = [] if old is None else self._find_repairs(old)
-        is_outdated = old is not None and self._is_outdated(old)
+        if self._locks is None:
+            self._locks = await fetch_stored_locks(self._context)
+        # A change of only libraries doesn't justify a restart that the user hasn't requested.
+        newer = (old and find_update(old, self._services[old.name], self._locks)) or []
+        is_outdated = bool(newer)
         if old is not None and is_outdated and await self._lacks_member(old):
             self._notices.append(f"database {old.name} keeps its minor version until all of its members are healthy")
             is_outdated = False
         if is_outdated:
-            repairs.insert(0, f"restarts with {new.engine} {split_image(_resolve_image(new))[1]}")
+            repairs.insert(0, f"restarts with {' and '.join(newer)}")
         if old is not None and converts and old.is_highly_available == new.is_highly_available:
             # An earlier command left this conversion, so its obstacle must not fail the application's deployment.
             if obstacle := await management.describe_conversion_obstacle(self._context, new):
@@ -306,15 +316,6 @@ class _DeploymentPlanner:
         if definitions.has_archiver(database) and definitions.get_archiver_name(database.name) not in self._services:
             repairs.append("adds its missing archiver")
         return repairs
-
-    def _is_outdated(self, database: Database) -> bool:
-        """Return whether the lock has a later minor version. An older client must not downgrade a database."""
-        if database.instance.major_version not in ENGINE_VERSIONS[database.engine]:
-            return False
-        images = self._services[database.name].spec.task.container.image, _resolve_image(database)
-        running, locked = (split_image(each)[1].split(".") for each in images)
-        # During an upgrade, the tag has two versions.
-        return all(map(str.isdecimal, (*running, *locked))) and [*map(int, running)] < [*map(int, locked)]
 
     async def _check_new_databases(self, used: set[str]) -> None:
         file, current = self._file, self._stack.specs
@@ -425,8 +426,8 @@ class _DeploymentPlanner:
         self, step: _Step, catalog: attaching.Catalog
     ) -> Iterator[SecretSpec | NetworkSpec | ServiceSpec]:
         is_new_image = step.old is None or step.refreshes_runtime
-        image = "" if is_new_image else self._services[step.new.name].spec.task.container.image
-        return list_written_objects(step.new, catalog, is_new=step.old is None, image=image)
+        kept = None if is_new_image else self._services[step.new.name].spec
+        return list_written_objects(step.new, catalog, self._locks or {}, is_new=step.old is None, kept=kept)
 
     def _list_awaited(self, services: Sequence[ServiceSpec]) -> list[Database]:
         """Return the databases that must accept connections before the release starts.
@@ -443,9 +444,12 @@ class _DeploymentPlanner:
 
 
 def list_written_objects(
-    database: Database, catalog: attaching.Catalog, *, is_new: bool, image: str = ""
+    database: Database, catalog: attaching.Catalog, locks: StoredLocks, *, is_new: bool, kept: ServiceSpec | None = None
 ) -> Iterator[SecretSpec | NetworkSpec | ServiceSpec]:
-    """Yield the specs that storing a database writes. They refer to the objects that it creates by name."""
+    """Yield the specs that storing a database writes. They refer to the objects that it creates by name.
+
+    ``kept`` is the spec of a server that keeps its runtime.
+    """
     secrets, network = specs.list_secret_files(database), definitions.get_network_name(database.name)
     yield from (
         SecretSpec(annotations=specs.build_annotations(database, x)) for x in secrets if x not in catalog.secret_ids
@@ -453,18 +457,14 @@ def list_written_objects(
     if database.has_network and network not in catalog.network_ids:
         yield specs.build_network_spec(database)
     references = specs.References(
-        image=image or _resolve_image(database),
+        image=resolve_database_image(database, locks) if kept is None else kept.task.container.image,
+        architectures=tuple(sorted(get_lock(database, locks))) if kept is None else list_architectures(kept),
         secret_ids={name: SecretId(catalog.secret_ids.get(name, name)) for name in secrets},
         network_id=NetworkId(catalog.network_ids.get(network, network)) if database.has_network else None,
     )
     yield specs.build_server_spec(database, references, EmptyOrigin() if is_new else None)
     if definitions.has_archiver(database):
         yield specs.build_archiver_spec(database, references)
-
-
-def _resolve_image(database: Database) -> str:
-    runtimes = {RUNTIME: (database.engine, database.instance.major_version)}
-    return resolve_runtime_image(runtimes, definitions.get_image_stack(database))
 
 
 async def _apply_step(context: Context, step: _Step) -> Database:

@@ -11,10 +11,11 @@ import msgspec
 
 from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.core.replication import Observation, Replication, Writes, assess_replication
+from swarmbus.features.databases.core.runtime_versions import parse_version
 from swarmbus.features.databases.core.task_output import TIME_MAX, parse_connections, parse_summary
 from swarmbus.features.databases.core.unfinished import describe_unfinished
 from swarmbus.features.databases.records import ORIGIN_LABEL, Database, Engine
-from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS, read_lock
+from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS, StoredLocks
 from swarmbus.features.databases.task_contract import (
     ARCHIVE_FACT,
     CONNECTIONS_FACT,
@@ -24,6 +25,7 @@ from swarmbus.features.databases.task_contract import (
     Period,
 )
 from swarmbus.features.databases.workflows.attached import Requests, fetch_requests, list_attached
+from swarmbus.features.databases.workflows.runtimes import fetch_stored_locks, find_update, get_locked_versions
 from swarmbus.kit.errors import FailedPrecondition, NotFound, Unimplemented
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.task_reports import TaskReport
@@ -103,6 +105,7 @@ class _Cluster(Value, frozen=True, kw_only=True):
     now: float
     issues: Sequence[Issue]
     requests: Requests
+    locks: StoredLocks = {}
 
 
 async def fetch_statuses(context: Context, name: str = "") -> tuple[DatabaseStatus, ...]:
@@ -135,6 +138,7 @@ async def fetch_statuses(context: Context, name: str = "") -> tuple[DatabaseStat
         now=await fetch_cluster_time(context) if holders else 0.0,
         issues=await client.issues.list(),
         requests=await fetch_requests(context),
+        locks=await fetch_stored_locks(context),
     )
     return tuple(_build_status(cluster, server, database) for server, database in servers)
 
@@ -158,7 +162,7 @@ def _build_status(cluster: _Cluster, server: Service, database: Database) -> Dat
         state=_get_state(cluster, server, database, issues, replication),
         definition=database,
         version=facts.get(VERSION_FACT, ""),
-        available_version=_find_newer_version(database, facts.get(VERSION_FACT, "")),
+        available_version=_find_newer_version(database, facts.get(VERSION_FACT, ""), cluster.locks),
         node=node if replication is None else replication.primary_node,
         size_bytes=int(size)
         if size.isascii() and size.isdecimal() and len(size) < 19
@@ -182,6 +186,9 @@ def _build_status(cluster: _Cluster, server: Service, database: Database) -> Dat
         warnings.append(
             f"the backup of volume {copied.volume.name} is in the state {copied.backup_state!r}: run `swarmctl why`"
         )
+    if (newer := find_update(database, server, cluster.locks)) is not None:
+        update, name = " with ".join(newer) or "another runtime", database.name
+        warnings.append(f"{update} is available for {name}: run `swarmctl db update {name}`, which restarts it")
     is_unreachable = copied is not None and copied.backup_state == BACKUP_UNREACHABLE
     # Once the first backup has been started, its failure or delay has a warning of its own.
     templates = (each.spec.task for each in cluster.services)
@@ -234,14 +241,11 @@ def _read_summary(facts: Mapping[str, str]) -> ArchiveSummary:
     return ArchiveSummary(major_version=0)
 
 
-def _find_newer_version(database: Database, running: str) -> str:
+def _find_newer_version(database: Database, running: str, locks: StoredLocks) -> str:
     if database.instance.major_version not in ENGINE_VERSIONS[database.engine]:
         return ""
-    locked = next(iter(read_lock(database.engine, database.instance.major_version).values())).version
-    with suppress(ValueError):
-        if [*map(int, locked.split("."))] > [*map(int, running.split("."))]:
-            return locked
-    return ""
+    locked = get_locked_versions(database, locks)[database.engine]
+    return locked if running and parse_version(locked) > parse_version(running) else ""
 
 
 def is_archive_with_only_copy(status: DatabaseStatus) -> bool:
@@ -253,8 +257,6 @@ def _describe_risks(status: DatabaseStatus, issues: Sequence[Issue], *, may_have
     database, name = status.definition, status.name
     if database.expires_at is not None and 0 <= database.expires_at < TIME_MAX:
         yield f"{name} and its data are deleted at {format_timestamp(database.expires_at)}"
-    if status.available_version:
-        yield f"{database.engine} {status.available_version} is available for {name}: run `swarmctl db update {name}`, which restarts it"
     is_reported = any(each.id.endswith(":same-node") for each in issues)
     if is_archive_with_only_copy(status) and database.remote_backup is None and not is_reported:
         yield (

@@ -17,6 +17,7 @@ from swarmbus.features.databases.records import Database, Engine, Operation, Unf
 from swarmbus.features.databases.workflows import availability, lifecycle, promote
 from swarmbus.features.databases.workflows.management import finish_conversion, set_stopped
 from swarmbus.features.databases.workflows.removal import drop_log_hint, remove_database
+from swarmbus.features.databases.workflows.runtimes import fetch_architectures
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied, ResourceExhausted
 from swarmbus.operations.context import Context
 
@@ -68,7 +69,8 @@ async def _plan_copy(context: Context, old: Database, major_version: int) -> Dat
         # Only a running server can shut down cleanly, as pg_upgrade requires.
         await lifecycle.find_server_task(context, old)
     if old.instance.generation and old.is_highly_available:
-        check_high_availability(await context.list_nodes(), old)  # Otherwise, it would stay single.
+        # Otherwise, it would stay single.
+        check_high_availability(await context.list_nodes(), old, await fetch_architectures(context, new))
     pending = Unfinished(operation=Operation.UPGRADE, other=old.name)
     # The copy gets the original's name, so it has that isolation even if the stack now has confined services.
     return replace(promote.copy_settings(old, new), is_confined=old.is_confined, is_stopped=True, unfinished=pending)

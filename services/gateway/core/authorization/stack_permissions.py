@@ -51,6 +51,7 @@ from swarmbus.kit.messages.exec import OpenExec, is_store_command
 from swarmbus.kit.messages.methods_part import StackAccess, list_feature_methods
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service, Task, get_stack_name
+from swarmbus.kit.model.objects_part import list_shared_resource_kinds
 from swarmbus.kit.model.security.stack_ownership import format_stacks
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import Replicated
@@ -87,10 +88,14 @@ def get_stack_access_rule(name: str, user: User) -> StackAccessRule:
     """Return the rule for a method. Raises PermissionDenied for cluster-wide methods."""
     rule = RULES.get(name)
     if rule is None:
-        raise PermissionDenied(
-            f"{user.name} is limited to {format_stacks(user)}, and {name} applies to the whole cluster: ask an admin"
-        )
+        raise _build_cluster_wide_error(name, user)
     return rule
+
+
+def _build_cluster_wide_error(name: str, user: User) -> PermissionDenied:
+    return PermissionDenied(
+        f"{user.name} is limited to {format_stacks(user)}, and {name} applies to the whole cluster: ask an admin"
+    )
 
 
 # -- reads
@@ -139,6 +144,12 @@ def _restrict_task_list_request(bounds: StackScope, request: control.ListRequest
     wanted = request.filters.service_ids or bounds.own_services
     own = tuple(each for each in wanted if each in bounds.own_services) or (_NO_SERVICE,)
     return replace(request, filters=replace(request.filters, service_ids=own))
+
+
+def _authorize_resource_list(bounds: StackScope, request: control.ListRequest) -> control.ListRequest:
+    if not request.filters.kinds or not list_shared_resource_kinds().issuperset(request.filters.kinds):
+        raise _build_cluster_wide_error(extensions.LIST_RESOURCES.name, bounds.user)
+    return request
 
 
 def _authorize_service_statuses(bounds: StackScope, request: control.StatusesRequest) -> control.StatusesRequest:
@@ -445,7 +456,7 @@ RULES: dict[str, StackAccessRule | None] = {
     extensions.GET_EXTENSION.name: None,
     extensions.CREATE_EXTENSION.name: None,
     extensions.REMOVE_EXTENSION.name: None,
-    extensions.LIST_RESOURCES.name: None,
+    extensions.LIST_RESOURCES.name: replace(_OPEN, check=_authorize_resource_list),
     extensions.GET_RESOURCE.name: None,
     extensions.CREATE_RESOURCE.name: None,
     extensions.UPDATE_RESOURCE.name: None,
