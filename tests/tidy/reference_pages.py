@@ -161,7 +161,7 @@ def roles_page() -> str:
     parts += [
         "## Stack-scoped users",
         "A [stack-scoped user](permissions.md#stack-scoped-users) can call only the following methods, "
-        "only if their role allows them, and only on the objects of their stacks:",
+        "only if their role allows them, and only on the objects of their stacks and the database engines' locks:",
         ", ".join(sorted(stack_methods)) + ".",
     ]
     return page(parts)

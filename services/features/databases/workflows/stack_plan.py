@@ -426,8 +426,8 @@ class _DeploymentPlanner:
         self, step: _Step, catalog: attaching.Catalog
     ) -> Iterator[SecretSpec | NetworkSpec | ServiceSpec]:
         is_new_image = step.old is None or step.refreshes_runtime
-        kept = None if is_new_image else self._services[step.new.name].spec
-        return list_written_objects(step.new, catalog, self._locks or {}, is_new=step.old is None, kept=kept)
+        current = None if is_new_image else self._services[step.new.name].spec
+        return list_written_objects(step.new, catalog, self._locks or {}, is_new=step.old is None, current=current)
 
     def _list_awaited(self, services: Sequence[ServiceSpec]) -> list[Database]:
         """Return the databases that must accept connections before the release starts.
@@ -444,11 +444,16 @@ class _DeploymentPlanner:
 
 
 def list_written_objects(
-    database: Database, catalog: attaching.Catalog, locks: StoredLocks, *, is_new: bool, kept: ServiceSpec | None = None
+    database: Database,
+    catalog: attaching.Catalog,
+    locks: StoredLocks,
+    *,
+    is_new: bool,
+    current: ServiceSpec | None = None,
 ) -> Iterator[SecretSpec | NetworkSpec | ServiceSpec]:
     """Yield the specs that storing a database writes. They refer to the objects that it creates by name.
 
-    ``kept`` is the spec of a server that keeps its runtime.
+    ``current`` is the spec of a server that keeps its runtime.
     """
     secrets, network = specs.list_secret_files(database), definitions.get_network_name(database.name)
     yield from (
@@ -457,8 +462,8 @@ def list_written_objects(
     if database.has_network and network not in catalog.network_ids:
         yield specs.build_network_spec(database)
     references = specs.References(
-        image=resolve_database_image(database, locks) if kept is None else kept.task.container.image,
-        architectures=tuple(sorted(get_lock(database, locks))) if kept is None else list_architectures(kept),
+        image=resolve_database_image(database, locks) if current is None else current.task.container.image,
+        architectures=tuple(sorted(get_lock(database, locks))) if current is None else list_architectures(current),
         secret_ids={name: SecretId(catalog.secret_ids.get(name, name)) for name in secrets},
         network_id=NetworkId(catalog.network_ids.get(network, network)) if database.has_network else None,
     )
