@@ -52,11 +52,11 @@ def swarmctl_page() -> str:
                     ("NO_COLOR", "disable colored output"),
                     (
                         "SWARMBUS_CONDA_MIRROR",
-                        "the URL of a mirror of conda-forge, from which to download database engines",
+                        "the URL of a mirror of conda-forge, from which to download runtimes",
                     ),
                     (
                         "SWARMBUS_PACKAGE_CACHE",
-                        "the directory for downloaded database engines (default: ~/.cache/swarmbus/packages)",
+                        "the directory for downloaded runtimes (default: ~/.cache/swarmbus/packages)",
                     ),
                 ]
             ),
