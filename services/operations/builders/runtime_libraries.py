@@ -26,6 +26,8 @@ SUPPLIED_LIBRARIES: Final = frozenset(
     {"libstdc++.so.6", "libgcc_s.so.1", "libatomic.so.1", "libgomp.so.1", "libz.so.1"}
 )
 """The libraries that official builds of Node.js and binary wheels use without including them."""
+_COMMON_LIBRARIES: Final = frozenset({"libstdc++.so.6", "libgcc_s.so.1", "libz.so.1"})
+"""The libraries that a node's own Python and pyzmq normally load, so that a failure to upload them needs no warning."""
 _RECIPE: Final = CondaRecipe("the GCC runtime libraries", ("libgcc", "libstdcxx", "libgomp", "libzlib"), SHARED_LIBRARY)
 
 
@@ -40,8 +42,10 @@ def add_runtime_libraries(request: BuildRequest, toolchains: Sequence[Toolchain]
             try:
                 runtimes[architecture] = (*own, copy_libraries(request, missing, architecture))
             except Unavailable as error:
-                problem = f"the nodes must have {', '.join(missing)}, which can't be uploaded: {error}"
-                warnings += (f"{problem}\n  hint: {CONDA_HINT}",)
+                if names := ", ".join(each for each in missing if each not in _COMMON_LIBRARIES):
+                    warnings += (
+                        f"the nodes must have {names}, which can't be uploaded: {error}\n  hint: {CONDA_HINT}",
+                    )
     return [replace(each, runtimes=runtimes, warnings=warnings) if each is owner else each for each in toolchains]
 
 

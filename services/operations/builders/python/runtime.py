@@ -44,6 +44,7 @@ from swarmbus.operations.builders.python.unusable_packages import (
     summarize_output,
 )
 from swarmbus.operations.builders.python.workspace import Workspace, hash_path
+from swarmbus.operations.builders.runtime_libraries import SUPPLIED_LIBRARIES
 from swarmbus.operations.builders.source_files import walk_files
 from swarmbus.operations.builders.uv import UvFailed
 from swarmbus.spec.apps.python import WHITENOISE_VARIABLE, find_supplied_servers
@@ -248,7 +249,7 @@ class RuntimeBuilder:
             )
             return
         native = list_native_files(built) if target.architecture else []
-        needed, libraries = find_system_requirements(native, {each.name for each in native})
+        needed, libraries = find_system_requirements(native, {each.name for each in native} | SUPPLIED_LIBRARIES)
         if native and target.architecture != get_host_architecture():
             obstacle = "this computer cannot compile it for that platform"
         elif glibc and needed > glibc:

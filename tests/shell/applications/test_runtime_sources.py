@@ -1,0 +1,177 @@
+"""Tests where runtimes come from. The channel and the mirrors are local directories, whose programs are shell scripts."""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import json
+import platform
+import shutil
+import subprocess
+import sys
+import tarfile
+from collections.abc import Mapping
+from pathlib import Path
+
+import pytest
+
+from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.operations.builders.conda_archives import unpack_package
+from swarmbus.operations.builders.elf_edits import add_library_path
+from swarmbus.operations.builders.node.installation_sources import convert_range
+from swarmbus.operations.builders.packaging import prepare_toolchains
+from swarmbus.operations.builders.python.interpreter_sources import ensure_app_interpreter, ensure_node_interpreter
+from swarmbus.operations.builders.runtime_libraries import add_runtime_libraries
+from swarmbus.operations.builders.toolchain import Toolchain
+from swarmbus.operations.builders.uv import find_uv
+from swarmbus.operations.packages.solver import SUBDIRECTORIES
+from tests.support.inputs.source_apps import create_build_request
+from tests.support.third_party.language_runtimes import build_offline_environment
+from tests.support.third_party.python_trees import FOREIGN_ARCH, NATIVE_ARCH
+
+needs_uv = pytest.mark.skipif(not find_uv(), reason="needs uv")
+
+
+@pytest.fixture(autouse=True)
+def channel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """An empty channel, on a host without Node.js on which the usual downloads fail."""
+    channel = tmp_path / "channel"
+    for name in ("noarch", *SUBDIRECTORIES.values()):
+        (channel / name).mkdir(parents=True)
+        (channel / name / "repodata.json").write_text('{"packages": {}}')
+    if find_uv():
+        (tmp_path / "uv").symlink_to(find_uv())
+    own = {"PATH": tmp_path, "SWARMBUS_CONDA_MIRROR": channel.as_uri(), "SWARMBUS_PACKAGE_CACHE": tmp_path / "packages"}
+    for name, value in (build_offline_environment(tmp_path) | own).items():
+        monkeypatch.setenv(name, str(value))
+    return channel
+
+
+def write_archive(path: Path, files: Mapping[str, str]) -> Path:
+    with tarfile.open(path, f"w:{path.suffix[1:]}") as archive:
+        for name, text in files.items():
+            member = tarfile.TarInfo(name)
+            member.mode, member.size = 0o755, len(text)
+            archive.addfile(member, io.BytesIO(text.encode()))
+    return path
+
+
+def publish(channel: Path, architecture: str, name: str, version: str, files: Mapping[str, str]) -> None:
+    directory = channel / SUBDIRECTORIES[architecture]
+    path = write_archive(directory / f"{name}-{version}-0.tar.bz2", files)
+    index = json.loads((directory / "repodata.json").read_text())
+    record = {"name": name, "version": version, "build": "0", "build_number": 0, "subdir": directory.name}
+    content = path.read_bytes()
+    index["packages"][path.name] = record | {"size": len(content), "sha256": hashlib.sha256(content).hexdigest()}
+    (directory / "repodata.json").write_text(json.dumps(index))
+
+
+def test_nodejs_comes_from_conda_forge_and_then_from_cache(
+    tmp_path: Path, channel: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for architecture, versions in {NATIVE_ARCH: "22.3.0 23.0.0 24.0.0", FOREIGN_ARCH: "22.2.0 23.0.0"}.items():
+        for version in versions.split():
+            files = {"bin/node": f"#!/bin/sh\n# {version}", "lib/node_modules/npm/package.json": '{"version": "10"}'}
+            publish(channel, architecture, "nodejs", version, files)
+    files = {"package.json": '{"engines": {"node": "22.1 - 23"}}'}
+    request = create_build_request(tmp_path, files, "npm start", architectures=(NATIVE_ARCH, FOREIGN_ARCH))
+    (first,) = prepare_toolchains(request)
+    assert [(trees[0] / "bin/node").read_text().split()[-1] for trees in first.runtimes.values()] == [
+        "22.3.0",
+        "22.2.0",
+    ]
+    assert capsys.readouterr().out.count("using Node.js 22.3.0 from conda-forge, because the usual download") == 1
+    shutil.rmtree(channel)
+    assert prepare_toolchains(request)[0].runtimes == first.runtimes
+    assert not capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("wanted", "expected"),
+    [
+        ("v20.1.2", [">=20.1.2,<20.1.3"]),
+        ("lts/jod", [">=22.0.0,<23.0.0"]),
+        (">18.2 <19 || ~20.1.1", [">=18.3.0,<19.0.0|>=20.1.1,<20.1.2|>=20.1.2,<20.2.0"]),
+        ("lts/unknown", []),
+    ],
+)
+def test_npm_range_is_converted_to_conda_range(wanted: str, expected: list[str]) -> None:
+    assert convert_range(wanted, range(30)) == expected
+
+
+@needs_uv
+@pytest.mark.parametrize(("wanted", "patch"), [("3.12", 10), ("3.12.1", 1), (">=3.12,==3.12.*,~=3.12.0,!=3.12.10", 1)])
+def test_python_from_conda_forge_has_requested_version(tmp_path: Path, channel: Path, wanted: str, patch: int) -> None:
+    for architecture in SUBDIRECTORIES:
+        for version in ((3, 12, 1), (3, 12, 10), (3, 13, 0)):
+            script = f"#!/bin/sh\necho '{json.dumps([version, 'cpython', f'cpython-312-{architecture}'])}'"
+            publish(channel, architecture, "python", ".".join(map(str, version)), {"bin/python3": script})
+    request = create_build_request(tmp_path, {"app.py": ""})
+    local = ensure_app_interpreter(request, wanted)
+    assert local.target.version == (3, 12, patch)
+    foreign = ensure_node_interpreter(request, local, FOREIGN_ARCH)
+    assert (foreign / "bin/python3").read_text() == local.program.read_text().replace(NATIVE_ARCH, FOREIGN_ARCH)
+    shutil.rmtree(channel)
+    assert ensure_node_interpreter(request, ensure_app_interpreter(request, wanted), FOREIGN_ARCH) == foreign
+
+
+@needs_uv
+def test_python_comes_from_uv_when_its_download_works(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    major, minor, patch = sys.version_info[:3]
+    files = {
+        f"python/bin/python3.{minor}": f'#!/bin/sh\nexec {Path(sys.executable).resolve()} "$@"',
+        f"python/lib/python3.{minor}/_sysconfigdata__linux.py": "# system configuration generated and used by the "
+        "sysconfig module\nbuild_time_vars = {}\n",
+    }
+    release = {"name": "cpython", "arch": {"family": NATIVE_ARCH}, "os": "linux", "libc": "gnu"}
+    release |= {"major": major, "minor": minor, "patch": patch}
+    release["url"] = write_archive(tmp_path / "python.tar.gz", files).as_uri()
+    (tmp_path / "releases.json").write_text(json.dumps({"python": release}))
+    monkeypatch.setenv("UV_PYTHON_DOWNLOADS_JSON_URL", str(tmp_path / "releases.json"))
+    found = ensure_app_interpreter(create_build_request(tmp_path, {"app.py": ""}), f"3.{minor}")
+    assert (found.target.full_version, found.is_from_conda) == (platform.python_version(), False)
+    assert list((tmp_path / "interpreters").glob("cpython-*/bin"))
+
+
+@pytest.mark.parametrize(
+    ("files", "cause", "variable"),
+    [
+        ({"package.json": "{}"}, "index.json", "NODEJS_ORG_MIRROR"),
+        pytest.param({"requirements.txt": ""}, "uv python install", "UV_PYTHON_INSTALL_MIRROR", marks=needs_uv),
+    ],
+)
+def test_error_names_both_causes_and_mirrors_when_no_download_works(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, files: dict[str, str], cause: str, variable: str
+) -> None:
+    monkeypatch.setenv("SWARMBUS_CONDA_MIRROR", "http://127.0.0.1:1")
+    expected = rf"(?s){cause}.*conda-forge also failed: .*127\.0\.0\.1:1.*{variable}, or SWARMBUS_CONDA_MIRROR"
+    with pytest.raises(FailedPrecondition, match=expected):
+        prepare_toolchains(create_build_request(tmp_path, files, "./serve"))
+
+
+def test_conda_package_cannot_write_outside_its_directory(tmp_path: Path) -> None:
+    with pytest.raises(FailedPrecondition, match="is outside the package"):
+        unpack_package(write_archive(tmp_path / "a.tar.bz2", {"lib/../../escaped": ""}), tmp_path / "prefix", ".*")
+    assert not (tmp_path / "escaped").exists()
+
+
+@pytest.mark.skipif(not Path("/usr/bin/gcc").exists(), reason="needs gcc")
+@pytest.mark.parametrize("spare_tags", [0, 5])
+def test_runtime_that_needs_libatomic_gets_it_or_warning(tmp_path: Path, channel: Path, spare_tags: int) -> None:
+    program = tmp_path / "runtime/bin/node"
+    program.parent.mkdir(parents=True)
+    flags = (f"-Wl,--no-as-needed,--spare-dynamic-tags={spare_tags}", "-latomic")
+    command = ("gcc", "-xc", "-", "-o", program, *flags)
+    subprocess.run(command, input=b"int main(void) {}", env={"PATH": "/usr/bin"}, check=True)
+    add_library_path(program)
+    subprocess.run(program, check=True)
+    request = create_build_request(tmp_path, {"app.js": ""})
+    toolchains = [Toolchain(summary="", runtimes={NATIVE_ARCH: [tmp_path / "runtime"]})]
+    assert "the nodes must have libatomic.so.1" in add_runtime_libraries(request, toolchains)[0].warnings[0]
+
+    for name in ("libgcc", "libstdcxx", "libgomp", "libzlib"):
+        publish(channel, NATIVE_ARCH, name, "1", {"lib/libatomic.so.1": "invalid"})
+    _, libraries = add_runtime_libraries(request, toolchains)[0].runtimes[NATIVE_ARCH]
+    shutil.copytree(libraries, tmp_path / "runtime", dirs_exist_ok=True)
+    # The loader's error shows that the uploaded library takes precedence over the host's.
+    assert b"bin/../lib/libatomic.so.1" in subprocess.run(program, capture_output=True, check=False).stderr
