@@ -272,7 +272,8 @@ def install(request: dict[str, Any]) -> dict[str, Any]:
 
 
 def create_virtualenv(staging: Path) -> None:
-    subprocess.run([sys.executable, "-m", "venv", "--without-pip", str(staging)], check=True, capture_output=True)
+    # Without -I, Python imports from the working directory, which another user may control.
+    subprocess.run([sys.executable, "-I", "-m", "venv", "--without-pip", str(staging)], check=True, capture_output=True)
     for name in PROGRAMS:
         entry_point = "main" if name == "supervisor" else "command"
         program = staging / "bin" / name
@@ -306,7 +307,7 @@ def stage_installation(final: Path, prepare: Callable[[Path], object]) -> Iterat
         if why:
             sys.exit(f"the uploaded swarmbus does not run on the host: {why}")
         paths = ("-s", str(staging), "-p", str(final), str(find_site_packages(staging) / "swarmbus"))
-        run_command(str(staging / "bin" / "python3"), "-m", "compileall", "-q", *paths)
+        run_command(str(staging / "bin" / "python3"), "-I", "-m", "compileall", "-q", *paths)
         set_location(staging, final)
         yield staging, warning
     finally:

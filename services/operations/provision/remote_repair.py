@@ -58,9 +58,10 @@ names = ["swarmbus"]
 for package in map(distribution, names):
     names += {re.match(r"[\w.-]+", each)[0] for each in package.requires or () if ";" not in each} - set(names)
     for file in re.findall(r"(?m)^(\w[^,]*(?<!\.pyc)),", package.read_text("RECORD") or ""):
-        if ".dist-info/" not in file and not package.locate_file(file).exists():
+        if ".dist-info/" not in file and not file.startswith("bin/") and not package.locate_file(file).exists():
             sys.exit(f"{package.locate_file(file)} is missing")
 """
+"""Python code that fails if a package lacks a file. uv records scripts in bin/, but the archive omits them."""
 
 
 def diagnose(request: dict[str, Any]) -> dict[str, Any]:

@@ -1,0 +1,37 @@
+"""Tests how the installer stages an installation, and how it detects a broken one."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from swarmbus.operations.provision import remote_install, remote_repair
+
+
+def test_installer_imports_nothing_from_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("venv", "compileall"):
+        (tmp_path / f"{module}.py").write_text("open('imported', 'w').close()")
+    for step in ("extract_archive", "keep_python", "find_startup_error"):
+        monkeypatch.setattr(remote_install, step, lambda _: "")
+    monkeypatch.delenv("PYTHONSAFEPATH", raising=False)
+    monkeypatch.chdir(tmp_path)
+    with remote_install.stage_installation(tmp_path / "home", remote_install.create_virtualenv):
+        assert not (tmp_path / "imported").exists()
+
+
+def test_script_that_archive_omits_is_not_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "bin").mkdir()
+    for name in ("python3", *remote_install.PROGRAMS):
+        (tmp_path / "bin" / name).symlink_to(sys.executable)
+    info = tmp_path / "swarmbus-1.dist-info"
+    info.mkdir()
+    (info / "METADATA").write_text("Name: swarmbus\n")
+    (info / "RECORD").write_text("bin/segno,,\nmodule.py,,\n")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.setattr(remote_repair, "has_systemd", lambda: False)
+    monkeypatch.setattr(remote_repair, "find_startup_error", lambda _: "")
+    assert remote_repair.find_damage(tmp_path) == f"{tmp_path}/module.py is missing"
+    (tmp_path / "module.py").touch()
+    assert remote_repair.find_damage(tmp_path) == ""
