@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
@@ -15,6 +17,7 @@ from swarmbus.features.databases.cli.output import describe_new_database
 from swarmbus.features.databases.core import definitions, specs
 from swarmbus.features.databases.core.issues import UNFINISHED_S
 from swarmbus.features.databases.records import Database, EmptyOrigin, Engine, Operation, Origin, Unfinished
+from swarmbus.features.databases.runtimes.catalog import read_lock
 from swarmbus.features.databases.task_contract import Period
 from swarmbus.features.databases.workflows import lifecycle, management, remote_backup
 from swarmbus.features.databases.workflows.expiry import record_expiry
@@ -29,7 +32,7 @@ from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.storage.local_volumes import HeldVolume, get_volume_key
 from swarmbus.kit.model.workloads.runtime_images import RUNTIME_PLUGIN
-from swarmbus.kit.state.transaction import create
+from swarmbus.kit.state.transaction import build_update_op, create
 from swarmbus.operations.context import CallbackReporter, Context
 from tests.support.running import run_async
 from tests.support.simulated.convergence import MemorySwarm, a_node
@@ -54,7 +57,7 @@ class Cluster(MemorySwarm):
             "n1", description=replace(description, engine=replace(description.engine, plugins=(RUNTIME_PLUGIN,)))
         )
 
-    def add(self, database: Database, origin: Origin | None = None) -> None:
+    def add(self, database: Database, origin: Origin | None = None, image: str = "") -> None:
         ids = {name: SecretId(name) for name in specs.list_secret_files(database)}
         for name, secret_id in ids.items():
             spec = SecretSpec(annotations=specs.build_annotations(database, name), data=b"x")
@@ -64,7 +67,7 @@ class Cluster(MemorySwarm):
             if database.has_network
             else None
         )
-        references = specs.References(image="", secret_ids=ids, network_id=network_id)
+        references = specs.References(image=image, secret_ids=ids, network_id=network_id)
         self.create_service(specs.build_server_spec(database, references, origin))
         self.settle()
 
@@ -111,6 +114,38 @@ def test_write_keeps_setting_that_another_command_has_changed() -> None:
     assert definitions.read_database(cluster.service(DATABASE.name)) == replace(
         DATABASE, memory_bytes=1 << 30, is_public=True
     )
+
+
+@pytest.mark.parametrize(
+    ("older", "is_public", "is_replaced"), [("", True, False), ("", None, True), ("9.0.0", True, True)]
+)
+def test_changed_setting_replaces_runtime_only_for_newer_engine(
+    monkeypatch: pytest.MonkeyPatch, older: str, is_public: bool | None, is_replaced: bool
+) -> None:
+    cluster, version = Cluster(), older or read_lock(Engine.VALKEY, 9)["x86_64"].version
+    old, new = (f"127.0.0.1:4250/swarmbus-runtimes/valkey:{version}@sha256:{digit * 64}" for digit in "01")
+    monkeypatch.setattr(lifecycle, "ensure_database_image", AsyncMock(return_value=(new, ())))
+    cluster.add(DATABASE, image=old)
+    cluster.run(lambda context: management.run_update(context, DATABASE.name, management.Settings(is_public=is_public)))
+    assert cluster.service(DATABASE.name).spec.task.container.image == (new if is_replaced else old)
+
+
+@pytest.mark.parametrize(("slot", "outcome"), [(1, FailedPrecondition), (3, TimeoutError)])
+def test_wait_for_new_primary_ends_early_only_if_first_member_fails(
+    monkeypatch: pytest.MonkeyPatch, slot: int, outcome: type[Exception]
+) -> None:
+    cluster, single = Cluster(), define("shop_db", 30500, Engine.POSTGRES)
+    cluster.lose_node("n1")  # No member starts, so the origin remains.
+    cluster.add(single, EmptyOrigin())
+    cluster.scale(single.name, 3)
+    cluster.settle()
+    (task,) = cluster.tasks(single.name, where=lambda each: each.slot == slot)
+    cluster.write(build_update_op(replace(task, attempt=3)))
+    monkeypatch.setattr(lifecycle, "wait_for_service", AsyncMock(side_effect=FailedPrecondition("a task exited")))
+    members = replace(single, instance=replace(single.instance, generation="1b1b"))
+    limit_s = lifecycle.FAILOVER_WAIT_S / 2 if outcome is FailedPrecondition else 0.5
+    with pytest.raises(outcome):
+        cluster.run(lambda context: asyncio.wait_for(lifecycle.wait_until_ready(context, members), limit_s))
 
 
 def test_expiring_fork_gets_no_backup_job() -> None:

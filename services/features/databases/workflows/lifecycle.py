@@ -24,6 +24,7 @@ from swarmbus.client.waiting import build_timeout_error, build_wait_error
 from swarmbus.features.databases.core import definitions, specs
 from swarmbus.features.databases.core.concurrent_changes import merge_settings
 from swarmbus.features.databases.core.definitions import get_archiver_name, has_archiver, is_member, read_database
+from swarmbus.features.databases.core.member_volumes import SEED_SLOT
 from swarmbus.features.databases.core.placement import can_run_database, check_managers, list_architectures
 from swarmbus.features.databases.records import (
     DEFINITION_LABEL,
@@ -535,8 +536,10 @@ async def _wait_for_primary(context: Context, database: Database, timeout_s: flo
         except FailedPrecondition as error:
             failure = error
             with suppress(SwarmError):
-                if definitions.read_origin((await context.client.services.get(database.name)).spec):
-                    return error  # No member has ever run.
+                is_new = definitions.read_origin((await context.client.services.get(database.name)).spec) is not None
+                seeds = (each for each in await context.client.services.tasks(database.name) if each.slot == SEED_SLOT)
+                if is_new and any(each.attempt or each.status.state.terminal for each in seeds):
+                    return error  # No other member can create the data.
         except SwarmError as error:
             return error
         await asyncio.sleep(FAILOVER_WAIT_S)

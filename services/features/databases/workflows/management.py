@@ -20,7 +20,7 @@ from swarmbus.features.databases.workflows.remote_backup import (
     start_first_backup,
     wait_for_backup,
 )
-from swarmbus.features.databases.workflows.runtimes import fetch_architectures
+from swarmbus.features.databases.workflows.runtimes import fetch_architectures, fetch_stored_locks, find_update
 from swarmbus.features.databases.workflows.status import DatabaseStatus, fetch_statuses
 from swarmbus.kit.errors import AlreadyExists, DeadlineExceeded, FailedPrecondition, InvalidArgument, NotFound, reject
 from swarmbus.kit.model.networking.host_names import to_host_name
@@ -116,7 +116,9 @@ async def run_update(
         context.output.print_to_stderr(
             f"warning: the file of stack {existing.stack} declares {name}, so its next deployment can revert this change"
         )
-    # A new alias restarts the server, which a user who changes only a setting such as the history doesn't expect.
+    # A new alias or library restarts the server, which a user who changes only a setting doesn't expect.
+    server = await context.client.services.get(existing.name)
+    refreshes = settings == Settings() or bool(find_update(existing, server, await fetch_stored_locks(context)))
     if existing.lacks_host_name and settings == Settings():
         database = replace(database, lacks_host_name=False)
         context.output.print_to_stderr(
@@ -126,9 +128,9 @@ async def run_update(
         await lifecycle.apply_database(context, existing, refresh_runtime=True, allows_downgrade=True, base=existing)
     if settings.is_highly_available is None and (obstacle := await describe_conversion_obstacle(context, database)):
         context.output.print_to_stderr(f"warning: {obstacle}")
-        await lifecycle.apply_database(context, database, refresh_runtime=True, base=existing)
+        await lifecycle.apply_database(context, database, refresh_runtime=refreshes, base=existing)
         return database
-    return await availability.apply_change(context, database, existing, refresh_runtime=True, timeout_s=timeout_s)
+    return await availability.apply_change(context, database, existing, refresh_runtime=refreshes, timeout_s=timeout_s)
 
 
 async def describe_conversion_obstacle(context: Context, database: Database) -> str:
