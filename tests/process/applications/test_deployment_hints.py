@@ -181,6 +181,7 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
         "NPM_CONFIG_CACHE": str(top / "npm"),
         "NPM_CONFIG_OFFLINE": "true",
         "NODEJS_ORG_MIRROR": (top / "missing").as_uri(),
+        "SWARMBUS_CONDA_MIRROR": (top / "missing").as_uri(),
     }
 
 

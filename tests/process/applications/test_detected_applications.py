@@ -99,7 +99,8 @@ def test_workspace_member_is_deployed_with_members_that_it_depends_on(node: Swar
         "apps/member/server.js": "const page = require('fs').readFileSync(require.resolve('text/page'))\n"
         "require('http').createServer((request, response) => response.end(page)).listen(process.env.PORT)",
     }
-    env = {"NPM_CONFIG_OFFLINE": "true", "NODEJS_ORG_MIRROR": (tmp_path / "missing").as_uri()}
+    mirror = (tmp_path / "missing").as_uri()
+    env = {"NPM_CONFIG_OFFLINE": "true", "NODEJS_ORG_MIRROR": mirror, "SWARMBUS_CONDA_MIRROR": mirror}
     caches = {"XDG_CACHE_HOME": str(tmp_path / "cache"), "NPM_CONFIG_CACHE": str(tmp_path / "npm")}
     output = deploy(node, write_files(tmp_path / "root", files) / "apps/member", **env, **caches)
     assert fetch_start_page(node, output) == "hello"
