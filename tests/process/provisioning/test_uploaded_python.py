@@ -19,7 +19,7 @@ pytestmark = [
     pytest.mark.process,
     pytest.mark.timeout(900),
     pytest.mark.skipif(MISSING != "" or not shutil.which("sudo"), reason=MISSING or "needs sudo"),
-    pytest.mark.skipif(INTERPRETER is None or not find_uv(), reason="needs uv and a relocatable interpreter"),
+    pytest.mark.skipif(not find_uv(), reason="needs uv"),
 ]
 FAILING = "#!/bin/sh\nexit 1\n"
 OTHER_VERSION = """#!/bin/sh
@@ -69,6 +69,7 @@ def test_sudo_user_installs_upgrades_and_uninstalls_node_on_host_without_python(
         assert host.run("ls /opt") == ""
 
 
+@pytest.mark.skipif(INTERPRETER is None, reason="needs a relocatable interpreter")
 def test_init_uploads_python_without_tar_for_user_without_root_when_python_is_prerelease(tmp_path: Path) -> None:
     uv = uv_environment(tmp_path)
     with create_host(tmp_path, "bob", PYTHON_RC) as host:
