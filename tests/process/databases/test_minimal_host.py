@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -12,6 +13,7 @@ import pytest
 
 from swarmbus.features.databases.records import Engine
 from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS
+from swarmbus.kit.model.storage.volume_copies import CACHE
 from tests.support.hosts import minimal_root, ssh_machine
 from tests.support.hosts.minimal_root import MinimalRoot
 from tests.support.hosts.netns import BridgedHosts
@@ -118,6 +120,20 @@ def test_runtime_links_only_to_itself_and_glibc(engine: Engine, major: int) -> N
     assert len(links) > len(files)
     outside = {(file, name) for file, name, to in links if not to.startswith(str(runtime)) and not GLIBC.match(name)}
     assert outside == set()
+
+
+def test_restic_gets_certificates_of_runtime_only_if_host_has_none(tmp_path: Path) -> None:
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "bin/restic").write_text('#!/bin/sh\necho "CA file: $SSL_CERT_FILE"\n')
+    (tmp_path / "bin/restic").chmod(0o755)
+    variables = {"SWARMBUS_RUNTIME_RESTIC": str(tmp_path), CACHE: str(tmp_path / "cache")}
+    script = "from swarmbus.features.volume_backups.programs.restic import ResticRepository\n"
+    script += f"print(ResticRepository('shop', 's3://127.0.0.1/bucket', None, {variables}).run('version'))"
+    with MinimalRoot(tmp_path / "root") as root:
+        assert f"CA file: {tmp_path}/ssl/cacert.pem" in root.run(sys.executable, "-c", script).stdout
+        root.run("install", "-D", "/dev/null", "/etc/ssl/certs/ca-certificates.crt")
+        assert root.run(sys.executable, "-c", script).stdout.strip() == "CA file:"
+    assert all((install_runtime(each, ENGINE_VERSIONS[each][0]) / "ssl/cacert.pem").is_file() for each in Engine)
 
 
 def test_file_finds_its_magic_database_after_relocation(tmp_path: Path) -> None:

@@ -37,6 +37,7 @@ BASE = Path(sys.prefix, "minimal-root", hashlib.sha256(PACKAGES.encode()).hexdig
 MISSING = "" if os.geteuid() == 0 and BASE.exists() else "needs root, and the minimal Debian from `make test-deps`"
 USER, USER_ID = "alice", 4712
 """An ordinary user, whose home directory is private."""
+USER_HOME = Path("/home", USER)
 _PATH = "/usr/local/bin:/usr/sbin:/usr/bin"
 # A process in a chroot can't create the user namespace that bubblewrap needs, so this uses pivot_root.
 _ENTER = """
@@ -95,7 +96,7 @@ class MinimalRoot:
 
     def wrapper(self, user: str = "root", *, cwd: Path | str = "/") -> tuple[str, ...]:
         """Return the command prefix that runs a command inside, as root or ``USER``. The command keeps the PID."""
-        uid, home = {"root": (0, "/root"), USER: (USER_ID, f"/home/{USER}")}[user]
+        uid, home = {"root": (0, "/root"), USER: (USER_ID, USER_HOME)}[user]
         enter = ("nsenter", f"--target={self._holder.pid}", "--mount", "--net", f"--setuid={uid}", f"--setgid={uid}")
         return (*enter, "/usr/bin/env", f"--chdir={cwd}", f"PATH={_PATH}", f"HOME={home}", f"USER={user}")
 
@@ -149,7 +150,7 @@ def build_base() -> None:
     command = ("unshare", "--mount", "mmdebstrap", *options, f"--include={PACKAGES}", suite, root, find_source(suite))
     subprocess.run(command, check=True)
     lines = {
-        "passwd": f"{USER}:x:{USER_ID}:{USER_ID}::/home/{USER}:/bin/sh",
+        "passwd": f"{USER}:x:{USER_ID}:{USER_ID}::{USER_HOME}:/bin/sh",
         "group": f"{USER}:x:{USER_ID}:",
         "hosts": "127.0.0.1 localhost",
     }

@@ -164,3 +164,12 @@ def test_gap_warning_lasts_until_day_after_next_backup() -> None:
     manifest, coverage = make_archive([1, 3], (1, 1), (3, 3))
     manifest = replace(manifest, gaps=(Gap(last_commit_at=DAY_S + HOUR_S, next_segment=3),))
     assert [list_codes(manifest, coverage, day * DAY_S) for day in (3.9, 4.1)] == [["archive-gap"], []]
+
+
+def test_failed_backup_makes_wal_useless_only_if_acknowledged_and_without_base_backup() -> None:
+    manifest, coverage = make_archive([], (1, 5))
+    failed = replace(manifest, backup_job=JobState(error="failed"))
+    assert schedule.find_useless_lsn(manifest, coverage) == 0
+    assert schedule.find_useless_lsn(failed, coverage) == 5 * SEGMENT + 500
+    assert schedule.find_useless_lsn(replace(failed, is_replicated=True, acknowledged_lsn=SEGMENT), coverage) == SEGMENT
+    assert schedule.find_useless_lsn(replace(failed, backups=(make_backup(2),)), coverage) == 0

@@ -50,7 +50,7 @@ from swarmbus.kit.model.storage.local_volumes import HeldVolume, VolumeKey, get_
 from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN
 from swarmbus.kit.model.workloads.leases import LEASE_PLUGIN
 from swarmbus.kit.model.workloads.runtime_images import RUNTIME_PLUGIN
-from swarmbus.kit.model.workloads.task_reports import StatusReport
+from swarmbus.kit.model.workloads.task_reports import StatusReport, StatusWarning
 from swarmbus.kit.state.transaction import build_update_op, create
 from swarmbus.operations.context import CallbackReporter, Context
 from tests.support.running import run_async
@@ -91,13 +91,13 @@ class Cluster(MemorySwarm):
         engine = replace(description.engine, plugins=(RUNTIME_PLUGIN, LEASE_PLUGIN, CONFINEMENT_PLUGIN, OVERLAY_PLUGIN))
         return self.add_node(name, description=replace(description, engine=engine), role=role).id
 
-    def add_database(self, database: Database) -> None:
+    def add_database(self, database: Database, image: str = "") -> None:
         ids = {name: SecretId(name) for name in specs.list_secret_files(database)}
         for name, secret_id in ids.items():
             spec = SecretSpec(annotations=specs.build_annotations(database, name), data=b"x")
             self.write(create(Secret(id=secret_id, spec=spec)))
         network = self.create_network("network", driver=DriverConfig(name="overlay")) if database.has_network else None
-        references = specs.References(image="", secret_ids=ids, network_id=network.id if network else None)
+        references = specs.References(image=image, secret_ids=ids, network_id=network.id if network else None)
         self.create_service(specs.build_server_spec(database, references))
         self.create_service(specs.build_archiver_spec(database, references))
         self.advance_time(1)
@@ -534,3 +534,14 @@ def test_copy_of_rejoined_host_is_marked_as_old() -> None:
     cluster.advance_time(REJOIN_S)
     cluster.report()
     assert cluster.list_issues().keys() == {f"{VOLUMES[3]}@n4"}
+
+
+@pytest.mark.parametrize(("tag", "is_reported"), [("18.6", True), ("18.6_pgvector0.8.1", False)])
+def test_failed_backup_has_update_as_remedy_when_runtime_lacks_file(tag: str, is_reported: bool) -> None:
+    cluster = Cluster(None)
+    cluster.add_database(DATABASE, f"127.0.0.1:4250/swarmbus-runtimes/postgres:{tag}@sha256:{'0' * 64}")
+    assert "runtime" not in cluster.list_issues()
+    (task,) = cluster.running(definitions.get_archiver_name(NAME))
+    report = StatusReport(warnings=(StatusWarning(code="backup-failed", message="failed"),))
+    cluster.reports.record_results(task.node_id, [StatusResult(task_id=task.id, report=report)], cluster.now)
+    assert any(f"swarmctl db update {NAME}" in each.remedy for each in cluster.list_issues().values()) == is_reported
