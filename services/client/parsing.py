@@ -9,7 +9,6 @@ import csv
 import re
 from collections.abc import Iterable
 from datetime import datetime
-from ipaddress import IPv6Address, ip_address
 
 from msgspec.structs import replace
 
@@ -119,6 +118,8 @@ def parse_listen_address(text: str, path: str) -> tuple[str, ...]:
     """Parse a port's address into ``IngressConfig.addresses``. An empty address means all addresses."""
     if not text:
         return ()
+    from ipaddress import IPv6Address, ip_address  # noqa: PLC0415 - most commands parse no address
+
     hint = "use an address such as 127.0.0.1 or [::1], or omit it to listen on all addresses"
     try:
         address = ip_address(text[1:-1] if text.startswith("[") and text.endswith("]") else text)
