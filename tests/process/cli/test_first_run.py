@@ -24,6 +24,7 @@ from tests.support.readme import follow, read_first_run
 from tests.support.third_party import language_runtimes
 from tests.support.waiting import wait_until
 
+ROOT_HOME, USER_HOME = Path("/root"), Path("/home", USER)
 MISSING = minimal_root.MISSING or language_runtimes.MISSING
 pytestmark = [pytest.mark.process, pytest.mark.skipif(bool(MISSING), reason=MISSING), pytest.mark.timeout(400)]
 
@@ -47,7 +48,7 @@ def install_in_home_of_root(host: MinimalRoot) -> Path:
     python, library = Path(sys.executable).resolve(), Path(sysconfig.get_path("stdlib"))
     script = 'mkdir -p 3.x.y/bin "3.x.y/lib/$2"; cp "$0" 3.x.y/bin; mount --bind "$1" "3.x.y/lib/$2"; ln -s 3.x.y 3.x'
     host.run("sh", "-ec", script, python, library, library.name, cwd="/root")
-    return host.install("/root/.venvs/swarmbus", python=f"/root/3.x/bin/{python.name}")
+    return host.install(ROOT_HOME / ".venvs/swarmbus", python=ROOT_HOME / "3.x/bin" / python.name)
 
 
 @contextmanager
@@ -78,7 +79,7 @@ def test_root_with_private_python_and_failing_bubblewrap(host: MinimalRoot, dire
     host.path("/usr/bin/bwrap").write_text("#!/bin/sh\necho 'bwrap: Operation not permitted' >&2\nexit 1\n")
     with first_run(host, directory, install_in_home_of_root(host), "/root") as shell:
         assert host.path("/root").stat().st_mode & 0o777 == 0o700
-        created = shell.run("swarmctl service create --name job --driver process -e OUT=/root/out -- sleep 1000")[1]
+        created = shell.run("swarmctl service create --name job --driver process -e OUT=/root -- sleep 1000")[1]
         assert "runs as root to reach a path in /root" in created
         issue = re.compile(r"service job runs as root.*?`(swarmctl [^`]*)`", re.DOTALL)
         remedy = wait_until(lambda: issue.search(shell.run("swarmctl why")[1]), "the task is reported")[1]
@@ -102,7 +103,7 @@ def test_root_without_bubblewrap(host: MinimalRoot, directory: Path) -> None:
 @pytest.mark.slow
 def test_ordinary_user(host: MinimalRoot, directory: Path) -> None:
     host.path("/usr/bin/bwrap").unlink()
-    with first_run(host, directory, host.install(f"/home/{USER}/.venvs/swarmbus"), f"/home/{USER}", USER) as shell:
+    with first_run(host, directory, host.install(USER_HOME / ".venvs/swarmbus"), str(USER_HOME), USER) as shell:
         assert int(shell.run("swarmctl exec todo_db id -u")[1]) == USER_ID
 
 

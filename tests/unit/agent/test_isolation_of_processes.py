@@ -89,7 +89,7 @@ def test_sandbox_does_not_mount_project_directory_that_contains_node_state(home_
         "root:pw@tcp(db:3306)/root",
         "root:pw@/root",
         "postgres://app:a'b=/root:c@db/app",
-        "postgres://db/app?sslrootcert=/root/ca.pem",
+        "postgres://db/app?sslrootcert=/root",
         "http://[::1]/root",
         "${SCHEME}://root:pw@db",
         "https://example.org/~/root",

@@ -78,7 +78,7 @@ def _is_kernel_path(path: Path) -> bool:
 
 def _list_texts(container: ContainerSpec) -> tuple[str, ...]:
     variables = (entry.partition("=")[::2] for entry in container.env)
-    # The first item of a list such as PYTHONPATH=lib:/root/lib isn't a host's name.
+    # The first item of a list such as PYTHONPATH=lib:/srv/lib isn't a host's name.
     values = (f":{value}" if _SEARCH_PATH_NAME.fullmatch(name) else value for name, value in variables)
     return (container.dir, *container.command, *container.args, *values)
 
