@@ -14,6 +14,7 @@ from typing import IO, Final, Self
 
 from swarmbus.kit import portable
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.runtime.host.dynamic_users import is_task_group
 
 READ_BYTES: Final = 1 << 20
 
@@ -171,12 +172,13 @@ def remove_atomically(path: Path) -> None:
 def make_directory(path: Path, *, mode: int = 0o700) -> None:
     """Create a directory with exactly this mode, and parents that other users can't write to.
 
-    An existing directory's contents are preserved.
+    An existing directory's contents are preserved. So is the right of a node's tasks to traverse it, because they keep
+    running while the node's processes stop and start.
     """
     for missing in reversed([parent for parent in path.parents if not parent.exists()]):
         missing.mkdir(mode=0o755, exist_ok=True)
     path.mkdir(exist_ok=True)
-    path.chmod(mode)
+    path.chmod(mode | 0o010 if is_task_group(path.stat().st_gid) else mode)
 
 
 class FileLock:

@@ -24,7 +24,6 @@ from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.lifecycle.exit_codes import ExitCode, exit_code_from_error
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.runtime.files import FileLock, make_directory, write_atomic
-from swarmbus.kit.runtime.host.dynamic_users import get_tasks_group_id
 from swarmbus.kit.runtime.host.former_node_ids import FORMER_IDS, VOLUME_RECORDS, record_former_node_id
 from swarmbus.kit.runtime.host.ownership import find_ownership_problem
 from swarmbus.kit.runtime.log import Log
@@ -69,11 +68,11 @@ class Layout:
             self._check_owner(tuple(Path(each).parent for each in sockets))
             self._created = not self.state_dir.exists()
             self._created_run = not self.run_dir.exists()
-            _make_state_directory(self.state_dir, 0o700)
+            make_directory(self.state_dir)
             self._lock.acquire()
             self._claimed = True
             for name, mode in DIRECTORIES:
-                _make_state_directory(self.state_dir / name, mode)
+                make_directory(self.state_dir / name, mode=mode)
         except OSError as error:
             own = "; start the node as root, or use a directory that you own: --state-dir ~/.local/state/swarmbus"
             hint = own if isinstance(error, PermissionError) else ""
@@ -177,12 +176,6 @@ class Layout:
         if self._created and {path.name for path in self.state_dir.iterdir()} == {".lock"}:
             (self.state_dir / ".lock").unlink()
             self.state_dir.rmdir()
-
-
-def _make_state_directory(path: Path, mode: int) -> None:
-    """Create a directory or reset its mode. Tasks keep their access, because they run while the node restarts."""
-    is_used_by_tasks = os.geteuid() == 0 and path.exists() and path.stat().st_gid == get_tasks_group_id()
-    make_directory(path, mode=mode | 0o010 if is_used_by_tasks else mode)
 
 
 def _remove_path(path: Path) -> None:

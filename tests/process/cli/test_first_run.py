@@ -85,6 +85,10 @@ def test_root_with_private_python_and_failing_bubblewrap(host: MinimalRoot, dire
         remedy = wait_until(lambda: issue.search(shell.run("swarmctl why")[1]), "the task is reported")[1]
         assert shell.run(remedy)[0] == 0
         wait_until(lambda: "runs as root" not in shell.run("swarmctl why")[1], "the issue is resolved")
+        # Tasks keep running, and need their files, while the node is down.
+        assert shell.run("supervisor down --state-dir ~/swarm/n1")[0] == 0
+        for name in ("", "worker", "worker/process", "worker/volumes", "worker/runtimes"):
+            assert host.path(ROOT_HOME / "swarm/n1" / name).stat().st_mode & 0o010, name
 
 
 @pytest.mark.slow

@@ -18,6 +18,7 @@ from swarmbus.agent.drivers.isolation import path_exposure, process
 from swarmbus.agent.shell.health import run_command
 from swarmbus.kit.model.specs import ContainerSpec, Mount
 from swarmbus.kit.model.states import MountType
+from swarmbus.kit.runtime.files import make_directory
 from swarmbus.kit.runtime.host.system_commands import run_program
 from swarmbus.supervisor.shell.layout import Layout
 from tests.support.components.process_tasks import NODE, ProcessDriverHarness, bundle_of, logged, run, text_of
@@ -144,7 +145,10 @@ def test_local_user_can_access_nothing_in_state_directory(has_sandbox: bool) -> 
         controller = await start(shop, "t1", f"{WRITE}; exec sleep 1000", has_sandbox=has_sandbox, mounts=DATA)
         await logged(controller, "written")
         assert list_accessible_paths(shop.state_dir) == []
+        # The node's processes do this when they stop or start.
         claim(shop.state_dir)
+        for name in ("worker", "worker/volumes", "worker/process", "worker/process/t1"):
+            make_directory(shop.state_dir / name)
         assert (await run_command(controller, ("sh", "-c", WRITE), 30.0)).output == b"written\n"
 
     run(work)

@@ -24,12 +24,10 @@ _OWNER, _USER, _GROUP, _MASK, _OTHERS = 0x01, 0x02, 0x04, 0x10, 0x20
 
 def grant_tasks_access(path: Path, state_dir: Path) -> None:
     """Let the tasks' group traverse, but not list, the parents of a path in ``worker/``."""
-    worker_dir = state_dir / "worker"
-    for directory in (state_dir, worker_dir):
-        os.chown(directory, -1, get_tasks_group_id())
-        _add_permissions(directory, stat.S_IXGRP)
-    for directory in path.relative_to(worker_dir).parents[:-1]:
-        _add_permissions(worker_dir / directory, stat.S_IXGRP | stat.S_IXOTH)
+    for name in path.relative_to(state_dir).parents:
+        os.chown(state_dir / name, -1, get_tasks_group_id())
+        # Below worker/, the tasks of earlier versions count as other users.
+        _add_permissions(state_dir / name, stat.S_IXGRP | (stat.S_IXOTH if len(name.parts) > 1 else 0))
 
 
 def grant_earlier_tasks_access(uids: Collection[int], state_dir: Path) -> bool:

@@ -5,6 +5,8 @@ The IDs are outside the ranges that systems normally use.
 
 from __future__ import annotations
 
+import os
+import sys
 import zlib
 from functools import cache
 from typing import Final
@@ -35,6 +37,13 @@ def get_volumes_group_id() -> int:
 def get_tasks_group_id() -> int:
     """Return the group whose members may traverse the node's state directory."""
     return _get_dynamic_uid_range()[0] - 1
+
+
+def is_task_group(gid: int) -> bool:
+    """Return whether a group is one of those two. Only a node that runs as root uses them."""
+    if sys.platform != "linux" or os.geteuid() != 0 or gid == 0:
+        return False
+    return gid in {get_volumes_group_id(), get_tasks_group_id()}
 
 
 @cache
