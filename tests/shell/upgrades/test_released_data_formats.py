@@ -38,6 +38,7 @@ CONTENTS = {
     "0.2.0": ({Service: 1, Secret: 1, Config: 1}, "127.0.0.1:28900", 0),
     "c3de6fb2": ({Service: 1}, "127.0.0.1:18004", 0),
     "0.4.0": ({Service: 2, Secret: 2, Config: 1}, "127.0.0.1:28940", 0),
+    "34a673b1": ({Service: 14, Secret: 6, Config: 2, Network: 3}, "127.0.0.1:18400", 0),
 }
 """The objects, the manager's address, and the number of native tasks in each sample."""
 
@@ -70,14 +71,19 @@ def test_released_state_directory_and_backup_load_with_same_objects(sample: Path
         msgspec.json.decode(prepared.read_bytes(), type=PreparedTaskRecord)
 
 
-def test_released_state_has_readable_releases_sign_ins_and_registry_login(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("sample", "releases", "sign_ins", "registry", "username"),
+    [("0.4.0", [1, 2], [(1, 1)], "registry.example", "ci"), ("34a673b1", [1, 1, 2, 2], [], "127.0.0.1:9", "ana")],
+)
+def test_released_state_has_readable_releases_sign_ins_and_registry_login(
+    tmp_path: Path, *, sample: str, releases: list[int], sign_ins: list[tuple[int, int]], registry: str, username: str
+) -> None:
     """These records are payloads, so the store would load even if their formats had changed."""
-    inspection = RaftFileInspector(extract_state_directory(ROOT / "tests" / "samples" / "0.4.0", tmp_path))
+    inspection = RaftFileInspector(extract_state_directory(ROOT / "tests" / "samples" / sample, tmp_path))
     store = inspection.replay_log(inspection.log.entries.last_index).state
     resources = list(store.resources.values())
-    assert [record.release.number for record in decode_releases(resources)] == [1, 2]
-    (sign_ins,) = filter(None, map(decode_sign_ins, resources))
-    assert (len(sign_ins.links), len(sign_ins.sessions)) == (1, 1)
+    assert [record.release.number for record in decode_releases(resources)] == releases
+    assert [(len(each.links), len(each.sessions)) for each in map(decode_sign_ins, resources) if each] == sign_ins
     (login,) = filter(get_login_scope, store.secrets.values())
-    assert get_login_scope(login) == ("registry.example", "")
-    assert decode_auth(get_secret_auth(login))["username"] == "ci"
+    assert get_login_scope(login) == (registry, "")
+    assert decode_auth(get_secret_auth(login))["username"] == username
