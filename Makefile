@@ -1,4 +1,5 @@
-# `make demo` and `make test` need only Python 3.11 or newer with its venv module. See CONTRIBUTING.md for the test tiers.
+# `make demo` and `make test` need only Python 3.11 or newer with its venv module.
+# docs/internals/testing.md describes the other targets.
 PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
@@ -8,6 +9,7 @@ READY := $(VENV)/.ready
 ARGS ?=
 SEED ?=
 BASE ?=
+ONLY ?=
 # SHARD=2/6 runs the second of six parts of a test target.
 export TEST_SHARD = $(SHARD)
 SECONDS ?= 600
@@ -16,8 +18,9 @@ EACH := $(MAKE) --no-print-directory --keep-going --jobs=1
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo up test test-changed changed lint check test-gate gate test-rest test-full test-integration test-deps \
-	test-system test-lowest test-conda explore mutations bench oracle sim churn chaos fuzz soak docs format package clean
+.PHONY: help demo up test test-changed changed lint check test-gate gate test-ci test-rest test-servers test-full \
+	test-integration test-deps test-system test-lowest test-conda explore mutations bench oracle \
+	sim churn chaos fuzz soak docs format package clean
 
 help: ## list the targets
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
@@ -61,17 +64,23 @@ test-gate: $(READY) ## as root: run `test`, `check`, all tests without real node
 gate: $(READY)
 	@$(BIN)/python -m tests.run gate $(ARGS)
 
-test-rest: $(READY) ## as root: run the tests that `test-gate` leaves out
+test-ci: $(READY) ## as root: run the gate's longer tests, the Compose cluster, and the tests that guard data or permissions
+	@$(BIN)/python -m tests.run ci $(ARGS)
+
+test-rest: $(READY) ## as root: run the tests that CI leaves out, except those on virtual machines
 	@$(BIN)/python -m tests.run rest $(ARGS)
 
-test-full: $(READY) ## as root: run every test; SHARD=2/6 runs the second of six parts
-	@$(EACH) test-gate $(if $(filter-out 1/%,$(SHARD)),,test-lowest test-conda) test-rest
+test-servers: $(READY) ## as root: run the tests on virtual machines
+	@$(BIN)/python -m tests.run servers $(ARGS)
+
+test-full: $(READY) ## as root: run every test, or resume on the same commit; SHARD=2/6 runs the second of six parts
+	@$(BIN)/python -m tests.full
 
 test-integration: $(READY) ## run tests of real processes, property tests, and driver conformance
 	@$(BIN)/python -m tests.run integration $(ARGS)
 
-test-deps: $(READY) ## as root: install the system packages that the tests need
-	@./tools/test-deps "$(VENV)"
+test-deps: $(READY) ## as root: install the system packages that the tests need; ONLY=ci omits those of `test-full`
+	@./tools/test-deps "$(VENV)" $(ONLY)
 
 test-system: $(READY) ## as root: run tests with Docker, overlay networks, ssh, a browser, databases, and faults
 	@$(BIN)/python -m tests.run system $(ARGS)

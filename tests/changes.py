@@ -2,7 +2,7 @@
 
 Nearly every test of real nodes runs nearly all of the code, so following imports through the source would
 select every test. A file is selected if it's close to the change: it imports or names a changed file. A file that only shares
-a package with the change is selected if it's short. CI runs the others.
+a package with the change is selected if it's short. `make test-full` runs the others.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from tests.costs import read_costs
 from tests.scheduling import (
     ROOT,
     SPLIT_DIRECTORIES,
-    UNKNOWN_FILE_S,
     find_feature,
     find_package_tests,
+    guess_file_s,
     run_git,
     split_terms,
 )
@@ -33,7 +33,14 @@ REPOSITORY_RULES = "tests/tidy/"
 RULES_FILE_MAX_S = 15.0
 ENVIRONMENT_TESTS = (REPOSITORY_RULES, "tests/smoke/")
 TESTS_BY_PREFIX = {
-    ("pyproject.toml", "requirements", "Makefile", "tools/bootstrap", "tests/run.py"): ENVIRONMENT_TESTS,
+    (
+        "pyproject.toml",
+        "requirements",
+        "Makefile",
+        "tools/bootstrap",
+        "tests/run.py",
+        "tests/outcomes.py",
+    ): ENVIRONMENT_TESTS,
     ("tests/conftest.py", "tests/tiers.py", "tests/scheduling.py", "tests/time_limits.py"): ENVIRONMENT_TESTS,
     (".ci/", ".github/", "tests/costs.txt"): (REPOSITORY_RULES,),
     ("Dockerfile", ".dockerignore", "compose.yaml", "tools/container-node"): ("tests/container/",),
@@ -89,7 +96,7 @@ class Suite:
         return max(longest_s, sum(cpu for _, cpu in costs) / cores, sum(elapsed for elapsed, _ in costs) / cores / 2)
 
     def _cost(self, file: str) -> tuple[float, float]:
-        unknown_s = UNKNOWN_UNIT_FILE_S if file.startswith("tests/unit/") else UNKNOWN_FILE_S
+        unknown_s = UNKNOWN_UNIT_FILE_S if file.startswith("tests/unit/") else guess_file_s(file)
         return self._costs.get(file, (unknown_s, unknown_s))
 
     def _find_related(self, path: str) -> tuple[set[str], set[str]]:
@@ -175,7 +182,7 @@ def describe_selection(suite: Suite, selection: Selection) -> list[str]:
     for path in sorted(set(selection.selected.values())):
         lines += [f"for {path}:", *(f"  {file}" for file, cause in selection.selected.items() if cause == path)]
     if selection.left_out:
-        lines += ["left to CI, because they are long and less closely related:"]
+        lines += ["left out, because they are long and less closely related:"]
         lines += [f"  {file}" for file in selection.left_out]
     minutes = suite.estimate_s(selection.selected, len(os.sched_getaffinity(0))) / 60
     return [*lines, f"selected {len(selection.selected)} test files, which take about {minutes:.1f} minutes"]

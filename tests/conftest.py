@@ -16,7 +16,7 @@ from hypothesis.internal.conjecture import providers
 from xdist.remote import Producer
 from xdist.scheduler import LoadFileScheduling
 
-from tests import scheduling, time_limits
+from tests import outcomes, scheduling, time_limits
 from tests.costs import CostRecorder, read_costs
 from tests.support.hosts.private_network import private_network
 from tests.support.paths import PACKAGE_CACHE
@@ -42,6 +42,7 @@ os.environ["SWARMBUS_PACKAGE_CACHE"] = str(PACKAGE_CACHE)
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
     pluginmanager.register(time_limits)
+    pluginmanager.register(outcomes)
     parser.addoption("--tier", choices=(*RUNS, CHANGED), help="run only the tests of this tier")
     parser.addoption(
         "--with-slow",
@@ -89,10 +90,6 @@ def _schedule(config: pytest.Config, run: str, items: list[pytest.Item]) -> list
     if shard := config.getoption("--shard"):
         units = scheduling.select_shard(unit_s, *scheduling.parse_shard(shard))
         items = [item for item in items if scheduling.unit_of(item.nodeid) in units]
-    if config.getoption("--start-until"):
-        texts = {path: (config.rootpath / path).read_text() for path in {scheduling.file_of(each) for each in unit_s}}
-        files = scheduling.rotate(texts, *scheduling.read_change(os.environ.get("TEST_BASE", "")))
-        return sorted(items, key=lambda item: files.index(scheduling.file_of(item.nodeid)))
     # The longest units start first, so that all workers finish at about the same time.
     return items if run in PATHS else sorted(items, key=lambda item: -unit_s[scheduling.unit_of(item.nodeid)])
 
@@ -105,15 +102,10 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     skipped = terminalreporter.stats.get("skipped", [])
-    for reason, title in (
-        (time_limits.NOT_REACHED, "not reached: {} tests, which `make test-full` runs"),
-        (time_limits.NOT_FINISHED, "WARNING: not finished: {} tests, which are slow or hang"),
-        (NEEDS_ROOT, "not run: {} tests, which need root and `make test-deps`"),
-    ):
-        if files := Counter(map(scheduling.file_of, {each.nodeid for each in skipped if reason in each.longreprtext})):
-            terminalreporter.section(title.format(files.total()))
-            for file, count in sorted(files.items()):
-                terminalreporter.write_line(f"{file}: {count}")
+    if files := Counter(map(scheduling.file_of, {each.nodeid for each in skipped if NEEDS_ROOT in each.longreprtext})):
+        terminalreporter.section(f"not run: {files.total()} tests, which need root and `make test-deps`")
+        for file, count in sorted(files.items()):
+            terminalreporter.write_line(f"{file}: {count}")
 
 
 def pytest_collection_finish() -> None:
@@ -126,9 +118,6 @@ def pytest_collection_finish() -> None:
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
     tier = item.config.getoption("--tier")
-    if report.skipped and tier == "quick" and os.environ.get("CI"):
-        report.outcome = "failed"
-        report.longrepr = f"{report.longrepr}\nCI runs no other tier with this test: mark it with pytest.mark.system"
     if report.failed:
         report.sections.append(("replay", f"TEST_SEED={SEED} PYTHONHASHSEED={SEED} pytest '{item.nodeid}'"))
         if tier == "explore" and tier_of(item) != "explore":

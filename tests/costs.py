@@ -1,4 +1,7 @@
-"""Records the time that each test file takes. ``TEST_COSTS=tests/costs.txt make test-full`` updates the saved times."""
+"""Records the time that each test file takes. The times set the order of a run, and never what CI runs.
+
+``TEST_COSTS=tests/costs.txt make test check test-ci test-rest`` updates the saved times. Don't edit them by hand.
+"""
 
 from __future__ import annotations
 

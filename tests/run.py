@@ -26,7 +26,7 @@ from tests.support.seeds import SEED, saved_seeds
 from tests.tiers import CHANGED, PATHS, RUNS
 
 ROOT = Path(__file__).parents[1]
-REPLAYED_TIERS = {"gate": ("integration", "system")}
+REPLAYED_TIERS = dict.fromkeys(("gate", "ci"), ("integration", "system"))
 """A run replays the saved seeds of its own tier, and of these."""
 NAMESPACES = ("unshare", "--pid", "--fork", "--kill-child", "--mount-proc")
 PRIVATE_DIRECTORIES = ("/run/netns", "/run/swarmbus", "/run/wireguard", "/etc/netns", "/dev/shm")
@@ -46,9 +46,9 @@ def main(arguments: list[str]) -> int:
         sys.exit(str(error))
     become_subreaper()
     _handle_signals()
-    # Tests of real processes spend most of their time waiting, so those runs get two workers per core.
-    by_file = tier not in PATHS
-    workers = os.environ.get("TEST_WORKERS") or str(len(os.sched_getaffinity(0)) * (2 if by_file else 1))
+    # Tests of real processes spend most of their time waiting, so those runs get more workers than cores.
+    by_file, cores = tier not in PATHS, len(os.sched_getaffinity(0))
+    workers = os.environ.get("TEST_WORKERS") or str(2 * cores + 1 if by_file and tier != "servers" else cores)
     distribution = ("--dist", "loadfile", "--no-loadscope-reorder") if by_file else ("--dist", "worksteal")
     named = any(option.startswith("tests/") for option in options)
     paths = [] if named else [f"tests/{path}" for path in PATHS.get(tier, ())]
@@ -60,6 +60,11 @@ def main(arguments: list[str]) -> int:
     _print_line(f"running {tier} with TEST_SEED={seed}")
     started_at = time.monotonic()
     selection = ("--tier", tier, "--shard", f"{number}/{count}", *slow)
+    # Remove these variables, so that they don't apply to a run that a test starts.
+    if os.environ.pop("TEST_NO_SKIPS", "") or (tier == "quick" and os.environ.get("CI")):
+        selection += ("--no-skips",)
+    if journal := os.environ.pop("TEST_JOURNAL", ""):
+        selection += (f"--journal={journal}",)
     code = _pytest(seed, *selection, "-n", workers, *distribution, "--durations", "10", *options, *paths)
     os.environ.pop("TEST_COSTS", None)
     for saved_tier, saved_seed, test in () if options or number > 1 else saved_seeds():

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import hashlib
 import re
 import subprocess
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+
+from tests.tiers import run_of
 
 ROOT = Path(__file__).parents[1]
 SPLIT_DIRECTORIES = ("tests/property/", "tests/sim/")
 """Tests in these directories share no fixtures, so several workers can run one file."""
 UNKNOWN_FILE_S = 2.0
-RECENT_COMMITS = 10
-"""Without a base commit, this many commits count as the change."""
+UNKNOWN_PROCESS_FILE_S = 60.0
 LAYERS = {"core", "shell", "model", "kit"}
 """Directory names that don't identify a subject."""
 
@@ -28,11 +28,16 @@ def unit_of(test: str) -> str:
     return test if test.startswith(SPLIT_DIRECTORIES) else file_of(test)
 
 
+def guess_file_s(file: str) -> float:
+    """Return the seconds to expect of a file without a recorded cost."""
+    return UNKNOWN_PROCESS_FILE_S if run_of(file) in {"rest", "servers"} else UNKNOWN_FILE_S
+
+
 def estimate_units(tests: Sequence[str], file_s: Mapping[str, float]) -> dict[str, float]:
     """Return the expected seconds of each unit."""
     units = dict.fromkeys(map(unit_of, tests))
     parts = Counter(map(file_of, units))
-    return {unit: file_s.get(file_of(unit), UNKNOWN_FILE_S) / parts[file_of(unit)] for unit in units}
+    return {unit: file_s.get(file_of(unit), guess_file_s(unit)) / parts[file_of(unit)] for unit in units}
 
 
 def parse_shard(text: str) -> tuple[int, int]:
@@ -75,26 +80,6 @@ def find_package_tests(files: Mapping[str, str], source: str) -> set[str]:
     statement = f"from swarmbus.{'.'.join(package)}"
     subjects = set(package[-2:-1]) if package[-1] in LAYERS else split_terms(package[-1])
     return {file for file, text in files.items() if statement in text or subjects & split_terms(Path(file).stem)}
-
-
-def rotate(files: Mapping[str, str], changed: Collection[str], commit: str) -> list[str]:
-    """Order test files, given with their text, for a run that may not reach all of them.
-
-    Changed test files come first, and then the files that import a changed package or have its subject in their name.
-    The order within each group depends on the commit, so that different commits leave out different files.
-    """
-    related = {file for path in changed if path.startswith("services/") for file in find_package_tests(files, path)}
-
-    def rank(file: str) -> tuple[bool, bool, bytes]:
-        return file not in changed, file not in related, hashlib.sha256(f"{commit} {file}".encode()).digest()
-
-    return sorted(files, key=rank)
-
-
-def read_change(base: str) -> tuple[set[str], str]:
-    """Return the files that differ from ``base``, and the current commit. Both are empty outside a Git checkout."""
-    base = base or "".join(run_git("rev-list", f"--max-count={RECENT_COMMITS + 1}", "HEAD")[-1:])
-    return set(run_git("diff", "--name-only", base, "--")), "".join(run_git("rev-parse", "HEAD"))
 
 
 def run_git(*arguments: str, root: Path = ROOT) -> list[str]:

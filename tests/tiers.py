@@ -10,16 +10,18 @@ TESTS = Path(__file__).parent
 QUICK_PATHS = ("smoke", "sim/test_short_run.py", "unit", "golden")
 """The longest tests come first."""
 TIERS = ("quick", "check", "integration", "system", "slow", "explore")
-RUNS = (*TIERS, "gate", "rest")
-"""`quick`, `check`, `gate`, and `rest` together run every test exactly once."""
+RUNS = (*TIERS, "gate", "ci", "rest", "servers")
+"""`quick`, `check`, `ci`, `rest`, and `servers` together run every test exactly once. `ci` includes `gate`."""
 CHANGED = "changed"
 """The run that takes tests of any tier from the files that ``tests/changes.py`` selects."""
 PATHS = {"quick": QUICK_PATHS, "check": ("tidy",)}
 """Where to collect these runs. The others collect every directory, so that they can't miss a test."""
 REAL_PROCESS_DIRECTORIES = ("process", "chaos", "conformance", "container")
-PINNED_FILES = (
+GATE_FILES = (
     # Data loss
     "process/cluster/test_backup.py",
+    "process/databases/test_archive.py",
+    "process/databases/test_postgres_server.py",
     "process/volumes/test_foreign_writers.py",
     "process/volumes/test_one_writer.py",
     "process/volumes/test_pinned_volumes_end_to_end.py",
@@ -35,6 +37,7 @@ PINNED_FILES = (
     "process/permissions/test_operator_deployments.py",
     "process/permissions/test_operator_images.py",
     "process/drivers/test_process_isolation.py",
+    "process/permissions/test_task_users.py",
     "process/permissions/test_sensitive_value_redaction.py",
     "process/permissions/test_stack_scoped_permissions.py",
     "process/networks/test_task_firewall.py",
@@ -47,6 +50,61 @@ PINNED_FILES = (
     "process/upgrades/test_upgraded_nodes.py",
 )
 """The tests of real processes that the gate always runs."""
+CI_PATHS = (
+    "container/",
+    # Data
+    "chaos/test_databases.py",
+    "chaos/test_environment_faults.py",
+    "chaos/test_store_kills.py",
+    "chaos/test_whole_nodes.py",
+    "process/agent/test_agent_disk.py",
+    "process/agent/test_leases.py",
+    "process/applications/test_sqlite_applications.py",
+    "process/cli/test_first_run.py",
+    "process/cluster/test_disaster_recovery_guide.py",
+    "process/cluster/test_leaving.py",
+    "process/databases/",
+    "process/provisioning/test_installation_repair.py",
+    "process/provisioning/test_uninstall.py",
+    "process/raft/",
+    "process/swarm_migration/",
+    "process/upgrades/test_released_databases.py",
+    "process/upgrades/test_upgrade_with_database.py",
+    "process/volume_backups/",
+    "process/volume_moves/",
+    "process/volumes/",
+    # Permissions
+    "process/agent/test_secret_variables.py",
+    "process/cluster/test_locked_managers.py",
+    "process/dashboard_access/test_access_routes.py",
+    "process/data_plane/test_http_policies.py",
+    "process/data_plane/test_mesh.py",
+    "process/data_plane/test_task_sockets.py",
+    "process/drivers/test_container_secret_variables.py",
+    "process/drivers/test_process_exec_isolation.py",
+    "process/drivers/test_sandbox.py",
+    "process/drivers/test_sandbox_probe.py",
+    "process/gateway/test_manager_listeners.py",
+    "process/images/test_registry_logins.py",
+    "process/networks/test_forwarding.py",
+    "process/permissions/",
+    "process/upgrades/test_upgrade_discovery.py",
+)
+"""The further tests of real processes that CI always runs. A new file in one of these directories is included."""
+LONG_TESTS = {
+    "chaos/test_rootless_failover.py": "process/databases/test_postgres_members.py",
+    "process/databases/test_dashboard_databases.py": "process/databases/test_recovery.py",
+    "process/databases/test_database_workload.py": "process/databases/test_stack_databases.py",
+    "process/databases/test_installed_node.py": "process/cli/test_first_run.py",
+    "process/databases/test_member_status.py": "chaos/test_databases.py",
+    "process/databases/test_minimal_host.py::test_postgres_": "process/cli/test_first_run.py",
+    "process/databases/test_recipes.py": "process/volumes/test_single_databases.py",
+    "process/releases/test_reference_workload.py": "sim/test_ordinary_edits.py",
+    "process/swarm_migration/test_swarm_migration_guide.py::test_three_": "shell/swarm_migration/test_stack_migration.py",
+}
+"""The tests of data that only `make test-full` runs, by the start of their IDs. Each has a shorter test that CI runs."""
+SERVER_FILES = ("process/provisioning/test_rented_servers.py", "process/upgrades/test_cgroup_repair.py")
+"""Virtual machines need the CPUs to themselves."""
 SYSTEM_DIRECTORIES = ("chaos", "container")
 SYSTEM_MARKERS = ("system", "docker", "netns", "chaos", "skipif")
 """A test with a ``skipif`` condition has a requirement, so it belongs to the tier in which CI meets all requirements."""
@@ -79,16 +137,22 @@ def is_selected(item: pytest.Item, run: str) -> bool:
     tier = tier_of(item)
     if run == CHANGED:
         return tier != "slow" or item.nodeid.partition("::")[0] in item.config.getoption("--with-slow")
-    if run in ("gate", "rest"):
-        return tier not in PATHS and _is_in_gate(item) == (run == "gate")
+    if run not in TIERS:
+        own = "rest" if tier == "slow" else run_of(item.nodeid)
+        return tier not in PATHS and (run == own or (run, own) == ("ci", "gate"))
     return tier == run or (run == "explore" and tier != "slow" and _is_randomized(item))
 
 
-def _is_in_gate(item: pytest.Item) -> bool:
-    path = item.path.relative_to(TESTS)
-    if item.get_closest_marker("slow"):
-        return False
-    return path.parts[0] not in REAL_PROCESS_DIRECTORIES or path.as_posix() in PINNED_FILES
+def run_of(test: str) -> str:
+    """Return the smallest of the runs `gate`, `ci`, `rest`, and `servers` that lists a test's ID."""
+    name = test.removeprefix("tests/")
+    if name.startswith(SERVER_FILES):
+        return "servers"
+    if name.startswith(tuple(LONG_TESTS)):
+        return "rest"
+    if name.partition("/")[0] not in REAL_PROCESS_DIRECTORIES or name.startswith(GATE_FILES):
+        return "gate"
+    return "ci" if name.startswith(CI_PATHS) else "rest"
 
 
 def _is_randomized(item: pytest.Item) -> bool:

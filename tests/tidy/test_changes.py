@@ -72,7 +72,7 @@ def test_changed_feature_selects_its_directories_and_leaves_out_its_long_process
     short = ["tests/process/alerts/test_a.py", "tests/shell/alerts/test_b.py", "tests/unit/alerts/test_c.py"]
     long = "tests/process/alerts/test_d.py"
     texts = dict.fromkeys([*short, long, "tests/shell/cli/test_cli.py"], "")
-    suite = Suite(texts, dict.fromkeys([*short[1:], long], (100.0, 10.0)))
+    suite = Suite(texts, dict.fromkeys([*short[1:], long], (100.0, 10.0)) | {short[0]: (5.0, 1.0)})
     selection = suite.select({"services/features/alerts/cli/formats.py"})
     assert (list(selection.selected), selection.left_out) == (short, [long])
 

@@ -1,4 +1,4 @@
-"""Every test is in a run that CI starts, and no selection is silently empty."""
+"""Every test is in a run, CI runs those that guard data and permissions, and no selection is silently empty."""
 
 from __future__ import annotations
 
@@ -6,29 +6,31 @@ import os
 import re
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
 
 from tests import scheduling
 from tests.costs import read_costs
-from tests.tiers import PINNED_FILES, RUNS, TESTS
+from tests.mutations.data_safety import DATA_SAFETY
+from tests.mutations.guards import GUARDS
+from tests.tiers import CI_PATHS, GATE_FILES, LONG_TESTS, RUNS, SERVER_FILES, TESTS, run_of
 
 ROOT = TESTS.parent
-GATE_CPU_MAX_S = 1700
-"""Two cores have 2,400 CPU seconds in 20 minutes. The remainder is for type checking, collection, and idle time."""
 MEMBERS = {
     "tests/unit/kit/test_validate.py": {"quick"},
     "tests/tidy/test_documents.py": {"check"},
-    "tests/shell/gateway/test_lost_replies.py": {"integration", "gate"},
-    "tests/property/test_route_replica.py": {"integration", "gate", "explore"},
+    "tests/shell/gateway/test_lost_replies.py": {"integration", "gate", "ci"},
+    "tests/property/test_route_replica.py": {"integration", "gate", "ci", "explore"},
     "tests/property/test_fleet_optimum.py::test_spread_placement_matches_minimum_cost_flow_solver_in_100k_cases": {
         "slow",
         "rest",
     },
-    "tests/sim/test_simulator.py::test_new_seeds_satisfy_all_invariants": {"explore", "gate"},
-    "tests/process/permissions/test_operator_images.py": {"system", "gate"},
+    "tests/sim/test_simulator.py::test_new_seeds_satisfy_all_invariants": {"explore", "gate", "ci"},
+    "tests/process/permissions/test_operator_images.py": {"system", "gate", "ci"},
+    "tests/process/databases/test_recovery.py": {"system", "ci"},
+    "tests/process/databases/test_member_status.py": {"system", "rest"},
+    "tests/process/upgrades/test_cgroup_repair.py": {"system", "servers"},
     "tests/process/scaling/test_scaling_cluster.py": {"integration", "rest"},
     "tests/process/data_plane/test_http2_cluster.py": {"system", "rest"},
 }
@@ -79,12 +81,6 @@ def test_workflow_runs_every_shard() -> None:
     assert f"shard: {list(range(1, int(count) + 1))}" in workflow
 
 
-def test_run_past_its_time_limit_lists_files_that_it_did_not_reach() -> None:
-    file = "tests/process/data_plane/test_http2_cluster.py"
-    output = run_pytest("--tier", "rest", "-n", "1", "--start-until", str(time.time() - 1), file)
-    assert re.search(rf"not reached: (\d+) tests.*\n{file}: \1\n", output), output
-
-
 def test_changed_run_has_slow_tests_only_of_edited_files() -> None:
     file = "tests/property/test_fleet_optimum.py"
     default, edited = (set(collect("--tier", "changed", file, *more)) for more in ((), (f"--with-slow={file}",)))
@@ -102,27 +98,14 @@ def test_changed_run_without_root_lists_tests_that_need_it(tmp_path: Path, monke
     assert " passed" in output
 
 
-def test_rotation_starts_with_changed_packages_and_varies_by_commit() -> None:
-    files = {f"tests/process/test_other{number}.py": "" for number in range(20)}
-    first = {
-        "tests/process/test_edited.py": "",
-        "tests/process/volume_backups/test_volume_backups.py": "",
-        "tests/process/test_imports.py": "from swarmbus.gateway.plane.worker import DataPlaneWorker",
-    }
-    changed = {"tests/process/test_edited.py", "services/addons/volume_backups/a.py", "services/gateway/plane/ports.py"}
-    orders = [scheduling.rotate(files | first, changed, commit) for commit in ("a", "a", "b")]
-    assert orders[0] == orders[1] != orders[2]
-    assert all(order[0] == "tests/process/test_edited.py" and set(order[:3]) == set(first) for order in orders)
+def test_listed_tests_exist() -> None:
+    recorded = (file.removeprefix("tests/") for _, file in read_costs())
+    for name in (*GATE_FILES, *CI_PATHS, *LONG_TESTS, *LONG_TESTS.values(), *SERVER_FILES, *recorded):
+        file, _, function = name.partition("::")
+        assert (TESTS / file).exists(), name
+        assert not function or f"def {function}" in (TESTS / file).read_text(), name
 
 
-def test_pinned_files_exist() -> None:
-    assert [file for file in PINNED_FILES if not (TESTS / file).exists()] == []
-
-
-def test_recorded_cost_of_gate_fits_its_budget() -> None:
-    costs = read_costs()
-    assert {run for run, _ in costs} >= {"quick", "check", "gate", "rest"}, "record a full run with TEST_COSTS"
-    assert (
-        0 < sum(cpu_s for (run, _), (_, cpu_s) in costs.items() if run in ("quick", "check", "gate")) < GATE_CPU_MAX_S
-    )
-    assert [file for _, file in costs if not Path(ROOT, file).exists()] == []
+def test_ci_runs_tests_that_detect_planted_bugs_or_replace_long_tests() -> None:
+    needed = {*LONG_TESTS.values(), *(test for bug in (*DATA_SAFETY, *GUARDS) for test in bug.units)}
+    assert sorted(test for test in needed if run_of(test) not in {"gate", "ci"}) == []

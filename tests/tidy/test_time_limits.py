@@ -50,22 +50,16 @@ def test_slow():
     threading.Event().wait()
 
 def test_later():
-    assert False
-"""
-STOP_SOON = """
-import time
-
-def pytest_collection_finish(session):
-    session.config.option.stop_at = time.time() + 2
+    pass
 """
 
 
-def run_file(directory: Path, text: str) -> subprocess.CompletedProcess[str]:
+def run_file(directory: Path, text: str, *options: str) -> subprocess.CompletedProcess[str]:
     (directory / "test_sample.py").write_text(text)
     command = [sys.executable, "-m", "pytest", "-q", "-ra", "--tb=short", "-p", "tests.time_limits", "--timeout=600"]
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "TEST_TIME_SCALE": "1"}
     return subprocess.run(
-        command, cwd=directory, env=environment, capture_output=True, text=True, check=False, timeout=60
+        [*command, *options], cwd=directory, env=environment, capture_output=True, text=True, check=False, timeout=60
     )
 
 
@@ -81,8 +75,7 @@ def test_hanging_command_of_manual_is_reported_with_its_output_and_frees_shell(t
     assert "42 so far" in output
 
 
-def test_run_interrupts_test_at_its_stop_time_and_shows_traceback(tmp_path: Path) -> None:
-    (tmp_path / "conftest.py").write_text(STOP_SOON)
-    done = run_file(tmp_path, SLOW_TEST)
-    assert done.returncode == 0, done.stdout
-    assert all(text in done.stdout for text in ("not finished", "in test_slow", "not reached", "2 skipped"))
+def test_hanging_test_fails_with_traceback_and_run_continues(tmp_path: Path) -> None:
+    done = run_file(tmp_path, SLOW_TEST, "--timeout=2")
+    assert done.returncode == 1
+    assert all(text in done.stdout for text in ("Timeout", "in test_slow", "1 failed, 1 passed"))

@@ -40,18 +40,19 @@ print(package.parent)
 """
 
 
-def copy_without(feature: str, directory: Path) -> Path:
+def copy_without(directory: Path, *features: str) -> Path:
     package = directory / "swarmbus"
     shutil.copytree(ROOT / "services", package)
-    shutil.rmtree(package / "features" / feature)
     registry = package / "kit" / "features.py"
-    registry.write_text(registry.read_text().replace(f'    "{feature}",\n', ""))
+    for feature in features:
+        shutil.rmtree(package / "features" / feature)
+        registry.write_text(registry.read_text().replace(f'    "{feature}",\n', ""))
     return directory
 
 
 @pytest.mark.parametrize("feature", FEATURES)
-def test_node_deploys_service_without_feature(feature: str, tmp_path: Path) -> None:
-    source, port = copy_without(feature, tmp_path / "source"), free_port()
+def test_modules_and_help_load_without_feature(feature: str, tmp_path: Path) -> None:
+    source = copy_without(tmp_path / "source", feature)
     # Other features deploy through releases, so only the core must import without that one.
     skipped = "swarmbus.features." if feature == "releases" else f"swarmbus.features.{feature}"
     if feature == "volume_backups":  # The remote copies of databases are volume backups.
@@ -61,12 +62,16 @@ def test_node_deploys_service_without_feature(feature: str, tmp_path: Path) -> N
     assert f"  {command}  " in run_release(ROOT, *SWARMCTL, "help", topic)
     assert f"  {command}  " not in run_release(source, *SWARMCTL, "help", topic)
 
+
+@pytest.mark.parametrize("kept", [(), ("releases",)], ids=["core", "releases"])
+def test_node_deploys_service_without_features(kept: tuple[str, ...], tmp_path: Path) -> None:
+    source, port = copy_without(tmp_path / "source", *set(FEATURES) - set(kept)), free_port()
     with Swarm(tmp_path) as swarm:
         node = swarm.node("n1")
         node.source = source
         swarmctl = (*SWARMCTL, "-s", node.start().control_socket)
         server = (sys.executable, "-m", "http.server", "{{.Task.Port}}")
-        if feature == "releases":
+        if not kept:
             flags = ("--name", "shop_web", "--publish", f"{port}:80", "--driver", "process")
             run_release(source, *swarmctl, "service", "create", *flags, "--", *server)
         else:

@@ -1,6 +1,6 @@
 """Builds the kernel and the disk of a rented server in the virtual environment. `make test-deps` runs this as root.
 
-    python -m tests.support.hosts.server_image
+    python -m tests.support.hosts.server_image [--apparmor]
 
 The programs come from a newer Debian release, through this host's mirror. The kernel is User-mode Linux, which needs no
 KVM and runs Python at least ten times as fast as an emulator. Debian's own build of it lacks WireGuard and the IP
@@ -171,6 +171,9 @@ def main() -> int:
     """Build the missing parts, remove outdated ones, and return the exit code."""
     parts = {APPARMOR: build_apparmor, KERNEL.parent: build_kernel, DISK.parent: build_system}
     CACHE.mkdir(exist_ok=True)
+    if sys.argv[1:] == ["--apparmor"]:
+        _build_part(APPARMOR, build_apparmor)
+        return 0
     for outdated in set(CACHE.iterdir()) - {*parts, UV_CACHE}:
         shutil.rmtree(outdated)
     if not all(map(Path.exists, parts)):
