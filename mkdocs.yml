@@ -112,6 +112,7 @@ nav:
           - reference/versions.md
   - Contributing:
       - internals/README.md
+      - internals/development.md
       - internals/writing-a-driver.md
       - internals/testing.md
       - internals/stored-data.md

@@ -1,7 +1,7 @@
 """The typed reasons of task, node, and update statuses, and their wording for users.
 
 Decisions use a reason's code and fields, and never its text. ``legacy_text.py`` returns the reason of a status. These
-types can be stored, so "Version compatibility" in CONTRIBUTING.md applies to them.
+types can be stored, so "Version compatibility" in docs/internals/development.md applies to them.
 """
 
 from __future__ import annotations
