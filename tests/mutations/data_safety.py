@@ -38,7 +38,7 @@ DATA_SAFETY = (
         "two servers can lock one volume",
         "mode | fcntl.LOCK_NB",
         "fcntl.LOCK_SH | fcntl.LOCK_NB",
-        "process/databases/test_postgres_server.py::test_second_server_does_not_start_on_volume_in_use",
+        "shell/databases/test_data_safeguards.py::test_volume_cannot_be_locked_until_its_server_releases_it",
     ),
     _bug(
         "databases/workflows/availability.py",
@@ -47,5 +47,40 @@ DATA_SAFETY = (
         "return True",
         "shell/databases/test_database_conversions.py"
         "::test_first_volume_starts_alone_only_when_its_member_was_last_primary",
+    ),
+    _bug(
+        "databases/workflows/upgrade.py",
+        "an upgrade promotes an outdated copy",
+        "return is_same and current is not None and current.is_stopped",
+        "return True",
+        "shell/databases/test_data_safeguards.py::test_resumed_upgrade_rejects_copy_when_original_has_run_since",
+    ),
+    _bug(
+        "volume_backups/core/restore_target.py",
+        "a restore replaces available data",
+        "if available is not None:",
+        "if False:",
+        "unit/volume_backups/test_restore_target.py::test_restore_is_rejected_when_volume_data_is_still_available",
+    ),
+    _bug(
+        "volume_moves/programs/receiver.py",
+        "a move accepts a damaged copy",
+        "entries, with_content=True)",
+        "entries, with_content=False)",
+        "unit/volume_moves/test_volume_transfer.py::test_move_fails_when_copy_is_damaged_on_disk",
+    ),
+    _bug(
+        "swarm_migration/core/volume_checks.py",
+        "a stack migrates although its volume is missing",
+        "describe_missing_volume(view, pinned), rejects=True",
+        "describe_missing_volume(view, pinned), rejects=False",
+        "shell/swarm_migration/test_stack_migration.py::test_move_is_rejected_when_pinned_volume_is_missing",
+    ),
+    _bug(
+        "releases/workflows/stack/previews.py",
+        "an expiring preview deletes a volume that existed before it",
+        " if not _find_matching_volume_keys(file.name, each, keys))",
+        ")",
+        "unit/cli/test_preview_environments.py::test_preview_volumes_still_expire_after_redeployment",
     ),
 )

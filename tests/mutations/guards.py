@@ -321,4 +321,19 @@ GUARDS = (
         "async with asyncio.Lock():\n            self._unsettled = None",
         "shell/permissions/test_leader_permissions.py",
     ),
+    # -- host paths in a sandbox
+    _guard(
+        "agent/drivers/isolation/argument_paths.py",
+        "a URL counts as a path",
+        '_URL.sub(" ", text)',
+        "text",
+        "unit/agent/test_isolation_of_processes.py::test_url_or_part_of_word_names_no_host_path",
+    ),
+    _guard(
+        "agent/drivers/isolation/argument_paths.py",
+        "an uploaded application names host paths",
+        "    if container.image:\n        return\n",
+        "",
+        "unit/agent/test_isolation_of_processes.py::test_uploaded_application_names_no_host_path",
+    ),
 )

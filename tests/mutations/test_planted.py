@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
-from tests.mutations.__main__ import ROOT, applies
+from pathlib import Path
+
+import pytest
+
+from tests.mutations.__main__ import NOT_RUN, ROOT, _try, applies
+from tests.mutations.data_safety import DATA_SAFETY
 from tests.mutations.guards import GUARDS
-from tests.mutations.planted import PLANTED
+from tests.mutations.planted import PLANTED, Planted
 from tests.mutations.regressions import REGRESSIONS
+from tests.mutations.tree_copy import create_environment
 from tests.support.seeds import SIMULATOR_TESTS, saved_seeds
 
-BUGS = (*PLANTED, *GUARDS, *REGRESSIONS)
+BUGS = (*PLANTED, *GUARDS, *REGRESSIONS, *DATA_SAFETY)
 BUGS_MIN = 40
 
 
@@ -32,6 +38,29 @@ def test_every_test_listed_for_mutation_exists() -> None:
 def test_simulator_bugs_are_guarded_by_scripted_tests_instead_of_seeds() -> None:
     assert [bug.description for bug in REGRESSIONS if not bug.names_test_function] == []
     assert [test for _, _, test in saved_seeds() if test.startswith(SIMULATOR_TESTS)] == []
+
+
+def test_each_data_loss_bug_names_one_test_function() -> None:
+    assert [bug.description for bug in DATA_SAFETY if len(bug.units) != 1 or not bug.names_test_function] == []
+
+
+@pytest.mark.parametrize(
+    ("code", "verdict"),
+    [
+        ("def test(): subprocess.check_call([sys.executable, '-Pc', 'import swarmbus'], env={})", "test_bug.py::test"),
+        ("def test(): pass", "SURVIVED"),
+        ("def test(): pytest.skip()", NOT_RUN),
+        ("pytest.skip(allow_module_level=True)", NOT_RUN),
+    ],
+    ids=["program-runs-copy", "passed", "skipped", "skipped-module"],
+)
+def test_verdict_follows_named_test(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: str, verdict: str) -> None:
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    create_environment(tmp_path)
+    (tmp_path / "swarmbus.py").write_text("assert True")
+    (tmp_path / "test_bug.py").write_text(f"import pytest, subprocess, sys\n{code}")
+    bug = Planted(description="", file="swarmbus.py", before="True", after="False", units=("test_bug.py::test",))
+    assert _try(tmp_path, bug, 0, bug.units, simulator=False) == verdict
 
 
 def test_mutation_patches_change_code_and_are_unique() -> None:
