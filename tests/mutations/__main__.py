@@ -18,6 +18,7 @@ import argparse
 import compileall
 import os
 import re
+import shlex
 import subprocess
 import sys
 import tempfile
@@ -198,6 +199,8 @@ def _run(tree: Path, command: list[str]) -> str:
     environment = {**os.environ, "PYTHONPATH": str(tree)}
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
     environment.pop("CI", None)  # CI turns skips into failures.
+    # Concurrent runs would race to clean up the default directory, and a warning about that is an error.
+    environment["PYTEST_ADDOPTS"] = shlex.quote(f"--basetemp={tree}-tmp")
     try:
         done = subprocess.run(
             [tree / PYTHON, *command],
