@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import re
 import shutil
-import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from pathlib import Path
 
 import pytest
@@ -16,25 +14,15 @@ from tests.support.nodes.database_cluster import MARKS, DatabaseCluster, databas
 from tests.support.nodes.database_commands import Databases
 from tests.support.nodes.swarm import SwarmNode
 from tests.support.third_party.database_runtimes import download_runtime
-from tests.support.third_party.servers import running
+from tests.support.third_party.minio import CREDENTIALS, SECRETS, run_minio
 from tests.support.waiting import wait_until
 
 pytestmark = MARKS
 ORDERS = "select string_agg(id::text, ',' order by id) from orders"
-CREDENTIALS = {"s3-id": "shop", "s3-key": "not-to-be-seen"}
-SECRETS = ("--backup-secret", "AWS_ACCESS_KEY_ID=s3-id", "--backup-secret", "AWS_SECRET_ACCESS_KEY=s3-key")
-_PROBE = "import sys, urllib.request as r; r.build_opener(r.ProxyHandler({})).open(sys.argv[1])"
 
 
-@contextmanager
-def minio(cluster: DatabaseCluster, directory: Path) -> Iterator[str]:
-    """Run MinIO on the manager's host, and yield a destination. restic creates its bucket."""
-    address, (user, password) = f"{cluster.hosts.address(0)}:9000", CREDENTIALS.values()
-    command = (*cluster.manager.wrapper, "minio", "server", "--quiet", "--address", address, str(directory / "s3"))
-    probe = (sys.executable, "-c", _PROBE, f"http://{address}/minio/health/cluster")
-    with running(directory, *command, MINIO_ROOT_USER=user, MINIO_ROOT_PASSWORD=password, MINIO_UPDATE="off"):
-        wait_until(lambda: cluster.run(probe, code=None).returncode == 0, "MinIO is ready", timeout_s=60)
-        yield f"s3:http://{address}/shop"
+def minio(cluster: DatabaseCluster, directory: Path) -> AbstractContextManager[str]:
+    return run_minio(directory, f"{cluster.hosts.address(0)}:9000", cluster.manager.wrapper)
 
 
 def create_secrets(node: SwarmNode, directory: Path, values: dict[str, str]) -> None:

@@ -6,6 +6,7 @@ import json
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 from tests.support.nodes.swarm import SWARMCTL, clean_environment
@@ -18,8 +19,14 @@ COMMAND_S = 180.0
 class Databases:
     """The databases that one control socket or context can reach."""
 
-    def __init__(self, socket: str, wrapper: tuple[str, ...] = ()) -> None:
+    def __init__(self, socket: str, wrapper: tuple[str, ...] = (), *, source: Path = ROOT) -> None:
+        """``source`` is the directory that contains the code of swarmctl."""
+        self._source = source
         self._command = (*wrapper, *SWARMCTL, "-s", socket, "db")
+
+    @property
+    def _environment(self) -> dict[str, str]:
+        return {**clean_environment(), "PYTHONPATH": str(self._source)}
 
     def run(self, *arguments: str, fails: bool = False, data: bytes = b"") -> str:
         """Run a subcommand, and return both of its output streams."""
@@ -60,7 +67,7 @@ class Databases:
         """Start a subcommand, and kill it at the end of the block."""
         command = (*self._command, *arguments)
         with subprocess.Popen(
-            command, env=clean_environment(), cwd=ROOT, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True
+            command, env=self._environment, cwd=ROOT, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True
         ) as process:
             try:
                 yield process
@@ -81,5 +88,5 @@ class Databases:
     def _run(self, *arguments: str, data: bytes = b"") -> subprocess.CompletedProcess[bytes]:
         command, timeout_s = (*self._command, *arguments), scaled(COMMAND_S)
         return subprocess.run(
-            command, env=clean_environment(), cwd=ROOT, input=data, capture_output=True, timeout=timeout_s, check=False
+            command, env=self._environment, cwd=ROOT, input=data, capture_output=True, timeout=timeout_s, check=False
         )
