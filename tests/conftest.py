@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import signal
+import subprocess
 from collections import Counter
 from collections.abc import Generator, Iterator
 from contextlib import nullcontext
@@ -131,6 +132,19 @@ def _isolate_file(request: pytest.FixtureRequest) -> Iterator[None]:
     with private_network() if directory_of(request.path) in ISOLATED_DIRECTORIES else nullcontext():
         yield
         gc.collect()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _delete_files(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """In a whole run, delete the directories of each file that has real nodes. Together, they would fill the disk."""
+    base = tmp_path_factory.getbasetemp()
+    earlier = set(base.iterdir())
+    yield
+    if request.config.getoption("--tier") and directory_of(request.path) in {"process", "chaos"}:
+        # Keep the empty directories, because a node's cgroups are named after its path, which must stay unique.
+        created = (each for each in set(base.iterdir()) - earlier if each.is_dir() and not each.is_symlink())
+        entries = [entry for each in created for entry in each.iterdir()]
+        subprocess.run(["rm", "-rf", "--one-file-system", *entries], capture_output=True, check=False)
 
 
 @pytest.fixture(scope="session", autouse=True)

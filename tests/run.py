@@ -31,6 +31,7 @@ REPLAYED_TIERS = dict.fromkeys(("gate", "ci"), ("integration", "system"))
 NAMESPACES = ("unshare", "--pid", "--fork", "--kill-child", "--mount-proc")
 PRIVATE_DIRECTORIES = ("/run/netns", "/run/swarmbus", "/run/wireguard", "/etc/netns", "/dev/shm")
 INIT = "--init"
+SCRATCH_BYTES = 40 << 30
 INTERRUPT_GRACE_S = 10
 
 
@@ -112,7 +113,21 @@ def _init(command: Sequence[str]) -> int:
         os.makedirs(directory, exist_ok=True)
         mode = "1777" if directory == "/dev/shm" else "755"
         subprocess.run(["mount", "-t", "tmpfs", "-o", f"mode={mode}", "tmpfs", directory], check=True)
+    _mount_scratch_disk(Path(os.environ["TMPDIR"]))
     return _run_and_reap(command, os.environ)
+
+
+def _mount_scratch_disk(directory: Path) -> None:
+    """Give the run its own ext4 file system, if this host has loop devices.
+
+    On the host's disk, every flush of one test waits while another test writes or deletes a database's runtime.
+    """
+    image = directory / "disk"
+    script = 'truncate -s "$2" "$0" && mke2fs -q -t ext4 -O ^has_journal -E nodiscard "$0" && '
+    script += 'mount -o loop,nobarrier,noinit_itable "$0" "$1"'
+    if shutil.disk_usage(directory).free > SCRATCH_BYTES:
+        subprocess.run(["sh", "-c", script, image, directory, str(SCRATCH_BYTES)], capture_output=True, check=False)
+    directory.chmod(0o1777)
 
 
 def _run_and_reap(command: Sequence[str], environment: Mapping[str, str]) -> int:
