@@ -54,7 +54,7 @@ def uninstall(request: dict[str, Any]) -> dict[str, Any]:
     configured = get_state_dir(settings)
     state = Path(request["state_dir"] or configured).resolve()
     is_installed = (home / "bin" / "supervisor").exists()
-    copies = [home.with_name(f"{home.name}.{suffix}") for suffix in ("broken", "old", "replaced", "new")]
+    copies = [home.with_name(f"{home.name}.{suffix}") for suffix in ("broken", "in-use", "old", "replaced", "new")]
     check_can_uninstall(home, state, configured.resolve())
     check_no_mounts(home, *copies, get_python_dir(home))
     is_destroyed = has_node_identity(state) and leave_cluster(home, state, settings, request)

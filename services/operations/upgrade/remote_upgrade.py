@@ -326,12 +326,30 @@ def sibling_path(install_dir: Path, name: str) -> Path:
 
 
 def discard(directory: Path) -> None:
-    """Delete an installation. Rename it first, so that an interruption leaves no partial one under its name."""
-    trash = directory.with_suffix(".new")
-    shutil.rmtree(str(trash), ignore_errors=True)
+    """Delete an installation. Rename it first, so that an interruption leaves no partial one under its name.
+
+    The sandbox of a running database may have the installation mounted, and runs its programs for every command.
+    Such an installation stays in ``NAME.in-use`` until a later upgrade finds it unused.
+    """
+    shutil.rmtree(str(directory.with_suffix(".new")), ignore_errors=True)
+    trash = directory.with_suffix(".in-use")
     if directory.exists():
-        os.replace(str(directory), str(trash))
-        shutil.rmtree(str(trash), ignore_errors=True)
+        trash.mkdir(exist_ok=True)
+        os.replace(str(directory), str(trash / os.urandom(8).hex()))
+    for installation in trash.glob("*"):
+        if not is_mounted(f"{trash.suffix}/{installation.name}"):
+            shutil.rmtree(str(installation), ignore_errors=True)
+    with suppress(OSError):  # It is missing, or isn't empty.
+        trash.rmdir()
+
+
+def is_mounted(part_of_path: str) -> bool:
+    """Return whether any process has a mount whose source has this text. The kernel reports the path after a rename."""
+    for process in filter(str.isdigit, os.listdir("/proc")):
+        with suppress(OSError):  # The process has exited.
+            if part_of_path.encode() in Path("/proc", process, "mountinfo").read_bytes():
+                return True
+    return False
 
 
 def roll_back(install_dir: Path, old: Path) -> None:
@@ -339,11 +357,11 @@ def roll_back(install_dir: Path, old: Path) -> None:
 
     Swap the directories by renaming them, because systemd may be starting the node right now.
     """
-    failed = sibling_path(install_dir, "new")
-    shutil.rmtree(str(failed), ignore_errors=True)
+    failed = sibling_path(install_dir, "replaced")
+    discard(failed)
     os.replace(str(install_dir), str(failed))
     os.replace(str(old), str(install_dir))
-    shutil.rmtree(str(failed), ignore_errors=True)
+    discard(failed)
 
 
 def install_release(install_dir: Path, old: Path, request: dict[str, Any]) -> None:

@@ -46,8 +46,8 @@ def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def swarm(previous: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[InstalledSwarm]:
     if reason := missing():
         pytest.skip(reason)
-    # Like /opt, this directory is visible in sandboxes. In /tmp, they would mount the files that an upgrade deletes.
-    directory = Path(tempfile.mkdtemp(prefix="sb-", dir="/var/tmp"))
+    # Sandboxes mount an installation in /tmp, as confined ones do with any, so the upgrade must not delete it.
+    directory = Path(tempfile.mkdtemp(prefix="sb-"))
     directory.chmod(0o755)  # As in /var/lib, only the node's own modes protect its state.
     swarm = InstalledSwarm(directory, managers=1, workers=0, previous=previous)
     # Tasks search the node's PATH first, which can contain the swarmctl of the checkout.

@@ -69,6 +69,6 @@ def test_node_upgrade_succeeds_under_load_and_rolls_back_when_release_is_broken(
     assert damaged.read_text()
     assert OLDER not in (package / "public.py").read_text()
     assert swarm.swarmctl("node", "upgrade", "--dry-run").count("runs this version") == 2
-    assert [path.name for path in swarm.install_dir.parent.glob("swarmbus*")] == ["swarmbus"]
+    assert {path.name for path in swarm.install_dir.parent.glob("swarmbus*")} - {"swarmbus.in-use"} == {"swarmbus"}
     assert load.failures == []
     assert tasks(swarm) == before
