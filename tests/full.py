@@ -63,7 +63,8 @@ def main() -> int:
         signal.signal(number, signal.default_int_handler)
     shard = os.environ.get("TEST_SHARD", "")
     targets = (*TARGETS, *(UNSHARDED_TARGETS if shard.partition("/")[0] in {"", "1"} else ()))
-    os.environ.pop("PYTEST_ADDOPTS", None)  # Like ARGS, it could leave tests out.
+    for name in ("PYTEST_ADDOPTS", "SWARMBUS_REWRITE_GOLDEN"):  # Like ARGS, they could hide a failure.
+        os.environ.pop(name, None)
     steps = {target: ("make", "--no-print-directory", target, "ARGS=") for target in targets}
     has_passed, line = run_steps(steps, ROOT, JOURNALS, shard)
     sys.stdout.write(f"test-full: {line}\n")

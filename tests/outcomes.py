@@ -8,10 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.scheduling import unit_of
+from tests.scheduling import run_git, unit_of
 
-EXPECTED_SKIPS = ("this driver doesn't support exec",)
-"""The reasons that don't depend on the host."""
+EXPECTED_SKIPS = (
+    "needs an official build of Node.js",
+    "screenshots were not requested",
+    "the kernel's own tunnel has what it needs",
+    "this driver doesn't support exec",
+)
+"""The reasons that `make test-deps` can't remove."""
 PASSED, FAILED = "passed", "failed"
 _REMAINING = pytest.StashKey[Counter[str]]()
 _HAS_FAILED = pytest.StashKey[bool]()
@@ -72,7 +77,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
             Journal(path).add(FAILED, item.nodeid)
         elif report.when == "teardown" and _HAS_FAILED not in item.stash:
             remaining[unit] -= 1
-            if not remaining[unit]:
+            if not remaining[unit] and not run_git("status", "--porcelain", root=item.config.rootpath):
                 Journal(path).add(PASSED, unit)
     return report
 

@@ -114,7 +114,7 @@ def main() -> int:
         f"{len(chosen)} planted, {survived} survived, {stale} stale, {broken} with a test that always fails, "
         f"{not_run} not run"
     )
-    return 1 if survived or stale or broken or not chosen else 0
+    return 1 if survived or stale or broken or (not_run and options.data) or not chosen else 0
 
 
 def _tests(bug: Planted, options: argparse.Namespace) -> tuple[str, ...]:
