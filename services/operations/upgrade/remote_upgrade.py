@@ -335,7 +335,7 @@ def discard(directory: Path) -> None:
     trash = directory.with_suffix(".in-use")
     if directory.exists():
         trash.mkdir(exist_ok=True)
-        os.replace(str(directory), str(trash / os.urandom(8).hex()))
+        os.replace(str(directory), tempfile.mkdtemp(dir=trash))
     for installation in trash.glob("*"):
         if not is_mounted(f"{trash.suffix}/{installation.name}"):
             shutil.rmtree(str(installation), ignore_errors=True)
