@@ -53,7 +53,6 @@ GATE_FILES = (
 CI_PATHS = (
     "container/",
     # Data
-    "chaos/test_databases.py",
     "chaos/test_environment_faults.py",
     "chaos/test_store_kills.py",
     "chaos/test_whole_nodes.py",
@@ -61,10 +60,10 @@ CI_PATHS = (
     "process/agent/test_leases.py",
     "process/applications/test_sqlite_applications.py",
     "process/cli/test_first_run.py",
-    "process/cluster/test_disaster_recovery_guide.py",
     "process/cluster/test_leaving.py",
     "process/databases/",
     "process/provisioning/test_installation_repair.py",
+    "process/provisioning/test_python_copy.py",
     "process/provisioning/test_uninstall.py",
     "process/raft/",
     "process/swarm_migration/",
@@ -92,17 +91,27 @@ CI_PATHS = (
 )
 """The further tests of real processes that CI always runs. A new file in one of these directories is included."""
 LONG_TESTS = {
+    "chaos/test_databases.py": "process/databases/test_postgres_members.py",
     "chaos/test_rootless_failover.py": "process/databases/test_postgres_members.py",
-    "process/databases/test_dashboard_databases.py": "process/databases/test_recovery.py",
-    "process/databases/test_database_workload.py": "process/databases/test_stack_databases.py",
-    "process/databases/test_installed_node.py": "process/cli/test_first_run.py",
-    "process/databases/test_member_status.py": "chaos/test_databases.py",
+    "process/cluster/test_disaster_recovery_guide.py": "process/volume_backups/test_volume_backups.py",
+    "process/databases/test_dashboard_databases.py": "process/cli/test_first_run.py",
+    "process/databases/test_database_commands.py": "process/databases/test_rootless_databases.py",
+    "process/databases/test_database_workload.py": "process/databases/test_stack_database_changes.py",
+    "process/databases/test_high_availability_commands.py": "shell/databases/test_database_conversions.py",
+    "process/databases/test_installed_node.py": "process/upgrades/test_released_databases.py",
+    "process/databases/test_member_status.py": "unit/databases/test_database_members.py",
     "process/databases/test_minimal_host.py::test_postgres_": "process/cli/test_first_run.py",
+    "process/databases/test_operator_recovery.py": "process/databases/test_stored_engine_locks.py",
     "process/databases/test_recipes.py": "process/volumes/test_single_databases.py",
+    "process/databases/test_recovery.py": "process/databases/test_archive.py",
+    "process/databases/test_remote_copies.py": "process/upgrades/test_released_databases.py",
+    "process/databases/test_runtimes.py": "shell/images/test_runtime_cache.py",
+    "process/databases/test_stack_databases.py": "process/databases/test_stack_database_changes.py",
+    "process/provisioning/test_installation_repair.py::test_upgraded_": "process/provisioning/test_python_copy.py",
     "process/releases/test_reference_workload.py": "sim/test_ordinary_edits.py",
-    "process/swarm_migration/test_swarm_migration_guide.py::test_three_": "shell/swarm_migration/test_stack_migration.py",
+    "process/swarm_migration/test_swarm_migration_guide.py": "shell/swarm_migration/test_stack_migration.py",
 }
-"""The tests of data that only `make test-full` runs, by the start of their IDs. Each has a shorter test that CI runs."""
+"""The tests of data that only `make test-full` runs, by the start of their IDs. Each maps to the closest test in CI."""
 SERVER_FILES = ("process/provisioning/test_rented_servers.py", "process/upgrades/test_cgroup_repair.py")
 """Virtual machines need the CPUs to themselves."""
 SYSTEM_DIRECTORIES = ("chaos", "container")

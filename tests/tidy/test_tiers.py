@@ -28,7 +28,7 @@ MEMBERS = {
     },
     "tests/sim/test_simulator.py::test_new_seeds_satisfy_all_invariants": {"explore", "gate", "ci"},
     "tests/process/permissions/test_operator_images.py": {"system", "gate", "ci"},
-    "tests/process/databases/test_recovery.py": {"system", "ci"},
+    "tests/process/databases/test_rootless_databases.py": {"system", "ci"},
     "tests/process/databases/test_member_status.py": {"system", "rest"},
     "tests/process/upgrades/test_cgroup_repair.py": {"system", "servers"},
     "tests/process/scaling/test_scaling_cluster.py": {"integration", "rest"},
