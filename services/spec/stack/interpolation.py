@@ -152,7 +152,16 @@ def _hide_substitution(problem: Problem, scalar: Substitution) -> Problem:
     )
     if quoted and (is_quoted or scalar.key_path in locations):
         problem = replace(problem, value=f"text from {names}")
-    if not fragments:
-        return problem
-    pattern = re.compile(rf"(?<![^\W_])(?:{'|'.join(map(re.escape, fragments))})(?![^\W_])", re.IGNORECASE)
-    return replace(problem, reason=pattern.sub(names, problem.reason), hint=pattern.sub(names, problem.hint))
+    return replace(problem, reason=_mask(problem.reason, fragments, names), hint=_mask(problem.hint, fragments, names))
+
+
+def _mask(text: str, fragments: list[str], mask: str) -> str:
+    """Replace each lowercase fragment that a text has as whole words, in any case. Earlier fragments take precedence."""
+    lowercase = text.lower()
+    present, parts, start = [each for each in fragments if each in lowercase], [], 0
+    while present and start < len(text):
+        ends = (start + len(each) for each in present if text[start : start + len(each)].lower() == each)
+        end = 0 if text[start - 1 : start].isalnum() else next((x for x in ends if not text[x : x + 1].isalnum()), 0)
+        parts.append(mask if end else text[start])
+        start = end or start + 1
+    return "".join(parts) + text[start:]
