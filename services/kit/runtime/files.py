@@ -14,7 +14,7 @@ from typing import IO, Final, Self
 
 from swarmbus.kit import portable
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.runtime.host.dynamic_users import is_task_group
+from swarmbus.kit.runtime.dynamic_users import is_task_group
 
 READ_BYTES: Final = 1 << 20
 

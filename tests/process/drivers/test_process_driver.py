@@ -55,7 +55,7 @@ from swarmbus.kit.model.specs import (
     TaskSpec,
 )
 from swarmbus.kit.model.states import LogStream, PublishMode
-from swarmbus.kit.runtime.host.dynamic_users import get_tasks_group_id
+from swarmbus.kit.runtime.dynamic_users import get_tasks_group_id
 from tests.support.components.process_tasks import (
     ProcessDriverHarness,
     bundle_of,

@@ -26,8 +26,8 @@ from swarmbus.agent.drivers.process.unpack_checks import Limits
 from swarmbus.agent.taskd.processes import find_descendant_pids
 from swarmbus.kit.model.workloads.runtime_images import Runtime, RuntimeImage
 from swarmbus.kit.runtime.clock import SystemClock
+from swarmbus.kit.runtime.dynamic_users import is_dynamic_user
 from swarmbus.kit.runtime.files import read_text_or_empty
-from swarmbus.kit.runtime.host.dynamic_users import is_dynamic_user
 from swarmbus.operations.images.runtime_upload import open_runtime_archive
 from tests.support.components.image_nodes import ImageNode, served
 from tests.support.inputs.runtime_packages import PLACEHOLDER, PackageDirectory, build_image

@@ -95,4 +95,5 @@ def _find_names(container: ContainerSpec) -> Iterator[str]:
 def _to_paths(names: Iterable[str]) -> Iterator[Path]:
     home_dir = os.environ.get("HOME", "/")
     for name in islice(names, PATHS_MAX):
-        yield Path(os.path.normpath(re.sub(f"^{_HOME}", lambda _: home_dir, name)))
+        prefix, _, rest = name.partition("/")
+        yield Path(os.path.normpath(os.path.join(home_dir, rest.lstrip("/")) if prefix else name))

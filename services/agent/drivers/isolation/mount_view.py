@@ -15,6 +15,7 @@ import sys
 from contextlib import suppress
 
 _LAUNCH_FAILED = 125
+_O_PATH = 0o10000000
 _CLONE_NEWNS = 0x20000
 _MS_BIND, _MS_REC, _MS_SLAVE = 0x1000, 0x4000, 0x80000
 _OPERAND_COUNTS = {"--perms": 1, "--tmpfs": 1, "--dir": 1, "--symlink": 2, "--bind-try": 2, "--ro-bind-try": 2}
@@ -36,7 +37,7 @@ def _create_view(steps: list[list[str]]) -> None:
     mount("none", "/", _MS_REC | _MS_SLAVE)
     # Open the sources first, because the empty file systems hide them.
     sources = {
-        path: f"/proc/self/fd/{os.open(path, os.O_PATH)}"
+        path: f"/proc/self/fd/{os.open(path, _O_PATH)}"
         for option, path, *_ in steps
         if option.endswith("bind-try") and os.path.exists(path)
     }

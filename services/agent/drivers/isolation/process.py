@@ -37,7 +37,7 @@ from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.confinement import CONFINED
 from swarmbus.kit.model.workloads.driver_fields import NONE, SANDBOX
 from swarmbus.kit.model.workloads.isolation import PROCESS_ISOLATION
-from swarmbus.kit.runtime.host.dynamic_users import is_dynamic_user
+from swarmbus.kit.runtime.dynamic_users import is_dynamic_user
 from swarmbus.kit.runtime.host.ownership import list_path_components
 from swarmbus.kit.runtime.host.process_capabilities import can_switch_users
 

@@ -35,8 +35,8 @@ from swarmbus.kit.model.specs import Annotations, ContainerSpec, Mount, Platform
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.syntax.image_names import SERVE_IMAGES, SERVE_STACK_IMAGES
 from swarmbus.kit.model.workloads.driver_fields import SANDBOX
+from swarmbus.kit.runtime.dynamic_users import derive_user_id
 from swarmbus.kit.runtime.host.apparmor import build_profile_args
-from swarmbus.kit.runtime.host.dynamic_users import derive_user_id
 from swarmbus.kit.runtime.host.process_capabilities import can_switch_users
 from swarmbus.kit.runtime.host.system_commands import run_program
 

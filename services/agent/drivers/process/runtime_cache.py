@@ -55,8 +55,8 @@ from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.kit.model.syntax.image_names import find_image_stack, split_image
 from swarmbus.kit.model.workloads.runtime_images import Runtime, RuntimeImage, RuntimePackage
 from swarmbus.kit.runtime.clock import Clock
+from swarmbus.kit.runtime.dynamic_users import derive_user_id
 from swarmbus.kit.runtime.files import make_directory, remove_atomically, sync_directory, sync_file_system, write_atomic
-from swarmbus.kit.runtime.host.dynamic_users import derive_user_id
 from swarmbus.kit.wire.codec import prepare_type
 
 RUNTIME_LIMITS: Final = Limits(8 << 30, 200_000)

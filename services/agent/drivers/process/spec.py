@@ -51,7 +51,7 @@ from swarmbus.kit.model.workloads.confinement import CONFINED, find_confinement_
 from swarmbus.kit.model.workloads.driver_fields import NONE, find_unsupported_fields, get_non_default_fields
 from swarmbus.kit.model.workloads.leases import TASK_SOCKET_VARIABLE
 from swarmbus.kit.model.workloads.runtime_images import build_runtime_env_vars
-from swarmbus.kit.runtime.host.dynamic_users import get_tasks_group_id, get_volumes_group_id
+from swarmbus.kit.runtime.dynamic_users import get_tasks_group_id, get_volumes_group_id
 from swarmbus.kit.runtime.host.process_capabilities import RAISE_LIMITS, can_switch_users, find_missing_capabilities
 
 DRIVER: Final = "process"

@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from swarmbus.kit.runtime.host.dynamic_users import get_tasks_group_id
+from swarmbus.kit.runtime.dynamic_users import get_tasks_group_id
 
 _ACL: Final = "system.posix_acl_access"
 _ACL_VERSION: Final = 2

@@ -28,8 +28,8 @@ from swarmbus.kit.model.specs import ContainerSpec, Mount
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL
 from swarmbus.kit.model.workloads.isolation import ADVISORY_READ_ONLY_LABEL, PROCESS_ISOLATION
+from swarmbus.kit.runtime.dynamic_users import derive_user_id, get_volumes_group_id, is_dynamic_user
 from swarmbus.kit.runtime.files import make_directory
-from swarmbus.kit.runtime.host.dynamic_users import derive_user_id, get_volumes_group_id, is_dynamic_user
 
 VARIABLE: Final = "SWARMBUS_VOLUME_"
 
