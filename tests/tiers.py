@@ -87,6 +87,7 @@ CI_PATHS = (
     "process/images/test_registry_logins.py",
     "process/networks/test_forwarding.py",
     "process/permissions/",
+    "process/supervisor/test_supervisor_command.py::test_secrets_",
     "process/upgrades/test_upgrade_discovery.py",
 )
 """The further tests of real processes that CI always runs. A new file in one of these directories is included."""

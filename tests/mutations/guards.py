@@ -112,7 +112,7 @@ GUARDS = (
         "a join token stays in the node's command-line arguments",
         "arguments = remove_flags(sys.orig_argv[1:], secrets)",
         "arguments = sys.orig_argv[1:]",
-        "process/supervisor/test_supervisor_command.py",
+        "process/supervisor/test_supervisor_command.py::test_secrets_are_removed_from_world_readable_command_line",
     ),
     _guard(
         "kit/runtime/host/ownership.py",

@@ -49,7 +49,7 @@ def test_each_data_loss_bug_names_one_test_function() -> None:
     [
         ("def test(): subprocess.check_call([sys.executable, '-Pc', 'import swarmbus'], env={})", "test_bug.py::test"),
         ("def test(): pass", "SURVIVED"),
-        ("def test(): pytest.skip()", NOT_RUN),
+        ("def test(): pytest.skip('no')", NOT_RUN),
         ("pytest.skip(allow_module_level=True)", NOT_RUN),
     ],
     ids=["program-runs-copy", "passed", "skipped", "skipped-module"],
@@ -57,9 +57,9 @@ def test_each_data_loss_bug_names_one_test_function() -> None:
 def test_verdict_follows_named_test(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: str, verdict: str) -> None:
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     create_environment(tmp_path)
-    (tmp_path / "swarmbus.py").write_text("assert True")
+    (tmp_path / "swarmbus.py").write_text("assert 1 < 2")
     (tmp_path / "test_bug.py").write_text(f"import pytest, subprocess, sys\n{code}")
-    bug = Planted(description="", file="swarmbus.py", before="True", after="False", units=("test_bug.py::test",))
+    bug = Planted(description="", file="swarmbus.py", before="<", after=">", units=("test_bug.py::test",))
     assert _try(tmp_path, bug, 0, bug.units, simulator=False) == verdict
 
 
