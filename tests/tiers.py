@@ -108,11 +108,15 @@ LONG_TESTS = {
     "process/databases/test_remote_copies.py": "process/upgrades/test_released_databases.py",
     "process/databases/test_runtimes.py": "shell/images/test_runtime_cache.py",
     "process/databases/test_stack_databases.py": "process/databases/test_stack_database_changes.py",
+    "process/permissions/test_shared_cluster_guide.py": "process/permissions/test_stack_scoped_permissions.py",
     "process/provisioning/test_installation_repair.py::test_upgraded_": "process/provisioning/test_python_copy.py",
     "process/releases/test_reference_workload.py": "sim/test_ordinary_edits.py",
     "process/swarm_migration/test_swarm_migration_guide.py": "shell/swarm_migration/test_stack_migration.py",
+    "process/upgrades/test_previous_release.py::test_separately_": "chaos/test_upgrades.py",
+    "process/volumes/test_database_on_three_hosts.py": "process/volumes/test_pinned_volumes_end_to_end.py",
+    "process/volumes/test_single_databases.py::test_databases_in_containers": "process/volumes/test_single_databases.py",
 }
-"""The tests of data that only `make test-full` runs, by the start of their IDs. Each maps to the closest test in CI."""
+"""The tests of data or permissions that only `make test-full` runs, by ID prefix, each with its closest test in CI."""
 SERVER_FILES = ("process/provisioning/test_rented_servers.py", "process/upgrades/test_cgroup_repair.py")
 """Virtual machines need the CPUs to themselves."""
 SYSTEM_DIRECTORIES = ("chaos", "container")
