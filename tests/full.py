@@ -26,7 +26,7 @@ def find_commit(root: Path) -> str:
 
 
 def run_steps(steps: Mapping[str, Sequence[str]], root: Path, journals: Path, shard: str = "") -> tuple[bool, str]:
-    """Run the commands that haven't passed on this commit. Return whether all have passed, and a line that says so."""
+    """Run the commands that haven't passed on this commit. Return whether all have passed, and a summary line."""
     commit = find_commit(root)
     subject = f"on commit {commit[:10]}" if commit else "on uncommitted files, which proves nothing about a commit"
     with tempfile.TemporaryDirectory() as scratch:

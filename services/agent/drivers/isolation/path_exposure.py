@@ -56,7 +56,7 @@ def expose_paths_args(
 ) -> Iterator[str]:
     """Yield the options that expose these host paths and nothing else.
 
-    A path in ``named`` brings its project directory. A path in ``exact`` brings only the symbolic links that lead to it.
+    A path in ``named`` includes its project directory. A path in ``exact`` includes only its symbolic links.
     ``hidden`` are the node's state directories, which the caller covers. Only their parents become accessible.
     """
     exposed: dict[Path, None] = {}

@@ -115,7 +115,7 @@ def _list_named_paths(bundle: TaskBundle) -> tuple[Path, ...]:
 def find_host_program(container: ContainerSpec, path: str) -> tuple[Path, ...]:
     """Return the program that a task's command finds on the search path ``path``, and the target if it is a link.
 
-    A task with an image brings its own program.
+    A task with an image has its own program.
     """
     name = (*container.command, *container.args)[0]
     program = None if container.image or "/" in name else shutil.which(name, path=path)
