@@ -67,7 +67,7 @@ def checkout(tmp_path: Path) -> Path:
 
 
 def run(checkout: Path, second: str) -> tuple[bool, str, int]:
-    """Run two steps. Also return how often the first one has run."""
+    """Run two steps. Also return the first step's number of runs."""
     steps = {"first": ("sh", "-c", "echo >>../runs"), "second": ("sh", "-c", second)}
     return *run_steps(steps, checkout, checkout.parent / "journals"), (checkout.parent / "runs").stat().st_size
 

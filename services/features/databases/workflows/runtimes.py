@@ -88,7 +88,7 @@ def find_update(database: Database, server: Service, stored: StoredLocks) -> lis
 
 
 async def _describe_downgrade(context: Context, database: Database, service: Service) -> str:
-    """Return what a service's runtime has and the database's lock lacks, or an empty string."""
+    """Return the packages that a service's runtime has and the database's lock lacks, or an empty string."""
     stored = await fetch_stored_locks(context)
     running = read_image_versions(database.engine, service.spec.task.container.image)
     in_use = {*map(get_architecture, await context.list_nodes())} & {*list_architectures(service.spec)}
