@@ -42,7 +42,7 @@ TESTS_BY_PREFIX = {
         "tests/outcomes.py",
     ): ENVIRONMENT_TESTS,
     ("tests/conftest.py", "tests/tiers.py", "tests/scheduling.py", "tests/time_limits.py"): ENVIRONMENT_TESTS,
-    (".ci/", ".github/", "tests/costs.txt"): (REPOSITORY_RULES,),
+    (".ci/", ".github/", ".importlinter", "tests/costs.txt"): (REPOSITORY_RULES,),
     ("Dockerfile", ".dockerignore", "compose.yaml", "tools/container-node"): ("tests/container/",),
     ("tests/golden/",): ("tests/golden/",),
     ("tests/reference/shop/",): (
